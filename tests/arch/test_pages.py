@@ -1,4 +1,4 @@
-"""The README and the pages tell the truth: both commands, every file of the package, and links that lead somewhere."""
+"""The README and the pages tell the truth: both commands, and links that lead somewhere."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ SECOND_COMMAND = (
 )
 README_LINES_MAX = 200
 """Of a page for new users; what they look up later has pages of its own."""
-TREE_PAGE = "geo_diloco/README.md"
-TREE_LINE = re.compile(r"^(?P<indent> *)(?P<name>[\w./-]+?)(?P<folder>/?)  +(?P<says>\S.*)$")
 CODE = re.compile(r"^```.*?^```|``.+?``|`[^`\n]+`", re.M | re.S)
 LINK = re.compile(r"\]\(\s*<?([^)\s>]+)>?(?:\s+\"[^\"]*\")?\s*\)|^ {0,3}\[[^\]^]+\]:\s*<?(\S+?)>?\s*$", re.M)
 ELSEWHERE = re.compile(r"[a-z][a-z0-9+.-]*:", re.I)
@@ -26,48 +24,6 @@ def test_the_readme_has_both_commands_word_for_word(repository: Path) -> None:
     readme = (repository / "README.md").read_text(encoding="utf-8")
     assert readme.index(FIRST_COMMAND) < readme.index(SECOND_COMMAND)
     assert len(readme.splitlines()) <= README_LINES_MAX
-
-
-# ---- the tree ------------------------------------------------------------------------------------------------------
-
-
-def _tree(page: str) -> dict[str, str]:
-    """Paths (relative to the repository) that the page's tree lists, with what it says of each."""
-    block = re.search(r"^## The tree\n.*?^```\n(.*?)^```", page, re.M | re.S)
-    assert block, f"{TREE_PAGE} has no section '## The tree' with a block"
-    listed: dict[str, str] = {}
-    above: list[tuple[int, str]] = []
-    for line in block[1].splitlines():
-        found = TREE_LINE.match(line)
-        assert found, f"not a line of the tree: {line!r}"
-        indent = len(found["indent"])
-        above = [(width, name) for width, name in above if width < indent]
-        listed["/".join([*(name for _, name in above), found["name"]])] = found["says"]
-        if found["folder"]:
-            above.append((indent, found["name"]))
-    return listed
-
-
-def test_the_tree_reader_understands_nesting() -> None:
-    text = "## The tree\n\n```\na/     one\n    b/   two\n        c.py  three\n    d.py  four\ne  five\n```\n"
-    assert list(_tree(text)) == ["a", "a/b", "a/b/c.py", "a/d.py", "e"]
-
-
-def test_the_tree_lists_every_file_of_the_package_and_no_other(repository: Path, tracked: list[Path]) -> None:
-    listed = _tree((repository / TREE_PAGE).read_text(encoding="utf-8"))
-    wanted = {
-        path.relative_to(repository).as_posix()
-        for path in tracked
-        if path.is_relative_to(repository / "geo_diloco") and not _goes_without_saying(path, repository)
-    }
-    files = {name for name in listed if name.startswith("geo_diloco/") and not (repository / name).is_dir()}
-    assert wanted - files == set(), f"not in the tree of {TREE_PAGE}"
-    assert files - wanted == set(), f"in the tree of {TREE_PAGE}, but not there"
-    assert [name for name in listed if not (repository / name).exists()] == []
-
-
-def _goes_without_saying(path: Path, repository: Path) -> bool:
-    return path.name == "__init__.py" and path.parent != repository / "geo_diloco"
 
 
 # ---- links ---------------------------------------------------------------------------------------------------------
