@@ -6,8 +6,10 @@
     │   ├── InviteError            GD-102  an invite that can't be read
     │   ├── ConfigError            GD-103  a flag, path or environment value
     │   ├── DataError              GD-104  no usable training data
+    │   │   └── ConsentError       GD-108  data that the user has not allowed a manifest to read
     │   ├── ModelError             GD-105  a model that can't be built or has no trainable parameters
-    │   └── RunDirError            GD-106  a run directory that is missing, in use or damaged
+    │   ├── RunDirError            GD-106  a run directory that is missing, in use or damaged
+    │   └── ResourceError          GD-107  too little memory or disk for the run
     ├── DirectoryError             GD-201  the DHT can't be started or reached (exit 3)
     ├── RefusedError               GD-202  the run refused this peer, by name of the difference (exit 4)
     ├── RemoteProtocolError        GD-203  another peer broke the protocol (carries the peer)
@@ -83,6 +85,18 @@ class RunDirError(UserError):
     """A run directory that is missing, in use by another process, or damaged."""
 
     code = "GD-106"
+
+
+class ResourceError(UserError):
+    """A run that needs more memory or disk than this machine has."""
+
+    code = "GD-107"
+
+
+class ConsentError(DataError):
+    """Data that a manifest names and that this machine's user has not allowed it to read."""
+
+    code = "GD-108"
 
 
 class DirectoryError(GeoDilocoError):

@@ -37,7 +37,10 @@ MonoMs = NewType("MonoMs", int)
 """Milliseconds of this process's monotonic clock. Never compared between peers."""
 
 WIRE_VERSION = 5
-"""Version of messages, entries, frames and blob digests. Peers with another one are refused."""
+"""Version of the messages between live peers. Peers with another one are refused."""
+FORMAT_VERSION = 5
+"""Version of stored, signed data: manifests, entries, snapshots, frames and blob digests. A manifest stores it under
+the key `wire_version`. It does not change with `WIRE_VERSION`, nor when an `optional` field is added."""
 
 MergeRule = Literal["rda", "rda-fragment", "mean"]
 EmbeddingRule = Literal["mean", "rda"]
@@ -45,6 +48,36 @@ LateForm = Literal["base-relative", "paper"]
 CodecName = Literal["none", "bf16", "int8", "int4"]
 CODEC_CHOICES_MAX = 8
 ScheduleName = Literal["constant", "cosine", "linear"]
+
+OPTIONAL = {"optional": True}
+"""Metadata of a field that is not stored while it has its default, so that data written without it keeps its digest."""
+
+
+def is_omitted(spec: dataclasses.Field[Any], value: object) -> bool:
+    """Whether an optional field has its default and is therefore left out of stored forms."""
+    return bool(spec.metadata.get("optional")) and value == spec.default
+
+
+def stored_form(value: Any) -> Any:
+    """Like `dataclasses.asdict`, without optional fields that have their default."""
+    if dataclasses.is_dataclass(value):
+        pairs = ((spec, getattr(value, spec.name)) for spec in dataclasses.fields(value))
+        return {spec.name: stored_form(item) for spec, item in pairs if not is_omitted(spec, item)}
+    if isinstance(value, Mapping):
+        return {key: stored_form(item) for key, item in value.items()}
+    if isinstance(value, tuple | list):
+        return type(value)(stored_form(item) for item in value)
+    return value
+
+
+@dataclass(frozen=True, kw_only=True)
+class Asset:
+    """A file that peers fetch from each other by digest, such as the tokenizer."""
+
+    name: str
+    """Path below a peer's `assets` folder."""
+    digest: str
+    size: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +90,11 @@ class ModelSpec:
     """`module:function`, called with `factory_arguments`; returns a `torch.nn.Module`."""
     factory_arguments: Mapping[str, Any] = field(default_factory=dict)
     pretrained: str | None = None
-    """A `save_pretrained` folder on the founder's machine: Theta_0. `start` keeps its config here for the others."""
+    """A hub name, or a `save_pretrained` folder on the founder's machine. `start` copies its config to `config`."""
+    revision: str | None = field(default=None, metadata=OPTIONAL)
+    """Branch, tag or commit of a hub model. `start` pins it to a commit."""
+    from_scratch: bool = field(default=False, metadata=OPTIONAL)
+    """Use the architecture and tokenizer of `pretrained` with random weights."""
     seed: int = 0
     """Seed of Theta_0."""
 
@@ -67,18 +104,26 @@ class DataSpec:
     """Where tokens come from and how they are shared out."""
 
     source: str = "stdlib"
-    """`stdlib` (Python's own source text), or a folder or glob of .txt, .py, .md, .jsonl, .parquet files."""
+    """`stdlib` (Python's own source text), or a file, folder, glob or URL."""
     text_field: str = "text"
-    """Column or key that holds the text, for jsonl and parquet."""
+    """Column or key that holds the text."""
     tokenizer: str = "bytes"
-    """`bytes` (256 tokens), or a folder with a Hugging Face tokenizer."""
+    """`bytes` (256 tokens), a hub name or a folder. In a manifest file it defaults to `model.pretrained`, if set."""
     sequence_length: int = 128
     batch_size: int = 8
     num_shares: int = 8
-    """Disjoint training shares; a learner is allotted one at a time."""
+    """Least number of disjoint training shares."""
     heldout_share: float = 0.05
-    """Share of documents (by hash of the name) that nobody trains on."""
+    """Part of the corpus that is held out, unless it has a validation split."""
     seed: int = 0
+    serve: bool = field(default=False, metadata=OPTIONAL)
+    """The founder and the mirrors serve the corpus to learners."""
+    encoding: str | None = field(default=None, metadata=OPTIONAL)
+    """Encoding of text files that are neither UTF-8 nor have a byte order mark."""
+    token_dtype: Literal["uint16", "uint32"] | None = field(default=None, metadata=OPTIONAL)
+    """Element type of token files without a header."""
+    leased_shares: int = field(default=0, metadata=OPTIONAL)
+    """Written by `start`: number of finite shares in an epoch. 0: each learner loops over one of `num_shares`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -210,11 +255,14 @@ class RunManifest:
     founder: PeerId = PeerId("")
     nonce: str = ""
     """Written once by the founder, 32 hex characters."""
-    wire_version: int = WIRE_VERSION
+    wire_version: int = FORMAT_VERSION
+    """The stored format's version, under its released name."""
+    assets: tuple[Asset, ...] = field(default=(), metadata=OPTIONAL)
+    """Written by `start`."""
 
     def canonical_bytes(self) -> bytes:
         """UTF-8 JSON with sorted keys and no spaces: the only form that is hashed or sent."""
-        return json.dumps(dataclasses.asdict(self), sort_keys=True, separators=(",", ":"), ensure_ascii=True).encode()
+        return json.dumps(stored_form(self), sort_keys=True, separators=(",", ":"), ensure_ascii=True).encode()
 
     def run_id(self) -> RunId:
         return run_id_from_bytes(self.canonical_bytes())
@@ -227,6 +275,7 @@ class RunManifest:
             stop=self.stop,
             evaluation=self.evaluation,
             num_shares=self.data.num_shares,
+            leased_shares=self.data.leased_shares,
             tokens_per_step=self.data.sequence_length * self.data.batch_size,
             founder=self.founder,
             election=self.election,
@@ -245,6 +294,7 @@ class RunRules:
     stop: StopSpec = field(default_factory=StopSpec)
     evaluation: EvalSpec = field(default_factory=EvalSpec)
     num_shares: int = 8
+    leased_shares: int = field(default=0, metadata=OPTIONAL)
     tokens_per_step: int = 0
     """Of the manifest's own batches; 0 if not known: then claimed tokens have no limit."""
     founder: PeerId = PeerId("")

@@ -17,7 +17,7 @@ from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable
 from geo_diloco.numerics.merge import StreamingMerge, outer_gradient
 from geo_diloco.numerics.outer import outer_update
-from geo_diloco.training.data import TokenStream
+from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.loop import inner_step, make_optimizer, training_loss
 from geo_diloco.training.models import build_model
 from geo_diloco.training.presets import demo_manifest, demo_model_config

@@ -138,7 +138,7 @@ def measure_window(*, seconds: float, invite: str, run_dir: Path | None) -> dict
 
 
 def _train_alone(seconds: float) -> dict[str, float]:
-    from geo_diloco.training.data import TokenStream
+    from geo_diloco.training.data.tokens import TokenStream
     from geo_diloco.training.loop import make_optimizer
     from geo_diloco.training.models import build_model
     from geo_diloco.training.presets import demo_manifest

@@ -7,7 +7,6 @@ founder, which is also what checks it.
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import math
 import os
@@ -19,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import RunManifest, StopSpec
+from geo_diloco.manifest import RunManifest, StopSpec, stored_form
 
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 _SECTIONS = ("model", "data", "inner", "sync", "outer", "stop", "evaluation", "election")
@@ -94,7 +93,7 @@ def demo_run(preset: RunManifest, *, minutes: float, num_learners: int) -> RunMa
 
 def toml_from_manifest(manifest: RunManifest) -> str:
     """The manifest as a person would write it. What is None is left out, and so is what only the founder writes."""
-    values = dataclasses.asdict(manifest)
+    values = stored_form(manifest)
     lines = [f"{key} = {_toml(values[key])}" for key in ("name", "admission")]
     for section in _SECTIONS:
         lines += _table(section, values[section])

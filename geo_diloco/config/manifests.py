@@ -24,7 +24,8 @@ from geo_diloco.config.mistakes import FILE_BYTES_MAX, named, parse_toml, read_t
 from geo_diloco.errors import ManifestError
 from geo_diloco.manifest import (
     CODEC_CHOICES_MAX,
-    WIRE_VERSION,
+    FORMAT_VERSION,
+    Asset,
     CodecSpec,
     DataSpec,
     ElectionSpec,
@@ -37,6 +38,7 @@ from geo_diloco.manifest import (
     StopSpec,
     SyncSpec,
     keys_naming_code,
+    stored_form,
 )
 
 _COUNT_MAX = 1 << 62
@@ -48,6 +50,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
     ModelSpec: {
         "factory": {"pattern": r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*$", "description": 'text of the form "module:function"'},
         "pretrained": _NOT_EMPTY,
+        "revision": _NOT_EMPTY,
         "seed": _SEED,
     },
     DataSpec: {
@@ -57,6 +60,8 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "sequence_length": {"ge": 2, "le": 1 << 20},
         "batch_size": {"ge": 1, "le": 1 << 16},
         "num_shares": {"ge": 1, "le": 100_000},
+        "leased_shares": {"ge": 0, "le": 100_000},
+        "encoding": {"min_length": 1, "max_length": 40},
         "heldout_share": {"gt": 0.0, "le": 0.5},
         "seed": _SEED,
     },
@@ -173,9 +178,9 @@ def manifest_from_bytes(canonical: bytes) -> RunManifest:
     if not isinstance(values, dict):
         raise ManifestError(f"{source}: a {type(values).__name__}; wanted an object")
     version = values.pop("wire_version", None)
-    if version != WIRE_VERSION or isinstance(version, bool):
+    if version != FORMAT_VERSION or isinstance(version, bool):
         raise ManifestError(
-            f"{source}: wire_version = {shown(version)}; this software speaks {WIRE_VERSION}: "
+            f"{source}: wire_version = {shown(version)}; this software speaks {FORMAT_VERSION}: "
             "install the release of geo_diloco that the founder runs"
         )
     identity = {key: values.pop(key, None) for key in ("founder", "nonce")}
@@ -184,17 +189,37 @@ def manifest_from_bytes(canonical: bytes) -> RunManifest:
         if not isinstance(value, str) or not re.fullmatch(rf"[0-9a-f]{{{num_digits}}}", value):
             raise ManifestError(f"{source}: {key} = {shown(value)}; allowed are {num_digits} hexadecimal digits")
     legs = {leg: values.pop(f"codec_{leg}") for leg in _LEGS if f"codec_{leg}" in values}
-    manifest = _from_values(values | {"codec": legs}, source=source, founded=True)
+    assets = _assets_from(values.pop("assets", []), source)
+    manifest = dataclasses.replace(_from_values(values | {"codec": legs}, source=source, founded=True), assets=assets)
     manifest = dataclasses.replace(manifest, founder=PeerId(str(identity["founder"])), nonce=str(identity["nonce"]))
     if manifest.canonical_bytes() != canonical:
         raise ManifestError(f"{source}: not in canonical form; fetch it again, or from another peer")
     return manifest
 
 
+class _Asset(BaseModel):
+    model_config = _STRICT
+
+    name: str = Field(pattern=r"^[a-z]{1,20}(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}){1,2}$")  # never leaves its folder
+    digest: str = Field(pattern=r"^[0-9a-f]{64}$")
+    size: int = Field(ge=0, le=1 << 40)
+
+
+class _Assets(BaseModel):
+    assets: list[_Asset] = Field(max_length=256)
+
+
+def _assets_from(values: object, source: str) -> tuple[Asset, ...]:
+    try:
+        return tuple(_spec_from(each, Asset) for each in _Assets.model_validate({"assets": values}).assets)
+    except ValidationError as exc:
+        raise ManifestError(f"{source}: assets = {shown(values)}; allowed are up to 256 plain file names") from exc
+
+
 def changed_manifest(base: RunManifest, changes: Mapping[str, Any], *, source: str) -> RunManifest:
     """A manifest with other values, by section and key as a file has them (`codec_up` for `[codec.up]`), checked as if
     they had been written there. `source` names them in errors. Raises ManifestError."""
-    values = dataclasses.asdict(base)
+    values = stored_form(dataclasses.replace(base, assets=(), data=dataclasses.replace(base.data, leased_shares=0)))
     for section, given in changes.items():
         values[section] = values[section] | given if isinstance(given, Mapping) else given
     for key in ("founder", "nonce", "wire_version"):
@@ -212,7 +237,7 @@ def manifest_template() -> str:
 
 
 def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> RunManifest:
-    for key in ("founder", "nonce", "wire_version"):
+    for key in ("founder", "nonce", "wire_version", "assets"):
         if key in values:
             raise ManifestError(f"{source}: {key} = {shown(values[key])}; nothing is allowed here, `start` writes it")
     try:
@@ -221,6 +246,8 @@ def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> Ru
         raise ManifestError(f"{source}: {sentence(exc, _Manifest)}") from exc
     except RecursionError as exc:
         raise ManifestError(f"{source}: nested too deeply; allowed are a few levels") from exc
+    if parsed.model.pretrained is not None and "tokenizer" not in parsed.data.model_fields_set:
+        parsed.data.tokenizer = parsed.model.pretrained
     sections = {key: _spec_from(getattr(parsed, key), spec) for key, spec in _SECTIONS.items()}
     manifest = RunManifest(
         name=parsed.name,
@@ -244,6 +271,8 @@ def _conflicts(m: RunManifest, *, founded: bool) -> Iterator[tuple[str, Any, str
     if not m.name.isprintable():  # it will be in the invite, and on other people's terminals
         yield "name", m.name, "one line of 1 to 80 printable characters"
     yield from _model_conflicts(m, founded=founded)
+    if m.data.leased_shares and not founded:
+        yield "data.leased_shares", m.data.leased_shares, "nothing: `start` writes it"
     for i, beta in enumerate(m.inner.betas):
         if not 0 <= beta < 1:
             yield f"inner.betas[{i}]", beta, "a number that is at least 0 and below 1"
@@ -279,6 +308,9 @@ def _model_conflicts(m: RunManifest, *, founded: bool) -> Iterator[tuple[str, An
         yield "model", given, 'exactly one of "config", "factory", "pretrained"'
     if model.factory_arguments and model.factory is None:
         yield "model.factory_arguments", dict(model.factory_arguments), "nothing without model.factory"
+    for key in ("revision", "from_scratch"):
+        if getattr(model, key) and model.pretrained is None:
+            yield f"model.{key}", getattr(model, key), "nothing without model.pretrained"
     for key in ("config", "factory_arguments"):
         for odd, value in _not_plain(getattr(model, key), f"model.{key}"):
             yield odd, value, "text, finite numbers, true, false, lists and tables, not nested deeper than 16"

@@ -17,7 +17,7 @@ from platformdirs import user_state_path
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, field_validator
 
 from geo_diloco.config.mistakes import read_toml, sentence
-from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, bytes_per_s
+from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, bytes_per_s, num_bytes
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunId
 
@@ -46,6 +46,11 @@ def _read_amount(said: object) -> object:
     return 0 if said == NO_LIMIT else bytes_per_day(said) if isinstance(said, str) else said
 
 
+def _read_size(said: object) -> object:
+    return num_bytes(said) if isinstance(said, str) and not said.isdigit() else said
+
+
+_Size = Annotated[int, BeforeValidator(_read_size), Field(ge=0, description="a size such as 500MB or 2GB, or 0")]
 _Rate = Annotated[int, BeforeValidator(_read_rate), Field(ge=0, description=f"{RATE_FORM}, or {NO_LIMIT}")]
 _Amount = Annotated[int, BeforeValidator(_read_amount), Field(ge=0, description=f"{AMOUNT_FORM}, or {NO_LIMIT}")]
 
@@ -89,6 +94,16 @@ class PeerConfig(BaseModel):
     """Of torch; 0 leaves it to torch."""
     data_dir: Path | None = None
     """Reads the training data from here instead of the manifest's source."""
+    data_cache: _Size = 2_000_000_000
+    """Bytes of tokenised data that a learner keeps on disk; written as `2GB`."""
+    allow_private_urls: bool = False
+    """Read a corpus URL that leads to a private or local address, or that needs this machine's credentials."""
+    micro_batch: Annotated[int, Field(ge=0, le=1 << 16)] = 0
+    """Sequences in one forward pass of the built-in learner; 0 is the whole batch."""
+    activation_checkpointing: bool = False
+    """The built-in learner recomputes activations in the backward pass."""
+    resource_check: bool = True
+    """Refuse to start if the run needs more memory or disk than this machine has."""
     save_every_s: Annotated[float, Field(ge=0.5, le=86400)] = 10.0
     """Seconds between a learner's checkpoints."""
     pace_ms: Annotated[int, Field(ge=0, le=3_600_000)] = 0

@@ -32,3 +32,8 @@ def bytes_per_day(text: str) -> int:
     if amount == 0:
         raise ValueError(f"{text[:40]!r} is not {AMOUNT_FORM}")
     return amount
+
+
+def num_bytes(text: str) -> int:
+    """Parse a size such as `500MB`. Raises ValueError."""
+    return bytes_per_day(f"{text}/day")

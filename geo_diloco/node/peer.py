@@ -31,7 +31,7 @@ from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.runtime.dht import load_library
 from geo_diloco.runtime.identity import Identity
 from geo_diloco.runtime.invite import Invite
-from geo_diloco.training.data import TokenStream
+from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.learner import Learner, LearnerSetup, check_given
 from geo_diloco.training.models import build_model, vocabulary_of
 

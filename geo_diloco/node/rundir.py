@@ -56,6 +56,11 @@ class RunDir:
         return self.root / "blobs"
 
     @property
+    def assets(self) -> Path:
+        """The files that the manifest lists by digest, under their names."""
+        return self.root / "assets"
+
+    @property
     def state(self) -> Path:
         return self.root / "state"
 
@@ -130,7 +135,7 @@ class RunDir:
     def check_kinds(self) -> None:
         """What belongs here is a file, or a folder of files, or missing: who reads from a pipe waits for ever. Raises
         RunDirError."""
-        folders = (self.blobs, self.state, self.checkpoint, self.directory)
+        folders = (self.blobs, self.assets, self.state, self.checkpoint, self.directory)
         ours = [getattr(self, name) for name, each in vars(RunDir).items() if isinstance(each, property)]
         for path in ours:
             if path.exists() and not (path.is_dir() if path in folders else path.is_file()):

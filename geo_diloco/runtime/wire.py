@@ -26,7 +26,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 from pydantic_core import PydanticSerializationError
 
 from geo_diloco.errors import LocalProtocolError, RemoteProtocolError
-from geo_diloco.manifest import WIRE_VERSION, BootId, BranchId, Digest, PeerId, RunId, Seq
+from geo_diloco.manifest import FORMAT_VERSION, BootId, BranchId, Digest, PeerId, RunId, Seq
 from geo_diloco.protocol.amendments import AmendmentOrder
 from geo_diloco.protocol.election.ballots import ELECTORS_MAX, Head, SignedVote, Vote
 from geo_diloco.protocol.messages import Amendment, Entry, Envelope, Open, Snapshot
@@ -242,7 +242,7 @@ _AMENDMENT: TypeAdapter[AmendmentOrder] = TypeAdapter(AmendmentOrder)
 
 
 def _signed_bytes(purpose: Purpose, body: bytes) -> bytes:
-    return f"geo-diloco {purpose} {WIRE_VERSION}\n".encode() + body
+    return f"geo-diloco {purpose} {FORMAT_VERSION}\n".encode() + body
 
 
 def _seal(adapter: TypeAdapter[T], value: T, identity: Identity, purpose: Purpose) -> Signed:

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from geo_diloco.manifest import RunManifest
-from geo_diloco.training.data import Batches, batches_for
+from geo_diloco.training.data.tokens import Batches, batches_for
 from geo_diloco.training.evaluate import Evaluator
 from geo_diloco.training.learner import schedule_factor
 from geo_diloco.training.loop import inner_step, make_optimizer, training_loss

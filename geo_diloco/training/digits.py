@@ -49,7 +49,7 @@ def digits(*, held_out: bool) -> tuple[Tensor, Tensor]:
 
 
 class DigitStream:
-    """An endless, repeatable stream of batches from one share of the images: a `training.data.Batches`.
+    """An endless, repeatable stream of batches from one share of the images: a `training.data.tokens.Batches`.
 
     Every image of the share is visited once per round through it, in an order seeded by (data.seed, share,
     pass_number, round); shares are disjoint. The cursor counts patches.

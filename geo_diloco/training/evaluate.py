@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.manifest import RunManifest
-from geo_diloco.training.data import heldout_batches
+from geo_diloco.training.data.tokens import heldout_batches
 
 
 def heldout_loss(model: nn.Module, batches: Iterable[Tensor]) -> float:

@@ -42,7 +42,7 @@ def model_factory(function: Factory) -> Factory:
     return function
 
 
-def build_model(spec: ModelSpec, *, with_weights: bool = False) -> nn.Module:
+def build_model(spec: ModelSpec, *, with_weights: bool = False, assets: Path | None = None) -> nn.Module:
     """The model in float32 on the CPU, in training mode, seeded by `spec.seed`; the caller's random state is untouched.
 
     `with_weights` (the founder): a pretrained folder's weights are read. Others get the right shapes and need only

@@ -9,7 +9,8 @@ import json
 import pytest
 
 from geo_diloco.manifest import (
-    WIRE_VERSION,
+    FORMAT_VERSION,
+    Asset,
     ModelSpec,
     OuterSpec,
     PeerId,
@@ -39,8 +40,7 @@ def test_the_run_id_is_the_hash_of_the_canonical_bytes() -> None:
 
 
 def test_the_run_id_of_a_known_manifest_never_changes() -> None:
-    # A changed id means that peers of this release and of the last one can't meet: then WIRE_VERSION must change too.
-    assert WIRE_VERSION == 5
+    # Stored runs are found by their id: a new field must be optional.
     assert FOUNDED.run_id() == "618713af3f6543fb0c22c65a10d023d732fba146"
 
 
@@ -62,7 +62,8 @@ def test_every_field_is_part_of_the_run_id(field: str) -> None:
         "founder": PeerId("ba" * 32),
         "nonce": "dc" * 16,
         "name": "another run",
-        "wire_version": WIRE_VERSION + 1,
+        "wire_version": FORMAT_VERSION + 1,
+        "assets": (Asset(name="model/config.json", digest="ab" * 32, size=1),),
     }
     changed = dataclasses.replace(FOUNDED, **{field: others[field]})
     assert changed.run_id() != FOUNDED.run_id()
@@ -88,7 +89,7 @@ def test_the_core_is_told_the_rules_and_nothing_about_models() -> None:
         "codec_up_choices",
         "codec_down",
     }
-    assert told == copied | {"num_shares", "tokens_per_step"}
+    assert told == copied | {"num_shares", "leased_shares", "tokens_per_step"}
     assert rules.num_shares == FOUNDED.data.num_shares
     assert rules.tokens_per_step == FOUNDED.data.sequence_length * FOUNDED.data.batch_size
     assert all(getattr(rules, name) == getattr(FOUNDED, name) for name in copied)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.errors import ConfigError
+from geo_diloco.manifest import stored_form
 from geo_diloco.sim.train.arms import Arm
 from geo_diloco.sim.train.fleet import Fleet
 from geo_diloco.sim.train.results import ArmResult
@@ -34,7 +35,7 @@ def key_of(arm: Arm, fleet: Fleet, seed: int, *, version: str) -> str:
     asked = {
         "version": version,
         "arm": how,
-        "manifest": asdict(arm.seeded(seed)),
+        "manifest": stored_form(arm.seeded(seed)),
         "machines": [asdict(machine) for machine in theirs.machines],
         "joins": theirs.joins,
         "plan": plan,

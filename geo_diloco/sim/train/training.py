@@ -16,7 +16,7 @@ from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.sim.train.fleet import Machine
 from geo_diloco.sim.train.world import HOP_MS, World
 from geo_diloco.training.checkpoint import LearnerCheckpoint
-from geo_diloco.training.data import Batches, batches_for
+from geo_diloco.training.data.tokens import Batches, batches_for
 from geo_diloco.training.learner import Accept, FinishOrder, Learner, LearnerSetup, Order
 from geo_diloco.training.loop import inner_step, make_optimizer, training_loss
 from geo_diloco.training.reports import Report, Reporter

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ import pytest
 
 from geo_diloco.cli.demo_files import create_demo_files, demo_run, toml_from_manifest
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import CodecSpec, DataSpec, InnerSpec, ModelSpec, RunManifest
+from geo_diloco.manifest import CodecSpec, DataSpec, InnerSpec, ModelSpec, RunManifest, stored_form
 
 
 def without_none(value: Any) -> Any:
@@ -41,7 +40,7 @@ def test_the_written_manifest_reads_back_as_the_same_values() -> None:
     )
     read = tomllib.loads(toml_from_manifest(manifest))
     legs = read.pop("codec")
-    wanted = without_none(dataclasses.asdict(manifest))
+    wanted = without_none(stored_form(manifest))
     for key in ("founder", "nonce", "wire_version"):
         del wanted[key]
     wanted["codec_up_choices"] = list(wanted["codec_up_choices"])

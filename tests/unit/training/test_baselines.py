@@ -9,7 +9,7 @@ import torch
 
 from geo_diloco.manifest import DataSpec, EvalSpec, InnerSpec, ModelSpec, OuterSpec, RunManifest, SyncSpec
 from geo_diloco.training.baselines import alone, data_parallel, synchronous_diloco
-from geo_diloco.training.data import TokenStream
+from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.evaluate import Evaluator
 from geo_diloco.training.loop import inner_step, make_optimizer, training_loss
 from geo_diloco.training.models import build_model

@@ -12,7 +12,7 @@ import torch
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, ModelSpec
 from geo_diloco.training import digits as module
-from geo_diloco.training.data import TokenStream, batches_for
+from geo_diloco.training.data.tokens import TokenStream, batches_for
 from geo_diloco.training.digits import NUM_PATCHES, DigitStream, digits
 from geo_diloco.training.evaluate import heldout_accuracy
 from geo_diloco.training.loop import inner_step, make_optimizer, training_loss

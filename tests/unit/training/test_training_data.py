@@ -15,7 +15,7 @@ import torch
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
-from geo_diloco.training.data import TokenStream, documents, heldout_batches, share_of, share_tokens
+from geo_diloco.training.data.tokens import TokenStream, documents, heldout_batches, share_of, share_tokens
 
 
 def make_spec(folder: Path, **changes: object) -> DataSpec:

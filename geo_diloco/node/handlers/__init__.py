@@ -1,0 +1,1 @@
+"""Effect handlers, by role."""

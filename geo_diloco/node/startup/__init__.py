@@ -1,0 +1,1 @@
+"""Steps that prepare a peer before its state machine starts."""
