@@ -21,6 +21,7 @@ class Office:
     run: RunId
     term: Term
     address: str
+    wire_version: int
     gate: Callable[[bool], str | None]
     """Why no entry may be appended now (given True: no roster change); none if one may, and then it will be."""
 

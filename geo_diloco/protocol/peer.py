@@ -11,7 +11,18 @@ from __future__ import annotations
 import typing
 from typing import Literal
 
-from geo_diloco.manifest import BootId, CodecSpec, Digest, FragmentId, MonoMs, PeerId, RunId, RunRules, Seq
+from geo_diloco.manifest import (
+    WIRE_VERSION,
+    BootId,
+    CodecSpec,
+    Digest,
+    FragmentId,
+    MonoMs,
+    PeerId,
+    RunId,
+    RunRules,
+    Seq,
+)
 from geo_diloco.protocol.amendments import codecs_up, rules_at
 from geo_diloco.protocol.chain import Chain, Outcome, SyncerChanged
 from geo_diloco.protocol.effects import Effect, Note, ReadyToLeave, RunFinished, Send
@@ -92,6 +103,7 @@ class Peer:
         layout_digest: Digest,
         hello: HelloFacts | None = None,
         seat: Seat | None = None,
+        wire_version: int = WIRE_VERSION,
     ) -> None:
         self.peer = peer
         self.boot = boot
@@ -109,8 +121,8 @@ class Peer:
             gain_max=rules.outer.gain_max,
         )
         self._learner = Learner(peer, rules, self.ledger) if role == "learner" else None
-        self._session = Session(facts, layout_digest, self._chain, self._learner)
-        self._serving = Serving(peer, boot, run, rules, self._chain, address=facts.address)
+        self._session = Session(facts, layout_digest, self._chain, self._learner, wire_version)
+        self._serving = Serving(peer, boot, run, rules, self._chain, address=facts.address, wire_version=wire_version)
         self._rules = rules
         self._leaving_until: MonoMs | None = None
         self._told_finished = False

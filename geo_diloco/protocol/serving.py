@@ -34,10 +34,12 @@ Order: TypeAlias = SealFound | SealOpen | SealRoster | ServiceBegan | ServiceEnd
 class Serving:
     """The terms of one process. `syncer` is there from the votes (or the founding) to the end of the term."""
 
-    def __init__(self, peer: PeerId, boot: BootId, run: RunId, rules: RunRules, chain: Chain, *, address: str) -> None:
+    def __init__(
+        self, peer: PeerId, boot: BootId, run: RunId, rules: RunRules, chain: Chain, *, address: str, wire_version: int
+    ) -> None:
         self._peer, self._boot, self._run, self._rules = peer, boot, run, rules
         self._chain = chain
-        self._address = address
+        self._address, self._wire_version = address, wire_version
         self.syncer: Syncer | None = None
         self.founding: FoundRun | None = None
         self.leaves = False
@@ -91,6 +93,7 @@ class Serving:
             run=self._run,
             term=term,
             address=self._address,
+            wire_version=self._wire_version,
             gate=lambda roster: self._chain.election.begin_append(term, self._now, roster=roster),
         )
         return Syncer(office, rules_at(self._rules, ledger.amended), ledger)

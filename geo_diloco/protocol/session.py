@@ -6,7 +6,7 @@ yet, or think that it does; what counts in the end is that a proven `open` names
 
 from __future__ import annotations
 
-from geo_diloco.manifest import WIRE_VERSION, Digest, MonoMs, PeerId
+from geo_diloco.manifest import Digest, MonoMs, PeerId
 from geo_diloco.protocol.chain import Chain, Outcome, SyncerChanged
 from geo_diloco.protocol.effects import CloseConnection, Effect, Note, RefusedForGood, SeekSyncer, Send
 from geo_diloco.protocol.election.ballots import Refuse
@@ -23,7 +23,10 @@ REFUSED_FOR_GOOD = frozenset({"layout", "wire", "token", "run"})
 class Session:
     """One peer's side of it. Nobody has one with itself."""
 
-    def __init__(self, facts: HelloFacts, layout_digest: Digest, chain: Chain, learner: Learner | None) -> None:
+    def __init__(
+        self, facts: HelloFacts, layout_digest: Digest, chain: Chain, learner: Learner | None, wire_version: int
+    ) -> None:
+        self._wire_version = wire_version
         self._facts = facts
         self._layout_digest = layout_digest
         self._chain = chain
@@ -92,7 +95,7 @@ class Session:
         learner, facts = self._learner, self._facts
         self.deadline = MonoMs(now + HELLO_MS)
         hello = Hello(
-            wire_version=WIRE_VERSION,
+            wire_version=self._wire_version,
             layout_digest=self._layout_digest,
             trains=learner is not None,
             host=facts.host,

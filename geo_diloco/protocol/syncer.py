@@ -10,7 +10,7 @@ go on meanwhile; entries are sealed one at a time, because each names the one be
 
 from __future__ import annotations
 
-from geo_diloco.manifest import WIRE_VERSION, FragmentId, MonoMs, PeerId, RunRules, Seq, Term
+from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules, Seq, Term
 from geo_diloco.protocol.amending import Amending
 from geo_diloco.protocol.amendments import stretch_of
 from geo_diloco.protocol.crediting import Crediting
@@ -267,8 +267,8 @@ class Syncer:
         sender = event.sender
         if not self._serving:
             return [self._refuse(sender, "not_serving", "this term is not open yet")]
-        if hello.wire_version != WIRE_VERSION:
-            detail = f"wire version {hello.wire_version}, this run speaks {WIRE_VERSION}"
+        if hello.wire_version != self._office.wire_version:
+            detail = f"wire version {hello.wire_version}, this run speaks {self._office.wire_version}"
             return [self._refuse(sender, "wire", detail), CloseConnection(sender, detail)]
         if hello.layout_digest != self._ledger.layout_digest:
             detail = f"layout {hello.layout_digest[:12]}, this run has {self._ledger.layout_digest[:12]}"

@@ -26,7 +26,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 from pydantic_core import PydanticSerializationError
 
 from geo_diloco.errors import LocalProtocolError, RemoteProtocolError
-from geo_diloco.manifest import FORMAT_VERSION, BootId, BranchId, Digest, PeerId, RunId, Seq
+from geo_diloco.manifest import FORMAT_VERSION, BootId, BranchId, Digest, PeerId, RunId, Seq, is_omitted
 from geo_diloco.protocol.amendments import AmendmentOrder
 from geo_diloco.protocol.election.ballots import ELECTORS_MAX, Head, SignedVote, Vote
 from geo_diloco.protocol.messages import Amendment, Entry, Envelope, Open, Snapshot
@@ -248,12 +248,36 @@ def _signed_bytes(purpose: Purpose, body: bytes) -> bytes:
 def _seal(adapter: TypeAdapter[T], value: T, identity: Identity, purpose: Purpose) -> Signed:
     try:
         _check(value)
-        body = adapter.dump_json(value, warnings="error")
+        body = adapter.dump_json(value, exclude=_omitted(value) or None, warnings="error")
     except (_BadValue, PydanticSerializationError, UnicodeError) as exc:
         raise LocalProtocolError(f"{purpose} that others would refuse: {exc}") from exc
     if len(body) > _BYTES_MAX[purpose]:
         raise LocalProtocolError(f"{purpose} of {len(body)} bytes, at most {_BYTES_MAX[purpose]} may be sent")
     return Signed(body.decode(), identity.peer_id, identity.sign(_signed_bytes(purpose, body)), purpose)
+
+
+def _omitted(value: Any) -> dict[Any, Any]:
+    """The unset optional fields of a value at any depth, in the form of pydantic's `exclude`."""
+    found: dict[Any, Any] = {}
+    if isinstance(value, tuple):
+        found = dict(enumerate(map(_omitted, value)))
+    for spec in _fields_to_search(cast(Hashable, type(value))):
+        item = getattr(value, spec.name)
+        found[spec.name] = is_omitted(spec, item) or _omitted(item)
+    return {key: inner for key, inner in found.items() if inner}
+
+
+@functools.cache
+def _fields_to_search(kind: Any) -> tuple[dataclasses.Field[Any], ...]:
+    """The fields of a dataclass that are optional or can contain an optional field."""
+    if not dataclasses.is_dataclass(kind):
+        return ()
+
+    def contains(hint: Any) -> bool:
+        return bool(_fields_to_search(hint)) or any(map(contains, typing.get_args(hint)))
+
+    hints, specs = typing.get_type_hints(kind), dataclasses.fields(kind)
+    return tuple(each for each in specs if is_omitted(each, each.default) or contains(hints[each.name]))
 
 
 def _open(adapter: TypeAdapter[T], signed: Signed, purpose: Purpose) -> T:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal, cast
 
 from geo_diloco.errors import TapeError
+from geo_diloco.manifest import is_omitted
 from geo_diloco.protocol import effects as effect_types
 from geo_diloco.protocol import events as event_types
 from geo_diloco.protocol.effects import Effect, Send
@@ -48,7 +49,11 @@ def to_json(thing: Event | Effect) -> dict[str, Any]:
 def plain(thing: Any) -> Any:
     """A dataclass as JSON, without its class."""
     if dataclasses.is_dataclass(thing) and not isinstance(thing, type):
-        return {name: plain(getattr(thing, name)) for name in _field_names(type(thing))}
+        fields = {name: plain(getattr(thing, name)) for name in _field_names(type(thing))}
+        for name, spec in _optional_fields(type(thing)).items():
+            if is_omitted(spec, getattr(thing, name)):
+                del fields[name]
+        return fields
     if isinstance(thing, (tuple, list)):
         return [plain(item) for item in thing]
     return thing
@@ -57,6 +62,11 @@ def plain(thing: Any) -> Any:
 @functools.cache
 def _field_names(kind: type) -> tuple[str, ...]:
     return tuple(each.name for each in dataclasses.fields(kind))
+
+
+@functools.cache
+def _optional_fields(kind: type) -> dict[str, dataclasses.Field[Any]]:
+    return {each.name: each for each in dataclasses.fields(kind) if is_omitted(each, each.default)}
 
 
 def from_json(record: dict[str, Any], *, where: str = "record") -> Event | Effect:
@@ -74,10 +84,9 @@ def build(kind: type, fields: object, where: str) -> Any:
     if not isinstance(fields, dict):
         raise TapeError(f"{where}: {kind.__name__} must be an object, not {fields!r}")
     wanted = _readers(kind)
-    if fields.keys() != wanted.keys():
-        odd = sorted(fields.keys() ^ wanted.keys())
+    if odd := sorted((fields.keys() ^ wanted.keys()) - _optional_fields(kind).keys()):
         raise TapeError(f"{where}: {kind.__name__} has other fields than expected: {', '.join(odd)}")
-    return kind(**{name: read(fields[name], f"{where}: {kind.__name__}.{name}") for name, read in wanted.items()})
+    return kind(**{name: wanted[name](value, f"{where}: {kind.__name__}.{name}") for name, value in fields.items()})
 
 
 Reader = Callable[[Any, str], Any]

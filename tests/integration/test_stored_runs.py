@@ -1,0 +1,96 @@
+"""Run folders written by earlier code resume, replay and export."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+import geo_diloco
+from geo_diloco.config import PeerConfig
+from geo_diloco.node import export, replay
+from geo_diloco.node.standby import Standby
+from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
+from geo_diloco.runtime.chain import read_entries
+from geo_diloco.runtime.invite import Invite
+from tests.fixtures.generate import PORT
+from tests.support.stored_runs import NAMES, ROLES, copy_run
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(params=NAMES)
+def root(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    return copy_run(request.param, tmp_path)
+
+
+@pytest.mark.parametrize("role", ROLES)
+def test_replay(root: Path, role: str) -> None:
+    result = replay(root / role / "tape.jsonl")
+    assert result.divergence is None
+    assert result.updates_checked >= 6
+    assert role != "founder" or result.merges_redone >= 6
+
+
+@pytest.mark.parametrize("role", ROLES[:2])
+def test_export_has_the_committed_weights(root: Path, role: str) -> None:
+    commits = [entry for entry in read_entries(root / role / "chain.jsonl") if entry.kind == "commit"]
+    model = AutoModelForCausalLM.from_pretrained(export(root / role, root / "model"))
+    layout = layout_from_module(model, num_fragments=2)
+    exported = {p: fragment_digest(gather(layout, p, named_trainable(model))) for p in range(2)}
+    assert exported == {commit.fragment: commit.state_digest for commit in commits}
+
+
+def test_resume_with_the_stored_invite(root: Path) -> None:
+    invite = (root / "invite.txt").read_text().strip()
+    before = json.loads((root / "learner" / "summary.json").read_text())
+    chain = read_entries(root / "founder" / "chain.jsonl")
+    with (
+        geo_diloco.found(root / "founder", port=PORT),
+        Standby(Invite.parse(invite), PeerConfig(run_dir=root / "standby", announce="127.0.0.1")) as standby,
+        geo_diloco.join(invite, run_dir=root / "learner", pace_ms=20, elector=False) as peer,
+    ):
+        model = peer.build_model()
+        optimizer = torch.optim.AdamW(model.parameters())
+        learner = peer.learner(model, optimizer)
+        assert learner.num_steps == before["step"] and optimizer.state
+        for batch in peer.data():
+            model(input_ids=batch, labels=batch).loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            learner.step(batch.numel())
+            if standby.status()["commits"] >= before["commits"] + 4:
+                break
+    after = read_entries(root / "founder" / "chain.jsonl")
+    assert len(after) > len(chain) and after[: len(chain)] == chain
+    assert [replay(root / role / "tape.jsonl").divergence for role in ROLES] == [None] * 3
+
+
+WITH_NEXT_WIRE_VERSION = """
+import sys
+from pathlib import Path
+from geo_diloco import manifest
+
+manifest.WIRE_VERSION += 1
+from geo_diloco import tape
+from geo_diloco.config import manifest_from_bytes
+from geo_diloco.runtime.chain import read_entries
+from geo_diloco.runtime.wire import Signed, open_snapshot
+
+assert tape.Boot.wire_version == manifest.WIRE_VERSION
+for folder in map(Path, sys.argv[1:]):
+    run = manifest_from_bytes((folder / "manifest.json").read_bytes()).run_id()
+    assert {entry.header.run for entry in read_entries(folder / "chain.jsonl")} == {run}
+    for path in folder.glob("state/snapshot-*.json"):
+        assert open_snapshot(Signed.from_line(path.read_bytes())).run == run
+    assert tape.replay(folder / "tape.jsonl").divergence is None
+"""
+
+
+def test_a_new_wire_version_leaves_stored_data_valid(root: Path) -> None:
+    subprocess.run([sys.executable, "-c", WITH_NEXT_WIRE_VERSION, *(root / role for role in ROLES)], check=True)
