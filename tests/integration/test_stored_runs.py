@@ -33,7 +33,7 @@ def root(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 def test_replay(root: Path, role: str) -> None:
     result = replay(root / role / "tape.jsonl")
     assert result.divergence is None
-    assert result.updates_checked >= 6
+    assert result.updates_checked >= 5  # a learner may leave before it applies the sixth
     assert role != "founder" or result.merges_redone >= 6
 
 
@@ -42,7 +42,7 @@ def test_export_has_the_committed_weights(root: Path, role: str) -> None:
     commits = [entry for entry in read_entries(root / role / "chain.jsonl") if entry.kind == "commit"]
     model = AutoModelForCausalLM.from_pretrained(export(root / role, root / "model"))
     layout = layout_from_module(model, num_fragments=2)
-    exported = {p: fragment_digest(gather(layout, p, named_trainable(model))) for p in range(2)}
+    exported = {p: fragment_digest(gather(named_trainable(model), layout, p)) for p in range(2)}
     assert exported == {commit.fragment: commit.state_digest for commit in commits}
 
 
