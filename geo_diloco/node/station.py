@@ -312,6 +312,7 @@ def _seat(p: StationParts) -> Seat:
         jitter=secrets.randbits(32),
         updates_bytes_kept=p.updates_bytes_kept,
         entries_kept=ENTRIES_KEPT,
+        saves_allotment=not p.manifest.data.leased_shares,
     )
 
 

@@ -5,13 +5,13 @@ An effect that fails is answered by an event that says so, never by an exception
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
-from geo_diloco.manifest import BranchId, CodecSpec, Digest, FragmentId, PeerId, Seq, Term, Version
+from geo_diloco.manifest import OPTIONAL, BranchId, CodecSpec, Digest, FragmentId, PeerId, Seq, Term, Version
 from geo_diloco.protocol.election.ballots import VoteRecord
 from geo_diloco.protocol.events import FragmentAccount, SnapshotLoaded
-from geo_diloco.protocol.messages import BlobRef, ContributionId, Entry, Message
+from geo_diloco.protocol.messages import Allotment, BlobRef, ContributionId, Entry, Message, ShareCursor
 
 # ---- effects: everyone -------------------------------------------------------------------------------------------
 
@@ -232,6 +232,15 @@ class StartTraining:
 
 
 @dataclass(frozen=True, slots=True)
+class ReadShares:
+    """Read these shares and no others, lowest first; answered by SharesRead. Cursors never move back."""
+
+    shares: tuple[ShareCursor, ...]
+    connected: bool
+    """Whether a syncer is there to grant more."""
+
+
+@dataclass(frozen=True, slots=True)
 class TakeSample:
     """Sample at the next inner-step boundary (in lockstep: at the boundary the schedule names)."""
 
@@ -279,6 +288,9 @@ class PersistAccounts:
     resume_at: SnapshotLoaded
     """Given back as it is, before Resumed, by the process that resumes; its heads are the adopted versions."""
     accounts: tuple[FragmentAccount, ...]
+    holds: Allotment | None = field(default=None, metadata=OPTIONAL, repr=False)
+    shares: tuple[ShareCursor, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+    """Position in the data: `shares` in a run with leased shares, `holds` in any other."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,6 +335,7 @@ Effect = (
     | Merge
     | Evaluate
     | StartTraining
+    | ReadShares
     | TakeSample
     | Upload
     | Adopt

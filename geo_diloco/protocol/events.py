@@ -6,18 +6,20 @@ floats, strings and messages only: no tensors, sockets or clocks.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
+from geo_diloco.manifest import OPTIONAL, BootId, BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended, AmendmentOrder
 from geo_diloco.protocol.election.ballots import Elector, Opened, Rank
 from geo_diloco.protocol.messages import (
+    Allotment,
     BlobRef,
     Contribution,
     ContributionId,
     Entry,
     FragmentHead,
     Message,
+    ShareCursor,
 )
 
 # ---- events: everyone --------------------------------------------------------------------------------------------
@@ -324,6 +326,16 @@ class Resumed:
     accounts: tuple[FragmentAccount, ...]
     lost_steps: int
     lost_tokens: int
+    holds: Allotment | None = field(default=None, metadata=OPTIONAL)
+    shares: tuple[ShareCursor, ...] = field(default=(), metadata=OPTIONAL)
+    """Position in the data: `shares` in a run with leased shares, `holds` in any other."""
+
+
+@dataclass(frozen=True, slots=True)
+class SharesRead:
+    """Training has taken leased shares up to these cursors. The first, empty one asks for shares."""
+
+    shares: tuple[ShareCursor, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -432,6 +444,7 @@ Event = (
     | MergeFailed
     | Evaluated
     | Resumed
+    | SharesRead
     | StepDone
     | SampleTaken
     | DeltaEncoded

@@ -20,6 +20,7 @@ from geo_diloco.protocol.effects import (
     ForgetBlob,
     Note,
     PersistAccounts,
+    ReadShares,
     Send,
     StartTraining,
     TakeSample,
@@ -32,6 +33,7 @@ from geo_diloco.protocol.events import (
     Resumed,
     SampleTaken,
     Saved,
+    SharesRead,
     StepDone,
     UploadDone,
     UploadFailed,
@@ -51,10 +53,12 @@ from geo_diloco.protocol.messages import (
     Progress,
     RoundOpen,
     Sampled,
+    ShareGrant,
     Welcome,
 )
 from geo_diloco.protocol.resume_point import ResumePoint
 from geo_diloco.protocol.schedule import PROGRESS_MS, progress_due_ms
+from geo_diloco.protocol.shares.holder import ShareHolder
 from geo_diloco.protocol.status import FragmentTokens, TrainingStatus
 from geo_diloco.protocol.uplink import Uplink
 from geo_diloco.protocol.uploads import Uploads
@@ -72,7 +76,7 @@ class _Draft:
 class Learner:
     """The learner's part of a peer. Methods return effects; `peer.Peer` routes events here."""
 
-    def __init__(self, peer: PeerId, rules: RunRules, ledger: Ledger) -> None:
+    def __init__(self, peer: PeerId, rules: RunRules, ledger: Ledger, *, saves_allotment: bool = False) -> None:
         self._peer = peer
         self._rules = rules
         self._sync = rules.sync
@@ -81,6 +85,9 @@ class Learner:
         self.step = 0
         self.tokens = 0
         self.allotment: Allotment | None = None
+        self._saves_allotment = saves_allotment
+        self._shares = ShareHolder(rules)
+        self._loader_is_stale = True
         self.started = False
         self._base_tokens = 0
         self._cursor = 0
@@ -123,6 +130,9 @@ class Learner:
     def resumed(self, event: Resumed) -> list[Effect]:
         self.step, self.tokens, self._base_tokens = event.step, event.tokens, event.tokens
         self.accounts = [Account.restored_from(FragmentId(p), saved) for p, saved in enumerate(event.accounts)]
+        self._shares.restore(event.shares)
+        if event.holds is not None:
+            self.allotment, self._cursor = event.holds, event.holds.cursor
         if event.lost_tokens == 0:
             return []
         return [TokensDropped(account.fragment, event.lost_tokens, "crashed") for account in self.accounts]
@@ -150,8 +160,11 @@ class Learner:
                 account.skip_steps(welcome.resume_step - self.step)
             self.step = welcome.resume_step
         self._skip_merged(welcome.merged_until)
-        if welcome.allotment is not None and not self._holds_share_of(welcome.allotment):
+        if welcome.allotment is not None and not (self.started and self._holds_share_of(welcome.allotment)):
             effects.append(self._start_training(welcome.allotment))
+        self._shares.welcomed()
+        self._loader_is_stale = True
+        effects += self.report_shares()
         for account in self.accounts:
             if account.undecided is not None and account.undecided.contribution is not None:
                 account.undecided.uploaded = False
@@ -167,6 +180,9 @@ class Learner:
                 account.first_step = max(account.first_step, min(until, self.step))
 
     def _start_training(self, allotment: Allotment) -> StartTraining:
+        if self._saves_allotment:
+            self._cursor = max(allotment.cursor, self._cursor if self._holds_share_of(allotment) else 0)
+            allotment = replace(allotment, cursor=self._cursor)
         self.allotment = allotment
         self.started = True
         return StartTraining(
@@ -182,7 +198,7 @@ class Learner:
         return held is not None and (held.share, held.pass_number) == (allotment.share, allotment.pass_number)
 
     def disconnected(self) -> None:
-        self._syncer = None
+        self._syncer, self._loader_is_stale = None, True
         self._asked.clear()
 
     def holds(self) -> Allotment | None:
@@ -195,6 +211,29 @@ class Learner:
 
     def _tell(self, message: Message) -> list[Effect]:
         return [self._send(message)] if self._syncer is not None else []
+
+    # -- leased shares --------------------------------------------------------------------------------------------
+
+    def shares_read(self, event: SharesRead, now: MonoMs) -> list[Effect]:
+        self._shares.read(event.shares, now)
+        return self.report_shares() if self._shares.must_report else []
+
+    def shares_granted(self, grant: ShareGrant) -> list[Effect]:
+        self._shares.granted(grant)
+        self._loader_is_stale = True
+        return self.report_shares()
+
+    def report_shares(self) -> list[Effect]:
+        """Report moved cursors. This precedes every contribution, so a commit records all data that it merged."""
+        report = None if self._syncer is None else self._shares.take_report()
+        return [] if report is None else [self._send(report)]
+
+    def update_loader(self) -> list[Effect]:
+        """Tell the data loader of new shares or a changed connection; called after every event."""
+        if not (self._loader_is_stale and self._shares.is_reading):
+            return []
+        self._loader_is_stale = False
+        return [ReadShares(self._shares.readable(), connected=self._syncer is not None)]
 
     # -- rounds ---------------------------------------------------------------------------------------------------
 
@@ -284,7 +323,7 @@ class Learner:
         if self._syncer is None:
             return []
         self._uploads.add(contribution)
-        return [self._send(contribution), *self._next_upload()]
+        return [*self.report_shares(), self._send(contribution), *self._next_upload()]
 
     # -- uploads --------------------------------------------------------------------------------------------------
 
@@ -402,7 +441,7 @@ class Learner:
         due = self._progress_at is None or now - self._progress_at >= every_ms
         if due and self._syncer is not None and event.step_time_us > 0:
             self._progress_at, self._told_step_time_us = now, event.step_time_us
-            effects += [*self._tell(self._progress()), *self._hand_in_again()]
+            effects += [*self._tell(self._progress()), *self.report_shares(), *self._hand_in_again()]
         return effects
 
     def _progress(self) -> Progress:
@@ -444,6 +483,8 @@ class Learner:
                 tokens=event.tokens,
                 resume_at=self._resume_point.snapshot(self._adoptions.heads),
                 accounts=tuple(account.saved(event.tokens) for account in self.accounts),
+                holds=self.holds() if self._saves_allotment else None,
+                shares=self._shares.saved(),
             )
         ]
 

@@ -23,6 +23,7 @@ from geo_diloco.protocol.messages import (
     Finished,
     Found,
     FragmentHead,
+    LeaseChange,
     Open,
     Participant,
     Record,
@@ -31,6 +32,7 @@ from geo_diloco.protocol.messages import (
 )
 from geo_diloco.protocol.momentum import mu_max
 from geo_diloco.protocol.plausibility import LENGTHS_KEPT
+from geo_diloco.protocol.shares.table import LeaseTable
 
 BASES_KEPT = 64
 """Versions of a fragment whose bases are remembered; S_max may not be larger."""
@@ -70,6 +72,8 @@ class Ledger:
     """Whose merged work is remembered, where nothing will ever be appended; none: everybody's."""
     lengths: dict[FragmentId, deque[float]] = field(default_factory=dict)
     """L2 norms of the deltas merged lately, as merged."""
+    leases: LeaseTable = field(default_factory=LeaseTable)
+    """Kept by peers that may serve, which have the whole chain."""
     num_commits: int = 0
     progress: float = 0.0
     heldout: list[tuple[Seq, float]] = field(default_factory=list)
@@ -125,6 +129,7 @@ class Ledger:
             consumed={base: dict(steps) for base, steps in self.consumed.items()},
             lengths={fragment: deque(lengths, maxlen=LENGTHS_KEPT) for fragment, lengths in self.lengths.items()},
             heldout=list(self.heldout),
+            leases=self.leases.copy(),
         )
 
     def become(self, other: Ledger) -> None:
@@ -176,6 +181,8 @@ class Ledger:
         if isinstance(entry, Finished) and self.finished is None:
             self.before_the_end = self.copy()
         self.seq, self.head_digest = entry.header.seq, digest
+        if isinstance(entry, Commit | LeaseChange) and self.only is None:
+            self.leases.apply(entry.leases)
         match entry:
             case Found():
                 self._found(entry, digest)

@@ -121,7 +121,8 @@ class _Share:
 class Membership:
     """All peers the syncer has met in this term, in sorted order wherever they are iterated."""
 
-    def __init__(self, num_shares: int) -> None:
+    def __init__(self, num_shares: int, *, checks_claims: bool = False) -> None:
+        self._checks_claims = checks_claims
         self._members: dict[PeerId, Member] = {}
         self._gone: dict[PeerId, Member] = {}
         """Not connected."""
@@ -300,6 +301,10 @@ class Membership:
         """What a peer says it trains on, unless that can't be."""
         if holds is None or holds.num_shares != len(self._shares) or not 0 <= holds.share < len(self._shares):
             return None
+        others = (self._members[peer].allotment for peer in self._shares[holds.share].holders)
+        cursors = (each.cursor for each in others if each and each.pass_number == holds.pass_number)
+        if self._checks_claims and any(cursor >= holds.cursor for cursor in cursors):
+            return None  # from an old checkpoint: another learner has continued the share
         possible = 0 <= holds.cursor <= CURSOR_MAX and 0 <= holds.pass_number <= PASSES_MAX
         return holds if possible else None
 

@@ -8,10 +8,10 @@ control connection inside a signed `Envelope`. Bulk bytes never travel in either
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
 
-from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, PeerId, RunId, Seq, Term, Version
+from geo_diloco.manifest import OPTIONAL, BootId, BranchId, Digest, FragmentId, PeerId, RunId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended, Changes, Stretch
 from geo_diloco.protocol.election.ballots import Ballot, Elector, Opened, SignedVote
 
@@ -23,6 +23,23 @@ class BlobRef:
     digest: Digest
     size: int
     """Bytes."""
+
+
+class ShareCursor(NamedTuple):
+    """How far a leased share has been read."""
+
+    number: int
+    """epoch * leased_shares + share."""
+    cursor: int
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """New rows of the lease table (`shares/table.py`)."""
+
+    holder: PeerId | None
+    """None for shares that are finished or given back."""
+    shares: tuple[ShareCursor, ...]
 
 
 # ---- the chain -------------------------------------------------------------------------------------------------
@@ -144,6 +161,16 @@ class Commit:
     """Run-wide tokens merged so far: floor(sum_p N_p * tokens_p / sum_p N_p)."""
     progress: float
     """Share of the run done, in [0, 1]: the largest share of any stop limit; 0 without one."""
+    leases: tuple[Lease, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class LeaseChange:
+    """Changes to the lease table that cannot wait for the next commit."""
+
+    kind: Literal["leases"] = "leases"
+    header: EntryHeader
+    leases: tuple[Lease, ...]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -195,7 +222,7 @@ class Reform:
     roster: tuple[Elector, ...]
 
 
-Entry = Found | Open | RosterChange | Commit | Record | Amendment | Reform | Finished
+Entry = Found | Open | RosterChange | Commit | LeaseChange | Record | Amendment | Reform | Finished
 
 
 # ---- control messages ------------------------------------------------------------------------------------------
@@ -359,7 +386,39 @@ class Durable:
     digest: Digest
 
 
-Message = Hello | Welcome | Progress | RoundOpen | Sampled | Contribution | Decision | Durable | Goodbye | Ballot
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ShareReport:
+    """Learner to syncer: the cursors that moved since its last report on this connection. Idempotent."""
+
+    kind: Literal["share_report"] = "share_report"
+    shares: tuple[ShareCursor, ...]
+    wanted: int
+    """How many shares it wants to hold; 0 if it reads none."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ShareGrant:
+    """Syncer to learner: all shares that it holds as of the durable entry `seq`."""
+
+    kind: Literal["share_grant"] = "share_grant"
+    seq: Seq
+    shares: tuple[ShareCursor, ...]
+
+
+Message = (
+    Hello
+    | Welcome
+    | Progress
+    | RoundOpen
+    | Sampled
+    | Contribution
+    | Decision
+    | Durable
+    | Goodbye
+    | ShareReport
+    | ShareGrant
+    | Ballot
+)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

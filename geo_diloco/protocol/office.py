@@ -22,6 +22,8 @@ class Office:
     term: Term
     address: str
     wire_version: int
+    checks_claims: bool
+    """Refuse a learner's claim to an allotment that another learner has continued."""
     gate: Callable[[bool], str | None]
     """Why no entry may be appended now (given True: no roster change); none if one may, and then it will be."""
 

@@ -55,6 +55,7 @@ from geo_diloco.protocol.events import (
     SampleTaken,
     Saved,
     Sealed,
+    SharesRead,
     Sighted,
     SnapshotKept,
     SnapshotLoaded,
@@ -120,9 +121,20 @@ class Peer:
             remembers=None if seat.may_serve else peer,
             gain_max=rules.outer.gain_max,
         )
-        self._learner = Learner(peer, rules, self.ledger) if role == "learner" else None
+        self._learner = (
+            Learner(peer, rules, self.ledger, saves_allotment=seat.saves_allotment) if role == "learner" else None
+        )
         self._session = Session(facts, layout_digest, self._chain, self._learner, wire_version)
-        self._serving = Serving(peer, boot, run, rules, self._chain, address=facts.address, wire_version=wire_version)
+        self._serving = Serving(
+            peer,
+            boot,
+            run,
+            rules,
+            self._chain,
+            address=facts.address,
+            wire_version=wire_version,
+            checks_claims=seat.saves_allotment,
+        )
         self._rules = rules
         self._leaving_until: MonoMs | None = None
         self._told_finished = False
@@ -198,7 +210,10 @@ class Peer:
     def handle(self, event: Event, now: MonoMs) -> list[Effect]:
         effects = self._carry_out(self._route(event, now), now)
         effects += self._carry_out(self._serving.advance(now), now)
-        return effects + self._session.advance(now) + self._finish() + self._leave(now)
+        effects += self._session.advance(now)
+        if self._learner is not None:
+            effects += self._learner.update_loader()
+        return effects + self._finish() + self._leave(now)
 
     # -- routing --------------------------------------------------------------------------------------------------
 
@@ -409,6 +424,8 @@ def _learner_event(learner: Learner, event: Event, now: MonoMs) -> list[Effect]:
     match event:
         case Resumed():
             return learner.resumed(event)
+        case SharesRead():
+            return learner.shares_read(event, now)
         case StepDone():
             return learner.step_done(event, now)
         case SampleTaken():

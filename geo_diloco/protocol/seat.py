@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from geo_diloco.manifest import BootId, PeerId, RunRules
+from geo_diloco.manifest import OPTIONAL, BootId, PeerId, RunRules
 from geo_diloco.protocol.election.ballots import PeerBoot, VoteRecord
 from geo_diloco.protocol.election.books import ElectionRules, Myself
 from geo_diloco.protocol.election.machine import Election
@@ -43,6 +43,9 @@ class Seat:
     entries_kept: int = ENTRIES_KEPT
     """How many entries stay in memory for a way back once snapshots contain them; each participant of a commit counts
     for one."""
+    saves_allotment: bool = field(default=False, metadata=OPTIONAL)
+    """Without leased shares: checkpoints hold the allotment, and a syncer refuses an outdated claim to one. Off in
+    the simulators and in tapes that were recorded without it."""
 
 
 def election_of(peer: PeerId, boot: BootId, rules: RunRules, seat: Seat, address: str) -> Election:

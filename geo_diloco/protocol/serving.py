@@ -35,10 +35,20 @@ class Serving:
     """The terms of one process. `syncer` is there from the votes (or the founding) to the end of the term."""
 
     def __init__(
-        self, peer: PeerId, boot: BootId, run: RunId, rules: RunRules, chain: Chain, *, address: str, wire_version: int
+        self,
+        peer: PeerId,
+        boot: BootId,
+        run: RunId,
+        rules: RunRules,
+        chain: Chain,
+        *,
+        address: str,
+        wire_version: int,
+        checks_claims: bool,
     ) -> None:
         self._peer, self._boot, self._run, self._rules = peer, boot, run, rules
         self._chain = chain
+        self._checks_claims = checks_claims
         self._address, self._wire_version = address, wire_version
         self.syncer: Syncer | None = None
         self.founding: FoundRun | None = None
@@ -94,6 +104,7 @@ class Serving:
             term=term,
             address=self._address,
             wire_version=self._wire_version,
+            checks_claims=self._checks_claims,
             gate=lambda roster: self._chain.election.begin_append(term, self._now, roster=roster),
         )
         return Syncer(office, rules_at(self._rules, ledger.amended), ledger)

@@ -12,7 +12,7 @@ from geo_diloco.protocol.effects import CloseConnection, Effect, Note, RefusedFo
 from geo_diloco.protocol.election.ballots import Refuse
 from geo_diloco.protocol.events import Received
 from geo_diloco.protocol.learner import Learner
-from geo_diloco.protocol.messages import Decision, Durable, Goodbye, Hello, Message, RoundOpen, Welcome
+from geo_diloco.protocol.messages import Decision, Durable, Goodbye, Hello, Message, RoundOpen, ShareGrant, Welcome
 from geo_diloco.protocol.seat import HelloFacts
 
 HELLO_MS = 5_000
@@ -82,7 +82,8 @@ class Session:
         """Say Goodbye, so that nobody waits for us."""
         if self.syncer is None:
             return []
-        return [self._send(self.syncer, Goodbye(reason="leaving")), CloseConnection(self.syncer, "leaving")]
+        report = [] if self._learner is None else self._learner.report_shares()
+        return [*report, self._send(self.syncer, Goodbye(reason="leaving")), CloseConnection(self.syncer, "leaving")]
 
     # -- messages -------------------------------------------------------------------------------------------------
 
@@ -142,6 +143,8 @@ class Session:
                 return self._chain.durable(message.seq, message.digest)
             case RoundOpen():
                 return [] if learner is None else [*learner.round_open(message)]
+            case ShareGrant():
+                return [] if learner is None else [*learner.shares_granted(message)]
             case Decision():
                 return [] if learner is None else [*learner.decision(message)]
             case _:

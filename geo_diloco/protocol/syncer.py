@@ -10,6 +10,8 @@ go on meanwhile; entries are sealed one at a time, because each names the one be
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules, Seq, Term
 from geo_diloco.protocol.amending import Amending
 from geo_diloco.protocol.amendments import stretch_of
@@ -42,18 +44,21 @@ from geo_diloco.protocol.messages import (
     Finished,
     Goodbye,
     Hello,
+    LeaseChange,
     Message,
     Open,
     Progress,
     Record,
     RosterChange,
     Sampled,
+    ShareReport,
     Welcome,
 )
 from geo_diloco.protocol.office import Office
 from geo_diloco.protocol.open_rounds import OpenRounds
 from geo_diloco.protocol.rounds import Round, commit_of, participants_of
 from geo_diloco.protocol.sealing import Make, Sealing, always
+from geo_diloco.protocol.shares.allocator import ShareAllocator
 from geo_diloco.protocol.status import LearnerStatus, RoundStatus, Waiting
 from geo_diloco.protocol.winding import StopRule
 
@@ -66,7 +71,9 @@ class Syncer:
         self._office, self._rules = office, rules
         self._sync = rules.sync
         self._ledger = ledger
-        self._membership = Membership(rules.num_shares)
+        self._membership = Membership(rules.num_shares, checks_claims=office.checks_claims)
+        self._now = MonoMs(0)
+        self._shares = ShareAllocator(rules.leased_shares, ledger.leases)
         self._holdings = Holdings(ledger, rules.sync)
         self._crediting = Crediting(rules, ledger, self._membership)
         self._rounds = OpenRounds(rules, ledger, self._membership, self._holdings, self._crediting)
@@ -144,6 +151,7 @@ class Syncer:
         self._measuring.begin(now)
         self._crediting.begin(away_ms=away_ms)
         self._holdings.begin()
+        self._shares.begin(now)
         self._rounds.begin(now)
 
     def end(self, reason: str) -> list[Effect]:
@@ -166,11 +174,14 @@ class Syncer:
 
     def tell_all(self, durable: Durable) -> list[Effect]:
         self._durable = durable
-        return [self._send(member.peer, durable) for member in self._membership.connected()]
+        effects: list[Effect] = [self._send(member.peer, durable) for member in self._membership.connected()]
+        return effects + [self._send(peer, grant) for peer, grant in self._shares.durable(durable.seq)]
 
     def stop(self) -> None:
         """This process leaves or hands over: nothing new is opened or closed, what is being merged is committed."""
         self._draining = True
+        if self._shares.has_changes and self._ledger.finished is None:
+            self._draft(self._lease_change)
 
     def resume(self) -> None:
         """Nobody took over."""
@@ -182,6 +193,7 @@ class Syncer:
 
     def advance(self, now: MonoMs) -> list[Effect]:
         """Look at everything once; called after every event."""
+        self._now = now
         effects: list[Effect] = []
         if self._serving and self._ledger.finished is None:
             for peer in self._membership.forget_away(now):
@@ -195,6 +207,8 @@ class Syncer:
                 effects += self._rounds.open_due(now) if self._stop.reason is None else []
                 effects += self._rounds.close_due(now, ending=self._stop.reason)
                 effects += self._evaluate(now) + self._wind_up()
+                if self._shares.deadline is not None and now >= self._shares.deadline and self._sealing.idle():
+                    self._draft(self._lease_change)
         self.deadline = self._next_deadline(now)
         return effects
 
@@ -207,6 +221,7 @@ class Syncer:
             return None
         waits: list[int | None] = [self._measuring.deadline, self._membership.away_until(), self._stop.deadline]
         waits += self._rounds.waits(now, is_ending=self._stop.reason is not None)
+        waits.append(self._shares.deadline)
         known = [wait for wait in waits if wait is not None and wait > now]
         return MonoMs(min(known)) if known else None
 
@@ -214,6 +229,9 @@ class Syncer:
 
     def _draft(self, make: Make) -> None:
         self._sealing.draft(make, lambda: self._office.gate(False))
+
+    def _lease_change(self, header: EntryHeader) -> Entry:
+        return LeaseChange(header=header, leases=self._shares.flush(header.seq, self._now))
 
     def sealed(self, event: Sealed, now: MonoMs) -> list[Effect]:
         """An entry of this term is on disk, and the election has taken it in."""
@@ -246,7 +264,10 @@ class Syncer:
                 if not member.trains:
                     return [self._refuse(sender, "unexpected", "said in Hello that it does not train")]
                 return self._holdings.announced(sender, message)
+            case ShareReport() if member.trains and self._rules.leased_shares:
+                self._shares.report(sender, message, now)
             case Goodbye():
+                self._shares.left(sender, now)
                 self._membership.left(sender, now)
                 return self._holdings.left(sender)
             case _:
@@ -255,6 +276,7 @@ class Syncer:
 
     def disconnected(self, peer: PeerId, now: MonoMs) -> list[Effect]:
         self._membership.disconnected(peer, now)
+        self._shares.disconnected(peer, now)
         return []
 
     def _send(self, to: PeerId, message: Message) -> Send:
@@ -274,6 +296,7 @@ class Syncer:
             detail = f"layout {hello.layout_digest[:12]}, this run has {self._ledger.layout_digest[:12]}"
             return [self._refuse(sender, "layout", detail), CloseConnection(sender, detail)]
         self._crediting.met(sender, now)
+        self._shares.disconnected(sender, now)  # it asks for shares anew after every Welcome
         member = self._membership.hello(sender, event.boot, hello, now)
         effects = self._holdings.drop_forgotten(sender, hello.undecided)
         merged_until = self._holdings.merged_or_merging(sender)
@@ -315,7 +338,8 @@ class Syncer:
             tokens_total = ledger.tokens_total(round_.fragment, more=more)
             # The first commit of a term may come before anybody's step time, and so before its minutes have begun.
             progress = max(ledger.progress, self._stop.progress(tokens_total, ledger.num_commits + 1, now))
-            return commit_of(round_, merged, header, tokens_total=tokens_total, progress=progress)
+            commit = commit_of(round_, merged, header, tokens_total=tokens_total, progress=progress)
+            return replace(commit, leases=self._shares.flush(header.seq, self._now))
 
         return make
 
@@ -354,9 +378,12 @@ class Syncer:
     # -- for people -----------------------------------------------------------------------------------------------
 
     def learner_status(self, now: MonoMs) -> tuple[LearnerStatus, ...]:
-        return tuple(
+        learners = tuple(
             member.status(self._doing(member.peer, now), now) for member in self._membership.all() if member.trains
         )
+        if not self._rules.leased_shares:
+            return learners
+        return tuple(replace(each, share=self._shares.current_share(each.peer)) for each in learners)
 
     def _doing(self, peer: PeerId, now: MonoMs) -> str:
         member = self._membership[peer]

@@ -166,7 +166,8 @@ class Process:
         accounts, disk = checkpoint.accounts, self.disk
         self._begin(accounts.resume_at)
         lost_steps, lost_tokens = disk.steps_at_death - accounts.step, disk.tokens_at_death - accounts.tokens
-        self.handle(Resumed(accounts.step, accounts.tokens, accounts.accounts, max(0, lost_steps), lost_tokens))
+        resumed = Resumed(accounts.step, accounts.tokens, accounts.accounts, max(0, lost_steps), lost_tokens)
+        self.handle(replace(resumed, holds=accounts.holds, shares=accounts.shares))
         assert self.learn is not None
         self.learn.resume(checkpoint)
 

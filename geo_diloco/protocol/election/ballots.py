@@ -128,7 +128,7 @@ class Amends:
     changes: Changes
 
 
-EntryKind = Literal["found", "open", "commit", "roster", "reform", "amendment", "record", "finished"]
+EntryKind = Literal["found", "open", "commit", "leases", "roster", "reform", "amendment", "record", "finished"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -1,0 +1,193 @@
+"""Batches from leased shares: read ahead on a background thread, and report to the core what training has taken."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Generator
+from contextlib import closing
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from geo_diloco.errors import DataError
+from geo_diloco.manifest import DataSpec
+from geo_diloco.observability import EventLog
+from geo_diloco.protocol.effects import ReadShares
+from geo_diloco.protocol.events import SharesRead
+from geo_diloco.protocol.messages import ShareCursor
+from geo_diloco.protocol.shares.table import END
+from geo_diloco.runtime.driver import Driver
+
+PREFETCH_BATCHES = 8
+GRANT_WAIT_S = 10.0
+"""How long a connected learner without shares waits before it reads data that is not leased to it."""
+POLL_S = 0.1
+CLOSE_S = 1.0
+_UNLEASED = -1
+"""Stands for the share that is read without a lease."""
+
+
+class SequenceSource(Protocol):
+    def sequences(self, share: int, epoch: int, cursor: int) -> Generator[tuple[NDArray[Any], int], None, None]:
+        """The sequences of a share from `cursor` on, each with the cursor after it. May block."""
+
+
+class _Item(NamedTuple):
+    number: int
+    cursor: int
+    tokens: NDArray[Any] | None
+    """None marks the end of the share."""
+
+
+class LeasedBatches:
+    """A learner's data loader. Made by `open` on the node's loop; `next_batch` and `close` are for other threads."""
+
+    def __init__(self, driver: Driver, source: SequenceSource, spec: DataSpec, log: EventLog) -> None:
+        self._driver, self._source, self._spec, self._log = driver, source, spec, log
+        self._loop = asyncio.get_running_loop()
+        self._changed = threading.Condition()
+        """Guards everything below."""
+        self._taken: dict[int, int] = {}
+        """For each leased share, the cursor up to which training has taken it."""
+        self._queued: dict[int, int] = {}
+        """For each share to read, the cursor up to which it has been queued."""
+        self._queue: deque[_Item] = deque()
+        self._unreported: dict[int, int] = {}
+        self._is_connected = True
+        self._is_closed = False
+        self._failure: Exception | None = None
+        self._thread = threading.Thread(target=self._prefetch, name="geo_diloco data", daemon=True)
+
+    @classmethod
+    async def open(cls, driver: Driver, source: SequenceSource, spec: DataSpec, log: EventLog) -> LeasedBatches:
+        """Ask for shares and start reading. Once for a driver."""
+        batches = cls(driver, source, spec, log)
+        driver.interpret({ReadShares: batches._set_shares})
+        driver.feed(SharesRead(()))
+        batches._thread.start()
+        return batches
+
+    def next_batch(self, check: Callable[[], None]) -> Tensor:
+        """The next int64 batch [batch_size, sequence_length]. Raises what the source raised.
+
+        `check` is called while waiting for data, and ends the wait by raising.
+        """
+        rows: list[NDArray[Any]] = []
+        with self._changed:
+            while len(rows) < self._spec.batch_size:
+                self._wait_for_item(check)
+                number, cursor, tokens = self._queue.popleft()
+                if number != _UNLEASED:
+                    if not self._unreported:
+                        self._loop.call_soon_threadsafe(self._report)
+                    self._taken[number] = self._unreported[number] = cursor
+                if tokens is not None:
+                    rows.append(tokens)
+                self._changed.notify_all()
+        return torch.from_numpy(np.stack(rows).astype(np.int64, copy=False))
+
+    def close(self) -> None:
+        """Stop reading. A read that is blocked is left to end in the background."""
+        with self._changed:
+            self._is_closed = True
+            self._queue.clear()
+            self._changed.notify_all()
+        self._thread.join(CLOSE_S)
+
+    def _wait_for_item(self, check: Callable[[], None]) -> None:
+        deadline = time.monotonic() + GRANT_WAIT_S
+        while not self._queue:
+            if self._failure is not None:
+                raise self._failure
+            if self._is_closed:
+                raise DataError("this peer has left the run; join it again for more data")
+            is_finished = self._driver.core.ledger.finished is not None
+            if self._next_share() is None and (is_finished or not self._is_connected or time.monotonic() > deadline):
+                if not is_finished:
+                    text = "no leased data is left; training on random shares, which may repeat, until a syncer answers"
+                    self._log.note("data", text, level="warning")
+                self._queued[_UNLEASED] = 0
+                self._changed.notify_all()
+            if not self._changed.wait(POLL_S):
+                check()
+
+    # ---- the node's loop
+
+    def _set_shares(self, effect: ReadShares) -> None:
+        with self._changed:
+            self._is_connected = effect.connected
+            if effect.shares or _UNLEASED not in self._queued:
+                self._taken = {n: max(cursor, self._taken.get(n, 0)) for n, cursor in effect.shares}
+                self._queued = {n: max(cursor, self._queued.get(n, 0)) for n, cursor in self._taken.items()}
+                self._queue = deque(item for item in self._queue if item.cursor > self._taken.get(item.number, END))
+            self._changed.notify_all()
+
+    def _report(self) -> None:
+        with self._changed:
+            taken, self._unreported = self._unreported, {}
+        self._driver.feed(SharesRead(tuple(ShareCursor(*each) for each in taken.items())))
+
+    # ---- the background thread
+
+    def _next_share(self) -> ShareCursor | None:
+        return min((ShareCursor(n, cursor) for n, cursor in self._queued.items() if cursor < END), default=None)
+
+    def _prefetch(self) -> None:
+        try:
+            self._read_shares()
+        except Exception as exc:  # raised again on the training thread
+            with self._changed:
+                self._failure = exc
+                self._changed.notify_all()
+
+    def _read_shares(self) -> None:
+        num_shares, epoch = self._spec.leased_shares, 0
+        spare = random.Random().randrange(num_shares)
+        empty: set[int] = set()
+        while len(empty) < num_shares:
+            with self._changed:
+                while (start := self._next_share()) is None and not self._is_closed:
+                    self._changed.wait()
+                if start is None or self._is_closed:
+                    return
+            if start.number == _UNLEASED:
+                share = spare = (spare + 1) % num_shares
+            else:
+                epoch, share = divmod(start.number, num_shares)
+            if self._read_share(start, share, epoch):
+                empty.clear()
+            elif start.cursor == 0:
+                empty.add(share)
+        raise DataError(
+            f"no share of the corpus has a sequence of data.sequence_length = {self._spec.sequence_length} tokens; "
+            "shorten the sequences or add data"
+        )
+
+    def _read_share(self, start: ShareCursor, share: int, epoch: int) -> bool:
+        """Queue a share until it ends or is taken away. Returns whether it had a sequence."""
+        number, previous = start
+        with closing(self._source.sequences(share, epoch, previous)) as sequences:
+            for tokens, cursor in sequences:
+                if not self._put(_Item(number, cursor, tokens), previous):
+                    return True
+                previous = cursor
+        self._put(_Item(number, 0 if number == _UNLEASED else END, None), previous)
+        return previous != start.cursor
+
+    def _put(self, item: _Item, previous: int) -> bool:
+        with self._changed:
+            while not self._is_closed and self._queued.get(item.number) == previous:
+                if len(self._queue) < PREFETCH_BATCHES * self._spec.batch_size:
+                    self._queue.append(item)
+                    self._queued[item.number] = item.cursor
+                    self._changed.notify_all()
+                    return True
+                self._changed.wait()
+        return False

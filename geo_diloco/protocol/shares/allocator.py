@@ -1,0 +1,159 @@
+"""The syncer's side of leases: record cursors, take shares back and grant them.
+
+Changes go onto the chain with the next commit, or in a `LeaseChange` entry if they cannot wait. A learner hears of a
+grant only when its entry is durable, so no later syncer grants the same share again.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from geo_diloco.manifest import MonoMs, PeerId, Seq
+from geo_diloco.protocol.membership import AWAY_MS
+from geo_diloco.protocol.messages import Lease, ShareCursor, ShareGrant, ShareReport
+from geo_diloco.protocol.shares.table import END, HELD_MAX, ROWS_MAX, LeaseTable
+
+IDLE_MS = 600_000
+"""Leases of a connected learner expire when it has reported nothing for this long."""
+ENTRY_INTERVAL_MS = 250
+"""Least time between `LeaseChange` entries."""
+SCALE_DOWN_MAX = 16
+"""On a small corpus a request is divided by at most this, which leaves a learner a few seconds of data."""
+
+
+class ShareAllocator:
+    """Leases during one term. Its table is ahead of the chain by the changes that `flush` has not returned yet."""
+
+    def __init__(self, num_shares: int, table: LeaseTable) -> None:
+        self._num_shares = num_shares
+        self._table = table.copy()
+        self._changed: set[int] = set()
+        self._wanted: dict[PeerId, int] = {}
+        self._total_wanted = 0
+        self._expires: dict[PeerId, int] = {}
+        self._to_tell: set[PeerId] = set()
+        self._grants: dict[PeerId, ShareGrant] = {}
+        """Waiting for their entries to become durable."""
+        self._is_urgent = False
+        self._next_entry_at = MonoMs(0)
+
+    def begin(self, now: MonoMs) -> None:
+        """Service begins. Holders from earlier terms get time to reconnect."""
+        self._expires = {peer: now + AWAY_MS for peer in self._table.by_holder if peer is not None}
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._changed)
+
+    @property
+    def deadline(self) -> MonoMs | None:
+        """When a `LeaseChange` entry is due; None if the changes can wait for a commit."""
+        return self._next_entry_at if self._is_urgent else None
+
+    def current_share(self, peer: PeerId) -> int | None:
+        held = self._table.by_holder.get(peer)
+        return min(held) % self._num_shares if held else None
+
+    def report(self, peer: PeerId, report: ShareReport, now: MonoMs) -> None:
+        """A learner can only advance the cursors of shares that it holds."""
+        table = self._table
+        for number, cursor in report.shares[:HELD_MAX]:
+            if table.holders.get(number) == peer and cursor > table.cursors[number]:
+                self._put(number, cursor, peer)
+        self._expires[peer] = now + IDLE_MS
+        if report.wanted <= 0:
+            return
+        if peer not in self._wanted:
+            self._to_tell.add(peer)
+        self._set_wanted(peer, min(report.wanted, HELD_MAX))
+        self._is_urgent |= peer in self._to_tell or 2 * table.num_held(peer) <= self._quota(peer)
+
+    def disconnected(self, peer: PeerId, now: MonoMs) -> None:
+        """The learner keeps its shares: it may still be training on them."""
+        self._set_wanted(peer, 0)
+        self._to_tell.discard(peer)
+        self._grants.pop(peer, None)
+        expires = self._expires.pop(peer, now)
+        if self._table.num_held(peer):
+            self._expires[peer] = min(expires, now + AWAY_MS)
+            self._is_urgent |= not self._changed.isdisjoint(self._table.by_holder[peer])
+
+    def left(self, peer: PeerId, now: MonoMs) -> None:
+        """The learner said Goodbye, so its cursors are final and its shares are free."""
+        for number, cursor in self._table.held_by(peer):
+            self._put(number, cursor, None)
+        self._is_urgent |= self.has_changes
+        self.disconnected(peer, now)
+
+    def flush(self, seq: Seq, now: MonoMs) -> tuple[Lease, ...]:
+        """Grant shares to learners that run low, and return all changes for entry `seq`."""
+        table = self._table
+        self._refill(now)
+        for peer in sorted(self._to_tell):
+            self._grants[peer] = ShareGrant(seq=seq, shares=table.held_by(peer))
+        changes: dict[PeerId | None, list[ShareCursor]] = {}
+        for number in sorted(self._changed):
+            row = ShareCursor(number, table.cursors.get(number, END))
+            changes.setdefault(table.holders.get(number), []).append(row)
+        self._changed, self._to_tell = set(), set()
+        self._is_urgent, self._next_entry_at = False, MonoMs(now + ENTRY_INTERVAL_MS)
+        return tuple(Lease(holder, tuple(shares)) for holder, shares in changes.items())
+
+    def durable(self, seq: Seq) -> list[tuple[PeerId, ShareGrant]]:
+        """The grants to send now that the chain is durable up to `seq`."""
+        ready = [peer for peer, grant in self._grants.items() if grant.seq <= seq]
+        return [(peer, self._grants.pop(peer)) for peer in ready]
+
+    def _quota(self, peer: PeerId) -> int:
+        """What it asked for, scaled so that all learners together hold about half an epoch at most."""
+        wanted = self._wanted[peer]
+        scaled = wanted * self._num_shares // (2 * self._total_wanted)
+        least = 2 if 2 * len(self._wanted) <= self._num_shares else 1
+        return min(wanted, max(scaled, wanted // SCALE_DOWN_MAX, least))
+
+    def _refill(self, now: MonoMs) -> None:
+        table = self._table
+        quotas = {peer: self._quota(peer) for peer in self._wanted if now < self._expires[peer]}
+        # Deal shares in the order in which they will be needed, so that all learners leave an epoch together.
+        slots = sorted(
+            (place / quota, peer)
+            for peer, quota in quotas.items()
+            if 4 * table.num_held(peer) <= 3 * quota
+            for place in range(table.num_held(peer), quota)
+        )
+        if not slots:
+            return
+        free = deque(sorted(table.by_holder.get(None, ())))
+        absent = [peer for peer, expires in self._expires.items() if expires <= now]
+        expired = deque(sorted(number for peer in absent for number in table.by_holder.get(peer, ())))
+        for _, peer in slots:
+            number = self._next_share(free, expired)
+            if number is None:
+                break
+            previous = table.holders.get(number)
+            if previous is not None and previous in self._wanted:
+                self._to_tell.add(previous)
+            self._put(number, table.cursors.get(number, 0), peer)
+            self._to_tell.add(peer)
+        for peer in absent:
+            if not table.num_held(peer) and peer not in self._wanted:
+                del self._expires[peer]
+
+    def _next_share(self, free: deque[int], expired: deque[int]) -> int | None:
+        """Expired leases are the last shares of their epoch to go: their holder may only be cut off."""
+        is_full = not free and len(self._table.cursors) >= ROWS_MAX
+        number = free[0] if free else self._table.frontier
+        if expired and (is_full or expired[0] // self._num_shares < number // self._num_shares):
+            return expired.popleft()
+        if free:
+            return free.popleft()
+        return None if is_full else number
+
+    def _put(self, number: int, cursor: int, holder: PeerId | None) -> None:
+        self._table.put(number, cursor, holder)
+        self._changed.add(number)
+
+    def _set_wanted(self, peer: PeerId, wanted: int) -> None:
+        self._total_wanted += wanted - self._wanted.pop(peer, 0)
+        if wanted:
+            self._wanted[peer] = wanted
