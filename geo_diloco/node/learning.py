@@ -80,6 +80,7 @@ class Learning:
 
     def __init__(self, parts: LearningParts) -> None:
         self._p = parts
+        self.driver = parts.driver
         self.mailbox = Mailbox(asyncio.get_running_loop(), self.receive)
         self.started = asyncio.Event()
         """Admitted, or the run is over."""

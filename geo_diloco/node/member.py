@@ -168,7 +168,7 @@ class Member:
         self.lobby.log.note(
             "resume", f"going on after step {steps} from this peer's own checkpoint, {lost_steps} steps were lost"
         )
-        return Resumed(steps, tokens, accounts.accounts, lost_steps, lost_tokens)
+        return Resumed(steps, tokens, accounts.accounts, lost_steps, lost_tokens, accounts.holds, accounts.shares)
 
     def _build(self, position: Position, chain: ChainCopy, *, trains: bool) -> Station:
         lobby = self.lobby
