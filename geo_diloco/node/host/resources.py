@@ -1,0 +1,121 @@
+"""Estimates of the memory and disk space that a role needs, and the check against this machine."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+import torch
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ResourceError
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.host.memory import available_memory
+from geo_diloco.node.machine import pick_device
+from geo_diloco.numerics.fragments import Layout
+from geo_diloco.protocol.pruning import SPARE_VERSIONS
+
+__all__ = ["Needs", "Role", "available_memory", "check_resources", "estimate"]
+
+Role = Literal["learner", "follower", "syncer"]
+
+LIBRARY_BYTES = 450_000_000
+"""Python with torch, transformers and hivemind imported."""
+_FRAME_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1.0, "int4": 0.5}
+"""Approximate size of an encoded update, per parameter."""
+_STATE_DISK_BYTES = {"learner": 3 * 16 + 4, "follower": 4 * 4, "syncer": 4 * 8 + 4}
+"""Per parameter: two checkpoints or snapshots, one being written, the one joined with, and the evaluator's file."""
+
+
+@dataclass(frozen=True)
+class Needs:
+    """Estimated peak use of one process."""
+
+    memory_bytes: int
+    disk_bytes: int
+    device_bytes: int = 0
+    """The part of `memory_bytes` that moves to the accelerator, if one is used."""
+
+
+def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig | None = None) -> Needs:
+    """Estimate a role's needs on the CPU. A founder and a standby have the role "syncer"."""
+    count, largest, sync = sum(layout.num_elements), max(layout.num_elements), manifest.sync
+    frames = int(count * _FRAME_BYTES[manifest.codec_down.name])
+    frozen = sum(asset.size for asset in manifest.assets if asset.name.startswith("model/"))
+    host, device = 4 * count + 8 * largest, 0
+    if role == "learner":  # weights, gradients and two AdamW moments
+        device = 16 * count + frozen + _activation_bytes(manifest, layout, config or PeerConfig())
+    elif role == "syncer":  # momentum, residual, recent updates and the evaluator's working set
+        recent = max(1, sync.staleness_max) if sync.late_form == "paper" else 1
+        host += 8 * count + recent * frames + 8 * largest + frozen
+    disk = _STATE_DISK_BYTES[role] * count + (sync.staleness_max + SPARE_VERSIONS) * frames
+    return Needs(LIBRARY_BYTES + host + device, disk + sum(asset.size for asset in manifest.assets), device)
+
+
+def _activation_bytes(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:
+    """Activations and logits of one forward and backward pass. Unknown, and so 0, for a factory's model."""
+    model = manifest.model.config
+    embeddings = [spec.shape for spec in layout.tensors if spec.embedding and len(spec.shape) == 2]
+    if model is None or not embeddings:
+        return 0
+
+    def setting(*keys: str) -> int:
+        return next((value for key in keys if isinstance(value := model.get(key), int) and value > 0), 1)
+
+    vocabulary, width = max(embeddings)
+    # Per token, autograd saves about 1.6 times the inputs and outputs of each matrix that the token passes through.
+    matrices = [spec.shape for spec in layout.tensors if not spec.embedding and len(spec.shape) >= 2]
+    experts = setting("num_experts_per_tok")
+    saved = 1.6 * sum(sum(shape[-2:]) * (experts if len(shape) == 3 else 1) for shape in matrices)
+    if config.activation_checkpointing:
+        layers = setting("num_hidden_layers", "n_layer", "n_layers", "num_layers")
+        saved = saved / layers + layers * width
+    logits = 12 * vocabulary  # log-probabilities and two gradients, in float32
+    sequences = min(config.micro_batch or manifest.data.batch_size, manifest.data.batch_size)
+    return int(sequences * manifest.data.sequence_length * (saved * (4 if config.dtype == "float32" else 3) + logits))
+
+
+def check_resources(
+    manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig, folder: Path, *, allocated_bytes: int = 0
+) -> None:
+    """Raise ResourceError if the role does not fit this machine.
+
+    `allocated_bytes` is the size of the weights that this process already holds; a learner's are on its device. Files
+    in `folder` count towards the disk estimate, so a peer can resume on a disk that it has filled itself.
+    """
+    if not config.resource_check:
+        return
+    needs = estimate(manifest, layout, role, config)
+
+    def require(needed: int, available: int, what: str, remedy: str) -> None:
+        if needed > available:
+            raise ResourceError(
+                f"a {role} of this run ({sum(layout.num_elements):,} parameters) needs about {needed / 1e9:,.2f} GB of "
+                f"{what}, and {available / 1e9:,.2f} GB are available; {remedy}, or try anyway with --no-resource-check"
+            )
+
+    remedy = "free some memory or use a larger machine"
+    frugal = config.model_copy(update={"micro_batch": 1, "activation_checkpointing": True})
+    saving = needs.memory_bytes - estimate(manifest, layout, role, frugal).memory_bytes
+    advice = f"pass --micro-batch 1 --activation-checkpointing to save {saving / 1e9:,.2f} GB" if saving > 0 else remedy
+    available = available_memory() + LIBRARY_BYTES  # the libraries are loaded already
+    if role == "learner" and (device := pick_device(config.device)).type == "cuda":
+        free = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+        require(needs.device_bytes, free, f"memory on {device}", advice)
+        require(needs.memory_bytes - needs.device_bytes, available, "memory", remedy)
+    else:
+        require(needs.memory_bytes, available + allocated_bytes, "memory", advice)
+    require(needs.disk_bytes, _disk_space(folder), f"disk space in {folder}", "free some or choose another --run-dir")
+
+
+def _disk_space(folder: Path) -> int:
+    """Free bytes plus those that the folder occupies. The folder need not exist."""
+    existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+    space = shutil.disk_usage(existing).free
+    for path in folder.rglob("*"):
+        with suppress(OSError):
+            space += path.lstat().st_size
+    return space
