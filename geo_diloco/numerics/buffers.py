@@ -1,0 +1,25 @@
+"""Allocation of fragment-sized vectors."""
+
+from __future__ import annotations
+
+import mmap
+from contextlib import suppress
+
+import torch
+from torch import Tensor
+
+_MAPPED_BYTES_MIN = 1 << 20
+
+
+def zero_vector(num_elements: int) -> Tensor:
+    """Return a float32 CPU vector of zeros whose memory goes back to the system when it is freed.
+
+    glibc serves blocks of up to 32 MB from per-thread heaps, where freed fragments stay resident. Large vectors get a
+    mapping of their own instead, which also takes no memory until it is written.
+    """
+    if 4 * num_elements < _MAPPED_BYTES_MIN:
+        return torch.zeros(num_elements, dtype=torch.float32, device="cpu")
+    pages = mmap.mmap(-1, 4 * num_elements, flags=mmap.MAP_PRIVATE)
+    with suppress(AttributeError, OSError):  # Linux only; saves most page faults
+        pages.madvise(mmap.MADV_HUGEPAGE)
+    return torch.frombuffer(pages, dtype=torch.float32)
