@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import subprocess
 import sys
@@ -94,3 +95,20 @@ for folder in map(Path, sys.argv[1:]):
 
 def test_a_new_wire_version_leaves_stored_data_valid(root: Path) -> None:
     subprocess.run([sys.executable, "-c", WITH_NEXT_WIRE_VERSION, *(root / role for role in ROLES)], check=True)
+
+
+def test_a_full_restart_continues_the_data(root: Path) -> None:
+    def train() -> set[bytes]:
+        with (
+            geo_diloco.found(root / "founder", port=PORT) as founder,
+            geo_diloco.join(founder.invite, run_dir=root / "learner", elector=False) as peer,
+        ):
+            model = peer.build_model()
+            learner = peer.learner(model, torch.optim.AdamW(model.parameters()))
+            seen = set()
+            for batch in itertools.islice(peer.data(), 10):
+                seen.add(batch.numpy().tobytes())
+                learner.step(batch.numel())
+            return seen
+
+    assert len(train() | train()) == 20

@@ -112,6 +112,7 @@ class LeasedBatches:
             if self._next_share() is None and (is_finished or not self._is_connected or time.monotonic() > deadline):
                 if not is_finished:
                     text = "no leased data is left; training on random shares, which may repeat, until a syncer answers"
+                    self._log.forget("data")
                     self._log.note("data", text, level="warning")
                 self._queued[_UNLEASED] = 0
                 self._changed.notify_all()

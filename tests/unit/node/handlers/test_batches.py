@@ -1,0 +1,125 @@
+"""The data loader on a real driver and learner core. The test plays the syncer."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Iterator
+
+import numpy as np
+import pytest
+import torch
+
+from geo_diloco.errors import DataError
+from geo_diloco.manifest import DataSpec, Seq
+from geo_diloco.node.handlers import batches
+from geo_diloco.node.thread import NodeThread
+from geo_diloco.observability import EventLog
+from geo_diloco.protocol.effects import PersistAccounts
+from geo_diloco.protocol.events import Disconnected, Event, Received, Saved
+from geo_diloco.protocol.messages import ShareCursor, ShareGrant
+from geo_diloco.protocol.shares.table import END
+from geo_diloco.runtime.driver import Driver
+from tests.support.chains import FOUNDER, FOUNDER_BOOT
+from tests.support.single import begun
+
+
+class Loader:
+    """Four shares whose sequences are [epoch, share, index], in batches of two."""
+
+    def __init__(self) -> None:
+        self.lengths = [3, 0, 10**9, 10**9]
+        self.num_read = 0
+        self.is_full = threading.Event()
+        self.saves: list[PersistAccounts] = []
+        self.seq = itertools.count()
+        self.thread = NodeThread("test")
+        self.batches = self.thread.wait(self._open())
+
+    async def _open(self) -> batches.LeasedBatches:
+        self.driver = Driver(begun()[0].core, log=EventLog())
+        self.driver.interpret({PersistAccounts: self.saves.append})
+        return await batches.LeasedBatches.open(self.driver, self, DataSpec(batch_size=2, leased_shares=4), EventLog())
+
+    def sequences(self, share: int, epoch: int, cursor: int) -> Iterator[tuple[np.ndarray, int]]:
+        if self.lengths[share] < 0:
+            raise DataError("unreadable")
+        for index in range(cursor, self.lengths[share]):
+            self.num_read += 1
+            if self.num_read > 2 * batches.PREFETCH_BATCHES:
+                self.is_full.set()
+            yield np.array([epoch, share, index], dtype=np.uint16), index + 1
+
+    def feed(self, event: Event) -> None:
+        async def on_loop() -> None:
+            self.driver.feed(event)
+
+        self.thread.wait(on_loop())
+
+    def grant(self, cursors: dict[int, int]) -> None:
+        grant = ShareGrant(seq=Seq(next(self.seq)), shares=tuple(ShareCursor(*each) for each in cursors.items()))
+        ledger = self.driver.core.ledger
+        self.feed(Received(FOUNDER, ledger.branch, ledger.term, FOUNDER_BOOT, grant))
+
+    def take(self) -> list[list[int]]:
+        batch = self.batches.next_batch(lambda: None)
+        assert batch.dtype == torch.int64
+        return batch.tolist()
+
+
+@pytest.fixture
+def loader() -> Iterator[Loader]:
+    made = Loader()
+    yield made
+    made.batches.close()
+    made.thread.stop()
+
+
+def test_batches_span_shares_and_a_checkpoint_counts_only_what_was_taken(loader: Loader) -> None:
+    loader.grant({0: 2, 1: 0, 6: 0})
+    assert loader.take() == [[0, 0, 2], [1, 2, 0]]
+    assert loader.is_full.wait(60)
+    loader.feed(Saved(1, 1, 6))
+    assert dict(loader.saves[0].shares) == {0: END, 1: END, 6: 1}
+    assert loader.num_read <= 2 * batches.PREFETCH_BATCHES + 3
+
+
+def test_prefetched_data_of_a_revoked_share_is_dropped(loader: Loader) -> None:
+    loader.grant({2: 0})
+    assert loader.is_full.wait(60)
+    loader.grant({3: 5})
+    assert loader.take() == [[0, 3, 5], [0, 3, 6]]
+    loader.grant({3: 5})
+    assert loader.take() == [[0, 3, 7], [0, 3, 8]]
+
+
+def test_training_goes_on_without_a_syncer(loader: Loader, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "GRANT_WAIT_S", 1e9)
+    loader.lengths = [2, 0, 2, 2]
+    loader.grant({0: 0})
+    loader.feed(Disconnected(FOUNDER, "cut"))
+    assert loader.take() == [[0, 0, 0], [0, 0, 1]]
+    assert {loader.take()[0][1] for _ in range(3)} == {0, 2, 3}
+
+
+def test_a_late_grant_ends_the_unleased_data(loader: Loader, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "GRANT_WAIT_S", 0)
+    loader.take()
+    loader.grant({11: 4})
+    assert loader.take() == [[2, 3, 4], [2, 3, 5]]
+
+
+@pytest.mark.parametrize(("length", "text"), [(0, "no share of the corpus has a sequence"), (-1, "unreadable")])
+def test_unusable_data_is_an_error_on_the_training_thread(loader: Loader, length: int, text: str) -> None:
+    loader.lengths = [length] * 4
+    loader.grant(dict.fromkeys(range(4), 0))
+    with pytest.raises(DataError, match=text):
+        loader.take()
+
+
+def test_a_wait_for_shares_can_be_interrupted(loader: Loader) -> None:
+    def check() -> None:
+        raise SystemExit
+
+    with pytest.raises(SystemExit):
+        loader.batches.next_batch(check)
