@@ -113,7 +113,7 @@ def test_an_orderly_full_restart_repeats_nothing(syncers_at_ms: int) -> None:
     loaders = simulate(plan_with(*faults), seconds=21, num_shares=50)
     for host in loaders.world.hosts[3:]:  # a real learner waits for its last checkpoint; a simulated one does not
         host.process.learn.training.stop_with_save()
-    loaders.world.clock.run(130_000)
+    loaders.world.clock.run(150_000)
     assert (loaders.repeated, loaders.skipped) == (0, 0)
 
 

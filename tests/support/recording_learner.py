@@ -32,7 +32,7 @@ def main(invite: str, run_dir: str, record: str, pace_ms: str) -> None:
     with (
         Path(record).open("ab", buffering=0) as file,
         geo_diloco.join(
-            invite, run_dir=run_dir, threads=1, pace_ms=int(pace_ms), elector=False, save_every_s=1
+            invite, run_dir=run_dir, threads=1, pace_ms=int(pace_ms), elector=False
         ) as peer,
     ):
         epochs = watch_epochs(peer.manifest.data.leased_shares, Path(record).with_name("epoch"))
