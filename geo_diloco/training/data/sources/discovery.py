@@ -1,0 +1,150 @@
+"""Lists a source, selects its data files and probes them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+from itertools import groupby
+
+from geo_diloco.errors import DataError
+from geo_diloco.manifest import DataSpec
+from geo_diloco.training.data.sources.files import Corpus, DataFile, Notes, check_encoding, printable
+from geo_diloco.training.data.sources.formats import Context
+from geo_diloco.training.data.sources.formats.fields import NoTextError
+from geo_diloco.training.data.sources.location import Location
+from geo_diloco.training.data.sources.probing import probe
+from geo_diloco.training.data.sources.selection import is_hidden, parse_name, select
+from geo_diloco.training.data.sources.splits import Splits
+from geo_diloco.training.data.sources.stores import matching, split_glob
+from geo_diloco.training.data.sources.streams import Opener
+
+_THREADS = 16
+_SAMPLE_ABOVE = 64
+_SAMPLE_FILES = 16
+
+
+def discover(location: Location, spec: DataSpec, *, vocabulary: int | None = None) -> Corpus:
+    """The data files of a source, sorted by name. Raises DataError.
+
+    If `location` is a local folder that stands in for `spec.source`, the glob of `spec.source` applies to it.
+    `vocabulary` is the number of token ids that the model accepts.
+    """
+    try:
+        check_encoding(spec.encoding or "utf-8")
+    except ValueError as error:
+        raise DataError(f'data.encoding: {error}; use a name such as "cp1252" or "shift_jis"') from error
+    notes = Notes()
+    with closing(Opener(location)) as opener:
+        context = Context(opener, spec, vocabulary, notes)
+        files, pattern = _list(context)
+        heldout: list[DataFile] = []
+        if location.store.single and len(files) == 1:
+            train, name = files, parse_name(files[0].path)
+            if (split := Splits([]).of(name.stem, prose=name.format == "text")) != "train":
+                notes.add(files[0].path, f"named like a {split} split, but trained on: the source is this one file")
+        else:
+            train, heldout = select(files, notes, pattern=pattern)
+        train, heldout = _resolve(context, train), _resolve(context, heldout)
+    if not train:
+        reasons = "; ".join(notes.lines()) or "no files found"
+        raise DataError(
+            f"{printable(location.source)}: no training data ({reasons}); name a file, folder or glob with text, JSON, "
+            "JSON Lines, CSV, Parquet, Arrow or token files"
+        )
+    return Corpus(location.root, train, heldout, notes.lines())
+
+
+def _list(context: Context) -> tuple[list[DataFile], str]:
+    """The files with zip archives expanded, and the glob that selected them."""
+    location, notes = context.opener.location, context.notes
+    try:
+        sizes = location.store.list(notes)
+    except (OSError, ValueError) as error:
+        where, cause = getattr(error, "filename", None) or location.source, getattr(error, "strerror", None) or error
+        raise DataError(printable(f"{where}: {cause}; check the path or URL and your access to it")) from error
+    pattern, inherited = split_glob(location.source)[1], split_glob(context.spec.source)[1]
+    if inherited and not (pattern or location.remote or location.store.single):
+        if matches := matching(sizes, inherited):
+            for name in sizes.keys() - matches.keys():
+                notes.add(name, f"left out: does not match {inherited!r} of data.source")
+            sizes, pattern = matches, inherited
+        else:
+            notes.add(location.source, f"nothing matches {inherited!r} of data.source, reading the whole folder")
+    files = []
+    for name, size in sorted(sizes.items()):
+        try:
+            file = DataFile(name=name, size=size, extent=size, weight=size)
+        except ValueError:
+            notes.add(name, "left out: the name is not a relative path in UTF-8; rename the file")
+            continue
+        if not name.lower().endswith(".zip") or is_hidden(name):
+            files.append(file)
+            continue
+        with context.opener.reporting(file):
+            members = {m.filename: m.file_size for m in context.opener.archive(file).infolist() if not m.is_dir()}
+        files += [file.replace(member=member, extent=count, weight=count) for member, count in sorted(members.items())]
+    return files, pattern
+
+
+def _resolve(context: Context, files: list[DataFile]) -> list[DataFile]:
+    sizes: Counter[str] = Counter()
+    groups: dict[tuple[str, str], list[DataFile]] = {}
+    for file in files:
+        suffix = parse_name(file.path).suffix
+        sizes[suffix] += file.extent
+        groups.setdefault((suffix, suffix and file.name.rpartition(".")[2]), []).append(file)
+    resolved = []
+    for (suffix, _), group in groups.items():
+        # Small JSON and CSV files beside a corpus in another format are often labels or statistics.
+        optional = suffix in ("json", "csv", "tsv") and sizes[suffix] * 4 < sizes.total()
+        method = _probe_remote if context.opener.location.remote else _probe_each
+        resolved += method(context, group, optional)
+    return sorted(resolved, key=lambda file: file.path)
+
+
+def _probe_each(context: Context, files: list[DataFile], optional: bool) -> list[DataFile]:
+    resolved = []
+    for file in files:
+        try:
+            found = probe(context, file)
+        except DataError as error:
+            if not (optional and isinstance(error.__cause__, NoTextError)):
+                raise
+            context.notes.add(file.path, "left out: no text column (see data.text_field)")
+            continue
+        if found.extent:
+            resolved.append(found)
+        else:
+            context.notes.add(file.path, "left out: empty")
+    return resolved
+
+
+def _probe_remote(context: Context, files: list[DataFile], optional: bool) -> list[DataFile]:
+    """Of many shards, probes a sample. If the sample agrees, the rest get its options and an extent by size."""
+
+    def probe_stored(members: list[DataFile]) -> list[DataFile]:
+        with closing(Opener(context.opener.location)) as opener:
+            return _probe_each(replace(context, opener=opener), members, optional)
+
+    def probe_all(chosen: list[DataFile]) -> list[DataFile]:
+        stored = [list(members) for _, members in groupby(chosen, lambda file: file.name)]
+        with ThreadPoolExecutor(_THREADS) as pool:
+            return [file for members in pool.map(probe_stored, stored) for file in members]
+
+    if len(files) <= _SAMPLE_ABOVE or files[0].member:
+        return probe_all(files)
+    indices = {number * (len(files) - 1) // (_SAMPLE_FILES - 1) for number in range(_SAMPLE_FILES)}
+    sample = probe_all([files[index] for index in sorted(indices)])
+    rest = [file for index, file in enumerate(files) if index not in indices]
+    options = {file.replace(name="", size=0, extent=0, weight=0, granule=1) for file in sample}
+    if len(sample) < len(indices) or len(options) > 1 or sample[0].format == "json":
+        return sample + probe_all(rest)
+    model = max(sample, key=lambda file: file.size)
+    for file in rest:
+        context.notes.add(file.path, f"not opened yet, assumed to be like the {_SAMPLE_FILES} files that were checked")
+        extent, weight = (max(1, count * file.size // model.size) for count in (model.extent, model.weight))
+        granule = extent if model.granule == model.extent else min(model.granule, extent)
+        sample.append(model.replace(name=file.name, size=file.size, extent=extent, weight=weight, granule=granule))
+    return sample

@@ -1,0 +1,117 @@
+"""Descriptions of a corpus, its files and their records."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal, NamedTuple
+
+from numpy.typing import NDArray
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+
+RECORD_BYTES_MAX = 128 << 20
+SEEK_POINTS_MAX = 1024
+
+Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "tokens"]
+Compression = Literal["gzip", "zstd", "bz2", "xz"]
+
+
+def check_name(name: str) -> str:
+    """Raise ValueError unless `name` stays below the folder that it is joined to."""
+    if "\0" in name or not {"", ".", ".."}.isdisjoint(name.replace("\\", "/").split("/")):
+        raise ValueError("the name is not a relative path inside the corpus")
+    return name
+
+
+def check_encoding(name: str) -> str:
+    """Raise ValueError unless `name` is a text encoding. Codecs such as zlib are not."""
+    try:
+        "a".encode(name)
+    except LookupError:
+        raise ValueError(f"{name!r} is not a text encoding") from None
+    return name
+
+
+_Count = Annotated[int, Field(ge=0, le=1 << 50)]
+_Encoding = Annotated[str, Field(max_length=40), AfterValidator(check_encoding)]
+
+
+class DataFile(BaseModel):
+    """One file and how to read it. Safe to parse from an untrusted index."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    name: Annotated[str, Field(max_length=4096), AfterValidator(check_name)]
+    """Path below the root. The members of a zip archive share its name and size."""
+    size: _Count
+    """Stored bytes."""
+    extent: _Count
+    """Number of positions (bytes, rows or tokens). May be an estimate."""
+    weight: _Count
+    """Approximate bytes of text; 4 per token."""
+    granule: Annotated[int, Field(ge=1, le=1 << 50)] = 1
+    """Distance in positions between cheap seek points."""
+    format: Format = "text"
+    member: str | None = None
+    """Path inside a zip archive."""
+    compression: Compression | None = None
+    encoding: _Encoding = "utf-8"
+    fallback: _Encoding | None = None
+    """Used where `encoding` fails. With "utf-8", invalid bytes become U+FFFD."""
+    field: str = "text"
+    """Column or key that holds the text."""
+    delimiter: Literal[",", "\t", ";", "|", "\n"] = ","
+    quoting: Literal["double", "backslash", "none"] = "double"
+    container: Literal["stream", "array", "nested-array", "object"] = "stream"
+    """What holds the rows of a JSON file."""
+    offset: _Count = 0
+    """Bytes before the first token, the first JSON row or the CSV header."""
+    dtype: Annotated[str, Field(pattern=r"^[<>|][iu][1248]$")] = "<u2"
+    seek_points: Annotated[tuple[_Count, ...], Field(max_length=SEEK_POINTS_MAX)] = ()
+    """Byte offsets of rows in a large CSV or JSON file."""
+
+    @property
+    def path(self) -> str:
+        """The name including the archive member. Unique in a corpus."""
+        return self.name if self.member is None else f"{self.name}/{self.member}"
+
+    def replace(self, **changes: Any) -> DataFile:
+        return self.model_copy(update=changes)
+
+
+class Record(NamedTuple):
+    """Text or token ids, and whether a document ends after them."""
+
+    content: str | NDArray[Any]
+    ends: bool
+
+
+@dataclass(frozen=True)
+class Corpus:
+    """The result of discovery. `notes` lists what was left out and what was inferred."""
+
+    root: str
+    train: list[DataFile]
+    heldout: list[DataFile]
+    notes: list[str]
+
+
+class Notes:
+    """Remarks about files, grouped so that a large corpus gives few lines."""
+
+    def __init__(self) -> None:
+        self._names: dict[str, list[str]] = {}
+
+    def add(self, name: str, remark: str) -> None:
+        self._names.setdefault(remark, []).append(name)
+
+    def lines(self) -> list[str]:
+        lines = []
+        for remark, names in sorted(self._names.items()):
+            more = f" and {len(names) - 5:,} more" if len(names) > 5 else ""
+            lines.append(printable(f"{', '.join(sorted(names)[:5])}{more}: {remark}"))
+        return lines
+
+
+def printable(text: str) -> str:
+    """Escape control characters, which file names and servers can put into a message."""
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

@@ -1,0 +1,222 @@
+"""JSON Lines and JSON, told apart by content. A row's position is its byte offset."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+from typing import IO, Any
+
+from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, DataFile, Record
+from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point
+from geo_diloco.training.data.sources.splits import split_named
+from geo_diloco.training.data.sources.streams import FormatError, Opener, decode
+
+_DECODER = json.JSONDecoder(strict=False)
+_SPACE = re.compile("(?:[ \t\r\n\x1a]+|\xef\xbb\xbf)*")  # concatenated files have byte order marks between rows
+_SAMPLE_ROWS = 100
+_TOO_LONG = f"a row is longer than {RECORD_BYTES_MAX >> 20} MiB; split the document"
+
+_Rows = Iterator[tuple[int, bytes]]
+
+
+def _invalid(cause: str, at: int) -> FormatError:
+    return FormatError(f"not valid JSON ({cause}); correct or remove the row", at=at)
+
+
+class _Cursor:
+    """Steps through JSON one value at a time. The buffer is Latin-1, so that its indices are byte offsets."""
+
+    def __init__(self, stream: IO[bytes], position: int) -> None:
+        self._stream, self._base = stream, position
+        self._buffer, self._index = "", 0
+
+    @property
+    def position(self) -> int:
+        return self._base + self._index
+
+    def _fill(self) -> bool:
+        rest = self._buffer[self._index :]
+        if len(rest) >= RECORD_BYTES_MAX:
+            raise FormatError(_TOO_LONG, at=self.position)
+        if more := self._stream.read(max(1 << 16, len(rest))):
+            self._base, self._buffer, self._index = self.position, rest + more.decode("latin-1"), 0
+        return bool(more)
+
+    def peek(self) -> str:
+        """The next character after any whitespace; empty at the end of the file."""
+        while True:
+            if space := _SPACE.match(self._buffer, self._index):
+                self._index = space.end()
+            if len(self._buffer) - self._index >= 64 or not self._fill():  # 64: a number is never cut short
+                return self._buffer[self._index : self._index + 1]
+
+    def take(self, char: str) -> None:
+        if self.peek() != char:
+            raise _invalid(f"expected {char!r}" if self.peek() else "the file ends early", self.position)
+        self._index += 1
+
+    def value(self) -> tuple[int, bytes]:
+        self.peek()
+        while True:
+            try:
+                end = _DECODER.raw_decode(self._buffer, self._index)[1]
+            except json.JSONDecodeError as error:
+                incomplete = error.msg.startswith("Unterminated") or len(self._buffer) - error.pos < 64
+                if not (incomplete and self._fill()):
+                    raise _invalid(error.msg, self._base + error.pos) from error
+            else:
+                begin, self._index = self._index, end
+                return self._base + begin, self._buffer[begin:end].encode("latin-1")
+
+    def items(self, closing: str) -> _Rows:
+        """The remaining values of an array or object, or of the file if `closing` is empty."""
+        while self.peek() != closing:
+            position, data = self.value()
+            if closing == "}":
+                self.take(":")
+                data = self.value()[1]
+            yield position, data
+            if self.peek() == "," or (closing and self.peek() != closing):
+                self.take(",")
+        if closing:
+            self.take(closing)
+
+
+def _rows(opener: Opener, file: DataFile, start: int) -> _Rows:
+    if file.format == "json":
+        position = seek_point(file, start, file.offset)
+        with opener.open(file, position) as stream:
+            cursor = _Cursor(stream, position)
+            yield from cursor.items({"stream": "", "object": "}"}.get(file.container, "]"))
+            while file.container == "array" and cursor.peek():
+                cursor.take("[")
+                yield from cursor.items("]")
+        return
+    position = max(start - 1, 0)
+    with opener.open(file, position) as stream:
+        while line := stream.readline(RECORD_BYTES_MAX):
+            if len(line) == RECORD_BYTES_MAX:
+                raise FormatError(_TOO_LONG, at=position)
+            if position >= start and (data := line.removeprefix(codecs.BOM_UTF8).strip(b" \t\r\n\x1a")):
+                yield position, data
+            position += len(line)
+
+
+def _load(file: DataFile, at: int, data: bytes) -> Any:
+    try:
+        return _DECODER.decode(decode(data, file, at))
+    except (json.JSONDecodeError, RecursionError) as error:
+        raise _invalid(getattr(error, "msg", "nested too deeply"), at) from error
+
+
+def _record(file: DataFile, at: int, data: bytes) -> Record:
+    value = _load(file, at, data)
+    if isinstance(value, dict):
+        # Some writers omit null values. A row without the key is empty unless it has content under another key.
+        if file.field not in value:
+            for key, other in value.items():
+                if other and isinstance(other, str | list | dict) and not fields.is_metadata_name(key):
+                    raise FormatError(
+                        f"the row has {key[:40]!r} but no {file.field!r}; correct it or set data.text_field", at=at
+                    )
+        value = value.get(file.field)
+    if isinstance(value, str) and not value.isascii():
+        try:
+            value.encode()
+        except UnicodeEncodeError:  # half of a surrogate pair, which tokenizers reject
+            value = value.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    return fields.record_of(value, file.field, at=at)
+
+
+def scan(opener: Opener, file: DataFile, start: int) -> Scan:
+    for position, data in _rows(opener, file, start):
+        yield position, partial(_record, file, position, data)
+
+
+def probe(context: Context, file: DataFile) -> DataFile:
+    file = _with_layout(context, file).replace(field=context.spec.text_field)
+    columns: dict[str, fields.Kind] = {}
+    for position, data in islice(_rows(context.opener, file, 0), _SAMPLE_ROWS):
+        row = _load(file, position, data)
+        if isinstance(row, dict):
+            columns |= {key: fields.kind_of(row[key]) for key in row if columns.get(key, "null") in ("null", "other")}
+        elif fields.kind_of(row) == "chat":
+            columns[file.field] = "chat"
+        elif fields.kind_of(row) in ("tokens", "other"):
+            raise fields.NoTextError("the row is not an object or a string; write one per document", at=position)
+        if columns.get(file.field) == "text":
+            break
+    return file.replace(field=fields.choose_field(context, file, columns)) if columns else file
+
+
+def _with_layout(context: Context, file: DataFile) -> DataFile:
+    file = file.replace(format="json")
+    with context.opener.open(file) as stream:
+        cursor = _Cursor(stream, 0)
+        opening, begin = cursor.peek(), cursor.position
+        if not opening:
+            return file.replace(extent=0)
+        if opening == "[":
+            return file.replace(container="array", offset=begin + 1)
+        members = {}
+        if opening == "{":
+            members = _members(cursor, file)
+        else:
+            cursor.value()
+        end, following = cursor.position, cursor.peek()
+    if not following:
+        return _unwrapped(context, file, members, begin)
+    first = context.opener.head(file, min(cursor.position - begin, RECORD_BYTES_MAX), begin)
+    return file.replace(format="jsonl") if first.find(b"\n") >= end - begin else file
+
+
+def _members(cursor: _Cursor, file: DataFile) -> dict[str, tuple[str, int, Any]]:
+    """For the first keys of an object: the value's first character, its offset, and its first non-null item."""
+    members: dict[str, tuple[str, int, Any]] = {}
+    cursor.take("{")
+    while cursor.peek() != "}":
+        key = str(_load(file, *cursor.value()))
+        cursor.take(":")
+        opening, offset, first = cursor.peek(), cursor.position, None
+        if opening in ("[", "{"):
+            cursor.take(opening)
+            for item in cursor.items("]" if opening == "[" else "}"):
+                first = _load(file, *item) if first is None else first
+        else:
+            cursor.value()
+        if len(members) < 1000:
+            members[key] = opening, offset, first
+        if cursor.peek() != "}":
+            cursor.take(",")
+    cursor.take("}")
+    return members
+
+
+def _unwrapped(context: Context, file: DataFile, members: dict[str, tuple[str, int, Any]], begin: int) -> DataFile:
+    """A file of one object is a single row, a table by columns or by row number, or a wrapper around the rows."""
+    wanted = context.spec.text_field
+    named = [wanted] if wanted in members else [key for key in members if fields.is_text_name(key, wanted)]
+    if any(members[key][0] == '"' for key in named):
+        return file
+    if members and all(key.isdigit() for key in members):
+        return file.replace(container="object", offset=begin + 1)
+    lists = [key for key, (opening, _, first) in members.items() if opening == "[" and isinstance(first, str | dict)]
+    usable = [key for key in lists if split_named(key) is None]
+    keys = (
+        [key for key in named if members[key][0] in "[{"]
+        or [key for key in lists if split_named(key) == "train"]
+        or [key for key in usable if isinstance(members[key][2], dict)]
+        or [key for key in usable if len(members) == 1 or key in ("data", "rows", "items", "records", "lines")]
+    )
+    if len(keys) > 1:
+        raise fields.NoTextError(f"several lists could hold the rows ({', '.join(keys[:10])}); save one list per file")
+    if not keys:
+        return file
+    others = ", ".join(repr(key) for key in lists[:10] if key != keys[0])
+    context.notes.add(file.path, f"reading the rows under {keys[0]!r}" + (f"; left out: {others}" if others else ""))
+    opening, offset, _ = members[keys[0]]
+    return file.replace(container="nested-array" if opening == "[" else "object", offset=offset + 1)

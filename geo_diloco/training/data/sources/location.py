@@ -1,0 +1,63 @@
+"""Selects the storage back end for a source."""
+
+from __future__ import annotations
+
+import re
+from typing import IO
+from urllib.parse import unquote
+
+from geo_diloco.errors import ConsentError, DataError
+from geo_diloco.training.data.sources.files import check_name, printable
+from geo_diloco.training.data.sources.stores import Store
+from geo_diloco.training.data.sources.stores.local import LocalStore
+
+
+def _scheme(source: str) -> str:
+    found = re.match(r"([A-Za-z][\w+.:-]*)://", source)
+    return found[1].lower() if found else ""
+
+
+def is_remote(source: str) -> bool:
+    """Whether the source is a URL other than file://."""
+    return _scheme(source) not in ("", "file")
+
+
+class Location:
+    """The file system and root of a source.
+
+    `restricted` is for a URL from someone else's manifest: only public addresses are contacted, without this
+    machine's credentials. Anything else raises ConsentError, here or at the first request.
+    """
+
+    def __init__(self, source: str, *, restricted: bool = False) -> None:
+        self.source = source
+        self.remote = is_remote(source)
+        try:
+            self.store = _store(source, restricted)
+        except ValueError as error:
+            raise DataError(printable(f"{source}: {error}; correct data.source")) from error
+
+    @property
+    def root(self) -> str:
+        return self.store.root
+
+    def open(self, name: str, size: int | None = None) -> IO[bytes]:
+        """The stored bytes of a file. Raises OSError, also if it does not have `size` bytes."""
+        return self.store.open(check_name(name), size)
+
+    def describe(self, name: str) -> str:
+        """The full path of a file, for messages."""
+        root = self.root.partition("?")[0] if self.remote else self.root
+        return f"{root.rstrip('/')}/{name}"
+
+
+def _store(source: str, restricted: bool) -> Store:
+    scheme = _scheme(source)
+    if restricted:
+        raise ConsentError(
+            f"{source!r} is not a public https://, http://, hf:// or s3:// URL; pass --data-dir to train on local "
+            "files (--allow-private-urls applies to those four schemes only)"
+        )
+    if is_remote(source):
+        raise ValueError("supported are local paths and https://, http://, hf://datasets/ and s3:// URLs")
+    return LocalStore(unquote(source[len("file://") :]) if scheme else source)

@@ -1,0 +1,68 @@
+"""Inspects one file to resolve its compression, format, encoding and extent."""
+
+from __future__ import annotations
+
+import re
+
+from geo_diloco.training.data.sources.files import SEEK_POINTS_MAX, DataFile, Format
+from geo_diloco.training.data.sources.formats import Context, handler
+from geo_diloco.training.data.sources.formats.encoding import with_encoding
+from geo_diloco.training.data.sources.selection import parse_name
+from geo_diloco.training.data.sources.streams import FormatError, compression_of, decompressed_size, is_plain
+
+_HEAD_BYTES = 1 << 15
+_SEEK_BYTES = 1 << 20
+_MAGIC: dict[bytes, Format] = {b"PAR1\x15": "parquet", b"ARROW1\0": "arrow", b"\x93NUMPY": "tokens"}
+
+
+def probe(context: Context, file: DataFile) -> DataFile:
+    """The file with its options resolved; its extent is 0 if it has no content. Raises DataError."""
+    opener, location = context.opener, context.opener.location
+    with opener.reporting(file):
+        head = opener.head(file, _HEAD_BYTES)
+        compression = compression_of(head)
+        if compression and not file.path.lower().endswith((".bin", ".npy", ".ds")):  # tokens can look like a magic
+            with opener.open(file) as stream:
+                extent = decompressed_size(stream, compression, file.extent, 1 << 20)
+            file = file.replace(compression=compression, extent=extent, weight=extent)
+            head = opener.head(file, _HEAD_BYTES)
+        if not head:
+            return file.replace(extent=0)
+        if (found := _format_of(context, file, head)) != file.format:
+            file = file.replace(format=found)
+        if file.format in ("text", "jsonl", "json", "csv"):
+            file = with_encoding(context, file, head)
+        file = handler(file.format).probe(context, file)
+        sequential = file.format in ("json", "csv")
+        if sequential and is_plain(file) and not location.remote and file.extent > 2 * _SEEK_BYTES:
+            return _with_seek_points(context, file)
+        if sequential or not is_plain(file) or not location.store.seekable:
+            return file.replace(granule=max(file.extent, 1))
+        return file
+
+
+def _format_of(context: Context, file: DataFile, head: bytes) -> Format:
+    if head.startswith(b"version https://git-lfs.github.com/spec/"):
+        raise FormatError("a Git LFS pointer, not the data; run `git lfs pull`")
+    if head[257:263] == b"ustar\0" or head[257:265] == b"ustar  \0":
+        raise FormatError("tar archives are not supported; unpack it and name the folder")
+    if head.startswith((b"PK\x03\x04", b"%PDF-")):
+        raise FormatError("an archive, office document or PDF, not a corpus file; export it as text, CSV or JSON Lines")
+    for magic, found in _MAGIC.items():
+        if head.startswith(magic):
+            return found
+    if named := parse_name(file.path).format:
+        return named
+    found = "json" if re.match(rb'(\xef\xbb\xbf)?\s*([\[{]\s*){1,2}"', head) else "text"
+    context.notes.add(file.path, f"no known suffix, read as {found}")
+    return found
+
+
+def _with_seek_points(context: Context, file: DataFile) -> DataFile:
+    """Rows of CSV and JSON cannot be recognised from the middle of a file, so one pass records some offsets."""
+    step = max(_SEEK_BYTES, file.extent // SEEK_POINTS_MAX + 1)
+    points = [0]
+    for position, _ in handler(file.format).scan(context.opener, file, 0):
+        if position >= points[-1] + step:
+            points.append(position)
+    return file.replace(seek_points=tuple(points[1:]), granule=step)

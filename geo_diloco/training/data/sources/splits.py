@@ -1,0 +1,76 @@
+"""Recognises training, validation and test splits by file and folder names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Literal
+
+Split = Literal["train", "validation", "test"]
+
+_WORDS: dict[Split, str] = {
+    "train": "train|training",
+    "validation": "validation|validate|valid|val|dev|eval|evaluation|heldout|holdout",
+    "test": "test|testing|devtest",
+}
+_SPLIT_OF = {
+    word + end: split for split, words in _WORDS.items() for word in words.split("|") for end in ("", "set", "data")
+}
+_ANY = re.compile("|".join(_WORDS.values()) + "|held|hold", re.IGNORECASE)
+_FILLER = re.compile("data|dataset|set|split|part|partial|shard|chunk|of|raw|tokens|text|document|corpus|v")
+
+
+def _words(name: str) -> list[str]:
+    name = re.sub(r"\d+-of-\d+-[0-9a-f]+", "", name)
+    name = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    name = re.sub(r"(h[eo]ld)[-_ ]out", r"\1out", name)
+    return [word for word in re.findall(r"[^\W\d_]+", name) if not _FILLER.fullmatch(word)]
+
+
+def _parse(name: str) -> tuple[Split | None, tuple[str, ...]]:
+    """The last split word of a name, and its words with "*" in place of that one."""
+    words = _words(name) if _ANY.search(name) else []
+    for index in reversed(range(len(words))):
+        if words[index] in _SPLIT_OF:
+            return _SPLIT_OF[words[index]], (*words[:index], "*", *words[index + 1 :])
+    return None, ()
+
+
+def split_named(name: str) -> Split | None:
+    """The split, if the name says nothing else: "val", "test_set", "train-00001-of-00004"."""
+    split, shape = _parse(name)
+    return split if shape == ("*",) else None
+
+
+class Splits:
+    """Classifies paths, given without suffixes, in the context of all paths of a corpus.
+
+    A split word among other words may be ordinary language, as in "the-turing-test". It counts if the corpus has the
+    same name with "train" in its place, or a plain "train" beside it. In the name of a table or token file it also
+    counts as the last word, or if any name of the corpus says "train".
+    """
+
+    def __init__(self, stems: Iterable[str]) -> None:
+        self._shapes: set[tuple[str, ...]] = set()
+        self._parents: set[tuple[str, ...]] = set()
+        for stem in filter(_ANY.search, stems):
+            parts = stem.split("/")
+            for depth, (split, shape) in enumerate(map(_parse, parts)):
+                if split == "train":
+                    self._shapes.add(shape)
+                    if shape == ("*",):
+                        self._parents.add(tuple(parts[:depth]))
+
+    def of(self, stem: str, *, prose: bool) -> Split:
+        parts = stem.split("/")
+        found: Split = "train"
+        in_train = False
+        for depth, (split, shape) in enumerate(map(_parse, parts)):
+            if split is None or split == "train":
+                in_train = in_train or shape == ("*",)
+                continue
+            is_table = not prose and not in_train and depth == len(parts) - 1
+            paired = shape in self._shapes or tuple(parts[:depth]) in self._parents
+            if shape == ("*",) or paired or (is_table and (shape[-1] == "*" or self._shapes)):
+                found = split
+        return found

@@ -1,0 +1,197 @@
+"""Opens the content of a file: archive member, decompression and conversion to UTF-8."""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import gzip
+import io
+import lzma
+import re
+import zipfile
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import IO, Any
+
+from geo_diloco.errors import DataError
+from geo_diloco.training.data.sources.files import Compression, DataFile, printable
+from geo_diloco.training.data.sources.location import Location
+
+_MAGIC: dict[Compression, re.Pattern[bytes]] = {
+    "gzip": re.compile(rb"\x1f\x8b\x08[\x00-\x1f]"),
+    "zstd": re.compile(rb"\x28\xb5\x2f\xfd|\x50\x2a\x4d\x18"),
+    "bz2": re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P)"),
+    "xz": re.compile(rb"\xfd7zXZ\x00"),
+}
+_READ_ERRORS = (OSError, EOFError, ValueError, KeyError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile)
+
+
+class FormatError(Exception):
+    """Cause and remedy of bad content. `Opener.reporting` adds the file, and the line of the byte offset `at`."""
+
+    def __init__(self, message: str, *, at: int | None = None, row: int | None = None) -> None:
+        super().__init__(message)
+        self.at, self.row = at, row
+
+
+def compression_of(head: bytes) -> Compression | None:
+    return next((name for name, magic in _MAGIC.items() if magic.match(head)), None)
+
+
+def is_transcoded(file: DataFile) -> bool:
+    """Whether line and character boundaries can only be found after conversion to UTF-8."""
+    return file.encoding != "utf-8" and not file.encoding.startswith(("cp125", "iso8859", "koi8", "mac-"))
+
+
+def is_plain(file: DataFile) -> bool:
+    """Whether the content is the stored bytes."""
+    return file.compression is None and file.member is None and not is_transcoded(file)
+
+
+class _Forward(io.RawIOBase):
+    """A stream made of the chunks that `read` returns."""
+
+    def __init__(self, read: Callable[[int], bytes]) -> None:
+        self._read = read
+        self._rest = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        self._rest = self._rest or memoryview(self._read(1 << 16))
+        count = min(len(buffer), len(self._rest))
+        buffer[:count], self._rest = self._rest[:count], self._rest[count:]
+        return count
+
+
+class _Borrowed(_Forward):
+    """Counts the bytes that a decompressor takes from a stream, and leaves the stream open."""
+
+    count = 0
+
+    def readinto(self, buffer: Any) -> int:
+        count = super().readinto(buffer)
+        self.count += count
+        return count
+
+
+def _decompressor(stream: Any, compression: Compression) -> Any:
+    if compression == "zstd":
+        import pyarrow  # zstandard's reader accepts a truncated file without an error
+
+        return pyarrow.CompressedInputStream(stream, "zstd")
+    if compression == "gzip":
+        return gzip.GzipFile(fileobj=stream, mode="rb")
+    return bz2.BZ2File(stream) if compression == "bz2" else lzma.LZMAFile(stream)  # noqa: SIM115
+
+
+def decompressed_size(stream: IO[bytes], compression: Compression, size: int, sample: int) -> int:
+    """Exact for a small file; otherwise extrapolated from the first `sample` stored bytes."""
+    source, total = _Borrowed(stream.read), 0
+    with _decompressor(source, compression) as content:
+        while True:
+            before = source.count
+            if not (chunk := content.read(1 << 16)):
+                return total
+            if size > 2 * sample and source.count > before >= sample:
+                return total * size // before
+            total += len(chunk)
+
+
+class Opener:
+    """Opens one stream at a time, and keeps the last stored file and zip directory open. Not thread-safe."""
+
+    def __init__(self, location: Location) -> None:
+        self.location = location
+        self._stack = ExitStack()
+        self._last: tuple[str, IO[bytes]] | None = None
+        self._archive: zipfile.ZipFile | None = None
+
+    def close(self) -> None:
+        self._last = self._archive = None
+        self._stack.close()
+
+    def _stored(self, file: DataFile) -> IO[bytes]:
+        if self._last is None or self._last[0] != file.name or self._last[1].closed:
+            self.close()
+            self._last = file.name, self._stack.enter_context(self.location.open(file.name, file.size))
+        return self._last[1]
+
+    def archive(self, file: DataFile) -> zipfile.ZipFile:
+        stored = self._stored(file)
+        if self._archive is None:
+            self._archive = self._stack.enter_context(zipfile.ZipFile(stored))
+        return self._archive
+
+    @contextmanager
+    def open(self, file: DataFile, offset: int = 0) -> Iterator[IO[bytes]]:
+        """The content from byte `offset` on."""
+        stream = self._stored(file)
+        if is_plain(file):
+            stream.seek(offset)
+            yield stream
+            return
+        with ExitStack() as stack:
+            if file.member is None:
+                stream.seek(0)
+            else:
+                stream = stack.enter_context(self.archive(file).open(file.member))
+            if file.compression is not None:
+                stream = stack.enter_context(_decompressor(_Borrowed(stream.read), file.compression))
+            stream = io.BufferedReader(_Forward(stream.read))
+            if is_transcoded(file):
+                text = stack.enter_context(io.TextIOWrapper(stream, file.encoding, newline=""))
+                stream = io.BufferedReader(_Forward(lambda count: text.read(count).encode()))
+            while offset and (skipped := stream.read(min(offset, 1 << 20))):
+                offset -= len(skipped)
+            yield stream
+
+    def head(self, file: DataFile, count: int, offset: int = 0) -> bytes:
+        with self.open(file, offset) as stream:
+            return stream.read(count)
+
+    @contextmanager
+    def reporting(self, file: DataFile) -> Iterator[None]:
+        """Turn a failure to read `file` into a DataError that names it."""
+        try:
+            yield
+        except (FormatError, *_READ_ERRORS) as error:
+            if isinstance(error, FormatError):
+                problem = f"{self._place(file, error)}: {error}"
+            elif isinstance(error, UnicodeDecodeError):
+                problem = f": not valid {file.encoding} ({error.reason}); save it as UTF-8 or set data.encoding"
+            else:
+                cause = " ".join(str(getattr(error, "strerror", None) or error).split())[:300]
+                problem = f": cannot be read: {cause}; check that the file is accessible, complete and unchanged"
+            raise DataError(printable(self.location.describe(file.path) + problem)) from error
+
+    def _place(self, file: DataFile, error: FormatError) -> str:
+        if error.at is None:
+            return "" if error.row is None else f", row {error.row + 1}"
+        if self.location.remote and error.at > 16 << 20:
+            return f", byte {error.at}"
+        line, left = 1, error.at
+        try:
+            with self.open(file) as stream:
+                while left and (chunk := stream.read(min(left, 1 << 20))):
+                    line, left = line + chunk.count(b"\n"), left - len(chunk)
+        except _READ_ERRORS:
+            return f", byte {error.at}"
+        return f", line {line}"
+
+
+def decode(data: bytes, file: DataFile, at: int) -> str:
+    """The text of content bytes that begin at offset `at`."""
+    if at == 0:
+        data = data.removeprefix(codecs.BOM_UTF8)
+    try:
+        return data.decode("utf-8" if is_transcoded(file) else file.encoding)
+    except UnicodeDecodeError as error:
+        if file.fallback is not None:
+            return data.decode(file.fallback, "replace" if file.fallback == "utf-8" else "strict")
+        raise FormatError(
+            f"byte 0x{data[error.start]:02x} is not valid {file.encoding}; save the file as UTF-8 or set data.encoding",
+            at=at + error.start,
+        ) from error
