@@ -221,5 +221,6 @@ def test_a_pretrained_folder_gives_weights_to_the_founder_and_shapes_to_others(t
 def test_a_missing_pretrained_folder_is_named(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="no folder with a config"):
         build_model(ModelSpec(pretrained=str(tmp_path / "missing")), with_weights=True)
+    (tmp_path / "config.json").write_text("{")
     with pytest.raises(ModelError, match="can't read"):
-        with_config(ModelSpec(pretrained=str(tmp_path / "missing")))
+        with_config(ModelSpec(pretrained=str(tmp_path)))

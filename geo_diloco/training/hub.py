@@ -1,0 +1,137 @@
+"""Load a model from the Hugging Face Hub or a `save_pretrained` folder that this machine's own user named."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from geo_diloco.errors import ModelError
+from geo_diloco.manifest import ModelSpec, names_code
+
+_HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
+
+
+def is_hub_name(name: str) -> bool:
+    """A local path takes precedence over a hub model of the same name."""
+    return _HUB_NAME.fullmatch(name) is not None and not os.path.exists(name)
+
+
+def with_config(spec: ModelSpec) -> ModelSpec:
+    """Copy a pretrained model's config into the spec, and pin a hub model to a commit. Downloads no weights."""
+    if spec.pretrained is None or spec.config is not None:
+        return spec
+    config, revision = _load_config(spec)
+    values = _without_code(json.loads(config.to_json_string()))
+    if values.pop("quantization_config", None) and not spec.from_scratch:
+        raise ModelError(
+            f"model.pretrained = {spec.pretrained!r} is quantized and can't be trained; name the unquantized model"
+        )
+    return replace(spec, config=values, revision=revision)
+
+
+def load_pretrained(spec: ModelSpec) -> nn.Module:
+    """Load the model with its stored weights, in float32."""
+    from transformers import AutoModelForCausalLM
+
+    config, revision = _load_config(spec)
+    try:
+        model: nn.Module = AutoModelForCausalLM.from_pretrained(
+            os.path.expanduser(str(spec.pretrained)),
+            config=config,
+            revision=revision,
+            trust_remote_code=False,
+            use_safetensors=True,
+            dtype=torch.float32,
+        )
+    except Exception as error:  # a damaged folder can raise anything
+        raise ModelError(
+            f"model.pretrained = {spec.pretrained!r} can't be loaded: {one_line(error)}; it must be a causal language "
+            "model with safetensors weights, as `save_pretrained` writes them"
+        ) from error
+    return model
+
+
+def generation_config_file(spec: ModelSpec) -> Path | None:
+    """Return the pretrained model's generation config, if it has one."""
+    return _find_file(spec, "generation_config.json")
+
+
+@contextlib.contextmanager
+def no_progress_bar() -> Iterator[None]:
+    from transformers.utils import logging
+
+    shown = logging.is_progress_bar_enabled()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        if shown:
+            logging.enable_progress_bar()
+
+
+def one_line(error: BaseException) -> str:
+    return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+
+
+def _find_file(spec: ModelSpec, file: str) -> Path | None:
+    from huggingface_hub import hf_hub_download
+    from huggingface_hub.errors import EntryNotFoundError
+
+    name = str(spec.pretrained)
+    if not is_hub_name(name):
+        path = Path(os.path.expanduser(name), file)
+        return path if os.path.isfile(path) else None
+    try:
+        return Path(hf_hub_download(name, file, revision=spec.revision))
+    except Exception as error:  # the hub client lets its HTTP library's errors through
+        if isinstance(error, EntryNotFoundError) and file != "config.json":
+            return None
+        raise ModelError(
+            f"model.pretrained = {name!r}: no folder has this name, and the hub did not provide it "
+            f"({one_line(error)}); check the name, revision and network, and run `hf auth login` for a gated model"
+        ) from error
+
+
+def _load_config(spec: ModelSpec) -> tuple[Any, str | None]:
+    """Return the config and, for a hub model, its commit."""
+    label, on_hub = f"model.pretrained = {spec.pretrained!r}", is_hub_name(str(spec.pretrained))
+    path = _find_file(spec, "config.json")
+    if path is None:
+        raise ModelError(f"{label}: no folder with a config.json; make one by save_pretrained, or give a hub name")
+    if spec.revision is not None and not on_hub:
+        raise ModelError(f"{label} is a folder, which has no revision {spec.revision!r}; remove the revision")
+    from transformers import CONFIG_MAPPING, AutoConfig
+
+    try:
+        model_type = json.loads(path.read_text("utf-8"))["model_type"]
+        is_known = model_type in CONFIG_MAPPING
+        config = AutoConfig.from_pretrained(str(path.parent), trust_remote_code=False) if is_known else None
+    except Exception as error:
+        raise ModelError(f"{label}: can't read {path}: {one_line(error)}") from error
+    if config is None:
+        raise ModelError(
+            f"{label}: transformers has no model_type {model_type!r}, and a model's own code is never run; upgrade "
+            "transformers, or use model.factory"
+        )
+    config._attn_implementation = config._experts_implementation = None  # these can name a kernel to download
+    return config, path.parent.name if on_hub else None  # the cache names a snapshot's folder after its commit
+
+
+def _without_code(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop keys that can name code. The tag `__float__`, which encodes infinity, becomes `$float`."""
+    return {key: _plain(value) for key, value in config.items() if not names_code(key)}
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {"$float": value["__float__"]} if set(value) == {"__float__"} else _without_code(value)
+    return [_plain(item) for item in value] if isinstance(value, list) else value

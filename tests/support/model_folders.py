@@ -1,0 +1,42 @@
+"""Tiny `save_pretrained` folders."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from geo_diloco.manifest import ModelSpec
+from geo_diloco.training.models import build_model
+
+LLAMA = {
+    "model_type": "llama",
+    "vocab_size": 600,
+    "hidden_size": 16,
+    "intermediate_size": 32,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 64,
+    "tie_word_embeddings": True,
+}
+
+
+def tiny_model(**options: Any) -> Any:
+    return build_model(ModelSpec(config=LLAMA | options, seed=9))
+
+
+def tiny_tokenizer() -> Any:
+    from tokenizers import ByteLevelBPETokenizer, Tokenizer
+    from transformers import PreTrainedTokenizerFast
+
+    trained = ByteLevelBPETokenizer()
+    trained.train_from_iterator(["the tide turned late"] * 4, special_tokens=["<end>"], show_progress=False)
+    return PreTrainedTokenizerFast(tokenizer_object=Tokenizer.from_str(trained.to_str()), eos_token="<end>")
+
+
+def save_folder(folder: Path, model: Any = None) -> Path:
+    model = model or tiny_model()
+    model.generation_config.eos_token_id = [2, 7]
+    model.save_pretrained(folder)
+    tiny_tokenizer().save_pretrained(folder)
+    return folder
