@@ -1,8 +1,8 @@
 """The learner's hands: turns the core's effects into orders for the training thread, and its reports into events.
 
-Tensors take the worker thread, so orders of a fragment reach the training thread in the order in which the core asked
-for them. A contribution's blob outlives its decision by two checkpoints: a process that dies resumes from a checkpoint
-that may still need it, to subtract what the merge has taken.
+Orders of a fragment reach the training thread in the order in which the core asked for them. A contribution's blob
+outlives its decision by two checkpoints: a process that dies resumes from a checkpoint that may still need it, to
+subtract what the merge has taken.
 """
 
 from __future__ import annotations
@@ -10,18 +10,21 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
-import torch
 from torch import Tensor
 
 from geo_diloco.errors import BlobError, ModelError, NonFiniteFrame, RefusedError, RunDirError, TransferError
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, RunManifest
 from geo_diloco.node.mailbox import Mailbox
 from geo_diloco.numerics import codec
+from geo_diloco.numerics.merge import l2_norm
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import (
     Adopt,
@@ -51,8 +54,9 @@ from geo_diloco.runtime.merger import OuterState
 from geo_diloco.runtime.session import TransferRefused
 from geo_diloco.runtime.store import BlobStore
 from geo_diloco.tape import to_json
-from geo_diloco.training.checkpoint import KEPT, save_learner
-from geo_diloco.training.learner import AdoptOrder, ResetOrder, SampleOrder
+from geo_diloco.training.checkpoint import KEPT
+from geo_diloco.training.learner import AdoptOrder, CatchUpOrder, ResetOrder, SampleOrder
+from geo_diloco.training.replica import Merge
 from geo_diloco.training.reports import Report
 
 _OF_ONE_BLOB = re.compile(r"[0-9a-f]{64}|[0-9]+")
@@ -75,24 +79,42 @@ class LearningParts:
     """A number that changes with every control connection; 0 while there is none."""
 
 
+class _CachedMerge:
+    """Loads a merge once, on whichever thread asks first."""
+
+    def __init__(self, load: Callable[[], Merge | None]) -> None:
+        self._load = load
+        self._lock = threading.Lock()
+        self._is_loaded = False
+        self._merge: Merge | None = None
+
+    def __call__(self) -> Merge | None:
+        with self._lock:
+            if not self._is_loaded:
+                self._merge, self._is_loaded = self._load(), True
+            return self._merge
+
+
 class Learning:
     """Interprets a learner's effects and receives its training thread's reports. For the loop's thread."""
 
     def __init__(self, parts: LearningParts) -> None:
         self._p = parts
         self.driver = parts.driver
-        self.mailbox = Mailbox(asyncio.get_running_loop(), self.receive)
+        self.mailbox = Mailbox(asyncio.get_running_loop(), self.receive, parts.checkpoints, parts.log)
         self.started = asyncio.Event()
         """Admitted, or the run is over."""
         self.finished = asyncio.Event()
         self.allotment: StartTraining | None = None
         self.refused: RefusedError | None = None
         self._saves: dict[int, Report] = {}
-        self._saving = asyncio.Lock()
+        self._prefetched: weakref.WeakSet[_CachedMerge] = weakref.WeakSet()
+        """At most one own delta waits decoded. The others stay on disk until they are adopted."""
         self._num_saved = 0
         self._saved = asyncio.Condition()
         self._newest_saved = 0
-        self._not_saved: tuple[int, RunDirError | None] = (0, None)
+        self._not_saved: tuple[int, str] = (0, "")
+        """The text only: an exception's traceback would keep the checkpoint's tensors."""
         self._untried: set[BlobRef] = set()
         """Contributions that nobody can have any of yet."""
         self._not_handed_in = ""
@@ -105,8 +127,8 @@ class Learning:
             StartTraining: self._start_training,
             TakeSample: lambda effect: self.mailbox.post(SampleOrder(effect.fragment, effect.round)),
             Upload: lambda effect: start(self._upload(effect), name="upload"),
-            Adopt: lambda effect: start(self._adopt(effect), name="adopt"),
-            Reset: lambda effect: start(self._reset(effect), name="reset"),
+            Adopt: self._adopt,
+            Reset: self._adopt,
             PersistAccounts: lambda effect: start(self._persist(effect), name="save"),
             ForgetBlob: self._forget,
             RunFinished: self._run_finished,
@@ -119,21 +141,39 @@ class Learning:
         self.allotment = effect
         self.started.set()
 
-    async def _adopt(self, effect: Adopt) -> None:
+    def _adopt(self, effect: Adopt | Reset) -> None:
         p = self._p
+        theta = p.following.theta(effect.fragment, effect.version)
+        if p.manifest.sync.lockstep:  # each version is adopted at its own step, and the run waits for that
+            p.driver.start(self._adopt_in_lockstep(effect, theta), name="adopt")
+            return
+        load: Callable[[], Merge | None] = partial(self._load_merge, effect)
+        if isinstance(effect, Adopt) and effect.participant is not None and not self._prefetched:
+            load = cached = _CachedMerge(load)
+            self._prefetched.add(cached)
+            p.driver.start(self._prefetch(cached), name="decode")
+        self.mailbox.post(CatchUpOrder(effect.fragment, theta, [(effect.version, load)]))
 
-        def d_hat() -> Tensor | None:
-            return None if effect.participant is None else self._decode(effect.participant, effect.fragment)
+    async def _prefetch(self, merge: _CachedMerge) -> None:
+        await self._p.worker.call(merge)
 
+    async def _adopt_in_lockstep(self, effect: Adopt | Reset, theta: Tensor) -> None:
+        merge = await self._p.worker.call(self._load_merge, effect)
+        target = effect.fragment, effect.version, theta
+        self.mailbox.post(ResetOrder(*target) if merge is None else AdoptOrder(*target, *merge))
+
+    def _load_merge(self, effect: Adopt | Reset) -> Merge | None:
+        """For any thread. None if the fragment must be reset."""
+        if isinstance(effect, Reset):
+            return None
+        if effect.participant is None:
+            return None, effect.rbar
         try:
-            decoded = await p.worker.call(d_hat)
+            return self._decode(effect.participant, effect.fragment), effect.rbar
         except BlobError as exc:
             # What was merged can't be subtracted, so nothing may be carried: the work counts once, in the merge.
-            p.log.note("adopt", f"own contribution is gone, carrying nothing: {exc}", level="warning")
-            await self._reset(Reset(effect.fragment, effect.version))
-            return
-        theta = p.following.theta(effect.fragment, effect.version)
-        self.mailbox.post(AdoptOrder(effect.fragment, effect.version, theta, decoded, effect.rbar))
+            self._p.log.note("adopt", f"own contribution is gone, carrying nothing: {exc}", level="warning")
+            return None
 
     def _decode(self, blob: BlobRef, fragment: FragmentId) -> Tensor:
         layout = self._p.outer.layout
@@ -143,11 +183,6 @@ class Learning:
             layout_digest=layout.digest,
             fragment=fragment,
         )
-
-    async def _reset(self, effect: Reset) -> None:
-        await self._p.worker.call(lambda: None)  # keeps its place behind adoptions
-        theta = self._p.following.theta(effect.fragment, effect.version)
-        self.mailbox.post(ResetOrder(effect.fragment, effect.version, theta))
 
     def _run_finished(self, effect: RunFinished) -> None:
         async def finish() -> None:
@@ -183,7 +218,7 @@ class Learning:
         def encode() -> tuple[BlobRef, float]:
             frame = codec.encode(delta, spec, layout_digest=layout.digest, fragment=event.fragment)
             blob = p.store.put(frame)
-            return blob, float(torch.linalg.vector_norm(delta, dtype=torch.float64))
+            return blob, l2_norm(delta)
 
         backoff = Backoff()
         while True:
@@ -242,18 +277,19 @@ class Learning:
 
     async def _persist(self, effect: PersistAccounts) -> None:
         report = self._saves.pop(effect.save)
-        assert report.tensors is not None and report.extra is not None
+        assert report.finish_save is not None
         books = {"peer": self._p.driver.core.peer} | to_json(effect)
         accounts_json = json.dumps(books, separators=(",", ":"))
         try:
-            async with self._saving:
-                await asyncio.to_thread(save_learner, self._p.checkpoints, report.tensors, report.extra, accounts_json)
+            await asyncio.to_thread(report.finish_save, accounts_json)
         except RunDirError as exc:
             self._p.log.note("save", f"no checkpoint now, the one before stays: {exc}", level="warning")
             async with self._saved:
-                self._not_saved = effect.save, exc
+                self._not_saved = effect.save, str(exc)
                 self._saved.notify_all()
             return
+        finally:
+            self.mailbox.save_ended()
         self._num_saved += 1
         self._p.driver.feed(SnapshotKept(effect.resume_at.seq))
         while self._forgotten and self._forgotten[0][0] + KEPT < self._num_saved:
@@ -266,8 +302,8 @@ class Learning:
         """Until checkpoint `save` or a later one is on disk. Raises RunDirError if the disk does not take it."""
         async with self._saved:
             await self._saved.wait_for(lambda: max(self._newest_saved, self._not_saved[0]) >= save)
-        if self._newest_saved < save and self._not_saved[1] is not None:
-            raise self._not_saved[1]
+        if self._newest_saved < save:
+            raise RunDirError(self._not_saved[1])
 
     def _forget(self, effect: ForgetBlob) -> None:
         self._untried.discard(effect.blob)

@@ -3,6 +3,8 @@
 Orders go one way, reports the other; neither side ever waits for the other (lockstep excepted, where waiting is the
 point). Reports wake the loop once for as many as have gathered. If the loop should be busy for long, consecutive
 reports of inner steps are folded into the newest: counts are cumulative, so nothing is lost.
+
+At most one Theta per fragment and one checkpoint wait here, however long the other side is busy.
 """
 
 from __future__ import annotations
@@ -11,12 +13,15 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
-from geo_diloco.protocol.events import StepDone
-from geo_diloco.training.learner import FinishOrder, Order
+from geo_diloco.observability import EventLog
+from geo_diloco.protocol.events import Saved, StepDone
+from geo_diloco.training.checkpoint import begin_save
+from geo_diloco.training.learner import CatchUpOrder, FinishOrder, Order
 from geo_diloco.training.reports import Report, Reporter
 
 REPORTS_MAX = 256
@@ -26,15 +31,19 @@ REPORTS_MAX = 256
 class Mailbox(Reporter):
     """A `training.learner.NodePort`. `post`, `finish`, `fail` and `set_*` may be called from any thread."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, receive: Callable[[Report], None]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, receive: Callable[[Report], None], checkpoints: Path, log: EventLog
+    ) -> None:
         self._loop = loop
+        self._checkpoints = checkpoints
+        self._log = log
         self._receive = receive
         self._reports: deque[Report] = deque()
         self._scheduled = False
         self._reports_lock = threading.Lock()
         self._orders: list[Order] = []
         self._changed = threading.Condition()
-        self._is_over = False
+        self._is_closed = False
         self._failed: BaseException | None = None
         self._progress = 0.0
         self._resume = (0, 0)
@@ -45,20 +54,42 @@ class Mailbox(Reporter):
 
     def post(self, order: Order) -> None:
         with self._changed:
-            self._orders.append(order)
+            if not (isinstance(order, CatchUpOrder) and self._fold(order)):
+                self._orders.append(order)
+            self._changed.notify_all()
+
+    def _fold(self, order: CatchUpOrder) -> bool:
+        """Extend the fragment's waiting adoption, if any. The core orders no sample while an adoption waits."""
+        for index, waiting in enumerate(self._orders):
+            if isinstance(waiting, CatchUpOrder) and waiting.fragment == order.fragment:
+                waiting.versions.extend(order.versions)
+                self._orders[index] = CatchUpOrder(order.fragment, order.theta, waiting.versions)
+                return True
+        return False
+
+    def save_ended(self) -> None:
+        """The checkpoint is on disk or has failed, so the next may begin."""
+        with self._changed:
+            self.is_saving = False
+            self._changed.notify_all()
+
+    def close(self) -> None:
+        """Take no more checkpoints: the node would not complete them."""
+        with self._changed:
+            self._is_closed = True
             self._changed.notify_all()
 
     def finish(self, reason: str) -> None:
         """Orders that came before are still carried out; nothing is waited for any more."""
         with self._changed:
-            self._is_over = True
+            self.is_over = True
             self._orders.append(FinishOrder(reason))
             self._changed.notify_all()
 
     def fail(self, failure: BaseException) -> None:
         with self._changed:
             self._failed = failure
-            self._is_over = True
+            self.is_over = True
             self._changed.notify_all()
 
     def set_progress(self, progress: float) -> None:
@@ -99,7 +130,7 @@ class Mailbox(Reporter):
 
     def wait_over(self, limit_s: float) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: self._is_over, limit_s)
+            self._changed.wait_for(lambda: self.is_over, limit_s)
 
     def wait_order(self, accept: Callable[[Order], bool]) -> Order | None:
         with self._changed:
@@ -107,13 +138,22 @@ class Mailbox(Reporter):
                 for index, order in enumerate(self._orders):
                     if accept(order):
                         return self._orders.pop(index)
-                if self._is_over:
+                if self.is_over:
                     return None
                 self._changed.wait()
 
     def save(self, save: int, step: int, tokens: int, tensors: dict[str, Tensor], extra: dict[str, Any]) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self.is_saving or self._is_closed)
+            if self._is_closed:
+                return
+        report = Report(Saved(save, step, tokens), finish_save=begin_save(self._checkpoints, tensors, extra))
+        self.is_saving = True
+        self._report(report)
         self.last_save = save
-        super().save(save, step, tokens, tensors, extra)
+
+    def note(self, topic: str, text: str) -> None:
+        self._log.note(topic, text)
 
     def _report(self, report: Report) -> None:
         with self._reports_lock:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import Tensor
@@ -47,7 +47,8 @@ from geo_diloco.tape import from_json, tokens_lost_after
 from geo_diloco.training.checkpoint import LearnerCheckpoint, load_learner
 
 LEAVE_S = 1.5
-SAVE_S = 10.0
+SAVE_NOTE_S = 5.0
+"""How long leaving waits for a checkpoint before it says so."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,6 +109,8 @@ class Member:
         if self._shelf is not None:
             keeper = SnapshotKeeper(station.driver, self._worker, self._shelf, log=lobby.log)
             station.run(keeper.run(), name="snapshots")
+        if saved is not None:
+            saved = replace(saved, anchors=theta)
         return Begun(theta=theta, checkpoint=saved)
 
     def _sweep(self, chain: ChainCopy, accounts: PersistAccounts | None, kept: Sequence[Snapshot]) -> None:
@@ -231,13 +234,16 @@ class Member:
             self.failure = disk_failure(self.lobby.run_dir.root, failure) if isinstance(failure, OSError) else failure
         if self.learning is not None:
             self.learning.mailbox.fail(self.failure)
+            self.learning.mailbox.close()
             self.learning.started.set()
 
     # ---- end
 
     async def leave(self, *, last_save: int | None) -> None:
-        """Hand in what is on its way, have the last checkpoint on disk, say Goodbye, close everything. Each is bounded,
-        and what need not wait for another does not: a busy machine takes its time over every one of them."""
+        """Hand in what is on its way, have the last checkpoint on disk, say Goodbye, close everything. Only the wait
+        for the checkpoint has no time limit."""
+        if self.learning is not None:
+            self.learning.mailbox.close()
         station = self._station
         if station is not None and self.failure is None:
             station.request_stop("leaving")
@@ -269,15 +275,19 @@ class Member:
         if self.learning is None or last_save is None:
             return
         log = self.lobby.log
+        saving = asyncio.ensure_future(self.learning.wait_saved(last_save))
         try:
-            async with asyncio.timeout(SAVE_S):
-                await self.learning.wait_saved(last_save)
+            while not (await asyncio.wait([saving], timeout=SAVE_NOTE_S))[0]:
+                if self.failure is not None:
+                    raise RunDirError(str(self.failure))
+                log.note("leave", "still writing the last checkpoint; Ctrl-C stops waiting for it")
+            saving.result()
             if self._station is not None and self._station.core.ledger.finished is None:
                 log.note("leave", f"saved in {self.lobby.run_dir.root}: join with the same invite to go on from there")
-        except TimeoutError:
-            log.note("leave", "the last checkpoint was not written in time", level="warning")
         except RunDirError as exc:
             log.note("leave", f"the last checkpoint could not be written: {exc}", level="warning")
+        finally:
+            saving.cancel()
 
     def status(self) -> Mapping[str, Any]:
         """This peer's own view of the run."""

@@ -25,6 +25,8 @@ class StopSignals:
     def __init__(self, on_told: Callable[[str], None] = lambda name: None) -> None:
         self.raises = False
         """Whether the first signal also ends what the main thread is doing."""
+        self.is_saving = False
+        """While the last checkpoint is written, a repeated SIGTERM is ignored. SIGINT still interrupts."""
         self.told = threading.Event()
         self._on_told = on_told
         self._told_at = 0.0
@@ -66,7 +68,7 @@ class StopSignals:
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if self.told.is_set():
-            if time.monotonic() - self._told_at >= AGAIN_S:
+            if time.monotonic() - self._told_at >= AGAIN_S and not (self.is_saving and number == signal.SIGTERM):
                 raise KeyboardInterrupt
             return
         self._told_at = time.monotonic()

@@ -45,6 +45,7 @@ from geo_diloco.errors import (
 )
 from geo_diloco.manifest import CodecName, CodecSpec, Digest
 from geo_diloco.numerics import quantize
+from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.quantize import BLOCK_SIZES, CHUNK_ELEMENTS, Codes, Floats, Octets, num_blocks, num_halves
 
 Bytes = bytes | bytearray | memoryview
@@ -128,10 +129,11 @@ def decode(
     vector itself comes last. `out` is written to and returned if given (its contents are void after an error).
     """
     opened = _open(frame, num_elements, layout_digest, fragment, spec)
-    values: Floats = np.empty(num_elements, dtype=np.float32) if out is None else _writable(out, num_elements)
+    out = zero_vector(num_elements) if out is None else out
+    values = _writable(out, num_elements)
     for index, start in enumerate(range(0, num_elements, CHUNK_ELEMENTS)):
         _decode_chunk(opened, index, values[start : start + CHUNK_ELEMENTS])
-    return torch.from_numpy(values) if out is None else out
+    return out
 
 
 def decoded_chunks(

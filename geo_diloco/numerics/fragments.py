@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import BlobError, LayoutError, ModelError
 from geo_diloco.manifest import Digest
+from geo_diloco.numerics.buffers import zero_vector
 
 BYTES_PER_ELEMENT = 4
 """Fragments are float32, whatever the model's own dtype."""
@@ -203,7 +204,7 @@ def gather(
     size = layout.num_elements[fragment] if 0 <= fragment < layout.num_fragments else 0
     specs = layout.of(fragment)
     if out is None:
-        out = torch.empty(size, dtype=torch.float32)
+        out = zero_vector(size)
     _check_vector(out, size)
     if minus is not None:
         _check_vector(minus, size)
@@ -271,7 +272,9 @@ def vector_from_bytes(data: bytes | memoryview, *, num_elements: int) -> Tensor:
         raise BlobError(
             f"a fragment of {num_elements} elements takes {num_elements * BYTES_PER_ELEMENT} bytes, not {size}"
         )
-    return torch.from_numpy(np.frombuffer(data, dtype="<f4").astype(np.float32))
+    vector = zero_vector(num_elements)
+    np.copyto(vector.numpy(), np.frombuffer(data, dtype="<f4"))
+    return vector
 
 
 def _pack(sizes: Mapping[str, int], num_fragments: int) -> dict[str, int]:

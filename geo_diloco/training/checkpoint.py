@@ -1,7 +1,7 @@
 """A learner's own state on disk, and a model folder for people.
 
 A checkpoint is taken at an inner-step boundary: weights, optimizer state, anchors, the undecided scales and random
-state are copied together, so that a learner that comes back continues the very trajectory it left. The protocol's
+state are taken together, so that a learner that comes back continues the very trajectory it left. The protocol's
 books belong to the same instant and lie in the same folder. A folder appears whole, by rename, or not at all; the
 one before is kept as well, in case the disk tells otherwise. Tensors are safetensors, the rest JSON: reading a
 checkpoint never runs code.
@@ -14,26 +14,34 @@ import hashlib
 import json
 import os
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
+from blake3 import blake3
 from safetensors import SafetensorError
-from safetensors.torch import load_file, save_file
+from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from geo_diloco.errors import ConfigError, LayoutError, ModelError, RunDirError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
 from geo_diloco.training.models import build_model
+from geo_diloco.training.nested import flatten, unflatten
+from geo_diloco.training.tensorfile import TensorFile, write_tensors
 
 if TYPE_CHECKING:
     from geo_diloco.training.replica import Replica
 
 KEPT = 2
 """Checkpoints kept: the newest, and one to fall back on."""
+COPY_BYTES_MAX = 64 << 20
+"""State up to this size is copied and written in the background. Larger state is written from the live tensors."""
+_BLAKE3 = "blake3:"
+"""Prefix of a digest; one without it is BLAKE2b."""
 _PREFIX = "save-"
 _TENSORS, _EXTRA, _ACCOUNTS = "state.safetensors", "extra.json", "accounts.json"
 _DIGESTS = "digests.json"
@@ -54,6 +62,8 @@ class LearnerCheckpoint:
     extra: Mapping[str, Any]
     accounts_json: str
     """The protocol's books, as they were handed in."""
+    anchors: Sequence[Tensor] = ()
+    """The anchors, if they are already in memory and can be shared."""
 
 
 def save_learner(folder: Path, tensors: Mapping[str, Tensor], extra: Mapping[str, Any], accounts_json: str) -> Path:
@@ -62,13 +72,50 @@ def save_learner(folder: Path, tensors: Mapping[str, Tensor], extra: Mapping[str
     Any thread may call it, one at a time; nobody may write to the tensors meanwhile. Raises RunDirError if the disk
     does not take it; the checkpoints before stay.
     """
-    final = folder / f"{_PREFIX}{int(extra['save']):08d}"
-    draft = folder / f".{final.name}.{os.getpid()}"
+    return _publish(_write_draft(folder, tensors), extra, accounts_json)
+
+
+def begin_save(folder: Path, tensors: Mapping[str, Tensor], extra: Mapping[str, Any]) -> Callable[[str], Path]:
+    """Do the part of `save_learner` that needs the live tensors, and return the rest for a background thread.
+
+    Large state goes straight to the page cache, which the system can reclaim when memory is short. The returned
+    function takes `accounts_json`, hashes and syncs the files, and raises the RunDirError of either part.
+    """
+    if sum(tensor.nbytes for tensor in tensors.values()) <= COPY_BYTES_MAX:
+        return partial(save_learner, folder, copy_state(tensors), extra)
+    try:
+        return partial(_publish, _write_draft(folder, tensors), extra)
+    except RunDirError as error:
+        problem = str(error)
+
+    def fail(accounts_json: str) -> Path:
+        raise RunDirError(problem)
+
+    return fail
+
+
+def copy_state(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Copy captured state to the CPU. Anchors are immutable, so they are shared."""
+    return {name: tensor if name.startswith("anchor.") else _copy(tensor) for name, tensor in tensors.items()}
+
+
+def _write_draft(folder: Path, tensors: Mapping[str, Tensor]) -> Path:
+    draft = folder / f".{_PREFIX}{os.getpid()}"
     for left in folder.glob(f".{_PREFIX}*"):  # by a process that was killed; each is as large as a checkpoint
         shutil.rmtree(left, ignore_errors=True)
     try:
         draft.mkdir(parents=True)
-        save_file(dict(tensors), draft / _TENSORS)
+        write_tensors(tensors, draft / _TENSORS)
+    except OSError as error:
+        shutil.rmtree(draft, ignore_errors=True)
+        raise RunDirError(f"checkpoint in {folder}: {error}") from error
+    return draft
+
+
+def _publish(draft: Path, extra: Mapping[str, Any], accounts_json: str) -> Path:
+    folder = draft.parent
+    final = folder / f"{_PREFIX}{int(extra['save']):08d}"
+    try:
         (draft / _EXTRA).write_text(json.dumps(dict(extra), sort_keys=True), "utf-8")
         (draft / _ACCOUNTS).write_text(accounts_json, "utf-8")
         digests = {name: _digest_of(draft / name) for name in (_TENSORS, _EXTRA, _ACCOUNTS)}
@@ -80,7 +127,7 @@ def save_learner(folder: Path, tensors: Mapping[str, Tensor], extra: Mapping[str
             shutil.rmtree(final)
         draft.rename(final)
         _sync_to_disk(folder)
-    except (OSError, SafetensorError) as error:
+    except OSError as error:
         shutil.rmtree(draft, ignore_errors=True)
         raise RunDirError(f"checkpoint {final}: {error}") from error
     for old in _saved(folder)[:-KEPT]:
@@ -106,25 +153,43 @@ def load_learner(folder: Path) -> LearnerCheckpoint | None:
 
 
 def capture_state(
-    model: nn.Module, optimizer: torch.optim.Optimizer, replica: Replica, *, warm_from: int | None
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    replica: Replica,
+    *,
+    warm_from: int | None,
+    schedulers: Sequence[Mapping[str, Any]] = (),
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Copies, on the CPU, of everything a learner needs to go on; and what of it is not a tensor. Anchors are never
-    written to, so they are not copied."""
-    tensors = {f"model.{name}": _copy(tensor) for name, tensor in replica.tensors.items()}
-    tensors |= {f"buffer.{name}": _copy(buffer) for name, buffer in _persistent_buffers(model).items()}
+    """Collect what a learner needs to resume: its live tensors (not copies), and the rest as JSON data."""
+    tensors = {f"model.{name}": tensor for name, tensor in replica.tensors.items()}
+    tensors |= {f"buffer.{name}": buffer for name, buffer in _persistent_buffers(model).items()}
     tensors |= {f"anchor.{p}": replica.anchor(p) for p in range(replica.layout.num_fragments)}
     numbers: dict[str, dict[str, float | int | bool]] = {}
+    nested: dict[str, list[Any]] = {}  # (key, value) pairs by parameter name; "" for state of no parameter
+    scheduler_states: list[Any] = []
     not_saved: list[str] = []
-    names = {id(tensor): name for name, tensor in replica.tensors.items()}
-    for index, parameter in enumerate(_optimized(optimizer)):
-        name = names.get(id(parameter), f"#{index}")
+
+    def store(into: list[Any], label: str, value: object) -> None:
+        try:
+            into.append(flatten(value, tensors))
+        except TypeError as error:
+            not_saved.append(f"{label} ({error})")
+
+    for name, parameter in _optimized(optimizer, replica):
         for key, value in optimizer.state.get(parameter, {}).items():
-            if isinstance(value, Tensor):
-                tensors[f"optimizer.{name}.{key}"] = _copy(value)
-            elif isinstance(value, bool | int | float):
+            is_name = isinstance(key, str) and "." not in key
+            if is_name and _loads_unchanged(key, value, parameter):
+                tensors[f"optimizer.{name}.{key}"] = value
+            elif is_name and isinstance(value, bool | int | float):
                 numbers.setdefault(name, {})[key] = value
-            elif value is not None:
-                not_saved.append(f"{name}.{key}")
+            else:
+                store(nested.setdefault(name, []), f"{name}.{key}", (key, value))
+    whole_state: Mapping[Any, Any] = optimizer.state
+    for key, value in whole_state.items():
+        if not isinstance(key, Tensor):
+            store(nested.setdefault("", []), f"optimizer.{key}", (key, value))
+    for scheduler in schedulers:
+        store(scheduler_states, scheduler["class"], scheduler)
     tensors["rng.cpu"] = torch.get_rng_state()
     device = next(iter(replica.tensors.values())).device
     if device.type == "cuda":
@@ -132,6 +197,9 @@ def capture_state(
     return tensors, {
         "layout": replica.layout.digest,
         "optimizer": numbers,
+        "optimizer_nested": nested,
+        "schedulers": scheduler_states,
+        "device": device.type,
         "not_saved": not_saved,
         "undecided_scale": list(replica.undecided_scale),
         "warm_from": warm_from,
@@ -152,9 +220,9 @@ def restore_state(
                 tensor.copy_(tensors[f"model.{name}"])
             for name, buffer in _persistent_buffers(model).items():
                 buffer.copy_(tensors[f"buffer.{name}"])
-        anchors = [tensors[f"anchor.{p}"] for p in range(replica.layout.num_fragments)]
+        anchors = checkpoint.anchors or [tensors[f"anchor.{p}"] for p in range(replica.layout.num_fragments)]
         replica.restore(anchors, extra["undecided_scale"])
-        optimizer.load_state_dict(_optimizer_state(optimizer, replica, tensors, extra["optimizer"]))
+        _restore_optimizer(optimizer, replica, tensors, extra)
         torch.set_rng_state(tensors["rng.cpu"])
         device = next(iter(replica.tensors.values())).device
         if "rng.cuda" in tensors and device.type == "cuda":
@@ -163,6 +231,11 @@ def restore_state(
         raise ModelError(f"this learner's checkpoint does not fit its model and optimizer: {error}") from error
     warm_from = extra.get("warm_from")
     return warm_from if isinstance(warm_from, int) else None
+
+
+def saved_schedulers(checkpoint: LearnerCheckpoint) -> list[dict[str, Any]]:
+    """Return the `schedulers` that `capture_state` was given."""
+    return [unflatten(state, checkpoint.tensors, {}) for state in checkpoint.extra.get("schedulers", [])]
 
 
 def export_model(
@@ -268,14 +341,19 @@ def _export_tokenizer(tokenizer: str, to_dir: Path) -> None:
     AutoTokenizer.from_pretrained(str(folder), local_files_only=True, trust_remote_code=False).save_pretrained(to_dir)
 
 
-def _digest_of(path: Path) -> str:
+def _digest_of(path: Path, *, like: str = _BLAKE3) -> str:
     with path.open("rb") as file:
-        return hashlib.file_digest(file, "blake2b").hexdigest()
+        if not like.startswith(_BLAKE3):
+            return hashlib.file_digest(file, "blake2b").hexdigest()
+        hasher = blake3()
+        while chunk := file.read(1 << 20):
+            hasher.update(chunk)
+        return _BLAKE3 + hasher.hexdigest()
 
 
 def _load(path: Path) -> LearnerCheckpoint:
     for name, digest in json.loads((path / _DIGESTS).read_text("utf-8")).items():
-        if _digest_of(path / name) != digest:
+        if _digest_of(path / name, like=str(digest)) != digest:
             raise ValueError(f"{name} was damaged on disk")
     extra = json.loads((path / _EXTRA).read_text("utf-8"))
     return LearnerCheckpoint(
@@ -283,34 +361,48 @@ def _load(path: Path) -> LearnerCheckpoint:
         step=int(extra["step"]),
         tokens=int(extra["tokens"]),
         cursor=int(extra["cursor"]),
-        tensors=load_file(path / _TENSORS),
+        tensors=TensorFile(path / _TENSORS),
         extra=extra,
         accounts_json=(path / _ACCOUNTS).read_text("utf-8"),
     )
 
 
-def _optimizer_state(
-    optimizer: torch.optim.Optimizer, replica: Replica, tensors: Mapping[str, Tensor], numbers: Mapping[str, Any]
-) -> dict[str, Any]:
-    """In the form of `Optimizer.state_dict`, which also moves each value to its parameter's device."""
-    names = {id(tensor): name for name, tensor in replica.tensors.items()}
+def _loads_unchanged(key: str, value: object, parameter: Tensor) -> bool:
+    """Whether this is a tensor that survives `Optimizer.load_state_dict`, which casts to the parameter's dtype."""
+    if not isinstance(value, Tensor) or value.layout != torch.strided:
+        return False
+    return key == "step" or value.dtype == parameter.dtype
+
+
+def _restore_optimizer(
+    optimizer: torch.optim.Optimizer, replica: Replica, tensors: Mapping[str, Tensor], extra: Mapping[str, Any]
+) -> None:
+    keys: dict[str, list[str]] = {}
+    for stored in tensors:
+        owner, _, key = stored.rpartition(".")
+        keys.setdefault(owner, []).append(key)
+    parameters = _optimized(optimizer, replica)
     state: dict[int, dict[str, Any]] = {}
-    for index, parameter in enumerate(_optimized(optimizer)):
-        name = names.get(id(parameter), f"#{index}")
-        prefix = f"optimizer.{name}."
-        values: dict[str, Any] = {
-            key.removeprefix(prefix): tensor
-            for key, tensor in tensors.items()
-            if key.startswith(prefix) and "." not in key.removeprefix(prefix)
-        }
-        values |= numbers.get(name, {})
+    for index, (name, parameter) in enumerate(parameters):
+        values = dict(extra["optimizer"].get(name, {}))
+        for key in keys.get(f"optimizer.{name}", []):
+            tensor = tensors[f"optimizer.{name}.{key}"]
+            values[key] = tensor if key == "step" else tensor.to(parameter.device)  # one at a time on the host
         if values:
             state[index] = values
-    return {"state": state, "param_groups": optimizer.state_dict()["param_groups"]}
+    optimizer.load_state_dict({"state": state, "param_groups": optimizer.state_dict()["param_groups"]})
+    # Set directly, because load_state_dict would cast these tensors and mangle strings.
+    for name, parameter in [("", parameters[0][1]), *parameters]:
+        for pair in extra.get("optimizer_nested", {}).get(name, []):
+            target = optimizer.state[parameter] if name else optimizer.state
+            target.update([unflatten(pair, tensors, {extra["device"]: parameter.device})])
 
 
-def _optimized(optimizer: torch.optim.Optimizer) -> list[Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+def _optimized(optimizer: torch.optim.Optimizer, replica: Replica) -> list[tuple[str, Tensor]]:
+    """The optimizer's parameters with their names in a checkpoint."""
+    names = {id(tensor): name for name, tensor in replica.tensors.items()}
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return [(names.get(id(parameter), f"#{index}"), parameter) for index, parameter in enumerate(parameters)]
 
 
 def _persistent_buffers(model: nn.Module) -> dict[str, Tensor]:

@@ -14,25 +14,30 @@ import math
 import operator
 import time
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from geo_diloco.errors import UserError
-from geo_diloco.manifest import InnerSpec, RunManifest
+from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.schedule import lockstep_duties
-from geo_diloco.training.checkpoint import LearnerCheckpoint, capture_state, restore_state
-from geo_diloco.training.replica import Replica
+from geo_diloco.training.checkpoint import LearnerCheckpoint, capture_state, restore_state, saved_schedulers
+from geo_diloco.training.replica import Merge, Replica
+from geo_diloco.training.schedule import LearningRates
+from geo_diloco.training.schedule import schedule_factor as schedule_factor
 
 LOSS_EVERY_STEPS = 16
 """A loss on an accelerator is read back, which waits for the device, only this often."""
 SAVE_SHARE = 0.005
-"""Of the time, at most that much goes into copies for checkpoints: a large model is saved less often than asked."""
-SAVE_REST_S_MAX = 300.0
-"""But that often: one copy may have been held up by something else."""
+"""Share of the time for which checkpoints may pause training: a large model is saved less often than asked."""
+SAVE_REST_S = 300.0
+"""`SAVE_SHARE` stretches the interval up to this; beyond it `SAVE_SHARE_MAX` applies."""
+SAVE_SHARE_MAX = 0.05
+SAVE_REST_S_MAX = 3600.0
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -65,13 +70,23 @@ class ResetOrder:
 
 
 @dataclass(frozen=True, eq=False, slots=True)
+class CatchUpOrder:
+    """Adopt one or more consecutive versions of a fragment. Only the last one's Theta is held."""
+
+    fragment: int
+    theta: Tensor
+    versions: list[tuple[int, Callable[[], Merge | None]]]
+    """Oldest first: each version and a function that loads its merge (None for a reset)."""
+
+
+@dataclass(frozen=True, eq=False, slots=True)
 class FinishOrder:
     """The run is done, or this peer leaves."""
 
     reason: str
 
 
-Order = SampleOrder | AdoptOrder | ResetOrder | FinishOrder
+Order = SampleOrder | AdoptOrder | ResetOrder | CatchUpOrder | FinishOrder
 Accept = Callable[[Order], bool]
 """Which orders a learner in lockstep waits for."""
 
@@ -91,6 +106,17 @@ class NodePort(Protocol):
     def failed(self) -> BaseException | None:
         """Why the rest of the peer is gone, if it is."""
 
+    @property
+    def is_over(self) -> bool:
+        """Whether the run is finished or this peer is leaving."""
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether a checkpoint is still being written."""
+
+    def note(self, topic: str, text: str) -> None:
+        """Tell the user."""
+
     def take_orders(self) -> list[Order]:
         """What has come in since, oldest first. Does not wait."""
 
@@ -104,9 +130,10 @@ class NodePort(Protocol):
 
     def sampled(self, order: SampleOrder, delta: Tensor, step: int, tokens: int, cursor: int) -> None: ...
 
-    def adopted(self, order: AdoptOrder | ResetOrder, scale_ppm: int, step: int, tokens: int) -> None: ...
+    def adopted(self, fragment: int, version: int, scale_ppm: int, step: int, tokens: int) -> None: ...
 
-    def save(self, save: int, step: int, tokens: int, tensors: dict[str, Tensor], extra: dict[str, Any]) -> None: ...
+    def save(self, save: int, step: int, tokens: int, tensors: dict[str, Tensor], extra: dict[str, Any]) -> None:
+        """The tensors are live: write or copy them before returning."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -121,7 +148,7 @@ class LearnerSetup:
     cursor: Callable[[], int] | None = None
     """Tokens consumed of the allotted share; without it, tokens trained since the start."""
     save_every_s: float = 10.0
-    """Seconds between checkpoints, more where their copies cost much (`SAVE_SHARE`); 0: none."""
+    """Seconds between checkpoints, more where they pause training for long (`SAVE_SHARE`); 0: none."""
     sets_learning_rate: bool = True
     """False: the script has a schedule of its own."""
     pace_ms: int = 0
@@ -134,7 +161,7 @@ class Learner:
     """One replica in training. Belongs to the thread that runs the training loop; nothing here is thread-safe."""
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer, port: NodePort, setup: LearnerSetup) -> None:
-        """Puts Theta (or this learner's own checkpoint) into the model and sets the first learning rate.
+        """Puts Theta (or this learner's own checkpoint) into the model.
 
         Raises LayoutError if the model isn't the run's, ModelError if the checkpoint doesn't fit model and optimizer.
         """
@@ -149,8 +176,9 @@ class Learner:
         self.seconds_waited = 0.0
         """Of that, time spent waiting in lockstep."""
         self._port = port
-        self._setup = setup
-        self._schedule = _Schedule(setup.manifest, optimizer)
+        self._setup = replace(setup, theta=(), checkpoint=None)
+        self._schedulers: list[LRScheduler] = []
+        self._saved_schedulers = [] if setup.checkpoint is None else saved_schedulers(setup.checkpoint)
         self._loss: float | None = None
         self._first_tokens = self.num_tokens
         self._first_step = self.num_steps
@@ -162,7 +190,9 @@ class Learner:
         else:
             self._warm_from = restore_state(setup.checkpoint, self.model, self.optimizer, self.replica)
             self._num_saves = setup.checkpoint.save
-        self._set_learning_rate()
+        self._rates = LearningRates(optimizer, self._note_own_schedule) if setup.sets_learning_rate else None
+        if self._rates is not None:
+            self._rates.apply_at_first_step(self._rate_factor())
         self._left_at = setup.clock()
         self._saved_at = self._left_at
         self._save_rest_s = 0.0
@@ -187,6 +217,34 @@ class Learner:
             order = self._port.wait_order(accept)
             self.seconds_waited += self._setup.clock() - began
 
+    def should_stop(self) -> bool:
+        """Return True if training should end. Unlike `step`, this may be called between micro-batches.
+
+        Raises whatever ended the rest of the peer, if it failed.
+        """
+        if self._port.failed is not None:
+            raise self._port.failed
+        return self.finished or self._port.is_over
+
+    def register_scheduler(self, scheduler: LRScheduler) -> None:
+        """Save a scheduler with every checkpoint, and restore it now if this learner resumed from one.
+
+        The script still calls `scheduler.step()`. Register several in the same order at every start.
+        """
+        if not all(callable(getattr(scheduler, name, None)) for name in ("state_dict", "load_state_dict")):
+            raise UserError(f"register_scheduler takes a learning rate scheduler, not a {type(scheduler).__name__}")
+        if self._rates is not None:
+            self._rates.release()
+        if self._saved_schedulers:
+            saved = self._saved_schedulers.pop(0)
+            if saved["class"] == type(scheduler).__name__ and len(saved["rates"]) == len(self.optimizer.param_groups):
+                scheduler.load_state_dict(saved["state"])
+                for group, rate in zip(self.optimizer.param_groups, saved["rates"], strict=True):
+                    group["lr"] = rate
+            else:
+                self._port.note("schedule", f"this scheduler differs from the saved {saved['class']} and starts anew")
+        self._schedulers.append(scheduler)
+
     def boundary(self, tokens: int, loss: Tensor | float | None) -> Generator[Accept, Order | None, bool]:
         """`step` without the waiting: yields what it waits for and is sent an order of that kind, or None once the run
         is finished or left. Only in lockstep does it yield. For whoever has many learners in one thread."""
@@ -206,7 +264,8 @@ class Learner:
         else:
             self.carry_out_orders()
         self._save_if_due(entered)
-        self._set_learning_rate()
+        if self._rates is not None:
+            self._rates.apply(self._rate_factor())
         self._left_at = self._setup.clock()
         self.seconds_inside += self._left_at - entered
         return self.finished
@@ -227,29 +286,44 @@ class Learner:
     def carry_out_orders(self) -> None:
         """Do what the node has asked for since. `step` does it; besides, it is for the moment before a last save: a
         learner that comes back to a finished run has versions to take and no step to take them in."""
-        for order in self._port.take_orders():
-            self._carry_out(order)
+        orders = self._port.take_orders()
+        while orders:
+            self._carry_out(orders.pop(0))  # frees each order's tensors before the next
 
     def save(self) -> None:
-        """Copy model, optimizer and anchors as they are now, and hand the copy over to be written to disk."""
+        """Take a checkpoint of model, optimizer and anchors. Waits if the previous one is still being written."""
         self._num_saves += 1
-        tensors, extra = capture_state(self.model, self.optimizer, self.replica, warm_from=self._warm_from)
+        rates = [group.get("lr") for group in self.optimizer.param_groups]
+        states = [{"class": type(s).__name__, "state": s.state_dict(), "rates": rates} for s in self._schedulers]
+        states += self._saved_schedulers  # loaded, but not registered again yet
+        tensors, extra = capture_state(
+            self.model, self.optimizer, self.replica, warm_from=self._warm_from, schedulers=states
+        )
+        if missing := extra["not_saved"]:
+            self._port.note("checkpoint", f"{len(missing)} value(s) will not survive a restart, such as {missing[0]}")
         extra |= {"step": self.num_steps, "tokens": self.num_tokens, "cursor": self.cursor, "save": self._num_saves}
         self._port.save(self._num_saves, self.num_steps, self.num_tokens, tensors, extra)
 
     def _carry_out(self, order: Order) -> None:
+        sync = self._setup.manifest.sync
         if isinstance(order, SampleOrder):
             delta = self.replica.sample(order.fragment)
             self._port.sampled(order, delta, self.num_steps, self.num_tokens, self.cursor)
+        elif isinstance(order, CatchUpOrder):
+            merges = (load() for _, load in order.versions)
+            scales = self.replica.adopt_versions(
+                order.fragment, order.theta, merges, kappa=sync.kappa, cap=sync.carry_cap
+            )
+            for (version, _), scale_ppm in zip(order.versions, scales, strict=True):
+                self._port.adopted(order.fragment, version, scale_ppm, self.num_steps, self.num_tokens)
         elif isinstance(order, AdoptOrder):
-            sync = self._setup.manifest.sync
             scale_ppm = self.replica.adopt(
                 order.fragment, order.theta, order.d_hat, kappa=sync.kappa, rbar=order.rbar, cap=sync.carry_cap
             )
-            self._port.adopted(order, scale_ppm, self.num_steps, self.num_tokens)
+            self._port.adopted(order.fragment, order.version, scale_ppm, self.num_steps, self.num_tokens)
         elif isinstance(order, ResetOrder):
             self.replica.reset(order.fragment, order.theta)
-            self._port.adopted(order, 0, self.num_steps, self.num_tokens)
+            self._port.adopted(order.fragment, order.version, 0, self.num_steps, self.num_tokens)
         else:
             self.finished = True
             self.finish_reason = order.reason
@@ -286,18 +360,27 @@ class Learner:
 
     def _save_if_due(self, now: float) -> None:
         every = self._setup.save_every_s
-        if every > 0 and now - self._saved_at >= max(every, self._save_rest_s) and not self.finished:
+        is_due = every > 0 and now - self._saved_at >= max(every, self._save_rest_s)
+        if is_due and not self.finished and not self._port.is_saving:
             began = self._setup.clock()
             self.save()
-            self._save_rest_s = min(SAVE_REST_S_MAX, (self._setup.clock() - began) / SAVE_SHARE)
+            pause_s = self._setup.clock() - began
+            self._save_rest_s = min(pause_s / SAVE_SHARE, max(SAVE_REST_S, pause_s / SAVE_SHARE_MAX), SAVE_REST_S_MAX)
             self._saved_at = now
 
-    def _set_learning_rate(self) -> None:
-        if self._warm_from is not None and self.num_steps - self._warm_from >= self._schedule.warmup_steps:
-            self._warm_from = None
-        if self._setup.sets_learning_rate:
-            warm_steps = None if self._warm_from is None else self.num_steps - self._warm_from
-            self._schedule.apply(self._port.progress, own_tokens=self.num_tokens, warm_steps=warm_steps)
+    def _rate_factor(self) -> float:
+        inner, budget = self._setup.manifest.inner, self._setup.manifest.stop.tokens
+        progress = self.num_tokens / budget if inner.schedule_by == "own" and budget > 0 else self._port.progress
+        factor = schedule_factor(progress, inner)
+        if self._warm_from is not None:
+            factor *= min(1.0, (self.num_steps - self._warm_from + 1) / (inner.warmup_steps + 1))
+        return factor
+
+    def _note_own_schedule(self) -> None:
+        text = "this script sets the learning rate, so the manifest's schedule is not applied"
+        if self._first_step:
+            text += "; a scheduler resumes only if it is passed to learner.register_scheduler"
+        self._port.note("schedule", text)
 
 
 def check_given(model: object, optimizer: object) -> None:
@@ -325,38 +408,6 @@ def _whole(tokens: int) -> int:
         said = repr(tokens)[:60]
         raise UserError(f"step(tokens={said}): an inner step trains on at least one token; pass batch.numel()")
     return number
-
-
-class _Schedule:
-    """Sets the optimizer's learning rates: each group's own rate at construction times the schedule's factor."""
-
-    def __init__(self, manifest: RunManifest, optimizer: torch.optim.Optimizer) -> None:
-        self.warmup_steps = manifest.inner.warmup_steps
-        self._inner = manifest.inner
-        self._token_budget = manifest.stop.tokens
-        self._optimizer = optimizer
-        self._rates = [float(group["lr"]) for group in optimizer.param_groups]
-        self._last: float | None = None
-
-    def apply(self, progress: float, *, own_tokens: int, warm_steps: int | None) -> None:
-        if self._inner.schedule_by == "own" and self._token_budget > 0:
-            progress = own_tokens / self._token_budget
-        factor = schedule_factor(progress, self._inner)
-        if warm_steps is not None:
-            factor *= min(1.0, (warm_steps + 1) / (self.warmup_steps + 1))
-        if factor != self._last:
-            self._last = factor
-            for group, rate in zip(self._optimizer.param_groups, self._rates, strict=True):
-                group["lr"] = rate * factor
-
-
-def schedule_factor(progress: float, inner: InnerSpec) -> float:
-    """Learning rate as a share of the first, at this share of the run: from 1 to `final_share`. Without warm-up."""
-    progress = min(max(progress, 0.0), 1.0)
-    if inner.schedule == "constant":
-        return 1.0
-    left = (1.0 + math.cos(math.pi * progress)) / 2.0 if inner.schedule == "cosine" else 1.0 - progress
-    return inner.final_share + (1.0 - inner.final_share) * left
 
 
 def _accepts(wanted: type[SampleOrder] | type[AdoptOrder], fragment: int) -> Accept:

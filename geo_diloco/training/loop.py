@@ -1,23 +1,35 @@
 """The command line's own learner: the training loop a user would write, on the public API and nothing else.
 
 Worth reading before writing another: it is the script of `examples/01_join_a_run.py` with the manifest's optimizer,
-clipping and mixed precision.
+clipping, mixed precision and gradient accumulation.
 """
 
 from __future__ import annotations
 
+import inspect
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Protocol
 
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.errors import ModelError
+from geo_diloco.errors import ConfigError, ModelError
 from geo_diloco.manifest import InnerSpec, RunManifest
 from geo_diloco.training.learner import Learner
+
+
+class LoopSettings(Protocol):
+    """The fields of `PeerConfig` that the loop reads."""
+
+    @property
+    def micro_batch(self) -> int: ...
+
+    @property
+    def activation_checkpointing(self) -> bool: ...
 
 
 class TrainingPeer(Protocol):
@@ -25,6 +37,9 @@ class TrainingPeer(Protocol):
 
     @property
     def manifest(self) -> RunManifest: ...
+
+    @property
+    def config(self) -> LoopSettings: ...
 
     @property
     def device(self) -> torch.device: ...
@@ -55,18 +70,24 @@ class TrainingSummary:
 
 def train(peer: TrainingPeer) -> TrainingSummary:
     """Train until the run is done or the peer leaves."""
-    inner = peer.manifest.inner
+    inner, config = peer.manifest.inner, getattr(peer, "config", None) or peer._config
     model = peer.build_model().to(peer.device)
+    if config.activation_checkpointing:
+        enable_activation_checkpointing(model)
     optimizer = make_optimizer(model, inner)
     learner = peer.learner(model, optimizer)
     began = time.perf_counter()
     for batch in peer.data():
         batch = batch.to(peer.device)
-        with mixed_precision(peer.device, peer.dtype):
-            loss = training_loss(model, batch)
-        inner_step(model, optimizer, loss, gradient_clip=inner.gradient_clip)
+        loss = accumulate_gradients(
+            model, batch, micro_batch=config.micro_batch, dtype=peer.dtype, should_stop=learner.should_stop
+        )
+        if loss is None:
+            break
+        optimizer_step(model, optimizer, gradient_clip=inner.gradient_clip)
         if learner.step(tokens=batch.numel(), loss=loss):
             break
+    learner.carry_out_orders()
     return TrainingSummary(
         num_steps=learner.num_steps,
         num_tokens=learner.num_tokens,
@@ -76,9 +97,44 @@ def train(peer: TrainingPeer) -> TrainingSummary:
     )
 
 
+def accumulate_gradients(
+    model: nn.Module, batch: Tensor, *, micro_batch: int, dtype: torch.dtype, should_stop: Callable[[], bool]
+) -> Tensor | None:
+    """Backpropagate the batch's mean loss, `micro_batch` sequences at a time (0: all), and return that loss.
+
+    If `should_stop` returns True before a micro-batch, the gradients are discarded and None is returned.
+    """
+    losses = []
+    for part in batch.split(micro_batch or len(batch)):
+        if should_stop():
+            model.zero_grad(set_to_none=True)
+            return None
+        with mixed_precision(batch.device, dtype):
+            loss = training_loss(model, part) * (len(part) / len(batch))
+        loss.backward()  # type: ignore[no-untyped-call]
+        losses.append(loss.detach())
+    return torch.stack(losses).sum()
+
+
+def enable_activation_checkpointing(model: nn.Module) -> None:
+    """Recompute each layer's activations in the backward pass. Raises ConfigError if the model cannot."""
+    enable = getattr(model, "gradient_checkpointing_enable", None)
+    if not callable(enable) or not getattr(model, "supports_gradient_checkpointing", True):
+        raise ConfigError(
+            f"--activation-checkpointing: {type(model).__name__} does not support it; leave it out and save memory "
+            "with --micro-batch"
+        )
+    enable(gradient_checkpointing_kwargs={"use_reentrant": False})  # the reentrant form detaches router logits
+
+
 def inner_step(model: nn.Module, optimizer: torch.optim.Optimizer, loss: Tensor, *, gradient_clip: float) -> None:
     """Backward pass, clipping by global norm (0: none), optimizer, gradients set to none."""
     loss.backward()  # type: ignore[no-untyped-call]
+    optimizer_step(model, optimizer, gradient_clip=gradient_clip)
+
+
+def optimizer_step(model: nn.Module, optimizer: torch.optim.Optimizer, *, gradient_clip: float) -> None:
+    """The part of `inner_step` after the backward pass."""
     if gradient_clip > 0:
         torch.nn.utils.clip_grad_norm_(model.parameters(), gradient_clip)
     optimizer.step()
@@ -114,9 +170,15 @@ def training_loss(model: nn.Module, batch: Tensor) -> Tensor:
     return loss
 
 
+@lru_cache(maxsize=16)
+def _takes_use_cache(forward: Callable[..., object]) -> bool:
+    return "use_cache" in inspect.signature(forward).parameters
+
+
 def _hugging_face_loss(model: nn.Module, batch: Tensor) -> object:
+    options = {"use_cache": False} if _takes_use_cache(type(model).forward) else {}
     try:
-        return getattr(model(input_ids=batch, labels=batch), "loss", None)
+        return getattr(model(input_ids=batch, labels=batch, **options), "loss", None)
     except TypeError as error:
         raise ModelError(
             "this model can't be trained by `geo-diloco join`: it takes no `input_ids` and `labels` and has no "

@@ -10,17 +10,20 @@ Anchors are never written to: a new Theta replaces the old one, so a vector may 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-import torch
 from torch import Tensor, nn
 
 from geo_diloco.errors import LayoutError
-from geo_diloco.numerics.adopt import shrink_to_carry_
+from geo_diloco.numerics.adopt import carry_scale_ppm, shrink_to_carry_
+from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable, scatter_
+from geo_diloco.numerics.merge import quick_norm
 
 SCALE_ONE = 1_000_000
 """A scale of one, in parts per million."""
+Merge = tuple[Tensor | None, float]
+"""What one version means for the carry: this learner's merged delta, if any, and the commit's rbar."""
 
 
 class Replica:
@@ -34,8 +37,9 @@ class Replica:
         self.layout = layout
         self.tensors = named_trainable(model)
         self._anchors: list[Tensor | None] = [None] * layout.num_fragments
-        self._room = torch.empty(max(layout.num_elements), dtype=torch.float32)
-        """For one fragment, kept: new memory would cost the training thread more than all that is done in it."""
+        usual_size = 2 * sum(layout.num_elements) // layout.num_fragments
+        self._room = zero_vector(max(size for size in layout.num_elements if size <= usual_size))
+        """Reused for adoptions. An outsized fragment, such as an embedding, gets a temporary instead."""
         self.undecided_scale: list[float] = [1.0] * layout.num_fragments
         """Per fragment, the product of s over the adoptions since its undecided sample was taken."""
 
@@ -71,18 +75,46 @@ class Replica:
         `d_hat`: this learner's delta as merged (decoded), if it was a participant. Where s < 1 the undecided delta
         shrinks with the carry that holds it, else merging it late would push the learner backwards.
         """
-        if d_hat is not None and self.undecided_scale[fragment] != 1.0:
-            d_hat = d_hat * self.undecided_scale[fragment]
-        room = self._room[: self.layout.num_elements[fragment]]
-        delta = gather(self.tensors, self.layout, fragment, minus=self.anchor(fragment), out=room)
-        scale_ppm = shrink_to_carry_(delta, d_hat, kappa=kappa, rbar=rbar, cap=cap)
-        if scale_ppm == 0:
+        return self.adopt_versions(fragment, theta, [(d_hat, rbar)], kappa=kappa, cap=cap)[0]
+
+    def adopt_versions(
+        self, fragment: int, theta: Tensor, merges: Iterable[Merge | None], *, kappa: float, cap: float
+    ) -> list[int]:
+        """Adopt consecutive versions, given only the last one's Theta, and return each one's s. None is a reset.
+
+        The carry does not depend on Theta, so this equals one `adopt` per version, up to rounding. A version without
+        a delta of this learner only scales the carry and needs no pass over it.
+        """
+        size = self.layout.num_elements[fragment]
+        room = self._room[:size] if size <= len(self._room) else None
+        carry = gather(self.tensors, self.layout, fragment, minus=self.anchor(fragment), out=room)
+        factor, norm = 1.0, None  # the carry so far is `factor * carry`
+        undecided = self.undecided_scale[fragment]
+        scales = []
+        for merge in merges:
+            if merge is None:
+                scale_ppm, factor, undecided = 0, 0.0, 1.0
+            elif merge[0] is None:
+                norm = quick_norm(carry) if norm is None else norm
+                scale_ppm = carry_scale_ppm(norm * factor if factor else 0.0, kappa=kappa, rbar=merge[1], cap=cap)
+                factor *= scale_ppm / SCALE_ONE
+                undecided *= scale_ppm / SCALE_ONE
+            else:
+                d_hat = merge[0] if undecided == 1.0 else merge[0] * undecided
+                scale_ppm = shrink_to_carry_(_scale_(carry, factor), d_hat, kappa=kappa, rbar=merge[1], cap=cap)
+                factor, norm, undecided = (1.0 if scale_ppm else 0.0), None, 1.0
+            scales.append(scale_ppm)
+        if factor == 0.0:
             scatter_(theta, self.tensors, self.layout, fragment)
         else:
-            scatter_(delta, self.tensors, self.layout, fragment, plus=theta)
+            scatter_(_scale_(carry, factor), self.tensors, self.layout, fragment, plus=theta)
         self._anchors[fragment] = theta
-        if d_hat is not None:
-            self.undecided_scale[fragment] = 1.0
-        else:
-            self.undecided_scale[fragment] *= scale_ppm / SCALE_ONE
-        return scale_ppm
+        self.undecided_scale[fragment] = undecided
+        return scales
+
+
+def _scale_(vector: Tensor, factor: float) -> Tensor:
+    """Multiply in place; zero also clears NaN."""
+    if factor == 0.0:
+        return vector.zero_()
+    return vector if factor == 1.0 else vector.mul_(factor)

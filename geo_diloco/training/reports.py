@@ -6,6 +6,7 @@ says must not depend on how it travels.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,7 +14,8 @@ from torch import Tensor
 
 from geo_diloco.manifest import FragmentId, Version
 from geo_diloco.protocol.events import Adopted, Event, SampleTaken, Saved, StepDone
-from geo_diloco.training.learner import AdoptOrder, ResetOrder, SampleOrder
+from geo_diloco.training.checkpoint import copy_state
+from geo_diloco.training.learner import SampleOrder
 
 
 @dataclass(frozen=True, eq=False)
@@ -24,10 +26,18 @@ class Report:
     delta: Tensor | None = None
     tensors: dict[str, Tensor] | None = None
     extra: dict[str, Any] | None = None
+    finish_save: Callable[[str], object] | None = None
+    """From `begin_save`, in place of `tensors` and `extra`."""
 
 
 class Reporter:
     """Turns what a `Learner` says into reports, in order. Called from the training thread only."""
+
+    is_over = False
+    is_saving = False
+
+    def note(self, topic: str, text: str) -> None:
+        """Ignored by a carrier that has no log."""
 
     def _report(self, report: Report) -> None:
         """Carry it to the core. Does not wait."""
@@ -40,9 +50,9 @@ class Reporter:
         event = SampleTaken(FragmentId(order.fragment), order.round, step, tokens, cursor)
         self._report(Report(event, delta=delta))
 
-    def adopted(self, order: AdoptOrder | ResetOrder, scale_ppm: int, step: int, tokens: int) -> None:
-        event = Adopted(FragmentId(order.fragment), Version(order.version), step, tokens, scale_ppm)
+    def adopted(self, fragment: int, version: int, scale_ppm: int, step: int, tokens: int) -> None:
+        event = Adopted(FragmentId(fragment), Version(version), step, tokens, scale_ppm)
         self._report(Report(event))
 
     def save(self, save: int, step: int, tokens: int, tensors: dict[str, Tensor], extra: dict[str, Any]) -> None:
-        self._report(Report(Saved(save, step, tokens), tensors=tensors, extra=extra))
+        self._report(Report(Saved(save, step, tokens), tensors=copy_state(tensors), extra=extra))

@@ -38,6 +38,7 @@ def test_a_reason_is_said_once_for_all_contributions_and_again_after_one_got_thr
             log=log, connection=lambda: 1, donor=SimpleNamespace(upload=upload), driver=SimpleNamespace(feed=list)
         )
         parts.driver.feed = lambda event: None
+        parts.checkpoints = tmp_path
         hands = Learning(parts)
         blobs = [BlobRef(Digest(f"{i:064x}"), 1000 + i) for i in range(4)]
         for pair in (blobs[:2], blobs[2:]):

@@ -5,19 +5,23 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
 from geo_diloco.node.mailbox import Mailbox
+from geo_diloco.observability import EventLog
 from geo_diloco.training.learner import FinishOrder, SampleOrder
 
 LONG_S = 600.0
 
 
 @pytest.fixture
-def mailbox() -> Iterator[Mailbox]:
+def mailbox(tmp_path: Path) -> Iterator[Mailbox]:
     loop = asyncio.new_event_loop()
-    yield Mailbox(loop, lambda report: None)
+    log = EventLog(tmp_path / "log.jsonl")
+    yield Mailbox(loop, lambda report: None, tmp_path, log)
+    log.close()
     loop.close()
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import torch
-from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
@@ -183,10 +182,10 @@ def test_a_disk_that_takes_no_checkpoint_is_said_and_leaves_the_one_before(
 ) -> None:
     def full(tensors: Any, path: Path) -> None:
         path.write_bytes(b"half")
-        raise SafetensorError("No space left on device")
+        raise OSError(errno.ENOSPC, "No space left on device")
 
     save(tmp_path, 1)
-    monkeypatch.setattr(checkpoint, "save_file", full)
+    monkeypatch.setattr(checkpoint, "write_tensors", full)
     with pytest.raises(RunDirError, match="No space"):
         save(tmp_path, 2)
     assert [path.name for path in tmp_path.iterdir()] == ["save-00000001"], "what was half written is gone as well"

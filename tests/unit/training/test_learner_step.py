@@ -283,6 +283,7 @@ def test_a_script_may_keep_its_own_schedule() -> None:
 def test_warm_up_is_counted_in_the_learners_own_steps_from_its_cold_start() -> None:
     port = ScriptedPort(resume=(500, 5000))  # no checkpoint: the optimizer is new, whatever the step number
     learner, _, optimizer = make_learner(port, manifest=make_manifest(inner={"warmup_steps": 3}))
+    optimizer.step()
     rates = [optimizer.param_groups[0]["lr"]]
     for _ in range(4):
         learner.step(tokens=1)
@@ -298,17 +299,15 @@ def test_another_model_than_the_runs_is_refused() -> None:
         Learner(model, torch.optim.SGD(model.parameters()), ScriptedPort(), setup)
 
 
-def test_a_save_is_a_copy_that_later_steps_do_not_touch() -> None:
+def test_no_periodic_checkpoint_begins_while_one_is_being_written() -> None:
+    now = [0.0]
     port = ScriptedPort()
-    learner, model, optimizer = make_learner(port)
-    train_once(model, optimizer, 1)
-    learner.step(tokens=12)
-    learner.save()
-    _, tensors, extra = port.saves[0]
-    before = {name: tensor.clone() for name, tensor in tensors.items()}
-    train_once(model, optimizer, 2)
-    assert all(torch.equal(tensor, tensors[name]) for name, tensor in before.items())
-    assert (extra["save"], extra["step"], extra["tokens"]) == (1, 1, 12)
+    learner, _, _ = make_learner(port, save_every_s=1.0, clock=lambda: now[0])
+    for is_saving in (False, True, True, False):
+        port.is_saving = is_saving
+        now[0] += 1.0
+        learner.step(tokens=12)
+    assert [(extra["save"], extra["step"], extra["tokens"]) for _, _, extra in port.saves] == [(1, 1, 12), (2, 4, 48)]
 
 
 def test_a_learner_resumed_from_its_checkpoint_repeats_the_very_same_steps(tmp_path: Path) -> None:
@@ -353,6 +352,7 @@ def test_resuming_keeps_following_the_schedule_and_does_not_warm_up_again(tmp_pa
     resumed_port = ScriptedPort(resume=(3, 3))
     resumed_port.progress = 0.5
     resumed, _, optimizer = make_learner(resumed_port, manifest=manifest, checkpoint=load_learner(tmp_path))
+    optimizer.step()
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.05)
     resumed_port.progress = 0.75
     resumed.step(tokens=1)

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import EvalSpec, InnerSpec, RunManifest
 from geo_diloco.training.evaluate import Evaluator, heldout_loss
@@ -40,6 +41,7 @@ class OnePeer:
         self.manifest = make_manifest()
         self.device = torch.device("cpu")
         self.dtype = dtype
+        self.config = PeerConfig()
         self.port = ScriptedPort()
         self._num_steps = num_steps
 

@@ -12,7 +12,8 @@ from torch import Tensor, nn
 
 from geo_diloco.manifest import InnerSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable
-from geo_diloco.training.learner import AdoptOrder, Order, ResetOrder, SampleOrder
+from geo_diloco.training.checkpoint import copy_state
+from geo_diloco.training.learner import Order, SampleOrder
 from geo_diloco.training.models import model_factory
 
 
@@ -61,10 +62,15 @@ class ScriptedPort:
         self.orders: deque[Order] = deque()
         self.steps: list[tuple[int, int, float | None, int]] = []
         self.samples: list[tuple[int, Tensor, int, int]] = []
-        self.adoptions: list[tuple[Order, int, int]] = []
+        self.adoptions: list[tuple[int, int, int]] = []
         self.saves: list[tuple[int, dict[str, Tensor], dict[str, Any]]] = []
         self.num_waits = 0
         self.paced: list[float] = []
+        self.is_over = self.is_saving = False
+        self.notes: list[str] = []
+
+    def note(self, topic: str, text: str) -> None:
+        self.notes.append(text)
 
     def take_orders(self) -> list[Order]:
         taken = list(self.orders)
@@ -89,11 +95,11 @@ class ScriptedPort:
     def sampled(self, order: SampleOrder, delta: Tensor, step: int, tokens: int, cursor: int) -> None:
         self.samples.append((order.fragment, delta, step, tokens))
 
-    def adopted(self, order: AdoptOrder | ResetOrder, scale_ppm: int, step: int, tokens: int) -> None:
-        self.adoptions.append((order, scale_ppm, step))
+    def adopted(self, fragment: int, version: int, scale_ppm: int, step: int, tokens: int) -> None:
+        self.adoptions.append((version, scale_ppm, step))
 
     def save(self, save: int, step: int, tokens: int, tensors: dict[str, Tensor], extra: dict[str, Any]) -> None:
-        self.saves.append((save, tensors, extra))
+        self.saves.append((save, copy_state(tensors), extra))
 
 
 @model_factory

@@ -1,0 +1,73 @@
+"""Apply the manifest's learning rate schedule to the parameter groups that the script does not schedule itself."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from geo_diloco.manifest import InnerSpec
+
+
+def schedule_factor(progress: float, inner: InnerSpec) -> float:
+    """Learning rate as a share of the first, at this share of the run: from 1 to `final_share`. Without warm-up."""
+    progress = min(max(progress, 0.0), 1.0)
+    if inner.schedule == "constant":
+        return 1.0
+    left = (1.0 + math.cos(math.pi * progress)) / 2.0 if inner.schedule == "cosine" else 1.0 - progress
+    return inner.final_share + (1.0 - inner.final_share) * left
+
+
+class LearningRates:
+    """Sets each group's rate to its initial rate times a factor, until a scheduler or the script sets that rate."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, on_takeover: Callable[[], None]) -> None:
+        self._optimizer = optimizer
+        self._on_takeover = on_takeover
+        self._hook: RemovableHandle | None = None
+        self._initial: dict[int, float] = {}
+        """By index, for the groups that still follow the schedule."""
+        self._written: dict[int, tuple[Any, float]] = {}
+        """The object last stored in each group, and its value then."""
+        for index, group in enumerate(optimizer.param_groups):
+            if group.get("lr") is not None:
+                self._initial[index] = float(group["lr"])
+                self._written[index] = group["lr"], self._initial[index]
+                if not isinstance(group["lr"], torch.Tensor):  # the script may fill a tensor in place
+                    self._write(index, 1.0)
+
+    def apply_at_first_step(self, factor: float) -> None:
+        """Defer `apply` to `optimizer.step()`: a scheduler created before then must see the unscaled rates."""
+        try:
+            self._hook = self._optimizer.register_step_pre_hook(lambda *_: self._scale(factor))
+        except AttributeError:  # a wrapper that skips Optimizer.__init__
+            self._scale(factor)
+
+    def apply(self, factor: float) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
+        self._scale(factor)
+
+    def release(self) -> None:
+        """Leave every group to the script."""
+        self._initial.clear()
+
+    def _scale(self, factor: float) -> None:
+        for index in list(self._initial):
+            group = self._optimizer.param_groups[index]
+            stored, value = self._written[index]
+            if "initial_lr" in group or group["lr"] is not stored or float(stored) != value:
+                del self._initial[index]
+                self._on_takeover()
+            else:
+                self._write(index, factor)
+
+    def _write(self, index: int, factor: float) -> None:
+        group = self._optimizer.param_groups[index]
+        rate = self._initial[index] * factor  # a new object, so assigning even an equal rate is noticed
+        group["lr"] = torch.full_like(group["lr"], rate) if isinstance(group["lr"], torch.Tensor) else rate
+        self._written[index] = group["lr"], float(group["lr"])

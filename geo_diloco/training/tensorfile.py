@@ -1,0 +1,71 @@
+"""Read and write safetensors files one tensor at a time.
+
+The library's `save_file` first moves every tensor to the CPU, and its default reader maps the file, which keeps a
+deleted checkpoint on disk for as long as one of its tensors lives.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Iterator, Mapping
+from functools import cache
+from pathlib import Path
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import save
+from torch import Tensor
+
+_CHUNK_BYTES = 16 << 20
+_HEADER_LENGTH = struct.Struct("<Q")
+
+
+def write_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
+    """Write tensors on any device. Contiguous CPU tensors are not copied. The file is not synced."""
+    names = sorted(tensors, key=lambda name: -tensors[name].element_size())  # keeps every tensor aligned
+    header, offset = {}, 0
+    for name in names:
+        tensor = tensors[name]
+        end = offset + tensor.nbytes
+        header[name] = {"dtype": _dtype_name(tensor.dtype), "shape": list(tensor.shape), "data_offsets": [offset, end]}
+        offset = end
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    with path.open("wb") as file:
+        file.write(_HEADER_LENGTH.pack(len(text)) + text)
+        for name in names:
+            tensor = tensors[name].detach().contiguous()
+            # A tensor of one element counts as contiguous with any stride.
+            for chunk in tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).split(_CHUNK_BYTES):
+                file.write(chunk.cpu().numpy().data)
+
+
+@cache
+def _dtype_name(dtype: torch.dtype) -> str:
+    """Ask the library how the format spells a dtype."""
+    empty_file = save({"tensor": torch.empty(0, dtype=dtype, device="cpu")})
+    return str(json.loads(empty_file[_HEADER_LENGTH.size :])["tensor"]["dtype"])
+
+
+class TensorFile(Mapping[str, Tensor]):
+    """An open safetensors file. Each lookup reads a new CPU tensor, even after the file has been deleted."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = safe_open(path, framework="pt", backend="pread")
+        self._names = dict.fromkeys(self._file.keys())
+
+    def __getitem__(self, name: str) -> Tensor:
+        if name not in self._names:
+            raise KeyError(name)
+        tensor: Tensor = self._file.get_tensor(name)
+        return tensor
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._names
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)
