@@ -283,6 +283,11 @@ class Learner:
             return self._setup.cursor()
         return self.num_tokens - self._first_tokens
 
+    @property
+    def is_saving(self) -> bool:
+        """Whether a checkpoint is still being written in the background."""
+        return self._port.is_saving
+
     def carry_out_orders(self) -> None:
         """Do what the node has asked for since. `step` does it; besides, it is for the moment before a last save: a
         learner that comes back to a finished run has versions to take and no step to take them in."""
