@@ -100,7 +100,7 @@ def main() -> None:
     parser.add_argument("source", help="bare: the manifest file in a run's folder; learner: the invite")
     parser.add_argument("--run-dir", type=Path)
     parser.add_argument("--steps", type=int, default=0)
-    parser.add_argument("--pace", type=int, default=0, help="shortest step of the learner in milliseconds")
+    parser.add_argument("--pace-ms", type=int, default=0, help="shortest step of the learner in milliseconds")
     parser.add_argument("--simulated", action="store_true", help="random gradients instead of forward and backward")
     args = parser.parse_args()
     torch.set_num_threads(1)
@@ -108,7 +108,7 @@ def main() -> None:
     if args.role == "bare":
         result = measure_bare(Path(args.source), **options)
     else:
-        result = measure_learner(args.source, args.run_dir, pace_ms=args.pace, **options)
+        result = measure_learner(args.source, args.run_dir, pace_ms=args.pace_ms, **options)
     print(json.dumps(result))
 
 
