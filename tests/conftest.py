@@ -16,6 +16,7 @@ import pytest
 # Before anything imports torch, hivemind or transformers.
 os.environ.update(
     {
+        "AWS_EC2_METADATA_DISABLED": "true",
         "HF_HUB_OFFLINE": "1",
         "TRANSFORMERS_OFFLINE": "1",
         "HIVEMIND_LOGLEVEL": "ERROR",

@@ -41,6 +41,7 @@ HOMES: dict[str, tuple[str, ...]] = {
         "runtime/dht.py",
         "runtime/following.py",
         "runtime/merger.py",
+        "runtime/snapshots.py",
         "sim/train/",
         "training/",
     ),

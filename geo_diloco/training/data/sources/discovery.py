@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -56,6 +57,10 @@ def discover(location: Location, spec: DataSpec, *, vocabulary: int | None = Non
     return Corpus(location.root, train, heldout, notes.lines())
 
 
+def _glob_of(source: str) -> str:
+    return split_glob(re.sub(r"\?[\w-]+=.*", "", source))[1]  # a URL's query is not a glob
+
+
 def _list(context: Context) -> tuple[list[DataFile], str]:
     """The files with zip archives expanded, and the glob that selected them."""
     location, notes = context.opener.location, context.notes
@@ -64,7 +69,7 @@ def _list(context: Context) -> tuple[list[DataFile], str]:
     except (OSError, ValueError) as error:
         where, cause = getattr(error, "filename", None) or location.source, getattr(error, "strerror", None) or error
         raise DataError(printable(f"{where}: {cause}; check the path or URL and your access to it")) from error
-    pattern, inherited = split_glob(location.source)[1], split_glob(context.spec.source)[1]
+    pattern, inherited = _glob_of(location.source), _glob_of(context.spec.source)
     if inherited and not (pattern or location.remote or location.store.single):
         if matches := matching(sizes, inherited):
             for name in sizes.keys() - matches.keys():

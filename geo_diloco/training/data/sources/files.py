@@ -8,11 +8,17 @@ from typing import Annotated, Any, Literal, NamedTuple
 from numpy.typing import NDArray
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
+from geo_diloco.errors import DataError
+
 RECORD_BYTES_MAX = 128 << 20
 SEEK_POINTS_MAX = 1024
 
 Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "tokens"]
 Compression = Literal["gzip", "zstd", "bz2", "xz"]
+
+
+class SourceUnavailable(DataError):
+    """A fault that may pass: a lost connection, a timeout, HTTP 429 or 5xx. The read can be repeated."""
 
 
 def check_name(name: str) -> str:
@@ -61,13 +67,15 @@ class DataFile(BaseModel):
     """Column or key that holds the text."""
     delimiter: Literal[",", "\t", ";", "|", "\n"] = ","
     quoting: Literal["double", "backslash", "none"] = "double"
+    padded: bool = False
+    """Spaces follow each delimiter."""
     container: Literal["stream", "array", "nested-array", "object"] = "stream"
     """What holds the rows of a JSON file."""
     offset: _Count = 0
     """Bytes before the first token, the first JSON row or the CSV header."""
     dtype: Annotated[str, Field(pattern=r"^[<>|][iu][1248]$")] = "<u2"
     seek_points: Annotated[tuple[_Count, ...], Field(max_length=SEEK_POINTS_MAX)] = ()
-    """Byte offsets of rows in a large CSV or JSON file."""
+    """Byte offsets of rows in a large CSV, JSON or Arrow file."""
 
     @property
     def path(self) -> str:

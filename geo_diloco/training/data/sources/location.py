@@ -53,6 +53,18 @@ class Location:
 
 def _store(source: str, restricted: bool) -> Store:
     scheme = _scheme(source)
+    if scheme in ("http", "https"):
+        from geo_diloco.training.data.sources.stores.web import WebStore
+
+        return WebStore(source, restricted)
+    if scheme == "hf":
+        from geo_diloco.training.data.sources.stores.hub import HubStore
+
+        return HubStore(source, restricted)
+    if scheme == "s3":
+        from geo_diloco.training.data.sources.stores.s3 import S3Store
+
+        return S3Store(source, restricted)
     if restricted:
         raise ConsentError(
             f"{source!r} is not a public https://, http://, hf:// or s3:// URL; pass --data-dir to train on local "

@@ -44,6 +44,8 @@ def probe(context: Context, file: DataFile) -> DataFile:
 def _format_of(context: Context, file: DataFile, head: bytes) -> Format:
     if head.startswith(b"version https://git-lfs.github.com/spec/"):
         raise FormatError("a Git LFS pointer, not the data; run `git lfs pull`")
+    if context.opener.location.remote and re.match(rb"(?i)\s*(<!doctype html|<html)", head) and ".htm" not in file.path:
+        raise FormatError("the server sent a web page; use the URL of the raw file, or hf://datasets/OWNER/NAME")
     if head[257:263] == b"ustar\0" or head[257:265] == b"ustar  \0":
         raise FormatError("tar archives are not supported; unpack it and name the folder")
     if head.startswith((b"PK\x03\x04", b"%PDF-")):

@@ -56,6 +56,14 @@ def is_hidden(path: str) -> bool:
     return bool(_HIDDEN.search(path))
 
 
+def is_training_file(path: str) -> bool:
+    """False for hidden files, cards, metadata, and validation or test splits, judged by this relative path alone."""
+    if is_hidden(path) or _METADATA.fullmatch(path.rpartition("/")[2]):
+        return False
+    name = parse_name(path)
+    return name.suffix in _CODE_SUFFIXES or Splits([]).of(name.stem, prose=name.format in ("text", None)) == "train"
+
+
 def select(files: list[DataFile], notes: Notes, *, pattern: str) -> tuple[list[DataFile], list[DataFile]]:
     """The training files and the validation files. Every other file gets a note."""
     names = {file.path: parse_name(file.path) for file in files}

@@ -8,6 +8,8 @@ import gzip
 import io
 import lzma
 import re
+import shutil
+import tempfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator
@@ -15,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from typing import IO, Any
 
 from geo_diloco.errors import DataError
-from geo_diloco.training.data.sources.files import Compression, DataFile, printable
+from geo_diloco.training.data.sources.files import Compression, DataFile, SourceUnavailable, printable
 from geo_diloco.training.data.sources.location import Location
 
 _MAGIC: dict[Compression, re.Pattern[bytes]] = {
@@ -84,7 +86,7 @@ def _decompressor(stream: Any, compression: Compression) -> Any:
         return pyarrow.CompressedInputStream(stream, "zstd")
     if compression == "gzip":
         return gzip.GzipFile(fileobj=stream, mode="rb")
-    return bz2.BZ2File(stream) if compression == "bz2" else lzma.LZMAFile(stream)  # noqa: SIM115
+    return bz2.BZ2File(stream) if compression == "bz2" else lzma.LZMAFile(stream)
 
 
 def decompressed_size(stream: IO[bytes], compression: Compression, size: int, sample: int) -> int:
@@ -122,7 +124,12 @@ class Opener:
     def archive(self, file: DataFile) -> zipfile.ZipFile:
         stored = self._stored(file)
         if self._archive is None:
-            self._archive = self._stack.enter_context(zipfile.ZipFile(stored))
+            try:
+                self._archive = self._stack.enter_context(zipfile.ZipFile(stored))
+            except zipfile.BadZipFile as error:
+                if isinstance(error.__context__, OSError):  # zipfile reports a failed read as a bad archive
+                    raise error.__context__ from None
+                raise
         return self._archive
 
     @contextmanager
@@ -148,6 +155,24 @@ class Opener:
                 offset -= len(skipped)
             yield stream
 
+    @contextmanager
+    def open_seekable(self, file: DataFile) -> Iterator[IO[bytes]]:
+        """The content with random access. Where seeking is not possible, it is copied to a temporary file."""
+        with self.open(file) as stream:
+            first = stream.read(1)  # shows whether a server supports ranges
+            if is_plain(file) and not getattr(getattr(stream, "raw", None), "sequential", False):
+                stream.seek(0)
+                yield stream
+                return
+            room = shutil.disk_usage(tempfile.gettempdir()).free // 2
+            with tempfile.TemporaryFile() as copy:
+                copy.write(first)
+                while copy.write(stream.read(1 << 20)):
+                    if copy.tell() > room:
+                        raise FormatError("a temporary copy needs over half of the free disk space; set TMPDIR")
+                copy.seek(0)
+                yield copy
+
     def head(self, file: DataFile, count: int, offset: int = 0) -> bytes:
         with self.open(file, offset) as stream:
             return stream.read(count)
@@ -157,6 +182,9 @@ class Opener:
         """Turn a failure to read `file` into a DataError that names it."""
         try:
             yield
+        except ConnectionError as error:
+            message = f"{self.location.describe(file.path)}: {error}; check the server and the network"
+            raise SourceUnavailable(printable(message)) from error
         except (FormatError, *_READ_ERRORS) as error:
             if isinstance(error, FormatError):
                 problem = f"{self._place(file, error)}: {error}"

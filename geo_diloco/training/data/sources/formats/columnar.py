@@ -1,0 +1,156 @@
+"""Parquet and Arrow IPC (which `datasets` writes with save_to_disk, and Feather).
+
+Positions in Parquet are rows. An Arrow file has no row count, so its positions are bytes: the rows of a record batch
+are spread evenly over the batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import IO, Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from geo_diloco.training.data.sources.files import SEEK_POINTS_MAX, DataFile, Record
+from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point
+from geo_diloco.training.data.sources.streams import FormatError, Opener
+
+_BATCH_BYTES = 1 << 20
+
+
+@contextmanager
+def _open(opener: Opener, file: DataFile) -> Iterator[IO[bytes]]:
+    try:
+        with opener.open_seekable(file) as stream:
+            yield stream
+    except pa.ArrowException as error:
+        cause = " ".join(str(error).split())[:200]
+        raise FormatError(f"not a readable {file.format} file ({cause}); download or write it again") from error
+
+
+def _kind(dtype: Any) -> fields.Kind:
+    if pa.types.is_dictionary(dtype):
+        return _kind(dtype.value_type)
+    if (item := getattr(dtype, "value_type", None)) is not None:
+        if pa.types.is_struct(item) and fields.is_message(field.name for field in item):
+            return "chat"
+        return "tokens" if pa.types.is_integer(item) else "other"
+    if dtype in (pa.null(), pa.binary(), pa.large_binary()):
+        return "null"  # accepted by name only; some writers store text as binary
+    return "text" if dtype in (pa.string(), pa.large_string(), pa.string_view()) else "other"
+
+
+def _with_field(context: Context, file: DataFile, schema: Any) -> DataFile:
+    return file.replace(field=fields.choose_field(context, file, {field.name: _kind(field.type) for field in schema}))
+
+
+def _check_field(file: DataFile, schema: Any) -> None:
+    if schema.names.count(file.field) != 1:
+        raise FormatError(f"expected one column {file.field!r}; give all files the same columns")
+
+
+def _record(file: DataFile, column: Any, index: int, row: int | None) -> Record:
+    try:
+        value = column[index].as_py()
+        return fields.record_of(value.decode() if isinstance(value, bytes) else value, file.field, row=row)
+    except UnicodeDecodeError as error:
+        raise FormatError(f"{file.field!r} is not valid UTF-8; correct or remove the row", row=row) from error
+
+
+def probe(context: Context, file: DataFile) -> DataFile:
+    with _open(context.opener, file) as stream:
+        return (_probe_parquet if file.format == "parquet" else _probe_arrow)(context, file, stream)
+
+
+def scan(opener: Opener, file: DataFile, start: int) -> Scan:
+    with _open(opener, file) as stream:
+        if file.format == "parquet":
+            yield from _scan_parquet(stream, file, start)
+            return
+        for begin, end, batch in _arrow_batches(stream, file, start):
+            if end > start:
+                _check_field(file, batch.schema)
+                column = batch.column(file.field)
+                column.validate(full=True)  # the IPC reader trusts the offsets in the file
+                for index in range(len(column)):
+                    yield begin + index * (end - begin) // len(column), partial(_record, file, column, index, None)
+
+
+def _parquet(stream: IO[bytes]) -> Any:
+    return pq.ParquetFile(stream, buffer_size=_BATCH_BYTES, pre_buffer=False)  # reads pages, not whole row groups
+
+
+def _probe_parquet(context: Context, file: DataFile, stream: IO[bytes]) -> DataFile:
+    table = _parquet(stream)
+    rows = table.metadata.num_rows
+    if not rows:
+        return file.replace(extent=0)
+    file = _with_field(context, file, table.schema_arrow)
+    groups = [table.metadata.row_group(index) for index in range(table.num_row_groups)]
+    leaves = [index for index, leaf in enumerate(table.schema) if f"{leaf.path}.".startswith(f"{file.field}.")]
+    weight = sum(group.column(index).total_uncompressed_size for group in groups for index in leaves)
+    return file.replace(extent=rows, weight=max(weight, rows), granule=max(group.num_rows for group in groups))
+
+
+def _scan_parquet(stream: IO[bytes], file: DataFile, start: int) -> Scan:
+    table = _parquet(stream)
+    _check_field(file, table.schema_arrow)
+    row = 0
+    for number in range(table.num_row_groups):
+        group = table.metadata.row_group(number)
+        if row + group.num_rows <= start:
+            row += group.num_rows
+            continue
+        batch_size = min(1024, 1 + _BATCH_BYTES * group.num_rows // max(group.total_byte_size, 1))
+        for batch in table.iter_batches(batch_size, row_groups=[number], columns=[file.field], use_threads=False):
+            column = batch.column(0)
+            for index in range(max(start - row, 0), len(column)):
+                yield row + index, partial(_record, file, column, index, row + index)
+            row += len(column)
+
+
+def _is_ipc_file(stream: IO[bytes]) -> bool:
+    magic = stream.read(6)
+    stream.seek(0)
+    return magic == b"ARROW1"
+
+
+def _arrow_batches(stream: IO[bytes], file: DataFile, start: int) -> Iterator[tuple[int, int, Any]]:
+    """Record batches with the positions that they span."""
+    options = pa.ipc.IpcReadOptions(use_threads=False)
+    if _is_ipc_file(stream):
+        reader = pa.ipc.open_file(stream, options=options)
+        count = reader.num_record_batches
+        for index in range(start * count // file.extent, count):
+            yield index * file.extent // count, (index + 1) * file.extent // count, reader.get_batch(index)
+        return
+    reader = pa.ipc.open_stream(stream, options=options)
+    begin = stream.seek(seek_point(file, start, stream.tell()))
+    for batch in reader:
+        end = stream.tell()
+        yield begin, end, batch
+        begin = end
+
+
+def _probe_arrow(context: Context, file: DataFile, stream: IO[bytes]) -> DataFile:
+    indexed = _is_ipc_file(stream)
+    batches = (each for each in _arrow_batches(stream, file, 0) if each[2].num_rows)
+    if (first := next(batches, None)) is None:
+        return file.replace(extent=0)
+    begin, end, batch = first
+    batch.validate(full=True)
+    file = _with_field(context, file, batch.schema)
+    span = max(end - begin, 1)
+    file = file.replace(weight=max(1, batch.column(file.field).nbytes * file.extent // span))
+    if indexed:
+        return file.replace(granule=span)
+    if context.opener.location.remote or any("dictionary" in str(field.type) for field in batch.schema):
+        return file.replace(granule=file.extent)  # a batch may depend on any dictionary before it
+    step, points = max(_BATCH_BYTES, file.extent // SEEK_POINTS_MAX + 1), [0]
+    for position, _, _ in batches:
+        if position >= points[-1] + step and len(points) <= SEEK_POINTS_MAX:
+            points.append(position)
+    return file.replace(seek_points=tuple(points[1:]), granule=file.extent // len(points))

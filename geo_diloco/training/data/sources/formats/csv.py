@@ -1,0 +1,165 @@
+"""Delimited text with a header row. A row's position is its byte offset."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import IO
+
+from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, DataFile, Record
+from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point
+from geo_diloco.training.data.sources.streams import FormatError, Opener, decode
+
+_DELIMITERS = ",\t;|"
+_ONE_COLUMN = "\n"
+_REMEDY = 'put fields that contain a delimiter, quote or line break in quotes, and write a quote as ""'
+_NOT_TEXT = re.compile(r"[\d\s.,:/+%eETZ-]*|true|false", re.IGNORECASE)
+_MESSAGES = re.compile(r"""\[\s*\{\s*["'](role|content|from)["']\s*:""")
+
+
+def _rows(stream: IO[bytes], file: DataFile, position: int) -> Iterator[tuple[int, list[str]]]:
+    """Rows that are not blank lines. Cells are Latin-1, so that lengths are byte counts."""
+    begin = position
+
+    def lines() -> Iterator[str]:
+        nonlocal position
+        rest = b""
+        while data := rest + (chunk := stream.read(max(1 << 16, len(rest)))):
+            if position - begin + len(rest) > RECORD_BYTES_MAX:
+                raise csv.Error(f"a row is longer than {RECORD_BYTES_MAX >> 20} MiB")
+            complete = data.splitlines(keepends=True)
+            rest = complete.pop() if chunk else b""
+            for line in complete:
+                position += len(line)
+                yield line.removeprefix(b"\xef\xbb\xbf").decode("latin-1")
+
+    csv.field_size_limit(max(csv.field_size_limit(), RECORD_BYTES_MAX))
+    reader = csv.reader(
+        lines(),
+        delimiter="\u0100" if file.delimiter == _ONE_COLUMN else file.delimiter,  # never occurs in Latin-1
+        quoting=csv.QUOTE_NONE if file.quoting == "none" else csv.QUOTE_MINIMAL,
+        escapechar="\\" if file.quoting == "backslash" else None,
+        skipinitialspace=file.padded,
+        strict=True,
+    )
+    try:
+        for row in reader:
+            if len(row) > 1 or (row and row[0] != "\x1a"):
+                yield begin, row
+            begin = position
+    except csv.Error as error:
+        cause = "text after a closing quote" if "expected after" in str(error) else error
+        raise FormatError(f"not valid CSV ({cause}); {_REMEDY}", at=begin) from error
+
+
+def _names(file: DataFile, header: list[str]) -> list[str]:
+    return [decode(cell.encode("latin-1"), file, file.offset).strip() for cell in header]
+
+
+def _check_width(row: list[str], least: int, most: int, at: int) -> None:
+    if "".join(row if len(row) < least else row[most:]).strip():
+        raise FormatError(f"the row has {len(row)} fields and the header {most}; {_REMEDY}", at=at)
+
+
+def scan(opener: Opener, file: DataFile, start: int) -> Scan:
+    with opener.open(file, file.offset) as stream:
+        header = next((row for _, row in _rows(stream, file, file.offset)), [])
+    if file.field not in _names(file, header):
+        raise FormatError(f"no column {file.field!r}; give all files the same header", at=file.offset)
+    column = _names(file, header).index(file.field)
+
+    def parse(at: int, row: list[str]) -> Record:
+        _check_width(row, column + 1, len(header), at)
+        cell = row[column] if column < len(row) else ""
+        return fields.record_of(decode(cell.encode("latin-1"), file, at), file.field)
+
+    first = seek_point(file, start, file.offset)
+    with opener.open(file, first) as stream:
+        for position, row in _rows(stream, file, first):
+            if row != header or (len(row) == 1 and position > file.offset):  # concatenated files repeat the header
+                yield position, partial(parse, position, row)
+
+
+def probe(context: Context, file: DataFile) -> DataFile:
+    head = context.opener.head(file, 1 << 16)
+    if not head.removeprefix(b"\xef\xbb\xbf").strip():
+        return file.replace(extent=0)
+    file, header = _with_header(context, file, head)
+    file, rows = _with_quoting(context, file, len(header))
+    names = _names(file, header)
+    columns: dict[str, fields.Kind] = {}
+    for index, name in enumerate(names):
+        cells = [row[index] for row in rows if index < len(row)]
+        is_text = fields.is_text_name(name, context.spec.text_field) or not all(map(_NOT_TEXT.fullmatch, cells))
+        columns[name] = "chat" if cells and all(map(_MESSAGES.match, cells)) else "text" if is_text else "other"
+    if not any(fields.is_text_name(name, context.spec.text_field) for name in names) and not _is_header(names):
+        raise fields.NoTextError(
+            "the first row does not look like a header; add one, or set data.text_field to its text column",
+            at=file.offset,
+        )
+    field = fields.choose_field(context, file, columns)
+    if names.count(field) > 1:
+        raise FormatError(f"two columns are named {field!r}; rename one", at=file.offset)
+    return file.replace(field=field)
+
+
+def _is_header(names: list[str]) -> bool:
+    return all(len(name.split()) <= 3 and not re.search(r"^\d+$|[.!?]$|.{40}", name) for name in names)
+
+
+def _with_header(context: Context, file: DataFile, head: bytes) -> tuple[DataFile, list[str]]:
+    """The header is the first row that names the text column and is wider than all above it, else the first row."""
+    candidates = []
+    offset, widths = 0, dict.fromkeys(_DELIMITERS, 0)
+    for line in head.splitlines(keepends=True)[:30]:
+        for delimiter in _DELIMITERS if not re.match(rb'(\xef\xbb\xbf)?("?sep=|# |\s*$)', line) else "":
+            padded = 0 < line.count(f"{delimiter} ".encode()) == line.count(delimiter.encode())
+            option = file.replace(delimiter=delimiter, offset=offset, padded=padded)
+            with suppress(FormatError):
+                for _, row in islice(_rows(io.BytesIO(head[offset:]), option, offset), 1):
+                    names = _names(option, row)
+                    width = sum(map(bool, names))
+                    if width > widths[delimiter]:
+                        named = any(fields.is_text_name(name, context.spec.text_field) for name in names)
+                        candidates.append(((not named, offset, -len(row)), option, row))
+                        widths[delimiter] = width
+        offset += len(line)
+    if not candidates:
+        raise fields.NoTextError("no header row; add one that names the text column")
+    _, file, header = min(candidates, key=lambda candidate: candidate[0])
+    if head[: file.offset].strip():
+        context.notes.add(file.path, "left out: the lines above the header")
+    return file.replace(delimiter=_ONE_COLUMN) if len(header) == 1 else file, header
+
+
+def _with_quoting(context: Context, file: DataFile, width: int) -> tuple[DataFile, list[list[str]]]:
+    """The first quoting style under which the beginning of the file is well-formed, and some of its rows."""
+    limit = 1 << 18 if context.opener.location.remote else 1 << 22
+    sample = context.opener.head(file, limit, file.offset)
+    styles = ["double", "backslash"] if b'\\"' in sample else ["double"]
+    # A writer that quotes would have doubled or escaped a quote in the middle of a field.
+    bare_quote = b'""' not in sample and re.search(rb'[^\t\r\n\\]"[^\t\r\n]', sample.removeprefix(b"\xef\xbb\xbf"))
+    if bare_quote and file.delimiter in ("\t", _ONE_COLUMN):
+        styles = ["none"]
+    errors = []
+    for style in styles:
+        option = file.replace(quoting=style)
+        rows: list[list[str]] = []
+        try:
+            with context.opener.open(file, file.offset) as stream:
+                for position, row in islice(_rows(stream, option, file.offset), 1, None):
+                    _check_width(row, 0, width, position)
+                    if len(rows) < 100:
+                        rows.append(row)
+                    if position > limit:
+                        break
+        except FormatError as error:
+            errors.append(error)
+        else:
+            return option, rows
+    raise errors[0]

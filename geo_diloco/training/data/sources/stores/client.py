@@ -1,0 +1,248 @@
+"""A blocking HTTP client with an address guard, and seekable files on top of it."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import ipaddress
+import re
+import socket
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import IO, Any, TypeVar
+
+import aiohttp
+from fsspec.asyn import get_loop
+
+from geo_diloco.errors import ConsentError
+from geo_diloco.training.data.sources.stores import check_size
+
+_T = TypeVar("_T")
+_RETRY_DELAYS_S = (0.2, 1.0)
+_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=20, sock_read=60)
+_WINDOW_MIN, _WINDOW_MAX = 1 << 16, 1 << 23
+_PAGE_BYTES_MAX = 1 << 25
+_NAT64 = ipaddress.ip_network("64:ff9b::/96")
+
+
+def is_public(address: str) -> bool:
+    """Whether an IP address, and any IPv4 address embedded in it, is a public unicast address."""
+    ip = ipaddress.ip_address(address)
+    if isinstance(ip, ipaddress.IPv6Address):
+        embedded = ipaddress.IPv4Address(ip.packed[-4:]) if ip in _NAT64 else ip.ipv4_mapped or ip.sixtofour
+        if embedded is not None:
+            return is_public(str(embedded))
+        if ip.is_site_local:
+            return False
+    return ip.is_global and not ip.is_multicast and not ip.is_reserved
+
+
+class Client:
+    """One connection and one response at a time. Faults that may pass raise ConnectionError.
+
+    The guard of a restricted client sees the address of each socket, after DNS resolution and redirects. Such a client
+    ignores .netrc and proxies: a proxy would resolve the name itself.
+    """
+
+    def __init__(self, *, restricted: bool, headers: Mapping[str, str] | None = None) -> None:
+        self._restricted = restricted
+        self._headers = {"Accept-Encoding": "identity", **(headers or {})}
+        self._session: aiohttp.ClientSession | None = None
+        self._response: aiohttp.ClientResponse | None = None
+        self._refused: str | None = None
+
+    def _socket(self, info: Any) -> socket.socket:
+        family, kind, protocol, _, address = info
+        if self._restricted and not is_public(address[0]):
+            self._refused = address[0]
+            raise PermissionError("not a public address")
+        return socket.socket(family, kind, protocol)
+
+    def _run(self, call: Callable[[], Awaitable[_T]]) -> _T:
+        async def run() -> _T:
+            return await call()
+
+        try:
+            return asyncio.run_coroutine_threadsafe(run(), get_loop()).result()
+        except (aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError, aiohttp.TooManyRedirects) as error:
+            raise OSError(f"invalid URL or redirect ({type(error).__name__})") from error
+        except aiohttp.ClientConnectorCertificateError as error:
+            raise OSError(str(error)) from error
+        except (aiohttp.ClientError, TimeoutError) as error:
+            if self._refused is not None:
+                raise ConsentError(
+                    f"the corpus URL leads to the private or local address {self._refused}; "
+                    "pass --allow-private-urls if you trust the run's founder"
+                ) from error
+            raise ConnectionError(str(error) or "timed out") from error
+
+    async def _get(self, url: str, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(socket_factory=self._socket),
+                timeout=_TIMEOUT,
+                auto_decompress=False,
+                requote_redirect_url=False,  # signed URLs must stay as they are
+                trust_env=not self._restricted,
+            )
+        if self._response is not None:
+            self._response.release()
+        self._response = await self._session.get(url, headers={**self._headers, **headers})
+        self._refused = None
+        return self._response
+
+    def get(self, url: str, headers: Mapping[str, str] | None = None) -> aiohttp.ClientResponse:
+        """Send a request; `read` then gives the body."""
+        response = self._run(lambda: self._get(url, headers or {}))
+        status = f"HTTP {response.status} {response.reason}"
+        if response.status in (401, 403) and self._restricted:
+            raise ConsentError(
+                f"{url.partition('?')[0]!r} needs credentials (HTTP {response.status}); "
+                "pass --allow-private-urls to use this machine's"
+            )
+        if response.status in (408, 429) or response.status >= 500:
+            raise ConnectionError(status)
+        if response.status not in (200, 206, 416):
+            raise {401: PermissionError, 403: PermissionError, 404: FileNotFoundError}.get(response.status, OSError)(
+                status
+            )
+        return response
+
+    def read(self, count: int) -> bytes:
+        """The next `count` bytes of the body; fewer at its end."""
+        assert self._response is not None
+        content = self._response.content
+        try:
+            return self._run(lambda: content.readexactly(count))
+        except asyncio.IncompleteReadError as error:
+            return error.partial
+
+    def page(self, url: str) -> bytes:
+        """The body of a listing."""
+
+        def fetch() -> bytes:
+            self.get(url)
+            return self.read(_PAGE_BYTES_MAX)
+
+        if len(body := retrying(fetch)) == _PAGE_BYTES_MAX:
+            raise OSError("the listing is too long")
+        return body
+
+    def measure(self, url: str) -> tuple[int, aiohttp.ClientResponse]:
+        """The size of a file. Uses GET, because signed URLs do not allow HEAD."""
+
+        def fetch() -> tuple[int, aiohttp.ClientResponse]:
+            response = self.get(url, {"Range": "bytes=0-0"})
+            size = 0 if response.status == 416 else _total(response)
+            if size is None:
+                self.get(url)
+                size = sum(map(len, iter(lambda: self.read(1 << 20), b"")))
+            return size, response
+
+        return retrying(fetch)
+
+    def close(self) -> None:
+        session, response, self._session, self._response = self._session, self._response, None, None
+
+        async def close(session: aiohttp.ClientSession) -> None:
+            if response is not None:
+                response.close()
+            await session.close()
+
+        if session is not None:  # no waiting: a finaliser may call this on the loop's thread or at exit
+            asyncio.run_coroutine_threadsafe(close(session), get_loop())
+
+
+def retrying(call: Callable[[], _T]) -> _T:
+    for delay in _RETRY_DELAYS_S:
+        try:
+            return call()
+        except ConnectionError:
+            time.sleep(delay)
+    return call()
+
+
+def _total(response: aiohttp.ClientResponse) -> int | None:
+    if response.status == 200:
+        return response.content_length
+    found = re.search(r"/(\d+)$", response.headers.get("Content-Range", ""))
+    return int(found[1]) if found else None
+
+
+class RemoteFile(io.RawIOBase):
+    """A seekable file over `fetch`. The read-ahead doubles while reads are sequential."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self._position = self._begin = 0
+        self._window = b""
+
+    def fetch(self, start: int, count: int) -> bytes:
+        raise NotImplementedError
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        position = offset + (0, self._position, self.size)[whence]
+        if position < 0:
+            raise OSError("seek before the start of the file")
+        self._position = position
+        return position
+
+    def readinto(self, buffer: Any) -> int:
+        if self._position >= self.size:
+            return 0
+        index = self._position - self._begin
+        if not 0 <= index < len(self._window):
+            ahead = 2 * index if index == len(self._window) else 0
+            count = min(max(_WINDOW_MIN, ahead, len(buffer)), _WINDOW_MAX, self.size - self._position)
+            self._window = retrying(lambda: self.fetch(self._position, count))
+            self._begin, index = self._position, 0
+        data = self._window[index : index + len(buffer)]
+        buffer[: len(data)] = data
+        self._position += len(data)
+        return len(data)
+
+
+class _HttpFile(RemoteFile):
+    sequential = False
+    """The server ignores Range: one response stays open, and seeking backwards starts it again."""
+
+    def __init__(self, client: Client, url: str, size: int) -> None:
+        super().__init__(size)
+        self._client, self._url = client, url
+        self._streamed: int | None = None
+
+    def fetch(self, start: int, count: int) -> bytes:
+        position, self._streamed = self._streamed, None
+        if position is None or position > start:
+            response = self._client.get(self._url, {"Range": f"bytes={start}-{start + count - 1}"})
+            if (total := _total(response)) is not None:
+                check_size(total, self.size)
+            self.sequential = response.status == 200
+            if not (self.sequential or response.headers.get("Content-Range", "").startswith(f"bytes {start}-")):
+                raise OSError("the server sent another range than the one requested")
+            position = 0 if self.sequential else start
+        while position < start and (skipped := self._client.read(min(start - position, _WINDOW_MAX))):
+            position += len(skipped)
+        if not (data := self._client.read(count)):
+            raise ConnectionError("the response ended early")
+        self._streamed = start + len(data) if self.sequential else None
+        return data
+
+    def close(self) -> None:
+        self._client.close()
+        super().close()
+
+
+def open_url(client: Client, url: str, size: int | None) -> IO[bytes]:
+    """A seekable stream, which owns `client`."""
+    try:
+        return io.BufferedReader(_HttpFile(client, url, client.measure(url)[0] if size is None else size))
+    except BaseException:
+        client.close()
+        raise

@@ -1,0 +1,150 @@
+"""s3://BUCKET[/KEY, PREFIX or GLOB][?endpoint_override=URL&region=NAME].
+
+Signed requests go through pyarrow. Anonymous requests are plain HTTP, so that the address guard covers them.
+The root includes endpoint and region: learners do not have the founder's environment.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import cached_property
+from typing import IO, Any
+from urllib.parse import parse_qsl, quote, urlencode
+from xml.etree import ElementTree
+
+from geo_diloco.training.data.sources.files import Notes, check_name
+from geo_diloco.training.data.sources.stores import Store, check_size, depth_of, matching, split_glob
+from geo_diloco.training.data.sources.stores.client import Client, RemoteFile, open_url
+
+_SOURCE = re.compile(r"(?i:s3)://(\w[\w.-]*)(?:/(.*?))?(?:\?((?:endpoint_override|region|scheme)=.*))?")
+_CREDENTIAL_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_WEB_IDENTITY_TOKEN_FILE")
+_TRANSIENT = re.compile(r"NETWORK_CONNECTION|SLOW_DOWN|THROTTLING|UNAVAILABLE|INTERNAL_FAILURE|TIMEOUT|status (5|429)")
+
+
+def _has_credentials() -> bool:
+    return (
+        any(map(os.getenv, _CREDENTIAL_VARIABLES))
+        or os.path.isfile(os.path.expanduser(os.getenv("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")))
+        or os.getenv("AWS_EC2_METADATA_DISABLED", "").lower() == "false"
+    )
+
+
+@contextmanager
+def _classified() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if _TRANSIENT.search(str(error)):
+            raise ConnectionError(str(error)) from error
+        if "ACCESS_DENIED" in str(error):
+            raise PermissionError(str(error)) from error
+        raise
+
+
+class _SignedFile(RemoteFile):
+    def __init__(self, file: Any) -> None:
+        super().__init__(file.size())
+        self._file = file
+
+    def fetch(self, start: int, count: int) -> bytes:
+        with _classified():
+            return bytes(self._file.read_at(count, start))
+
+
+class S3Store(Store):
+    def __init__(self, source: str, restricted: bool) -> None:
+        found = _SOURCE.fullmatch(source)
+        if found is None:
+            raise ValueError("expected s3://BUCKET/PATH; credentials belong in the AWS environment variables")
+        options = dict(parse_qsl(found[3] or ""))
+        path, self._pattern = split_glob(found[2] or "")
+        self._bucket, self._prefix = found[1], path and check_name(path.removesuffix("/")) + "/"
+        self._restricted, self._signed = restricted, not restricted and _has_credentials()
+        endpoint = options.get("endpoint_override", "")
+        if not restricted:
+            endpoint = endpoint or os.getenv("AWS_ENDPOINT_URL_S3") or os.getenv("AWS_ENDPOINT_URL") or ""
+        if endpoint and "://" not in endpoint:
+            endpoint = f"{options.get('scheme', 'https')}://{endpoint}"
+        self._endpoint, self._region = endpoint.rstrip("/"), options.get("region", "")
+        if endpoint and not self._region:
+            self._region = os.getenv("AWS_REGION") or os.getenv("AWS_DEFAULT_REGION") or "us-east-1"
+        if not re.fullmatch(r"(https?://[^?#]+)?", endpoint) or not re.fullmatch(r"[\w-]*", self._region):
+            raise ValueError("the endpoint must be an http(s) URL and the region a name such as eu-west-1")
+
+    @property
+    def root(self) -> str:
+        options = {"endpoint_override": self._endpoint, "region": self._region}
+        query = urlencode({key: value for key, value in options.items() if value}, safe=":/")
+        return f"s3://{self._bucket}/{self._prefix}?{query}".removesuffix("?")
+
+    @property
+    def _bucket_url(self) -> str:
+        if self._endpoint:
+            return f"{self._endpoint}/{self._bucket}"
+        host = f"s3.{self._region}.amazonaws.com" if self._region else "s3.amazonaws.com"
+        return f"https://{host}/{self._bucket}" if "." in self._bucket else f"https://{self._bucket}.{host}"
+
+    @cached_property
+    def _filesystem(self) -> Any:
+        os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")  # instance roles are opt-in
+        from pyarrow import fs
+
+        self._region = self._region or fs.resolve_s3_region(self._bucket)
+        return fs.S3FileSystem(
+            endpoint_override=self._endpoint or None, region=self._region, connect_timeout=20, request_timeout=60
+        )
+
+    def open(self, name: str, size: int | None) -> IO[bytes]:
+        if not self._signed:
+            url = f"{self._bucket_url}/{quote(self._prefix + name)}"
+            return open_url(Client(restricted=self._restricted), url, size)
+        with _classified():
+            file = self._filesystem.open_input_file(f"{self._bucket}/{self._prefix}{name}")
+        check_size(file.size(), size)
+        return io.BufferedReader(_SignedFile(file))
+
+    def list(self, notes: Notes) -> dict[str, int]:
+        if self._prefix and not self._pattern:
+            prefix = self._prefix
+            folder, slash, name = prefix[:-1].rpartition("/")
+            self._prefix = folder + slash
+            with suppress(FileNotFoundError, PermissionError), self.open(name, None) as file:
+                self.single = file.seek(0, io.SEEK_END) > 0  # some servers give a folder as an empty object
+            self._prefix, self._pattern = (self._prefix, name) if self.single else (prefix, "")
+        if self._signed:
+            notes.add(f"s3://{self._bucket}", "read with this machine's credentials, which learners do not receive")
+        if self.single:
+            with self.open(self._pattern, None) as file:
+                return {self._pattern: file.seek(0, io.SEEK_END)}
+        keys = self._signed_keys() if self._signed else self._public_keys()
+        return matching({key.removeprefix(self._prefix): size for key, size in keys if key[-1:] != "/"}, self._pattern)
+
+    def _signed_keys(self) -> Iterator[tuple[str, int]]:
+        with _classified():
+            filesystem = self._filesystem
+            from pyarrow.fs import FileSelector
+
+            selector = FileSelector(f"{self._bucket}/{self._prefix}", recursive=depth_of(self._pattern) > 0)
+            for entry in filesystem.get_file_info(selector):
+                if entry.is_file:
+                    yield entry.path.partition("/")[2], entry.size
+
+    def _public_keys(self) -> Iterator[tuple[str, int]]:
+        query = {"list-type": "2", "prefix": self._prefix} | ({} if depth_of(self._pattern) else {"delimiter": "/"})
+        with closing(Client(restricted=self._restricted)) as client:
+            while True:
+                try:
+                    page = ElementTree.fromstring(
+                        client.page(f"{self._bucket_url}?{urlencode(query, quote_via=quote)}")
+                    )
+                except ElementTree.ParseError as error:
+                    raise OSError("the endpoint did not answer with an S3 listing") from error
+                for entry in page.iterfind("{*}Contents"):
+                    yield entry.findtext("{*}Key", ""), int(entry.findtext("{*}Size", ""))
+                if not (token := page.findtext("{*}NextContinuationToken")):
+                    return
+                query["continuation-token"] = token
