@@ -118,13 +118,14 @@ def accumulate_gradients(
 
 def enable_activation_checkpointing(model: nn.Module) -> None:
     """Recompute each layer's activations in the backward pass. Raises ConfigError if the model cannot."""
-    enable = getattr(model, "gradient_checkpointing_enable", None)
+    enable = getattr(model, "activation_checkpointing_enable", None)
+    enable = enable or getattr(model, "gradient_checkpointing_enable", None)  # its name in earlier transformers
     if not callable(enable) or not getattr(model, "supports_gradient_checkpointing", True):
         raise ConfigError(
             f"--activation-checkpointing: {type(model).__name__} does not support it; leave it out and save memory "
             "with --micro-batch"
         )
-    enable(gradient_checkpointing_kwargs={"use_reentrant": False})  # the reentrant form detaches router logits
+    enable({"use_reentrant": False})  # the reentrant form detaches router logits
 
 
 def inner_step(model: nn.Module, optimizer: torch.optim.Optimizer, loss: Tensor, *, gradient_clip: float) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 import torch
 from torch import Tensor
@@ -163,3 +165,24 @@ def test_a_replica_without_theta_can_not_be_sampled() -> None:
     model = make_toy()
     with pytest.raises(LayoutError, match="no anchor"):
         Replica(model, layout_of(model)).sample(0)
+
+
+@pytest.mark.parametrize("kappa", [0.0, 0.5, 1.0])
+def test_adopting_versions_at_once_equals_adopting_each(kappa: float) -> None:
+    for kinds in itertools.product(("own", "free", "capped", "reset"), repeat=3):
+        models = make_toy(), make_toy()
+        layout = layout_of(models[0])
+        each, once = (Replica(model, layout) for model in models)
+        for replica in (each, once):
+            replica.restore(vectors_of(make_toy(1), layout), [0.75, 1.0])
+        d_hat = 0.5 * (vectors_of(models[0], layout)[0] - each.anchor(0))
+        merges = [{"own": (d_hat, 1.0), "free": (None, 1e9), "capped": (None, 0.5)}.get(kind) for kind in kinds]
+        scales = []
+        for merge in merges:
+            theta = torch.randn_like(d_hat) / 100
+            if merge is None:
+                each.reset(0, theta)
+            scales.append(0 if merge is None else each.adopt(0, theta, merge[0], kappa=kappa, rbar=merge[1]))
+        assert once.adopt_versions(0, theta, merges, kappa=kappa, cap=2.0) == pytest.approx(scales, abs=10), kinds
+        assert once.undecided_scale == pytest.approx(each.undecided_scale, abs=1e-5)
+        torch.testing.assert_close(models[1].state_dict(), models[0].state_dict())
