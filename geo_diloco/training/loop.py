@@ -105,7 +105,7 @@ def accumulate_gradients(
     If `should_stop` returns True before a micro-batch, the gradients are discarded and None is returned.
     """
     losses = []
-    for part in batch.split(micro_batch or len(batch)):
+    for part in torch.split(batch, micro_batch or len(batch)):
         if should_stop():
             model.zero_grad(set_to_none=True)
             return None

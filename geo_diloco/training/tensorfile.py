@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import safe_open
@@ -37,7 +38,8 @@ def write_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
         for name in names:
             tensor = tensors[name].detach().contiguous()
             # A tensor of one element counts as contiguous with any stride.
-            for chunk in tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).split(_CHUNK_BYTES):
+            octets = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+            for chunk in torch.split(octets, _CHUNK_BYTES):
                 file.write(chunk.cpu().numpy().data)
 
 
@@ -52,7 +54,7 @@ class TensorFile(Mapping[str, Tensor]):
     """An open safetensors file. Each lookup reads a new CPU tensor, even after the file has been deleted."""
 
     def __init__(self, path: Path) -> None:
-        self._file = safe_open(path, framework="pt", backend="pread")
+        self._file: Any = safe_open(path, framework="pt", backend="pread")
         self._names = dict.fromkeys(self._file.keys())
 
     def __getitem__(self, name: str) -> Tensor:

@@ -6,7 +6,9 @@ import itertools
 import struct
 import tracemalloc
 from collections.abc import Callable
+from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 import zstandard
@@ -80,7 +82,9 @@ def peak_of(action: Callable[[], object]) -> int:
     try:
         tracemalloc.reset_peak()
         before = tracemalloc.get_traced_memory()[0]
-        action()
+        # tracemalloc does not see mapped vectors
+        with patch("geo_diloco.numerics.codec.zero_vector", lambda n: torch.from_numpy(np.zeros(n, np.float32))):
+            action()
         return tracemalloc.get_traced_memory()[1] - before
     finally:
         tracemalloc.stop()
