@@ -104,6 +104,10 @@ class Syncer:
         return self._serving
 
     @property
+    def is_ending(self) -> bool:
+        return self._stop.reason is not None
+
+    @property
     def opened_seq(self) -> Seq:
         """Of this term's `open`; before it is sealed, one that is not reached yet."""
         return self._opened_seq
