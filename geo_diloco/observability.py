@@ -29,6 +29,7 @@ Level = Literal["debug", "info", "warning", "error"]
 _RANK: Mapping[str, int] = {"debug": 0, "info": 1, "warning": 2, "error": 3}
 TOPICS_MAX = 1024
 ROUNDS_SHOWN = 12
+PROGRESS_EVERY_S = 10.0
 
 
 class EventLog:
@@ -87,6 +88,22 @@ class EventLog:
         with suppress(OSError, ValueError, RuntimeError):
             if self._stream is not None:
                 print(_printable(f"{record['topic']}: {record['text']}"), file=self._stream, flush=True)
+
+
+class Progress:
+    """Logs the progress of a long task in megabytes: at its start, then every few seconds."""
+
+    def __init__(self, log: EventLog, topic: str, what: str, total_bytes: int) -> None:
+        self.done = 0
+        self._log, self._topic, self._what, self._total = log, topic, what, total_bytes
+        self._logged_at = time.monotonic()
+        log.note(topic, f"{what} ({total_bytes / 1e6:,.1f} MB)")
+
+    def update(self, done_bytes: int) -> None:
+        self.done = done_bytes
+        if time.monotonic() - self._logged_at >= PROGRESS_EVERY_S:
+            self._logged_at = time.monotonic()
+            self._log.note(self._topic, f"{self._what}: {done_bytes / 1e6:,.1f} of {self._total / 1e6:,.1f} MB")
 
 
 def _printable(text: str) -> str:

@@ -35,6 +35,25 @@ Dtype = Annotated[
     str | None,
     typer.Option(help="Precision of the forward and backward pass: float32 or bfloat16. [default: float32]"),
 ]
+MicroBatch = Annotated[
+    int | None,
+    typer.Option(help="Sequences in one forward pass; gradients are accumulated over the batch. [default: the batch]"),
+]
+ActivationCheckpointing = Annotated[
+    bool | None,
+    typer.Option(
+        "--activation-checkpointing/--no-activation-checkpointing",
+        help="Save memory by recomputing activations in the backward pass. [default: off]",
+    ),
+]
+DataCache = Annotated[str | None, typer.Option(metavar="SIZE", help="Disk for tokenised data, or 0. [default: 2GB]")]
+AllowPrivateUrls = Annotated[
+    bool | None,
+    typer.Option(
+        "--allow-private-urls",
+        help="Let the run read its corpus from a private or local address, or with your S3 and hub credentials.",
+    ),
+]
 
 
 def join(
@@ -45,6 +64,11 @@ def join(
     dtype: Dtype = None,
     threads: options.Threads = None,
     data_dir: options.DataDir = None,
+    data_cache: DataCache = None,
+    allow_private_urls: AllowPrivateUrls = None,
+    micro_batch: MicroBatch = None,
+    activation_checkpointing: ActivationCheckpointing = None,
+    resource_check: options.ResourceCheck = None,
     save_every_s: options.SaveEvery = None,
     pace: options.Pace = None,
     run_dir: options.RunDir = None,
@@ -67,34 +91,11 @@ def join(
     """Join a run and train until it is finished.
 
     With --announce it can also take over the run if the syncer is lost. Ctrl-C leaves; join again to go on."""
+    flags = {name: value for name, value in locals().items() if name not in ("invite", "no_train", "pace", "config")}
     from geo_diloco.runtime.invite import Invite
 
     parsed = Invite.parse(invite)
-    settings = peer_config(
-        config,
-        device=device,
-        dtype=dtype,
-        threads=threads,
-        data_dir=data_dir,
-        save_every_s=save_every_s,
-        pace_ms=pace,
-        elector=elector,
-        run_dir=run_dir,
-        host=host,
-        port=port,
-        announce=announce,
-        dht_host=dht_host,
-        dht_port=dht_port,
-        bootstraps=bootstraps,
-        contacts=contacts,
-        keep_contributions=keep_contributions,
-        max_up=max_up,
-        max_down=max_down,
-        quota=quota,
-        mirror=mirror,
-        congestion=congestion,
-        log_level=log_level,
-    )
+    settings = peer_config(config, pace_ms=pace, **flags)
     if keep_contributions and not settings.announce:
         raise ConfigError("--keep-contributions: only a peer that can be syncer has some; give --announce HOST:PORT")
     if pace and no_train:
@@ -106,6 +107,7 @@ def join(
     from geo_diloco.training.loop import train
 
     with join_run(parsed, settings) as peer:
+        peer.prepare()
         train(peer)
 
 

@@ -82,7 +82,14 @@ SaveEvery = Annotated[
 ]
 DataDir = Annotated[
     Path | None,
-    typer.Option(help="Folder with the training data. [default: the source that the run's manifest names]"),
+    typer.Option(help="File or folder with this machine's own data, or a copy of the run's. [default: the run's]"),
+]
+ResourceCheck = Annotated[
+    bool | None,
+    typer.Option(
+        "--resource-check/--no-resource-check",
+        help="Refuse to start if the run needs more memory or disk than is available. [default: check]",
+    ),
 ]
 MaxUp = Annotated[
     str | None,

@@ -32,6 +32,10 @@ def start(
     dht_host: options.DhtHost = None,
     dht_port: options.DhtPort = None,
     data_dir: options.DataDir = None,
+    device: Annotated[
+        str | None, typer.Option(help="Device that measures held-out loss: auto, cpu, cuda[:N] or mps. [default: auto]")
+    ] = None,
+    resource_check: options.ResourceCheck = None,
     threads: options.Threads = None,
     keep_contributions: options.KeepContributions = None,
     max_up: options.MaxUp = None,
@@ -57,6 +61,8 @@ def start(
         dht_host=dht_host,
         dht_port=dht_port,
         data_dir=data_dir,
+        device=device,
+        resource_check=resource_check,
         threads=threads,
         keep_contributions=keep_contributions,
         max_up=max_up,
@@ -83,7 +89,7 @@ def _print_text(info: FounderInfo) -> None:
     folder = shlex.quote(str(info.run_dir))
     if info.finished is not None:
         say(f"run {info.run} is finished ({info.finished}): this process only tells so to peers that have missed it")
-        say("Ctrl-C ends it; the run's model, once it has ended:")
+        say("Ctrl-C ends it; to write the run's model:")
         say(f"  geo-diloco export {folder} --to my-model")
         return
     say(f"run {info.run} {_how_it_is(info)}; its files are in {info.run_dir}")

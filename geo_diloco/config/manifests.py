@@ -246,8 +246,7 @@ def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> Ru
         raise ManifestError(f"{source}: {sentence(exc, _Manifest)}") from exc
     except RecursionError as exc:
         raise ManifestError(f"{source}: nested too deeply; allowed are a few levels") from exc
-    if parsed.model.pretrained is not None and "tokenizer" not in parsed.data.model_fields_set:
-        parsed.data.tokenizer = parsed.model.pretrained
+    _fit_defaults(parsed)
     sections = {key: _spec_from(getattr(parsed, key), spec) for key, spec in _SECTIONS.items()}
     manifest = RunManifest(
         name=parsed.name,
@@ -260,6 +259,23 @@ def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> Ru
     for key, value, allowed in _conflicts(manifest, founded=founded):
         raise ManifestError(f"{source}: {named(key)} = {shown(value)}; allowed is {allowed}")
     return manifest
+
+
+def _fit_defaults(parsed: Any) -> None:
+    """Adapt the values that were not given to those that were, so that a default causes no refusal."""
+
+    def default(section: BaseModel, key: str, value: object) -> None:
+        if key not in section.model_fields_set:
+            setattr(section, key, value)
+
+    data, sync = parsed.data, parsed.sync
+    default(data, "tokenizer", parsed.model.pretrained or data.tokenizer)
+    positions = (parsed.model.config or {}).get("max_position_embeddings")
+    if isinstance(positions, int) and positions >= 2:
+        default(data, "sequence_length", min(data.sequence_length, positions))
+    default(sync, "overlap_steps", min(sync.overlap_steps, sync.interval_steps - 1))
+    if sync.lockstep:
+        default(sync, "num_fragments", min(sync.num_fragments, sync.interval_steps))
 
 
 def _spec_from(parsed: BaseModel, spec: type) -> Any:

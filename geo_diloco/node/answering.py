@@ -56,12 +56,14 @@ class Answering:
         self.counters = Counters()
         self.lag = LagProbe()
         self.disk_bytes = 0
+        self.late_heldout: list[tuple[Seq, float]] = []
+        """Losses measured after the chain ended."""
         self._p = parts
         self._config = config
         self._bulk = bulk
         self._book = book
         self._heldout_at: dict[int, float] = {}
-        self._server = HttpServer(self, parts.identity, parts.store, lanes=bulk.lanes)
+        self._server = HttpServer(self, parts.identity, parts.store, lanes=bulk.lanes, assets=parts.assets.blobs)
         self._on_air: OnAir | None = None
 
     async def listen(self, port: int) -> int:
@@ -124,6 +126,7 @@ class Answering:
         station = self._on_air.station
         now = station.driver.now()
         status = station.core.status(now)
+        status = replace(status, heldout=(*status.heldout, *self.late_heldout))
         if why := p.store.why_full():
             waiting = tuple(replace(each, reason=f"{why}; {each.reason}", due_ms=None) for each in status.waiting)
             status = replace(status, waiting=waiting)

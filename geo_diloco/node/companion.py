@@ -22,11 +22,31 @@ from geo_diloco.observability import EventLog
 from geo_diloco.runtime import watchdog
 from geo_diloco.runtime.invite import Invite
 
-TERM_S = 2.5
-"""How long it may take to leave before it is killed."""
-LEARNERS_ALONE = {"run_dir", "device", "dtype", "threads", "save_every_s", "pace_ms"}
+TERM_S = 3600.0
+"""Last resort: the standby leaves by itself as soon as its last snapshot is written or stalls."""
+LEARNERS_ALONE = {
+    "run_dir",
+    "device",
+    "dtype",
+    "threads",
+    "save_every_s",
+    "pace_ms",
+    "micro_batch",
+    "activation_checkpointing",
+    "data_cache",
+}
 """About training. All else that was said is the standby's too: what comes to the settings one day must not be lost."""
-SETTINGS_OF_BOTH = {"bootstraps", "contacts", "data_dir", "log_level", "congestion", "max_up", "max_down"}
+SETTINGS_OF_BOTH = {
+    "bootstraps",
+    "contacts",
+    "data_dir",
+    "log_level",
+    "congestion",
+    "max_up",
+    "max_down",
+    "allow_private_urls",
+    "resource_check",
+}
 """What is about neither training nor being reached. A limit on the line is one for both together: each has half."""
 RATES = ("max_up", "max_down")
 
@@ -40,7 +60,8 @@ def learners_own(config: PeerConfig) -> PeerConfig:
 
 def standbys_own(config: PeerConfig) -> dict[str, str]:
     """The standby's settings, as its environment."""
-    settings = config.model_dump(exclude_unset=True, exclude=LEARNERS_ALONE) | _halves(config) | {"threads": 1}
+    settings = config.model_dump(exclude_unset=True, exclude=LEARNERS_ALONE) | _halves(config)
+    settings |= {"threads": 1, "device": "cpu"}  # the accelerator is the learner's
     return {ENVIRONMENT_PREFIX + name.upper(): _text(name, value) for name, value in settings.items() if value != ""}
 
 

@@ -11,12 +11,13 @@ import contextlib
 import os
 import secrets
 import shutil
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from torch import nn
+from torch import Tensor, nn
 
-from geo_diloco.config import PeerConfig, changed_manifest, default_root, load_manifest
+from geo_diloco.config import PeerConfig, changed_manifest, default_root, load_manifest, manifest_from_bytes
 from geo_diloco.errors import (
     BlobError,
     ConfigError,
@@ -26,7 +27,11 @@ from geo_diloco.errors import (
     RunDirError,
 )
 from geo_diloco.manifest import BranchId, Digest, FragmentId, RunId, RunManifest, Version
+from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
+from geo_diloco.node.startup.consent import record_founder
+from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus
+from geo_diloco.node.startup.data import PeerData
 from geo_diloco.numerics.fragments import Layout, fragment_digest, gather, layout_from_module, named_trainable
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.protocol.election.ballots import NO_RANK, Opened
@@ -39,9 +44,11 @@ from geo_diloco.runtime.identity import Identity
 from geo_diloco.runtime.merger import OuterState
 from geo_diloco.runtime.replacing import apply_of
 from geo_diloco.runtime.snapshots import SnapshotShelf, load_snapshot, loaded_from
+from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.store import BlobStore, ChainStore
 from geo_diloco.runtime.wire import Signed
-from geo_diloco.training.models import build_model, with_config
+from geo_diloco.training.models import build_model, run_layout
+from geo_diloco.training.pretrained import prepare_model, resolve_manifest
 
 _REPAIR = "restore a backup of this folder, but for its vote.json"
 _OR_ASK_OTHERS = "or move that file away, if another peer can serve the run and bring it"
@@ -56,8 +63,9 @@ class NodeParts:
     run: RunId
     identity: Identity
     token: str
-    model: nn.Module
-    """With Theta_0's shapes; the evaluator's own from here on."""
+    assets: AssetStore
+    heldout: Callable[[], list[Tensor]]
+    """Reads the held-out batches. Blocks, and raises DataError."""
     layout: Layout
     outer: OuterState
     store: BlobStore
@@ -113,48 +121,62 @@ def _check_can_resume(folder: RunDir, *, at_rest: bool) -> None:
 
 
 def _found(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> NodeParts:
-    model = build_model(manifest.model, with_weights=True)
-    layout_from_module(model, num_fragments=manifest.sync.num_fragments)  # what can't be cut leaves no folder behind
-    manifest = replace(manifest, model=with_config(manifest.model), nonce=secrets.token_hex(16))
-    run_dir, manifest = _new_run_dir(manifest, config)
+    """Prepare everything in the folder. The run's id depends on it, so a default folder gets its name last."""
+    root = config.run_dir or _draft_folder()
+    is_new = not os.path.lexists(root)
+    run_dir = hold(root)
     try:
-        with disk_failures(run_dir.root):
+        _check_is_free(run_dir)
+        with disk_failures(root):
             for stale in (run_dir.manifest, run_dir.layout, run_dir.token, run_dir.tape):  # of a founding that failed
                 stale.unlink(missing_ok=True)
+            manifest, model, layout = _complete_manifest(manifest, run_dir, config)
+            if config.run_dir is None:
+                run_dir.root = root.rename(default_root(manifest.run_id()))
             if manifest.admission == "token":
                 atomic_write(run_dir.token, secrets.token_urlsafe(24).encode(), mode=0o600)
             run_dir.appear_as(manifest.founder)
-            parts = _parts(run_dir, manifest, model, config, quiet=quiet)
-            atomic_write(run_dir.layout, parts.layout.to_json().encode())
-            _start_from_theta_0(parts)
+            parts = _parts(run_dir, manifest, layout, config, quiet=quiet)
+            atomic_write(run_dir.layout, layout.to_json().encode())
+            _start_from_theta_0(parts, model)
+            check_served_corpus(manifest, parts.assets, parts.log)
+            record_founder(parts.run)
             atomic_write(run_dir.manifest, manifest.canonical_bytes())
     except BaseException:
+        if is_new:
+            shutil.rmtree(run_dir.root, ignore_errors=True)
         run_dir.release()
         raise
     return parts
 
 
-def _new_run_dir(manifest: RunManifest, config: PeerConfig) -> tuple[RunDir, RunManifest]:
-    """The folder with the founder's key in it, and the manifest with that key. Where the folder is named after the
-    run, the key comes first: the run's id depends on it."""
-    if config.run_dir is not None:
-        run_dir = hold(config.run_dir)
-        try:
-            _check_is_free(run_dir)
-            return run_dir, replace(manifest, founder=Identity.load_or_create(run_dir.key).peer_id)
-        except BaseException:
-            run_dir.release()
-            raise
-    draft = default_root(RunId(f".founding-{secrets.token_hex(8)}.pem"))
-    try:
-        manifest = replace(manifest, founder=Identity.load_or_create(draft).peer_id)
-        run_dir = hold(default_root(manifest.run_id()))
-        with disk_failures(run_dir.root):
-            draft.rename(run_dir.key)
-    finally:
-        with contextlib.suppress(OSError):
-            draft.unlink(missing_ok=True)
-    return run_dir, manifest
+def _draft_folder() -> Path:
+    """Return a new folder name, and remove the drafts of killed processes: each can hold a copy of a corpus."""
+    draft = default_root(RunId(f".founding-{secrets.token_hex(8)}"))
+    for assets in draft.parent.glob(".founding-*/assets"):
+        with contextlib.suppress(RunDirError):
+            abandoned = hold(assets.parent)
+            shutil.rmtree(abandoned.root, ignore_errors=True)
+            abandoned.release()
+    return draft
+
+
+def _complete_manifest(
+    manifest: RunManifest, run_dir: RunDir, config: PeerConfig
+) -> tuple[RunManifest, nn.Module, Layout]:
+    """Load the model, index the corpus, and write the assets and the founder's key."""
+    store = AssetStore.create(run_dir.assets)
+    with contextlib.closing(stderr_log(run_dir.log, level=config.log_level)) as log:
+        if manifest.model.factory is None:  # its size is known without loading weights
+            resolved = resolve_manifest(manifest)
+            check_resources(resolved, run_layout(resolved), "syncer", config, run_dir.root)
+        manifest, model = prepare_model(manifest, run_dir.assets, lambda text: log.note("model", text, level="warning"))
+        layout = layout_from_module(model, num_fragments=manifest.sync.num_fragments)
+        check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=4 * sum(layout.num_elements))
+        manifest = prepare_corpus(manifest, store, config.data_dir, log)
+    founder = Identity.load_or_create(run_dir.key).peer_id
+    manifest = replace(manifest, assets=store.register(), founder=founder, nonce=secrets.token_hex(16))
+    return manifest_from_bytes(manifest.canonical_bytes()), model, layout  # as every other peer will read it
 
 
 def _check_is_free(run_dir: RunDir) -> None:
@@ -173,8 +195,7 @@ def discard_if_never_founded(parts: NodeParts) -> None:
     if parts.chain.num_entries:
         return
     parts.run_dir.manifest.unlink(missing_ok=True)
-    if parts.run_dir.root == default_root(parts.run):
-        shutil.rmtree(parts.run_dir.root, ignore_errors=True)
+    shutil.rmtree(default_root(parts.run), ignore_errors=True)
 
 
 def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool, at_rest: bool) -> NodeParts:
@@ -182,19 +203,24 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool, at_rest: bool)
     if not at_rest:
         run_dir.appear_as(_identity_of(run_dir).peer_id)
         _check_token(run_dir, manifest)
-    model = build_model(manifest.model)
-    parts = _parts(run_dir, manifest, model, config, quiet=quiet)
+    for asset in AssetStore(run_dir.assets).restore(manifest.assets):
+        raise RunDirError(f"{run_dir.assets / asset.name} is missing or damaged; copy it from any other peer's folder")
+    layout = run_layout(manifest, run_dir.assets)
+    check_resources(manifest, layout, "syncer", config, run_dir.root)
+    parts = _parts(run_dir, manifest, layout, config, quiet=quiet)
     is_founders = parts.identity.peer_id == manifest.founder
     if not is_founders and not at_rest:
         raise RunDirError(f"{run_dir.key} is not the founder's key: only the founder can resume this run")
     entries = parts.chain.load()
     if not at_rest:
         _warn_of_lost_entries(parts)
+        check_served_corpus(manifest, parts.assets, parts.log)
+        record_founder(parts.run)
     if restore_state(parts):
         return parts
     if not is_founders:
         raise RunDirError(f"{run_dir.root} holds no state: neither a snapshot of its own nor the one it joined with")
-    _start_from_theta_0(parts)
+    _start_from_theta_0(parts, build_model(manifest.model, with_weights=True))
     if entries:
         signed, found = entries[0]
         if not isinstance(found, Found):
@@ -292,10 +318,9 @@ def bring_to_head(parts: NodeParts) -> None:
         raise RunDirError(f"{parts.run_dir.root}: the state can't be brought to the chain's head: {exc}") from exc
 
 
-def _parts(run_dir: RunDir, manifest: RunManifest, model: nn.Module, config: PeerConfig, *, quiet: bool) -> NodeParts:
+def _parts(run_dir: RunDir, manifest: RunManifest, layout: Layout, config: PeerConfig, *, quiet: bool) -> NodeParts:
     identity = _identity_of(run_dir)
     run = manifest.run_id()
-    layout = layout_from_module(model, num_fragments=manifest.sync.num_fragments)
     if run_dir.layout.exists():
         try:
             difference = layout.first_difference(Layout.from_json(run_dir.layout.read_text("utf-8")))
@@ -307,19 +332,22 @@ def _parts(run_dir: RunDir, manifest: RunManifest, model: nn.Module, config: Pee
     outer = OuterState(layout, with_momentum=True, with_residual=True, updates_kept=kept)
     store = BlobStore(run_dir.blobs)
     run_dir.state.mkdir(exist_ok=True)
+    assets = AssetStore(run_dir.assets)
+    log = EventLog(run_dir.log, level=config.log_level) if quiet else stderr_log(run_dir.log, level=config.log_level)
     return NodeParts(
         run_dir=run_dir,
         manifest=manifest,
         run=run,
         identity=identity,
         token=_read_token(run_dir),
-        model=model,
+        assets=assets,
+        heldout=PeerData(manifest, run_dir, config, log, assets.blobs.get).heldout,
         layout=layout,
         outer=outer,
         store=store,
         chain=ChainCopy(ChainStore(run_dir.chain, repair=f"{_REPAIR}; {_OR_ASK_OTHERS}"), run=run),
         snapshots=SnapshotShelf(run_dir.state, run=run, outer=outer, store=store, identity=identity),
-        log=EventLog(run_dir.log, level=config.log_level) if quiet else stderr_log(run_dir.log, level=config.log_level),
+        log=log,
     )
 
 
@@ -339,8 +367,8 @@ def _read_token(run_dir: RunDir) -> str:
         raise RunDirError(f"{run_dir.token} is damaged: restore it; the token is in every invite of this run") from exc
 
 
-def _start_from_theta_0(parts: NodeParts) -> None:
-    tensors = named_trainable(parts.model)
+def _start_from_theta_0(parts: NodeParts, model: nn.Module) -> None:
+    tensors = named_trainable(model)
     for p in range(parts.layout.num_fragments):
         parts.outer.start_fragment(FragmentId(p), gather(tensors, parts.layout, p))
 

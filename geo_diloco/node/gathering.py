@@ -33,7 +33,7 @@ BLOBS_AT_ONCE = 4
 """One of few pieces is all under way with whoever was first: the others bring another meanwhile."""
 HEAD_START_S = 1.0
 """Of their answers, before the first blob is fetched from the syncer alone."""
-TOLD_EVERY_S = 30.0
+TOLD_EVERY_S = 10.0
 """How often whoever waits reads how much is here."""
 BEHIND_MAX = SAVE_EVERY_COMMITS
 """Entries after a snapshot for which everybody still has the updates."""

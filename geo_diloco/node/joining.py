@@ -35,6 +35,7 @@ from geo_diloco.node.contacting import ContactBook, Introduction, first_answer, 
 from geo_diloco.node.ended import ended_status, folders_of, over_text
 from geo_diloco.node.gathering import Gathering, begun_snapshot, blobs_of, goes_on_with
 from geo_diloco.node.rundir import RunDir, joined_snapshot
+from geo_diloco.node.startup.assets import Downloader
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.events import SnapshotLoaded
@@ -61,6 +62,7 @@ from geo_diloco.runtime.session import (
     fetch_snapshot,
 )
 from geo_diloco.runtime.snapshots import load_snapshot, loaded_from, snapshots_in
+from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.store import BlobStore, ChainStore
 from geo_diloco.runtime.wire import Signed, open_snapshot, url_from_address
 
@@ -95,6 +97,22 @@ class Lobby:
     def counters(self) -> ByteCounters:
         return self.bulk.counters
 
+    def downloader(self) -> Downloader:
+        return Downloader(self.bulk, self.log, self.url, self._find_mirrors)
+
+    async def _find_mirrors(self) -> list[str]:
+        """Return base URLs from the directory, then from the contacts."""
+        records: list[PeerRecord] = []
+        with suppress(DirectoryError, TimeoutError):
+            async with asyncio.timeout(HEAD_START_S):
+                records = await self.directory.find(self.invite.run)
+        listed = [record.address for record in by_claim(records) if SERVES_BLOBS & set(record.roles)]
+        urls = []
+        for address in (*listed[:CLAIMS_MAX], *(await self.book.read()).addresses):
+            with suppress(RemoteProtocolError):
+                urls.append(url_from_address(address))
+        return list(dict.fromkeys([*urls, self.url]))
+
     async def close(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.bulk.close())
@@ -102,7 +120,7 @@ class Lobby:
 
 
 async def enter(invite: Invite, run_dir: RunDir, identity: Identity, config: PeerConfig, log: EventLog) -> Lobby:
-    """Find somebody of the run and fetch the manifest; waits for ever for what is away, with the reason told.
+    """Find somebody of the run and fetch the manifest and its assets; waits for ever, with the reason told.
 
     Raises RefusedError if the run can't be understood here, DirectoryError if p2pd can't be started, RunOverError if
     nobody is found and the run is known to be finished.
@@ -120,6 +138,7 @@ async def enter(invite: Invite, run_dir: RunDir, identity: Identity, config: Pee
     lobby = Lobby(invite, run_dir, identity, log, directory, bulk_of(config, run_dir), book)
     try:
         await _find_run_or_its_end(lobby)
+        await lobby.downloader().fetch_assets(lobby.manifest.assets, AssetStore(run_dir.assets))
     except BaseException:
         await lobby.close()
         raise

@@ -19,21 +19,28 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import LayoutError, ModelError, UserError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.companion import Companion, learners_own
+from geo_diloco.node.handlers.batches import LeasedBatches
+from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.joining import Lobby, enter
 from geo_diloco.node.machine import pick_device, pick_dtype
 from geo_diloco.node.member import Begun, Member
 from geo_diloco.node.rundir import RunDir, disk_failure, disk_failures, hold_slot
 from geo_diloco.node.signals import StopSignals
+from geo_diloco.node.startup.consent import record_learner
+from geo_diloco.node.startup.data import PeerData
 from geo_diloco.node.thread import NodeThread
 from geo_diloco.numerics.fragments import Layout, layout_from_module
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.protocol.effects import StartTraining
+from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.dht import load_library
 from geo_diloco.runtime.identity import Identity
 from geo_diloco.runtime.invite import Invite
+from geo_diloco.runtime.store import BlobStore
+from geo_diloco.training.data.streaming import DataSource
 from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.learner import Learner, LearnerSetup, check_given
-from geo_diloco.training.models import build_model, vocabulary_of
+from geo_diloco.training.models import build_model, run_layout
 
 LEAVE_S = 30.0
 """What it does then is bounded by less; only what can't be bounded, such as a disk, takes longer."""
@@ -57,6 +64,9 @@ class Peer:
         self._learner: Learner | None = None
         self._stream: TokenStream | None = None
         self._stream_of: StartTraining | None = None
+        self._source: DataSource | None = None
+        self._batches: LeasedBatches | None = None
+        self._is_checked = False
         self._member: Member | None = None
         self._run_dir: RunDir = hold_slot(invite.run, config.run_dir)
         self._log = _open_log(self._run_dir, config)
@@ -71,6 +81,11 @@ class Peer:
                 own = learners_own(config) if config.announce else config
                 lobby = self._thread.wait(enter(invite, self._run_dir, identity, own, self._log), check=self._check)
                 self._member = self._thread.wait(_make(lobby, own))
+                record_learner(self._run_dir)
+                self._downloader = lobby.downloader()
+                self._downloads = BlobStore(self._run_dir.cache / "downloads")
+                self._downloads.sweep(())
+                self._data = PeerData(lobby.manifest, self._run_dir, config, self._log, self._fetch_chunk)
         except BaseException:
             self.close()
             raise
@@ -82,7 +97,8 @@ class Peer:
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.close(save=kind is None)
+        exited = kind is SystemExit and self._learner is not None and self._learner.finished  # sys.exit() after step()
+        self.close(save=kind is None or exited)
 
     # ---- facts
 
@@ -97,6 +113,11 @@ class Peer:
         return self._joined.lobby.manifest
 
     @property
+    def config(self) -> PeerConfig:
+        """This machine's settings."""
+        return self._config
+
+    @property
     def run_dir(self) -> Any:
         """Where this peer keeps its files, a Path."""
         return self._run_dir.root
@@ -105,7 +126,7 @@ class Peer:
     def layout(self) -> Layout:
         """How the run cuts the model into fragments."""
         if self._layout is None:
-            self._layout = self._layout_of(self.build_model())
+            self._layout = run_layout(self.manifest, self._run_dir.assets)
         return self._layout
 
     @property
@@ -122,9 +143,20 @@ class Peer:
 
     # ---- training
 
+    def prepare(self) -> None:
+        """Check that the run fits this machine and that its data can be read, before the model is built.
+
+        Optional: `learner` and `data` raise the same ResourceError and DataError later.
+        """
+        self._check_resources(self.layout)
+        if self.manifest.data.leased_shares:
+            self._open_source()
+        else:
+            self._data.check()
+
     def build_model(self) -> nn.Module:
         """The run's model, with the right shapes; its weights come with `learner`."""
-        return build_model(self.manifest.model)
+        return build_model(self.manifest.model, assets=self._run_dir.assets)
 
     def learner(
         self, model: nn.Module, optimizer: torch.optim.Optimizer, *, sets_learning_rate: bool = True
@@ -139,6 +171,7 @@ class Peer:
             raise UserError("a peer has one learner, and this one's was made already; keep what peer.learner returned")
         check_given(model, optimizer)
         layout = self._checked_layout(model)
+        self._check_resources(layout, sum(p.nbytes for p in model.parameters() if p.device.type == "cpu"))
         begun = self._begin(layout)
         if self._config.announce and not self.finished:
             with disk_failures(self._run_dir.root):
@@ -177,12 +210,12 @@ class Peer:
         while True:
             try:
                 with self._signals.raising():  # reading a share may take long
-                    stream = self._current_stream()
+                    batch = self._next_batch()
             except SystemExit:
                 return
-            if stream is None:
+            if batch is None:
                 return
-            yield stream.next_batch()
+            yield batch
 
     def request_stop(self, reason: str) -> None:
         """Have `Learner.step` return True at its next call. From any thread."""
@@ -228,28 +261,54 @@ class Peer:
     def _cursor(self) -> int:
         if self._stream is not None:
             return self._stream.cursor
-        learner = self._learner
-        return 0 if learner is None else learner.num_tokens
+        learning = None if self._member is None else self._member.learning
+        return 0 if learning is None or learning.allotment is None else learning.allotment.cursor
 
-    def _current_stream(self) -> TokenStream | None:
-        learning = self._joined.learning
-        allotment = None if learning is None else learning.allotment
-        if allotment is not None and allotment is not self._stream_of:
-            self._stream = TokenStream(
-                self.manifest.data,
-                share=allotment.share,
-                cursor=allotment.cursor,
-                pass_number=allotment.pass_number,
-                data_dir=self._config.data_dir,
-                vocabulary=vocabulary_of(self.manifest.model),
-            )
-            self._stream_of = allotment
-        return self._stream
+    def _check_resources(self, layout: Layout, allocated: int = 0) -> None:
+        if not self._is_checked:
+            root = self._run_dir.root
+            check_resources(self.manifest, layout, "learner", self._config, root, allocated_bytes=allocated)
+            self._is_checked = True
+
+    def _next_batch(self) -> Tensor | None:
+        learning, spec = self._joined.learning, self.manifest.data
+        if learning is None or (held := learning.allotment) is None:
+            return None
+        if spec.leased_shares:
+            if self._batches is None:
+                opening = LeasedBatches.open(learning.driver, self._open_source(), spec, self._log)
+                self._batches = self._thread.wait(opening)
+            return self._batches.next_batch(self._check)
+        if self._stream is None or held is not self._stream_of:
+            self._stream = self._data.looping_stream(share=held.share, cursor=held.cursor, pass_number=held.pass_number)
+            self._stream_of = held
+        return self._stream.next_batch()
+
+    def _open_source(self) -> DataSource:
+        if self._source is None:
+            self._source = self._data.open()
+        return self._source
+
+    def _fetch_chunk(self, ref: BlobRef) -> bytes:
+        """Download a chunk of a served corpus. Only its tokens are cached."""
+        self._thread.wait(self._downloader.fetch(ref, self._downloads, "the corpus"), check=self._data.check_open)
+        try:
+            return self._downloads.get(ref)
+        finally:
+            self._downloads.delete(ref)
+
+    def _close_data(self) -> None:
+        if self._source is not None:
+            self._data.cancel()
+            if self._batches is not None:
+                self._batches.close()
+            self._source.close()
 
     # ---- following without training
 
     def follow(self) -> None:
         """Follow the chain until the run is finished or this peer is told to stop."""
+        check_resources(self.manifest, self.layout, "follower", self._config, self._run_dir.root)
         with disk_failures(self._run_dir.root):
             self._thread.wait(self._joined.follow(self.layout, trains=False), check=self._check)
         self._thread.wait(self._joined.finished.wait(), check=self._check)
@@ -276,13 +335,16 @@ class Peer:
             return
         self._is_closed = True
         self._signals.raises = False
+        self._signals.is_saving = save and self._learner is not None
         member, companion = self._member, self._companion
         if companion is not None:
             companion.tell_to_leave()
         try:
+            self._close_data()
             if member is not None:
                 last_save = self._save_last(member) if save else None
-                self._thread.wait(member.leave(last_save=last_save), timeout_s=LEAVE_S, doing="leave in good order")
+                limit_s = LEAVE_S if last_save is None else None  # a checkpoint may take as long as it makes progress
+                self._thread.wait(member.leave(last_save=last_save), timeout_s=limit_s, doing="leave in good order")
                 if member.learning is not None:
                     member.learning.mailbox.finish("this peer has left")  # for a script that goes on stepping
         finally:

@@ -61,6 +61,11 @@ class RunDir:
         return self.root / "assets"
 
     @property
+    def cache(self) -> Path:
+        """Downloaded and tokenised data, which can be deleted while the peer is stopped."""
+        return self.root / "cache"
+
+    @property
     def state(self) -> Path:
         return self.root / "state"
 
@@ -135,7 +140,7 @@ class RunDir:
     def check_kinds(self) -> None:
         """What belongs here is a file, or a folder of files, or missing: who reads from a pipe waits for ever. Raises
         RunDirError."""
-        folders = (self.blobs, self.assets, self.state, self.checkpoint, self.directory)
+        folders = (self.blobs, self.assets, self.cache, self.state, self.checkpoint, self.directory)
         ours = [getattr(self, name) for name, each in vars(RunDir).items() if isinstance(each, property)]
         for path in ours:
             if path.exists() and not (path.is_dir() if path in folders else path.is_file()):
@@ -148,7 +153,7 @@ class RunDir:
 
     def num_bytes(self) -> int:
         """What this peer's own files take on the disk, as far as that can be read. May take long."""
-        parts = (self.chain, self.tape, self.log, self.blobs, self.state, self.checkpoint)
+        parts = (self.chain, self.tape, self.log, self.blobs, self.assets, self.cache, self.state, self.checkpoint)
         return sum(_num_bytes(part) for part in parts)
 
     def appear_as(self, peer: PeerId) -> None:

@@ -14,12 +14,14 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.node.addresses import as_before
 from geo_diloco.node.founder import Reachable
 from geo_diloco.node.founding import NodeParts, restore_state
+from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.inviting import FounderInfo
 from geo_diloco.node.joining import Lobby, catch_up, chain_of, enter, joined_blobs
 from geo_diloco.node.reachable import ReachableNode
 from geo_diloco.node.rundir import RunDir, disk_failures, hold_slot
+from geo_diloco.node.startup.corpus import served_blobs
+from geo_diloco.node.startup.data import PeerData
 from geo_diloco.node.thread import NodeThread
-from geo_diloco.numerics.fragments import layout_from_module
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.runtime.dht import load_library
 from geo_diloco.runtime.driver import Worker
@@ -28,8 +30,11 @@ from geo_diloco.runtime.invite import Invite
 from geo_diloco.runtime.merger import OuterState
 from geo_diloco.runtime.seeking import Place
 from geo_diloco.runtime.snapshots import SnapshotShelf
+from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.store import BlobStore
-from geo_diloco.training.models import build_model
+from geo_diloco.training.models import run_layout
+
+REPAIR_S = 60.0
 
 
 class Standby(Reachable):
@@ -74,7 +79,7 @@ async def _make(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventL
     run_dir.appear_as(identity.peer_id)
     lobby = await enter(invite, run_dir, identity, config, log)
     try:
-        parts, place = await _prepare(lobby)
+        parts, place = await _prepare(lobby, config)
     except BaseException:
         await lobby.close()
         raise
@@ -82,11 +87,24 @@ async def _make(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventL
     return ReachableNode(parts, config, directory=lobby.directory, first=place)
 
 
-async def _prepare(lobby: Lobby) -> tuple[NodeParts, Place]:
+async def _copy_corpus(lobby: Lobby, assets: AssetStore, config: PeerConfig) -> None:
+    """Download a served corpus before this standby counts as ready, so that the data outlives the founder."""
+    refs = await asyncio.to_thread(served_blobs, lobby.manifest, assets.root, mirror=config.mirror)
+    try:
+        # The run may need the vote of a standby that comes back, so that one does not wait for ever.
+        async with asyncio.timeout(REPAIR_S if lobby.run_dir.joined.exists() else None):
+            await lobby.downloader().fetch_all(refs, assets, "the corpus", remedy=", or join with --no-mirror")
+    except TimeoutError:
+        lobby.log.note("join", "this copy of the corpus is incomplete; the next start fetches more", level="warning")
+
+
+async def _prepare(lobby: Lobby, config: PeerConfig) -> tuple[NodeParts, Place]:
     """The state it goes on from, and where to look for the syncer. Raises LayoutError, RunDirError."""
     run_dir, manifest, run = lobby.run_dir, lobby.manifest, lobby.invite.run
-    model = await asyncio.to_thread(build_model, manifest.model)
-    layout = layout_from_module(model, num_fragments=manifest.sync.num_fragments)
+    layout = await asyncio.to_thread(run_layout, manifest, run_dir.assets)
+    check_resources(manifest, layout, "syncer", config, run_dir.root)
+    assets = AssetStore(run_dir.assets)
+    await _copy_corpus(lobby, assets, config)
     kept = manifest.sync.staleness_max if manifest.sync.late_form == "paper" else 0
     outer = OuterState(layout, with_momentum=True, with_residual=True, updates_kept=kept)
     store = BlobStore(run_dir.blobs)
@@ -97,7 +115,8 @@ async def _prepare(lobby: Lobby) -> tuple[NodeParts, Place]:
         run=run,
         identity=lobby.identity,
         token=lobby.invite.token,
-        model=model,
+        assets=assets,
+        heldout=PeerData(manifest, run_dir, config, lobby.log, assets.blobs.get).heldout,
         layout=layout,
         outer=outer,
         store=store,

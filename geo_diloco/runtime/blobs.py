@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 
 from aiohttp import web
@@ -55,7 +55,7 @@ class BlobDoor:
 
     def __init__(
         self,
-        store: BlobStore,
+        stores: Sequence[BlobStore],
         *,
         accepts: Callable[[Digest], BlobRef | None],
         must_last: Callable[[Digest], bool],
@@ -67,8 +67,9 @@ class BlobDoor:
     ) -> None:
         """`accepts`: the announced blob of a digest, if its bytes may come now; `must_last`: whether it has to outlive
         a crash of the machine; `arrived` is told of a complete one; `why_not`: why blobs are not given to others now,
-        empty if they are. Every request takes a turn."""
-        self._store = store
+        empty if they are. Every request takes a turn. Uploads go to the first of `stores`."""
+        self._stores = stores
+        self._store = stores[0]
         self._accepts = accepts
         self._must_last = must_last
         self._arrived = arrived
@@ -95,20 +96,20 @@ class BlobDoor:
         return handle
 
     async def _status(self, request: web.Request) -> web.StreamResponse:
-        ref = self._readable(request)
+        ref, store = self._readable(request)
         with _not_taken():
-            status = await asyncio.to_thread(self._store.status, ref)
+            status = await asyncio.to_thread(store.status, ref)
         return web.Response(headers=headers_from_status(ref, status))
 
     async def _index(self, request: web.Request) -> web.StreamResponse:
-        ref = self._readable(request)
+        ref, store = self._readable(request)
         with _not_held():
-            index = await asyncio.to_thread(self._store.index, ref)
-            status = await asyncio.to_thread(self._store.status, ref)
+            index = await asyncio.to_thread(store.index, ref)
+            status = await asyncio.to_thread(store.status, ref)
         return await self._send(request, ref, [index], headers=headers_from_status(ref, status))
 
     async def _get_pieces(self, request: web.Request) -> web.StreamResponse:
-        ref = self._readable(request)
+        ref, store = self._readable(request)
         span = self._span(request, ref)
         size = span.num_bytes
         status, headers = 200, {SIZE_HEADER: str(ref.size)}
@@ -122,18 +123,18 @@ class BlobDoor:
         else:
             first, last = 0, size - 1
         with _not_held():
-            held = (await asyncio.to_thread(self._store.status, ref)).held
+            held = (await asyncio.to_thread(store.status, ref)).held
             if not held.issuperset(span.pieces()):
                 raise BlobError(f"not all of pieces {request.match_info['pieces']} are held")
-            begin = await asyncio.to_thread(self._store.read_piece, ref, (span.begin + first) // PIECE_BYTES)
+            begin = await asyncio.to_thread(store.read_piece, ref, (span.begin + first) // PIECE_BYTES)
             if INDEX_WANTED_HEADER in request.headers and num_pieces(ref.size) <= INDEX_BROUGHT_PIECES_MAX:
-                index = await asyncio.to_thread(self._store.index, ref)
+                index = await asyncio.to_thread(store.index, ref)
                 headers[INDEX_BROUGHT_HEADER] = header_from_index(index)
-        parts = self._parts(ref, Span(span.begin + first, span.begin + last + 1), begin)
+        parts = self._parts(store, ref, Span(span.begin + first, span.begin + last + 1), begin)
         headers["Content-Length"] = str(last + 1 - first)
         return await self._send(request, ref, parts, status=status, headers=headers)
 
-    async def _parts(self, ref: BlobRef, wanted: Span, first: bytes) -> AsyncIterator[memoryview]:
+    async def _parts(self, store: BlobStore, ref: BlobRef, wanted: Span, first: bytes) -> AsyncIterator[memoryview]:
         """The bytes wanted, piece by piece; `first` is the first of these pieces."""
         at, data = wanted.begin, first
         while True:
@@ -145,7 +146,7 @@ class BlobDoor:
             at += len(part)
             if at >= wanted.end:
                 return
-            data = await asyncio.to_thread(self._store.read_piece, ref, at // PIECE_BYTES)
+            data = await asyncio.to_thread(store.read_piece, ref, at // PIECE_BYTES)
 
     async def _send(
         self,
@@ -242,16 +243,19 @@ class BlobDoor:
             self._arrived(ref)
         return web.Response(headers={COMPLETE_HEADER: str(int(is_complete)), **(headers or {})})
 
-    def _readable(self, request: web.Request) -> BlobRef:
+    def _readable(self, request: web.Request) -> tuple[BlobRef, BlobStore]:
         """Held or announced. Who pushes an announced one may always ask how much of it is here."""
         digest = request.match_info["digest"]
         why_not = self._why_not()
         if why_not and not (request.method == "HEAD" and self._accepts(Digest(digest))):
             raise Refusal(404, "no-mirror", f"this peer gives nothing to others now: {why_not}")
-        ref = self._store.find(digest) or self._accepts(Digest(digest))
+        for store in self._stores:
+            if ref := store.find(digest):
+                return ref, store
+        ref = self._accepts(Digest(digest))
         if ref is None:
             raise Refusal(404, "unknown-blob", f"blob {digest[:12]} is neither held nor announced")
-        return ref
+        return ref, self._store
 
     def _writable(self, request: web.Request) -> BlobRef:
         """Announced, or complete already, when a repeat does no harm."""

@@ -119,12 +119,13 @@ class HttpServer:
         store: BlobStore,
         *,
         lanes: Lanes | None = None,
+        assets: BlobStore | None = None,
     ) -> None:
         self.counters = ByteCounters()
         self._lanes = lanes or Lanes()
         self._turns = Turns()
         self._blobs = BlobDoor(
-            store,
+            [store] if assets is None else [store, assets],
             accepts=lambda digest: self._port.accepts(digest),
             must_last=lambda digest: self._port.must_last(digest),
             arrived=lambda ref: self._port.blob_arrived(ref),

@@ -1,13 +1,8 @@
-"""Where a learner's tokens come from: documents, disjoint shares of them, and a stream that can be taken up again.
+"""In-memory shares that a learner loops over: for simulators, lockstep, and runs without leased shares.
 
-Every peer must agree on who may train on what without talking about it, so the split is a hash of a document's
-*name*: the same file falls into the same share on every machine, whatever else lies beside it, and the held-out
-documents are in nobody's share. A share is cut into windows of one sequence each, which are visited in a seeded
-order: `TokenStream` is a pure function of (share, pass number, cursor), and the cursor counts tokens, as the ledger
-does. So a share can be handed to another learner, or taken up after a crash, at the token where it was left.
-
-The whole share is held in memory (1 byte a token for `bytes`, 2 or 4 for a tokenizer). That is right for the sizes
-this package is tested at; a share larger than memory needs its files split over more shares.
+Without a corpus index, a hash of a document's name decides its share, so the same file falls into the same share on
+every machine. A share is cut into sequences, which are visited in a seeded order: `TokenStream` is a pure function of
+(share, pass number, cursor), and the cursor counts tokens.
 """
 
 from __future__ import annotations
@@ -18,7 +13,8 @@ import hashlib
 import json
 import os
 import sysconfig
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, Protocol
@@ -30,13 +26,18 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
+from geo_diloco.training.data.index import FileList
+from geo_diloco.training.data.local import open_files, source_in, split_pattern
+from geo_diloco.training.data.sources import Location, Record, discover, is_training_file
+from geo_diloco.training.data.streaming import DataSource, windows
+from geo_diloco.training.data.tokenizer import Encoder, load_encoder
 
 TEXT_SUFFIXES = (".txt", ".py", ".md")
 ROW_SUFFIXES = (".jsonl", ".parquet")
 SKIPPED_FOLDERS = frozenset({"site-packages", "dist-packages", "__pycache__", "test", "tests", "idle_test"})
 """Of the standard library: third-party code, and the test suite, which many systems don't install."""
 
-Tokens = NDArray[np.uint8] | NDArray[np.uint16] | NDArray[np.int32]
+Tokens = NDArray[Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,8 @@ def documents(spec: DataSpec, *, data_dir: Path | None = None) -> Iterator[Docum
         root, files = _find_files(spec, data_dir)
     except OSError as error:
         raise DataError(f"{source_of(spec, data_dir)}: {error.strerror or error}") from error
+    if len(files) > 1 and (data_dir is not None or spec.source != "stdlib"):
+        files = [path for path in files if is_training_file(path.relative_to(root).as_posix())]
     if not files:
         wanted = ", ".join(TEXT_SUFFIXES + ROW_SUFFIXES)
         raise DataError(
@@ -86,22 +89,37 @@ def share_of(name: str, spec: DataSpec) -> int | Literal["heldout"]:
     return int.from_bytes(digest[8:], "little") % spec.num_shares
 
 
-def share_tokens(spec: DataSpec, share: int | Literal["heldout"], *, data_dir: Path | None = None) -> Tokens:
+def encode_documents(chosen: Iterable[Document], encoder: Encoder) -> Tokens:
+    records = (Record(each.read().decode("utf-8", "surrogateescape"), True) for each in chosen)
+    return encoder.encode(records, narrow=True)
+
+
+def share_tokens(
+    spec: DataSpec, share: int | Literal["heldout"], *, data_dir: Path | None = None, encoder: Encoder | None = None
+) -> Tokens:
     """One share's tokens, its documents joined in order of name with a newline (or end-of-text) between them."""
-    encode, dtype = _tokenizer(spec.tokenizer)
-    parts: list[NDArray[Any]] = []
-    for document in documents(spec, data_dir=data_dir):
-        if share_of(document.name, spec) == share:
-            parts.append(np.asarray(encode(document.read()), dtype=dtype))
-    if not parts:
+    chosen = (each for each in documents(spec, data_dir=data_dir) if share_of(each.name, spec) == share)
+    tokens = encode_documents(chosen, encoder or load_encoder(spec))
+    if not len(tokens):
         which = "the held-out share" if share == "heldout" else f"share {share}"
         raise DataError(
             f"{source_of(spec, data_dir)}: no data in {which}: the source has too few documents for "
             f"data.num_shares = {spec.num_shares} and data.heldout_share = {spec.heldout_share}; "
             "lower num_shares or add documents"
         )
-    joined: Tokens = np.concatenate(parts)
-    return joined
+    return tokens
+
+
+def whole_share(source: DataSource, share: int) -> Tokens:
+    """Read a share of an indexed corpus into memory."""
+    return np.array([sequence for sequence, _ in source.sequences(share, 0, 0)]).reshape(-1)
+
+
+def _open_source(spec: DataSpec, data_dir: Path | None = None, heldout_sequences: int = 1) -> DataSource:
+    """Open the corpus of the user's own manifest, outside a run."""
+    source = spec.source if data_dir is None else source_in(data_dir, spec.source)
+    files = FileList.of(discover(Location(source), spec))
+    return open_files(files, spec, load_encoder(spec), heldout_sequences=heldout_sequences)
 
 
 class Batches(Protocol):
@@ -122,7 +140,11 @@ def batches_for(model: nn.Module, spec: DataSpec, *, share: int, cursor: int = 0
     if callable(own):
         stream: Batches = own(spec, share=share, cursor=cursor, pass_number=pass_number)
         return stream
-    return TokenStream(spec, share=share, cursor=cursor, pass_number=pass_number)
+    tokens = None
+    if spec.source != "stdlib":
+        with closing(_open_source(spec)) as source:
+            tokens = whole_share(source, share)
+    return TokenStream(spec, share=share, cursor=cursor, pass_number=pass_number, tokens=tokens)
 
 
 class TokenStream:
@@ -142,18 +164,15 @@ class TokenStream:
         pass_number: int = 0,
         data_dir: Path | None = None,
         vocabulary: int | None = None,
+        tokens: Tokens | None = None,
     ) -> None:
         """`cursor`: tokens of this share already consumed; rounded up to the next whole window. `vocabulary`: tokens
-        that the model knows.
+        that the model knows. `tokens`: the share, if it has been read already.
 
         Raises DataError if the share has no documents, less than one sequence of tokens, or tokens beyond the model's.
         """
-        tokens = share_tokens(spec, share, data_dir=data_dir)
-        if vocabulary is not None and len(tokens) and int(tokens.max()) >= vocabulary:
-            raise DataError(
-                f"data.tokenizer = {spec.tokenizer!r} gives token {int(tokens.max())}, the model has {vocabulary}: "
-                "model.config.vocab_size must be at least the tokenizer's"
-            )
+        if tokens is None:
+            tokens = share_tokens(spec, share, data_dir=data_dir, encoder=load_encoder(spec, vocabulary=vocabulary))
         self.spec = spec
         self.share = share
         self.pass_number = pass_number
@@ -163,7 +182,7 @@ class TokenStream:
                 f"{source_of(spec, data_dir)}: share {share} has {len(tokens)} tokens, fewer than one sequence of "
                 f"data.sequence_length = {spec.sequence_length}; shorten sequences, lower num_shares or add documents"
             )
-        self._windows = tokens[: self._num_windows * spec.sequence_length].reshape(-1, spec.sequence_length)
+        self._windows = windows(tokens, spec.sequence_length)
         self._window = -(-cursor // spec.sequence_length)
         self._round = -1
         self._order: NDArray[np.int64] = np.empty(0, dtype=np.int64)
@@ -197,16 +216,22 @@ def heldout_batches(spec: DataSpec, num_sequences: int, *, data_dir: Path | None
 
     int64 [<= batch_size, sequence_length] each; fewer in all if the held-out documents hold fewer.
     """
-    tokens = share_tokens(spec, "heldout", data_dir=data_dir)
+    if spec.source == "stdlib" and data_dir is None:
+        return evaluation_batches(share_tokens(spec, "heldout"), spec, num_sequences)
+    with closing(_open_source(spec, data_dir, num_sequences)) as source:
+        return evaluation_batches(source.heldout(), spec, num_sequences)
+
+
+def evaluation_batches(tokens: Tokens, spec: DataSpec, num_sequences: int) -> list[Tensor]:
+    """Pick sequences evenly from held-out tokens and batch them."""
     num_windows = len(tokens) // spec.sequence_length
     if num_windows == 0:
         raise DataError(
-            f"{source_of(spec, data_dir)}: the held-out documents have {len(tokens)} tokens, fewer than one "
+            f"the held-out documents have {len(tokens)} tokens, fewer than one "
             f"sequence of data.sequence_length = {spec.sequence_length}; raise data.heldout_share or add documents"
         )
-    windows = tokens[: num_windows * spec.sequence_length].reshape(-1, spec.sequence_length)
     chosen = np.unique(np.linspace(0, num_windows - 1, num=min(num_sequences, num_windows)).round().astype(np.int64))
-    picked = torch.from_numpy(windows[chosen].astype(np.int64))
+    picked = torch.from_numpy(windows(tokens, spec.sequence_length)[chosen].astype(np.int64))
     return list(torch.split(picked, spec.batch_size))
 
 
@@ -214,15 +239,13 @@ def _find_files(spec: DataSpec, data_dir: Path | None) -> tuple[Path, list[Path]
     if data_dir is None and spec.source == "stdlib":
         root = Path(sysconfig.get_path("stdlib"))
         return root, _files_below(root, (".py",), SKIPPED_FOLDERS)
-    source = Path(os.path.expanduser(spec.source)) if data_dir is None else data_dir
+    source = Path(os.path.expanduser(spec.source) if data_dir is None else source_in(data_dir, spec.source))
     if source.is_file():
         return source.parent, [source]
     if source.is_dir():
         return source, _files_below(source, TEXT_SUFFIXES + ROW_SUFFIXES, frozenset())
-    if data_dir is not None:
-        raise DataError(f"--data-dir {data_dir}: no such folder or file")
     matches = sorted(Path(found) for found in globbing.glob(str(source), recursive=True))
-    root = Path(*_fixed_parts(source))
+    root = split_pattern(str(source))[0]
     return root, [f for f in matches if f.suffix in TEXT_SUFFIXES + ROW_SUFFIXES and f.is_file()]
 
 
@@ -240,16 +263,6 @@ def _files_below(root: Path, suffixes: tuple[str, ...], skipped: frozenset[str])
         folders[:] = [name for name in folders if name not in skipped]
         found += [Path(folder, name) for name in names if name.endswith(suffixes)]
     return sorted((path for path in found if path.is_file()), key=Path.as_posix)
-
-
-def _fixed_parts(pattern: Path) -> tuple[str, ...]:
-    """The leading parts of a glob that hold no wildcard: the folder its names are relative to."""
-    parts: list[str] = []
-    for part in pattern.parts:
-        if globbing.has_magic(part):
-            break
-        parts.append(part)
-    return tuple(parts)
 
 
 def _jsonl_rows(path: Path, name: str, text_field: str) -> Iterator[Document]:
@@ -277,11 +290,8 @@ def _jsonl_text(line: bytes, where: str, text_field: str) -> Callable[[], bytes]
 
 
 def _parquet_rows(path: Path, name: str, text_field: str) -> Iterator[Document]:
-    try:
-        import pyarrow  # an optional extra
-        import pyarrow.parquet
-    except ImportError as error:
-        raise DataError(f"{path}: parquet files need pyarrow: install geo-diloco[hub]") from error
+    import pyarrow.parquet
+
     number = 0
     try:
         with pyarrow.parquet.ParquetFile(path) as table:
@@ -298,26 +308,3 @@ def _parquet_rows(path: Path, name: str, text_field: str) -> Iterator[Document]:
                     number += 1
     except (pyarrow.ArrowException, OSError) as error:
         raise DataError(f"{path}: not a readable parquet file: {error}") from error
-
-
-def _tokenizer(name: str) -> tuple[Callable[[bytes], Any], Any]:
-    """How text becomes token ids, and the narrowest dtype that holds them."""
-    if name == "bytes":
-        return (lambda text: np.frombuffer(text + b"\n", dtype=np.uint8)), np.uint8
-    folder = Path(os.path.expanduser(name))
-    if not folder.is_dir():
-        raise DataError(f"data.tokenizer = {name!r}: neither 'bytes' nor a folder with a tokenizer")
-    from transformers import AutoTokenizer  # seconds to import, and only needed here
-
-    try:
-        tokenizer = AutoTokenizer.from_pretrained(str(folder), local_files_only=True, trust_remote_code=False)
-    except Exception as error:  # whatever a damaged folder brings to light in a library
-        said = " ".join(str(error).split())[:300]
-        raise DataError(f"data.tokenizer = {name!r}: no tokenizer can be loaded from it: {said}") from error
-    end = [] if tokenizer.eos_token_id is None else [tokenizer.eos_token_id]
-
-    def encode(text: bytes) -> list[int]:
-        ids: list[int] = tokenizer(text.decode("utf-8", "replace"), add_special_tokens=False)["input_ids"]
-        return ids + end
-
-    return encode, np.uint16 if len(tokenizer) <= 2**16 else np.int32

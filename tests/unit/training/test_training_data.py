@@ -15,7 +15,14 @@ import torch
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
-from geo_diloco.training.data.tokens import TokenStream, documents, heldout_batches, share_of, share_tokens
+from geo_diloco.training.data.tokens import (
+    TokenStream,
+    documents,
+    evaluation_batches,
+    heldout_batches,
+    share_of,
+    share_tokens,
+)
 
 
 def make_spec(folder: Path, **changes: object) -> DataSpec:
@@ -125,7 +132,7 @@ def test_heldout_sequences_are_in_no_share(folder: Path) -> None:
 def test_heldout_asks_for_no_more_than_there_is(folder: Path) -> None:
     spec = make_spec(folder)
     num_windows = len(share_tokens(spec, "heldout")) // 8
-    assert sum(len(batch) for batch in heldout_batches(spec, 10**6)) == num_windows
+    assert sum(len(batch) for batch in evaluation_batches(share_tokens(spec, "heldout"), spec, 10**6)) == num_windows
 
 
 def test_jsonl_rows_are_documents_and_blank_lines_are_not(tmp_path: Path) -> None:
@@ -224,7 +231,7 @@ def test_a_share_without_documents_or_too_short_is_a_data_error(tmp_path: Path) 
     spec = make_spec(tmp_path, num_shares=1, heldout_share=0.0)
     with pytest.raises(DataError, match="fewer than one sequence"):
         TokenStream(spec, share=0)
-    with pytest.raises(DataError, match="too few documents"):
+    with pytest.raises(DataError, match="too little data"):
         heldout_batches(spec, 4)
 
 

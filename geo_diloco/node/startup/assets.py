@@ -1,0 +1,84 @@
+"""Download assets and corpus chunks by digest from whichever peers hold them."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+
+from geo_diloco.errors import ResourceError, TransferError
+from geo_diloco.manifest import Asset
+from geo_diloco.observability import EventLog, Progress
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.bulk import Bulk
+from geo_diloco.runtime.fetch import Source, fetch_blob
+from geo_diloco.runtime.following import Backoff
+from geo_diloco.runtime.storage.assets import AssetStore, ref_of
+from geo_diloco.runtime.store import BlobStore
+
+PARALLEL_DOWNLOADS = 8
+FALLBACK_S = 2.0
+"""Delay before each further mirror is asked."""
+MIRRORS_REFRESH_S = 60.0
+
+
+class Downloader:
+    """For the event loop's thread."""
+
+    def __init__(self, bulk: Bulk, log: EventLog, first: str, find_mirrors: Callable[[], Awaitable[list[str]]]) -> None:
+        """`first` and the results of `find_mirrors` are base URLs."""
+        self._bulk, self._log, self._find_mirrors = bulk, log, find_mirrors
+        self._mirrors = [first]
+        self._found_at = time.monotonic()
+
+    async def fetch_assets(self, assets: Sequence[Asset], store: AssetStore) -> None:
+        missing = await asyncio.to_thread(store.restore, assets)
+        await self.fetch_all([ref_of(asset) for asset in missing], store, "the run's files")
+        await asyncio.to_thread(store.restore, missing)
+
+    async def fetch_all(self, refs: Sequence[BlobRef], store: AssetStore, what: str, *, remedy: str = "") -> None:
+        """Raises ResourceError, before any download, if the disk is too small."""
+        queue = deque(await asyncio.to_thread(lambda: [ref for ref in dict.fromkeys(refs) if not store.blobs.has(ref)]))
+        total, free = sum(ref.size for ref in queue), shutil.disk_usage(store.root).free
+        if total > free:
+            raise ResourceError(
+                f"downloading {what} needs {total / 1e9:.2f} GB of disk, and {store.root} has {free / 1e9:.2f} GB "
+                f"free; free some space or give another --run-dir{remedy}"
+            )
+        if not queue:
+            return
+        progress = Progress(self._log, "join", f"downloading {what}", total)
+
+        async def work() -> None:
+            while queue:
+                ref = queue.popleft()
+                await self.fetch(ref, store.blobs, what)
+                progress.update(progress.done + ref.size)
+
+        async with asyncio.TaskGroup() as group:
+            for _ in range(PARALLEL_DOWNLOADS):
+                group.create_task(work())
+
+    async def fetch(self, ref: BlobRef, store: BlobStore, what: str) -> None:
+        """Retry until some peer has the blob."""
+        backoff = Backoff()
+        if time.monotonic() - self._found_at > MIRRORS_REFRESH_S:
+            await self._refresh()
+        while True:
+            ordered = self._bulk.routes.ordered(self._mirrors)
+            sources = [Source(url, delay_s=i * FALLBACK_S, has_all=True) for i, url in enumerate(ordered)]
+            try:
+                await fetch_blob(self._bulk, sources, ref, store, what=what)
+                return
+            except TransferError as error:
+                if not await self._refresh():
+                    self._log.note("download", f"waiting for a peer that has {what}: {error}", level="warning")
+                    await backoff.wait()
+
+    async def _refresh(self) -> bool:
+        """Return whether a new mirror was found."""
+        self._found_at, known = time.monotonic(), set(self._mirrors)
+        self._mirrors = await self._find_mirrors()
+        return not known.issuperset(self._mirrors)

@@ -1,0 +1,43 @@
+"""Record whether this machine may read the paths and URLs that a run's manifest names.
+
+A manifest comes from someone else. It is trusted on the machine that founded the run, and on one that trained from
+those paths before consent was recorded. Training with `--data-dir` or with a script's own loader grants nothing.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from geo_diloco.config import default_root
+from geo_diloco.manifest import RunId
+from geo_diloco.node.ended import folders_of
+from geo_diloco.node.rundir import RunDir
+from geo_diloco.runtime.disk import atomic_write
+
+_FILE = "data-consent"
+_YES, _NO = b"yes\n", b"no\n"
+
+
+def record_founder(run: RunId) -> None:
+    """Let the founder's other peers on this machine trust the manifest, wherever their folders are."""
+    with suppress(OSError):
+        default_root(run).mkdir(parents=True, exist_ok=True)
+        atomic_write(default_root(run) / _FILE, _YES)
+
+
+def record_learner(folder: RunDir) -> None:
+    """Fix the folder's answer. Call this before a checkpoint is written to it."""
+    if not (folder.root / _FILE).exists():
+        atomic_write(folder.root / _FILE, _YES if _trusts(folder) else _NO)
+
+
+def is_trusted(run: RunId, folder: RunDir) -> bool:
+    return any(_trusts(each) for each in (folder, *folders_of(run)))
+
+
+def _trusts(folder: RunDir) -> bool:
+    try:
+        return folder.key.exists() or (folder.root / _FILE).read_bytes() == _YES
+    except FileNotFoundError:
+        # The first checkpoint is written before any data is read.
+        return any(path.name != "save-00000001" for path in folder.checkpoint.glob("save-*"))

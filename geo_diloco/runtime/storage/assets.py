@@ -1,0 +1,81 @@
+"""Store the immutable files of a run: its named assets and the chunks of a served corpus."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+from geo_diloco.errors import RunDirError
+from geo_diloco.manifest import Asset, Digest
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.pieces import PIECE_BYTES, digest_from_index, piece_digests
+from geo_diloco.runtime.store import BlobStore
+
+_BLOBS = ".blobs"
+
+
+def ref_of(asset: Asset) -> BlobRef:
+    return BlobRef(Digest(asset.digest), asset.size)
+
+
+class AssetStore:
+    """Each asset is a blob that peers can fetch, hard-linked to its name. These blobs are never pruned."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.blobs = BlobStore(root / _BLOBS)
+
+    @classmethod
+    def create(cls, root: Path) -> AssetStore:
+        """Return an empty store. What a failed founding left is removed; anyone else's files are refused."""
+        if (root / _BLOBS).is_dir():
+            shutil.rmtree(root)
+        elif root.exists() and any(root.iterdir()):
+            raise RunDirError(f"{root} holds other files, which the run would publish; give another --run-dir")
+        return cls(root)
+
+    def register(self) -> tuple[Asset, ...]:
+        """Turn the files that founding wrote into assets."""
+        assets = []
+        for path in sorted(path for path in self.root.glob("[!.]*/**/*") if path.is_file()):
+            ref = _file_ref(path)
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
+            _link(path, self.root / _BLOBS / ref.digest)
+            assets.append(Asset(name=path.relative_to(self.root).as_posix(), digest=ref.digest, size=ref.size))
+        return tuple(assets)
+
+    def restore(self, assets: Iterable[Asset]) -> list[Asset]:
+        """Give each asset both its blob and its name. Return those of which no intact copy is here."""
+        missing = []
+        for asset in assets:
+            blob, named = self.root / _BLOBS / asset.digest, self.root / asset.name
+            if asset.size == 0:
+                self.blobs.put(b"")
+            if blob.is_file() and _file_ref(blob) == ref_of(asset):
+                _link(blob, named)
+            elif named.is_file() and _file_ref(named) == ref_of(asset):
+                _link(named, blob)
+            else:
+                blob.unlink(missing_ok=True)
+                missing.append(asset)
+        return missing
+
+
+def _file_ref(path: Path) -> BlobRef:
+    with path.open("rb") as file:
+        index = b"".join(piece_digests(piece)[0] for piece in iter(lambda: file.read(PIECE_BYTES), b""))
+        return BlobRef(digest_from_index(file.tell(), index), file.tell())
+
+
+def _link(source: Path, target: Path) -> None:
+    if target.exists() and target.samefile(source):
+        return
+    target.parent.mkdir(parents=True, exist_ok=True)
+    target.unlink(missing_ok=True)
+    try:
+        target.hardlink_to(source)
+    except OSError:  # a file system without hard links
+        shutil.copyfile(source, target)

@@ -1,0 +1,219 @@
+"""Cut a corpus into chunks and shares, and check it on the way.
+
+The index tells every peer which part of the corpus a share is. A scanned corpus also has a digest for each chunk, by
+which a learner fetches the chunk or verifies its own copy.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Annotated, Literal, NamedTuple, Self
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+
+from geo_diloco.errors import DataError
+from geo_diloco.manifest import DataSpec
+from geo_diloco.training.data.chunks import DECODED_BYTES_MAX, compress, content_digest, decompress, encode_chunk
+from geo_diloco.training.data.order import CorpusOrder
+from geo_diloco.training.data.sources import Corpus, DataFile, Location, Reader, is_remote
+
+CHUNK_BYTES = 1 << 20
+"""Largest planned chunk. A learner holds one at a time."""
+SHARES_MAX = 4096
+SHARES_WANTED = 256
+"""A corpus with fewer shares than this gets smaller ones."""
+BLOCKS_PER_CHUNK = 8
+"""Places in the corpus that one chunk mixes, where seeking is cheap."""
+BLOCK_BYTES_MIN = 1024
+BYTES_PER_TOKEN = 4
+HELDOUT = -1
+"""Number of the chunk that the held-out loss is measured on."""
+
+_Offset = Annotated[int, Field(ge=0, le=1 << 60)]
+
+
+class Chunk(NamedTuple):
+    start: _Offset
+    stop: _Offset
+    digest: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
+    """Digest of the blob if the corpus is served, else of the content. Empty if the corpus was not scanned."""
+    size: Annotated[int, Field(ge=0, le=DECODED_BYTES_MAX)] = 0
+
+
+class _Stored(BaseModel):
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    version: Literal[1] = 1
+
+    def to_bytes(self) -> bytes:
+        return compress(self.model_dump_json().encode())
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Self:
+        try:
+            return cls.model_validate_json(decompress(data))
+        except ValidationError as error:
+            why = error.errors()[0]["msg"]
+            raise DataError(f"the run's corpus index can't be read ({why}); install the founder's release") from error
+
+
+class FileList(_Stored):
+    """The files of a corpus. Learners of a served corpus never parse it."""
+
+    root: str
+    train: list[DataFile]
+    heldout: list[DataFile]
+
+    @classmethod
+    def of(cls, corpus: Corpus) -> FileList:
+        return cls(root=corpus.root, train=corpus.train, heldout=corpus.heldout)
+
+
+class CorpusIndex(_Stored):
+    """The chunks of a corpus, as offsets into its `CorpusOrder`."""
+
+    block_bytes: Annotated[int, Field(ge=1, le=1 << 60)]
+    train: Chunk
+    """All training data. What precedes it is held out."""
+    heldout: Chunk
+    num_chunks: Annotated[int, Field(ge=1, le=1 << 32)]
+    chunks: list[Chunk]
+    """Empty if the corpus was not scanned: `train` is then cut evenly."""
+    num_shares: Annotated[int, Field(ge=1)]
+    random_access: bool
+    """Chunks are cheap to read in any order, so each epoch shuffles the shares."""
+
+    @model_validator(mode="after")
+    def _is_consistent(self) -> Self:
+        if len(self.chunks) not in (0, self.num_chunks):
+            raise ValueError("the number of chunks is wrong")
+        return self
+
+    def chunk(self, number: int) -> Chunk:
+        if number == HELDOUT:
+            return self.heldout
+        if self.chunks:
+            return self.chunks[number]
+        start, size = self.train.start, self.train.stop - self.train.start
+        return Chunk(start + number * size // self.num_chunks, start + (number + 1) * size // self.num_chunks)
+
+
+def sequence_bytes(spec: DataSpec) -> int:
+    """Estimate the bytes of text in one sequence."""
+    return spec.sequence_length * (1 if spec.tokenizer == "bytes" else BYTES_PER_TOKEN)
+
+
+def count_shares(spec: DataSpec, corpus_bytes: int) -> int:
+    """Choose the number of shares: at least 64 sequences each, or 16 in a small corpus."""
+    sequences = corpus_bytes // sequence_bytes(spec)
+    return max(spec.num_shares, min(SHARES_WANTED, sequences // 16), min(SHARES_MAX, sequences // 64))
+
+
+class ChunkReader:
+    """Reads encoded chunks from the files of a corpus. Not thread-safe."""
+
+    def __init__(self, files: FileList, location: Location, *, block_bytes: int, seed: int) -> None:
+        self._root = files.root
+        self._reader = Reader(location)
+        self.train = CorpusOrder(files.train, block_bytes=block_bytes, seed=seed)
+        split = CorpusOrder(files.heldout, block_bytes=block_bytes, seed=seed)
+        self.heldout = split if split.size else self.train
+
+    def read(self, chunk: Chunk, *, heldout: bool = False, vocabulary: int | None = None) -> bytes:
+        data = bytearray()
+        for file, record in (self.heldout if heldout else self.train).read(self._reader, chunk.start, chunk.stop):
+            ids = record.content
+            if vocabulary and not isinstance(ids, str) and len(ids) and not 0 <= ids.min() <= ids.max() < vocabulary:
+                raise DataError(
+                    f"{self._root}/{file.name}: has token ids from {ids.min()} to {ids.max()}, but the model knows "
+                    f"{vocabulary}; check data.token_dtype, and that the model's tokenizer wrote this file"
+                )
+            data += encode_chunk([record])
+            if len(data) > DECODED_BYTES_MAX // 2:
+                raise DataError(f"{self._root}/{file.name}: a row exceeds {DECODED_BYTES_MAX >> 21} MiB; split it")
+        return bytes(data)
+
+    def close(self) -> None:
+        self._reader.close()
+
+
+class IndexBuilder:
+    """Plans the chunks of a corpus and, optionally, scans them."""
+
+    def __init__(
+        self,
+        files: FileList,
+        spec: DataSpec,
+        *,
+        vocabulary: int | None = None,
+        publish: Callable[[bytes], tuple[str, int]] | None = None,
+    ) -> None:
+        """`publish` stores a chunk of a served corpus and returns the digest and size of its blob."""
+        self._files, self._spec, self._vocabulary, self._publish = files, spec, vocabulary, publish
+        self.corpus_bytes = sum(file.weight for file in files.train)
+        self._num_shares = count_shares(spec, self.corpus_bytes)
+        self._chunk_bytes = max(min(CHUNK_BYTES, self.corpus_bytes // self._num_shares), 4 * sequence_bytes(spec))
+        local_block = max(self._chunk_bytes // BLOCKS_PER_CHUNK, 4 * sequence_bytes(spec), BLOCK_BYTES_MIN)
+        self._block_bytes = CHUNK_BYTES if is_remote(files.root) else local_block
+        self.reader = ChunkReader(files, Location(files.root), block_bytes=self._block_bytes, seed=spec.seed)
+
+    def build(
+        self, heldout_sequences: int, *, scan: bool, progress: Callable[[int], None] = lambda done: None
+    ) -> CorpusIndex:
+        """Raises DataError if the corpus is unreadable or too small. `progress` gets the bytes read so far."""
+        order = self.reader.train
+        heldout, reserved = self._hold_out(heldout_sequences, scan=scan)
+        train = Chunk(reserved if self.reader.heldout is order else 0, order.size)
+        random_access = self._publish is not None or order.size <= 2 * self._block_bytes * order.num_blocks
+        # Every share that begins inside a compressed file or a row group reads it from its start, so use few.
+        most = self._num_shares if random_access else max(order.num_blocks, SHARES_WANTED, self._spec.num_shares)
+        index = CorpusIndex(
+            block_bytes=self._block_bytes,
+            train=train,
+            heldout=heldout,
+            num_chunks=max(1, self.corpus_bytes // self._chunk_bytes),
+            chunks=[],
+            num_shares=min(self._num_shares, most),
+            random_access=random_access,
+        )
+        chunks = list(self._scan(index, progress)) if scan else []
+        if train.start == train.stop or (scan and not chunks):
+            raise too_small(self._files.root, self._spec)
+        count = len(chunks) or index.num_chunks
+        changes = {"chunks": chunks, "num_chunks": count, "num_shares": min(index.num_shares, count)}
+        return index.model_copy(update=changes)
+
+    def _hold_out(self, sequences: int, *, scan: bool) -> tuple[Chunk, int]:
+        """Return the chunk to evaluate on, and the offset at which the held-out data ends."""
+        order, unit = self.reader.heldout, sequence_bytes(self._spec)
+        reserved = math.ceil(order.size * self._spec.heldout_share) if order is self.reader.train else order.size
+        stop = min(reserved, 4 * sequences * unit, 64 * CHUNK_BYTES)
+        while True:
+            order.num_empty = 0
+            data = self.reader.read(Chunk(0, stop), heldout=True, vocabulary=self._vocabulary)
+            if len(data) >= 2 * unit or stop >= order.size:
+                break
+            stop = min(order.size, stop + max(unit, stop // 4))
+        for start in range(stop, reserved if scan else 0, CHUNK_BYTES):  # only to report errors and empty rows
+            self.reader.read(Chunk(start, min(start + CHUNK_BYTES, reserved)), heldout=True, vocabulary=self._vocabulary)
+        return self._finish(0, stop, data), max(reserved, stop)
+
+    def _scan(self, index: CorpusIndex, progress: Callable[[int], None]) -> Iterator[Chunk]:
+        """Read every planned chunk, and drop those that long or empty rows leave empty."""
+        for number in range(index.num_chunks):
+            chunk = index.chunk(number)
+            if data := self.reader.read(chunk, vocabulary=self._vocabulary):
+                yield self._finish(chunk.start, chunk.stop, data)
+            progress(chunk.stop)
+
+    def _finish(self, start: int, stop: int, data: bytes) -> Chunk:
+        digest, size = (content_digest(data), len(data)) if self._publish is None else self._publish(compress(data))
+        return Chunk(start, stop, digest, size)
+
+
+def too_small(source: str, spec: DataSpec) -> DataError:
+    return DataError(
+        f"{source}: too little data for both a held-out and a training sequence of data.sequence_length = "
+        f"{spec.sequence_length} tokens; add documents or shorten the sequences"
+    )

@@ -1,0 +1,62 @@
+"""Open a corpus that this machine's user chose, without digests."""
+
+from __future__ import annotations
+
+import glob
+import itertools
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from geo_diloco.errors import DataError
+from geo_diloco.manifest import DataSpec
+from geo_diloco.training.data.cache import TokenCache
+from geo_diloco.training.data.index import HELDOUT, ChunkReader, CorpusIndex, FileList, IndexBuilder, too_small
+from geo_diloco.training.data.streaming import ChunkSource
+from geo_diloco.training.data.tokenizer import Encoder
+
+SCAN_BYTES_MAX = 32 << 20
+"""A learner checks its own data completely up to this size; a larger corpus as it streams."""
+
+
+def split_pattern(source: str) -> tuple[Path, Path]:
+    """Split a path into the folder before its first wildcard, and the rest."""
+    parts = Path(os.path.expanduser(source)).parts
+    fixed = list(itertools.takewhile(lambda part: not glob.has_magic(part), parts))
+    return Path(*fixed), Path(*parts[len(fixed) :])
+
+
+def source_in(data_dir: Path, source: str) -> str:
+    """Return what `--data-dir` selects: the manifest's glob or file name in that folder if it matches, else all."""
+    if not data_dir.exists():
+        raise DataError(f"--data-dir {data_dir}: no such folder or file")
+    fixed, pattern = split_pattern(source)
+    if not pattern.parts:
+        return str(data_dir / fixed.name if (data_dir / fixed.name).is_file() else data_dir)
+    within = os.path.join(glob.escape(str(data_dir)), pattern)
+    return within if ".." not in pattern.parts and any(glob.iglob(within, recursive=True)) else str(data_dir)
+
+
+def chunk_function(reader: ChunkReader, index: CorpusIndex) -> Callable[[int], bytes]:
+    return lambda number: reader.read(index.chunk(number), heldout=number == HELDOUT)
+
+
+def open_files(
+    files: FileList, spec: DataSpec, encoder: Encoder, *, heldout_sequences: int = 1, cache: TokenCache | None = None
+) -> ChunkSource:
+    """Index the files and return their tokens. Raises DataError."""
+    builder = IndexBuilder(files, spec)
+    try:
+        index = builder.build(heldout_sequences, scan=builder.corpus_bytes <= SCAN_BYTES_MAX)
+        read = chunk_function(builder.reader, index)
+        source = ChunkSource(spec, index, read, encoder, close=builder.reader.close, cache=cache, mutable=True)
+        check_has_sequence(source, index, files, spec)
+    except BaseException:
+        builder.reader.close()
+        raise
+    return source
+
+
+def check_has_sequence(source: ChunkSource, index: CorpusIndex, files: FileList, spec: DataSpec) -> None:
+    if not any(len(source.tokens(number)) >= spec.sequence_length for number in range(index.num_chunks)):
+        raise too_small(files.root, spec)

@@ -1,0 +1,89 @@
+"""Turn records into token ids, in batches of bounded size."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from geo_diloco.errors import DataError
+from geo_diloco.manifest import DataSpec
+from geo_diloco.training.data.sources import Record
+from geo_diloco.training.tokenizer_files import load_tokenizer, open_tokenizer
+
+BATCH_CHARACTERS = 1 << 16
+"""A tokenizer needs about a hundred times its input in memory, so longer documents are split."""
+_WORD_GAP = re.compile(r"(?<=\S) (?=\S)")
+
+
+class Encoder:
+    """Ends each document with the end-of-text token, or with a newline if tokens are bytes. Not thread-safe."""
+
+    def __init__(self, tokenizer: Any = None, *, vocabulary: int | None = None) -> None:
+        """`tokenizer`: a Hugging Face tokenizer, or None for bytes. `vocabulary`: the model's size, if known."""
+        self._tokenizer = tokenizer
+        self._vocabulary = vocabulary
+        end = ord("\n") if tokenizer is None else tokenizer.eos_token_id
+        self._end = [] if end is None else [end]
+        self._narrowest = np.min_scalar_type(255 if tokenizer is None else max(len(tokenizer), 256))
+
+    def encode(self, records: Iterable[Record], *, narrow: bool = False) -> NDArray[Any]:
+        """Return uint32 tokens or, with `narrow`, the smallest type that holds the tokenizer's."""
+        dtype = self._narrowest if narrow else np.uint32
+        end = np.array(self._end, dtype)
+        parts = [end[:0]]
+        for batch in _batches(records):
+            encoded = iter(self._encode_texts([each.content for each in batch if isinstance(each.content, str)]))
+            for record in batch:
+                parts.append(np.asarray(next(encoded) if isinstance(record.content, str) else record.content, dtype))
+                if record.ends:
+                    parts.append(end)
+        tokens = np.concatenate(parts)
+        if self._vocabulary is not None and tokens.max(initial=0) >= self._vocabulary:
+            raise DataError(
+                f"the data gives token {tokens.max()}, the model has {self._vocabulary}: model.config.vocab_size must "
+                "be at least the tokenizer's"
+            )
+        return tokens
+
+    def _encode_texts(self, texts: list[str]) -> Any:
+        if self._tokenizer is None or not texts:
+            return [np.frombuffer(text.encode("utf-8", "surrogateescape"), np.uint8) for text in texts]
+        texts = [text.encode("utf-8", "surrogateescape").decode("utf-8", "replace") for text in texts]
+        return self._tokenizer(texts, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
+
+
+def load_encoder(spec: DataSpec, assets: Path | None = None, vocabulary: int | None = None) -> Encoder:
+    """Load the run's tokenizer from its assets or, without them, from where the manifest says."""
+    if spec.tokenizer == "bytes":
+        return Encoder(vocabulary=vocabulary)
+    tokenizer = open_tokenizer(spec.tokenizer) if assets is None else load_tokenizer(assets / "tokenizer")
+    return Encoder(tokenizer, vocabulary=vocabulary)
+
+
+def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
+    batch: list[Record] = []
+    size = 0
+    for record in records:
+        for piece in _split(record):
+            batch.append(piece)
+            size += len(piece.content)
+            if size >= BATCH_CHARACTERS:
+                yield batch
+                batch, size = [], 0
+    yield batch
+
+
+def _split(record: Record) -> Iterator[Record]:
+    """Split a long text before a space between two words, where tokenizers split anyway."""
+    text, start = record.content, 0
+    while isinstance(text, str) and len(text) - start > 2 * BATCH_CHARACTERS:
+        gap = _WORD_GAP.search(text, start + BATCH_CHARACTERS, start + 2 * BATCH_CHARACTERS)
+        stop = start + BATCH_CHARACTERS if gap is None else gap.start()
+        yield Record(text[start:stop], False)
+        start = stop
+    yield Record(text[start:], record.ends)
