@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.addresses import as_before
 from geo_diloco.node.founding import NodeParts, discard_if_never_founded, prepare_founder
@@ -23,7 +24,8 @@ __all__ = ["Founder", "FounderInfo", "Reachable"]
 
 
 LEAVE_S = 30.0
-"""What it does then is bounded by less; only what can't be bounded, such as a disk, takes longer."""
+"""Leaving is given up after this long without progress, plus the time that a slow disk needs for one fragment."""
+SLOW_DISK_BYTES_PER_S = 5e6
 
 
 class Reachable:
@@ -89,7 +91,7 @@ class Reachable:
         try:
             node = getattr(self, "_node", None)
             if node is not None:
-                self._thread.wait(node.leave("closed by its owner"), timeout_s=LEAVE_S, doing="leave in good order")
+                self._thread.wait(node.leave("closed by its owner"), check=_stall_check(node.parts))
         finally:
             self._thread.stop()
             self._let_go()
@@ -137,6 +139,24 @@ class Founder(Reachable):
         self._parts.log.close()
         discard_if_never_founded(self._parts)
         self._parts.run_dir.release()
+
+
+def _stall_check(parts: NodeParts) -> Callable[[], None]:
+    """Return a function that raises SlowError once the last snapshot has stopped making progress."""
+    limit_s = LEAVE_S + 4 * max(parts.layout.num_elements) / SLOW_DISK_BYTES_PER_S
+    seen, since = parts.snapshots.num_stored, time.monotonic()
+
+    def check() -> None:
+        nonlocal seen, since
+        if parts.snapshots.num_stored != seen:
+            seen, since = parts.snapshots.num_stored, time.monotonic()
+        elif time.monotonic() - since > limit_s:
+            raise SlowError(
+                f"this peer did not leave in good order: nothing was written to {parts.run_dir.root} for "
+                f"{limit_s:.0f} s; check that disk. The next start resumes from the previous snapshot and the chain"
+            )
+
+    return check
 
 
 async def _make(parts: NodeParts, config: PeerConfig) -> ReachableNode:

@@ -8,8 +8,11 @@ got there, or until it is clear that it never will.
 from __future__ import annotations
 
 import asyncio
+import time
+from contextlib import suppress
 
 from geo_diloco.errors import BlobError
+from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.events import SnapshotKept
 from geo_diloco.protocol.messages import Snapshot
@@ -22,6 +25,8 @@ AGE_S_MAX = 5.0
 ASKED_S = 10.0
 """How long whoever asks for one waits for a durable moment."""
 RETRY_S = 10.0
+REST_FACTOR = 4
+"""A snapshot that took over a second is followed by a pause of this many times the excess, to spare the disk."""
 
 
 class SnapshotKeeper:
@@ -33,33 +38,56 @@ class SnapshotKeeper:
         self._shelf = shelf
         self._log = log
         self._making = asyncio.Lock()
+        self._refreshed: asyncio.Event | None = None
+        """Of the snapshot being made on request. All who ask share it, and it outlives their requests."""
+        self._rest_s = 0.0
 
     async def run(self) -> None:
         """One on disk every so many commits; a full disk leaves it out and the one before stays."""
         while True:
             await self._driver.wait_until(lambda: self._is_due() and self._standing() is not None)
             try:
-                async with self._making:
-                    kept = await self._make()
-                    if kept is not None:
-                        await self._worker.call(self._shelf.write, kept)
-                        self._driver.feed(SnapshotKept(kept.snapshot.seq))
-                        continue
+                pause_s = self._rest_s if await self.save() else RETRY_S
             except (BlobError, OSError) as exc:
                 self._log.note("snapshot", f"none is saved, the one before stays: {exc}", level="warning")
-            await asyncio.sleep(RETRY_S)
+                pause_s = RETRY_S
+            await asyncio.sleep(pause_s)
+
+    async def save(self) -> bool:
+        """Write a snapshot if one is due. False if it never became durable. Raises BlobError or OSError."""
+        async with self._making:
+            if self._is_due():
+                kept = await self._make()
+                if kept is None:
+                    return False
+                await self._worker.call_writer(self._shelf.write, kept)
+                self._driver.feed(SnapshotKept(kept.snapshot.seq))
+        await self._worker.call_writer(release_free_memory)
+        return True
 
     async def newest(self) -> Signed | None:
-        """Of a durable moment, as new as can be had in time; None if there is none."""
+        """Of a durable moment of this term, as new as can be had in time; None if there is none."""
+        if self._young() is None:
+            if self._refreshed is None:
+                self._refreshed = asyncio.Event()
+                self._driver.start(self._refresh(self._refreshed), name="snapshot")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ASKED_S):
+                    await self._refreshed.wait()
+        term = self._driver.core.ledger.term
+        kept = self._shelf.hand_out(lambda snapshot: snapshot.term == term and self._is_durable(snapshot))
+        return None if kept is None else kept.signed
+
+    async def _refresh(self, done: asyncio.Event) -> None:
         try:
-            async with asyncio.timeout(ASKED_S), self._making:
-                kept = self._young() or await self._make()
-        except TimeoutError:
-            return None
+            async with self._making:
+                if self._young() is None:
+                    await self._make()
         except (BlobError, OSError) as exc:
             self._log.note("snapshot", f"none for who asks: {exc}", level="warning")
-            return None
-        return None if kept is None else kept.signed
+        finally:
+            self._refreshed = None
+            done.set()
 
     async def save_last(self) -> None:
         """On leaving, if there is a moment to be saved; else the next start folds in a little more."""
@@ -67,8 +95,8 @@ class SnapshotKeeper:
         if standing is None or self._driver.core.ledger.seq < standing.seq:
             return
         try:
-            kept = await self._worker.call(self._shelf.make, standing)
-            await self._worker.call(self._shelf.write, kept)
+            kept = await self._store(standing)
+            await self._worker.call_writer(self._shelf.write, kept)
         except (BlobError, OSError) as exc:
             self._log.note("leave", f"no last snapshot, the next start redoes more: {exc}", level="warning")
 
@@ -84,19 +112,29 @@ class SnapshotKeeper:
 
     def _young(self) -> Kept | None:
         standing = self._standing()
-        young = None if standing is None else self._shelf.young(standing, age_s_max=AGE_S_MAX)
+        young = None if standing is None else self._shelf.young(standing, age_s_max=AGE_S_MAX + self._rest_s)
         return young if young is not None and self._is_durable(young.snapshot) else None
 
     async def _make(self) -> Kept | None:
         """None if its moment came to be of a chain that does not count."""
         while (standing := self._standing()) is None:
             await self._driver.wait_until(lambda: self._standing() is not None)
-        kept = await self._worker.call(self._shelf.make, standing)
+        kept = await self._store(standing)
         await self._driver.wait_until(lambda: self._is_durable(kept.snapshot) or not self._may_become_durable(standing))
         if self._is_durable(kept.snapshot):
             return kept
-        self._shelf.drop(kept)
+        await self._worker.call_writer(self._shelf.drop, kept)
         return None
+
+    async def _store(self, standing: Standing) -> Kept:
+        capture = await self._worker.call(self._shelf.capture, standing)
+        began = time.monotonic()
+        try:
+            kept = await self._worker.call_writer(self._shelf.store, capture)
+        finally:
+            capture.is_cancelled = True  # stops the writer if this task is cancelled
+        self._rest_s = REST_FACTOR * max(0.0, time.monotonic() - began - 1.0)
+        return kept
 
     def _is_durable(self, snapshot: Snapshot) -> bool:
         core = self._driver.core

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import DirectoryError, RefusedError
+from geo_diloco.errors import BlobError, DirectoryError, RefusedError, RunDirError
 from geo_diloco.manifest import FragmentId
 from geo_diloco.node.addresses import directory_addresses, read_ports, write_ports
 from geo_diloco.node.answering import Answering, OnAir
@@ -24,6 +24,7 @@ from geo_diloco.node.carrying import bulk_of
 from geo_diloco.node.contacting import ContactBook
 from geo_diloco.node.evaluation import Evaluation
 from geo_diloco.node.founding import NodeParts, state_digests
+from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.node.inviting import FounderInfo, info_of
 from geo_diloco.node.joining import HEAD_START_S
 from geo_diloco.node.keeping import SnapshotKeeper
@@ -74,9 +75,13 @@ class ReachableNode:
         self._answers = Answering(parts, config, self._bulk, self._book)
         self._station: Station | None = None
         self._keeper: SnapshotKeeper | None = None
-        self._evaluation: Evaluation | None = None
+        self._evaluation = Evaluation(parts, config, self._worker)
         self._directory = directory
         self._first = first
+
+    @property
+    def parts(self) -> NodeParts:
+        return self._p
 
     @property
     def driver(self) -> Driver:
@@ -100,6 +105,7 @@ class ReachableNode:
 
     async def start(self) -> FounderInfo:
         p, config = self._p, self._config
+        await self._evaluation.prepare()
         earlier = read_ports(p.run_dir)
         port = await self._answers.listen(config.port or earlier.http)
         if self._directory is None:
@@ -114,9 +120,20 @@ class ReachableNode:
         self.station.run(self._look_after(on_air.proof), name="look after")
         self.station.run(self._answers.lag.run(), name="lag")
         await self._wait_open()
+        if p.snapshot is None:
+            await self._save_initial_state(on_air.keeper)
         self.station.run(self.station.telling.run(), name="telling")
         info = info_of(p, config, maddrs=self._directory.visible_maddrs, http=self._answers.address)
         return replace(info, **self._who_serves())
+
+    async def _save_initial_state(self, keeper: SnapshotKeeper) -> None:
+        """Put Theta_0 on disk before anyone is invited: a seed or a hub may not give the same bits again."""
+        try:
+            await keeper.save()
+        except (BlobError, OSError) as exc:
+            raise RunDirError(
+                f"the initial weights can't be saved: {exc}; remove {self._p.run_dir.root} and start again"
+            ) from exc
 
     def _who_serves(self) -> dict[str, Any]:
         """For whoever started this peer."""
@@ -133,6 +150,7 @@ class ReachableNode:
         while True:
             proof.collect()
             self._answers.disk_bytes = await asyncio.to_thread(self._p.run_dir.num_bytes)
+            await asyncio.to_thread(release_free_memory)
             await asyncio.sleep(LOOK_AFTER_S)
 
     async def _join_directory(self, port: int) -> Directory:
@@ -209,12 +227,11 @@ class ReachableNode:
             keep_contributions=self._config.keep_contributions,
         )
         serving = Serving(parts, on_sealed=self._answers.sealed)
-        self._evaluation = Evaluation(p.manifest, p.model, data_dir=self._config.data_dir, log=p.log)
         station.driver.interpret(serving.interpreters())
-        station.driver.interpret(self._evaluation.interpreters(station.driver, self._worker, p.outer))
+        station.driver.interpret(self._evaluation.interpreters(station.driver))
         station.driver.interpret(
             {
-                RunFinished: lambda effect: self.finished.set(),
+                RunFinished: lambda effect: station.driver.start(self._finish(), name="finish"),
                 ReadyToLeave: lambda effect: self._say_no_more(),
                 RefusedForGood: lambda effect: self._fail(RefusedError(effect.reason)),
             }
@@ -286,6 +303,11 @@ class ReachableNode:
 
     # ---- end
 
+    async def _finish(self) -> None:
+        """The chain has ended and learners are leaving. The syncer stays for the losses that are still missing."""
+        await self._evaluation.finish(self.driver, self._answers.late_heldout)
+        self.finished.set()
+
     def _say_no_more(self) -> None:
         self.station.leave()
         self._ready_to_leave.set()
@@ -339,8 +361,7 @@ class ReachableNode:
         await self._answers.stop()
         if self._station is not None:
             await self._station.close(LEAVE_S)
-        if self._evaluation is not None:  # not before the driver, which would take what it left off for a measurement
-            self._evaluation.close()
+        self._evaluation.close()  # not before the driver, which would take what it left off for a measurement
         await self._bulk.close()
 
     async def _write_summary(self) -> None:

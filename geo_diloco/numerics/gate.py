@@ -7,7 +7,7 @@ refused by name and not to stop anything. Only the frame's own faults are caught
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -76,12 +76,25 @@ def length_max(theta: Tensor) -> float:
 
 def cosine(first: Tensor, second: Tensor) -> float | None:
     """Cosine of the angle between two vectors, in [-1, 1]; None if one is zero or not finite."""
-    lengths = l2_norm(first) * l2_norm(second)
-    if lengths == 0.0 or not math.isfinite(lengths):
-        return None
-    a, b = first.detach().numpy(), second.detach().numpy()
-    dot = 0.0
-    for start in range(0, len(a), _DOT_ELEMENTS):
-        end = start + _DOT_ELEMENTS
-        dot += float(np.dot(a[start:end].astype(np.float64), b[start:end].astype(np.float64)))
-    return max(-1.0, min(1.0, dot / lengths))
+    return _cosine(first, [second])
+
+
+def cosine_with_frame(vector: Tensor, frame: Bytes, *, layout_digest: Digest, fragment: int) -> float | None:
+    """`cosine` with the vector that a frame encodes, to the bit, decoding one chunk at a time."""
+    chunks = decoded_chunks(frame, num_elements=len(vector), layout_digest=layout_digest, fragment=fragment)
+    return _cosine(vector, chunks)
+
+
+def _cosine(first: Tensor, chunks: Iterable[Tensor]) -> float | None:
+    length, rest = l2_norm(first), first.detach().numpy()
+    dot = squares = 0.0
+    for chunk in chunks:
+        squares = sum_of_squares(chunk, squares)
+        if not math.isfinite(length + squares):
+            return None
+        a, b, rest = rest[: len(chunk)], chunk.detach().numpy(), rest[len(chunk) :]
+        for start in range(0, len(a), _DOT_ELEMENTS):
+            end = start + _DOT_ELEMENTS
+            dot += float(np.dot(a[start:end].astype(np.float64), b[start:end].astype(np.float64)))
+    lengths = length * math.sqrt(squares)
+    return None if lengths == 0.0 else max(-1.0, min(1.0, dot / lengths))

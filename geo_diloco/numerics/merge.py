@@ -25,6 +25,7 @@ from torch import Tensor
 
 from geo_diloco.errors import LayoutError, LocalProtocolError, NonFiniteFrame
 from geo_diloco.manifest import EmbeddingRule, LateForm, MergeRule
+from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import Layout
 
 _DIRECTION_MIN: Final = 1e-12
@@ -96,7 +97,7 @@ class StreamingMerge:
     def __init__(self, layout: Layout, fragment: int, rule: MergeRule, *, embeddings: EmbeddingRule = "mean") -> None:
         """Starts from nothing; takes one vector of the fragment's size."""
         self._parts = _parts(layout, fragment, rule, embeddings)
-        self._sums = torch.zeros(layout.num_elements[fragment], dtype=torch.float32)
+        self._sums = zero_vector(layout.num_elements[fragment])
         self._norms = [0.0] * len(self._parts)
         self._weights = 0.0
         self._unit: float | None = None

@@ -18,7 +18,9 @@ are made chunk by chunk in buffers that stay in cache, so a large fragment costs
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
@@ -28,12 +30,27 @@ from torch import Tensor
 
 from geo_diloco.errors import LayoutError, LocalProtocolError
 from geo_diloco.manifest import Digest
+from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import FragmentDigest
 
 _CHUNK_ELEMENTS: Final = 32_768
 """A pass over so many float32 stays in cache, and on the calling thread."""
 
 
+@contextmanager
+def _with_subnormals() -> Iterator[None]:
+    """Turn off flush-to-zero on this thread. Idle momentum decays through subnormal values, which digests cover."""
+    flushes = sys.float_info.min / 2 == 0.0  # torch has no getter
+    if flushes:
+        torch.set_flush_denormal(False)
+    try:
+        yield
+    finally:
+        if flushes:
+            torch.set_flush_denormal(True)
+
+
+@_with_subnormals()
 def outer_update(
     gradient: Tensor,
     momentum: Tensor | None,
@@ -77,6 +94,7 @@ class Foreseen:
     is_finite: bool
 
 
+@_with_subnormals()
 def foresee_update(theta: Tensor, momentum: Tensor, update_hat: Tensor, *, eta: float, mu: float) -> Foreseen:
     """The digests that `apply_update` will lead to, without room for another Theta and b."""
     _check(eta, mu, theta, momentum, update_hat)
@@ -93,6 +111,7 @@ def foresee_update(theta: Tensor, momentum: Tensor, update_hat: Tensor, *, eta: 
     return Foreseen(states.result(), momenta.result(), is_finite)
 
 
+@_with_subnormals()
 def apply_update(
     theta: Tensor,
     momentum: Tensor | None,
@@ -107,17 +126,18 @@ def apply_update(
 
     eta and mu are those written in the commit. Both are new tensors, except that Theta is written to `theta_out` and b
     to `momentum_out` if given, which may be `momentum`: memory that is there costs half of what new memory does.
+    `theta_out` may be `update_hat`.
     """
     _check(eta, mu, theta, momentum, update_hat, theta_out, momentum_out)
-    theta_next = torch.empty_like(theta) if theta_out is None else theta_out
-    momentum_next = torch.empty_like(momentum) if momentum is not None and momentum_out is None else momentum_out
+    theta_next = zero_vector(len(theta)) if theta_out is None else theta_out
+    momentum_next = zero_vector(len(momentum)) if momentum is not None and momentum_out is None else momentum_out
     work = _scratch(len(theta))
     for chunk in _chunks(len(theta)):
         u = update_hat[chunk]
-        torch.sub(theta[chunk], u, out=theta_next[chunk])
         if momentum is not None and momentum_next is not None:
             part = work[: chunk.stop - chunk.start]
             _next_momentum(momentum[chunk], u, momentum_next[chunk], part, eta=eta, mu=mu)
+        torch.sub(theta[chunk], u, out=theta_next[chunk])
     return theta_next, None if momentum is None else momentum_next
 
 

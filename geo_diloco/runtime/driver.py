@@ -61,6 +61,7 @@ class Worker:
         self.num_aside = min(ASIDE_MAX, num_processors())
         self._pool = ThreadPoolExecutor(1, thread_name_prefix=name)
         self._aside = ThreadPoolExecutor(self.num_aside, thread_name_prefix=f"{name}-aside")
+        self._writer = ThreadPoolExecutor(1, thread_name_prefix=f"{name}-writer")
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         loop = asyncio.get_running_loop()
@@ -76,9 +77,15 @@ class Worker:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._aside, lambda: function(*args, **kwargs))
 
+    async def call_writer(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a long disk write. These run in order on a thread that no merge or check waits for."""
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._writer, lambda: function(*args, **kwargs))
+
     def close(self) -> None:
         """Lets the calls in progress end; those that wait are dropped."""
         self._pool.shutdown(wait=False, cancel_futures=True)
+        self._writer.shutdown(wait=False, cancel_futures=True)
         self._aside.shutdown(wait=False, cancel_futures=True)
 
 

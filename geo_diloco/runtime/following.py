@@ -270,7 +270,8 @@ class Following:
     # ---- reached versions
 
     def keep_theta(self, fragment: FragmentId, version: Version, theta: Tensor) -> None:
-        self._reached.setdefault(fragment, OrderedDict())[version] = theta
+        if self._p.driver.core.role == "learner":  # only an adoption frees it
+            self._reached.setdefault(fragment, OrderedDict())[version] = theta
 
     def theta(self, fragment: FragmentId, version: Version) -> Tensor:
         """Theta_p at that version, for an adoption; earlier ones are let go of. Raises LocalProtocolError."""

@@ -6,9 +6,8 @@ called from any thread: it reads a Theta, and nothing else.) A merge is *staged*
 state until its commit is signed and on disk, so a process that dies in between has lost nothing that anybody saw. A
 visible Theta is never changed in place; whoever holds one may keep it.
 
-Memory beyond what is held (Theta, b, r and the last update of every fragment): while merging the running sum and one
-decoded contribution; while staged the update and the residual it leaves, in the same room. At the commit the new Theta
-takes the room of the residual that went into it.
+Each fragment holds Theta, b, r and its last update as an encoded frame. A merge adds two vectors, the running sum and
+one decoded contribution. A staged step keeps one, the new residual; the new Theta reuses the old residual's memory.
 
 Formulas: `numerics/README.md`, sections on merge and outer step.
 """
@@ -19,14 +18,14 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import torch
 from torch import Tensor
 
 from geo_diloco.errors import BlobError, DigestMismatch, FrameError, LocalProtocolError, NonFiniteFrame
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, LateForm, PeerId, RunManifest, Version
 from geo_diloco.numerics import codec
+from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import Layout, bytes_from_vector, fragment_digest, vector_from_bytes
-from geo_diloco.numerics.gate import check_contribution, cosine, length_max
+from geo_diloco.numerics.gate import check_contribution, cosine_with_frame, length_max
 from geo_diloco.numerics.merge import StreamingMerge, outer_gradient, quick_norm
 from geo_diloco.numerics.outer import apply_update, foresee_update, outer_update, residual_after
 from geo_diloco.protocol.effects import (
@@ -84,18 +83,20 @@ class _Fragment:
     theta_N: Tensor
     momentum_N: Tensor | None
     residual_N: Tensor | None = None
-    last_update_N: Tensor | None = None
-    recent: deque[tuple[int, Tensor]] | None = None
-    """(version made, u_hat) of the newest updates; kept only where late work is measured against them."""
+    last_frame: bytes | None = None
+    recent: deque[tuple[int, bytes]] | None = None
+    """(version made, frame) of the newest updates; kept only where late work is measured against them."""
     length_max: float | None = None
     """Of a delta, beside this Theta; known once a contribution was checked."""
+    is_shared: bool = False
+    """A snapshot reads the momentum, so the next commit must not overwrite it."""
 
 
 @dataclass
 class _Staged:
     version: Version
     residual_N: Tensor
-    update_N: Tensor
+    frame: bytes
     eta: float
     mu: float
 
@@ -136,7 +137,7 @@ class OuterState:
 
     def start_fragment(self, fragment: FragmentId, theta_N: Tensor) -> None:
         """Theta_0: version 0, momentum zero."""
-        momentum_N = torch.zeros_like(theta_N) if self.with_momentum else None
+        momentum_N = zero_vector(len(theta_N)) if self.with_momentum else None
         self._put(fragment, _Fragment(Version(0), theta_N, momentum_N))
 
     def load_fragment(
@@ -184,6 +185,12 @@ class OuterState:
         momentum = b"" if held.momentum_N is None else bytes_from_vector(held.momentum_N)
         return bytes_from_vector(held.theta_N), momentum
 
+    def share(self, fragment: FragmentId) -> tuple[Tensor, Tensor | None]:
+        """Return Theta_p and b_p without copying. Neither is written to again, so any thread may read them."""
+        held = self._held(fragment)
+        held.is_shared = True
+        return held.theta_N, held.momentum_N
+
     # ---- following
 
     def apply(self, update: ApplyUpdate, frame: bytes) -> Tensor:
@@ -200,11 +207,13 @@ class OuterState:
                 f"fragment {update.fragment} is at version {held.version}, the update makes {update.version}"
             )
         update_N = self._decode(frame, update.fragment)
-        theta_N, momentum_N = apply_update(held.theta_N, held.momentum_N, update_N, eta=update.eta, mu=update.mu)
+        theta_N, momentum_N = apply_update(
+            held.theta_N, held.momentum_N, update_N, eta=update.eta, mu=update.mu, theta_out=update_N
+        )
         _require(theta_N, update.state_digest, f"fragment {update.fragment} after version {update.version}")
         if momentum_N is not None:
             _require(momentum_N, update.momentum_digest, f"momentum of {update.fragment} after {update.version}")
-        self._advance(update.fragment, _Fragment(update.version, theta_N, momentum_N, None, update_N, held.recent))
+        self._advance(update.fragment, _Fragment(update.version, theta_N, momentum_N, None, frame, held.recent))
         return theta_N
 
     def _decode(self, frame: bytes, fragment: FragmentId, *, out: Tensor | None = None) -> Tensor:
@@ -213,14 +222,14 @@ class OuterState:
             num_elements=self.layout.num_elements[fragment],
             layout_digest=self._digest,
             fragment=fragment,
-            out=out,
+            out=zero_vector(self.layout.num_elements[fragment]) if out is None else out,
         )
 
     def _advance(self, fragment: FragmentId, new: _Fragment) -> None:
-        if new.recent is not None and new.last_update_N is not None:
-            new.recent.append((new.version, new.last_update_N))
+        if new.recent is not None and new.last_frame is not None:
+            new.recent.append((new.version, new.last_frame))
         if not (self.with_residual or self._updates_kept):
-            new.last_update_N = None
+            new.last_frame = None
         self._fragments[fragment] = new
         self._staged.pop(fragment, None)
 
@@ -255,7 +264,7 @@ class OuterState:
         momentum_N = self.momentum(order.fragment)
         sync = manifest.sync
         merging = StreamingMerge(self.layout, order.fragment, sync.merge, embeddings=sync.merge_embeddings)
-        room_N = torch.empty_like(held.theta_N)
+        room_N = zero_vector(len(held.theta_N))
         norms = [self._add(merging, order, each, read, sync.late_form, room_N) for each in order.inputs]
         longest = max(zip(norms, order.inputs, strict=True), key=lambda pair: pair[0])[1].peer if norms else None
         merged = merging.result(portion=order.portion)
@@ -271,13 +280,16 @@ class OuterState:
         if not foreseen.is_finite:
             raise MergeError("the outer step is not finite", longest)
         residual_N = residual_after(update_N, update_hat_N, out=update_N)
-        self._staged[order.fragment] = _Staged(order.version, residual_N, update_hat_N, order.eta, order.mu)
+        self._staged[order.fragment] = _Staged(order.version, residual_N, frame, order.eta, order.mu)
+        rho = None
+        if held.last_frame is not None:
+            rho = cosine_with_frame(update_hat_N, held.last_frame, layout_digest=self._digest, fragment=order.fragment)
         return MergeOutcome(
             frame=frame,
             state_digest=foreseen.state_digest,
             momentum_digest=foreseen.momentum_digest,
             rbar=sum(norms) / len(norms) if norms else 0.0,
-            rho=None if held.last_update_N is None else cosine(update_hat_N, held.last_update_N),
+            rho=rho,
             num_degenerate=merged.num_degenerate,
         )
 
@@ -314,13 +326,13 @@ class OuterState:
     def _drift(self, each: MergeInput, order: Merge) -> Tensor:
         """Theta_now - Theta_base: minus the updates in between. Only the syncer needs it, so its rounding is free."""
         held = self._held(order.fragment)
-        drift_N = torch.zeros_like(held.theta_N)
+        drift_N = zero_vector(len(held.theta_N))
         wanted = range(each.base_version + 1, order.version)
         recent = dict(held.recent or ())
         for version in wanted:
             if version not in recent:
                 raise MergeError(f"the base of {each.peer[:8]} is no longer known", each.peer)
-            drift_N = drift_N - recent[version]
+            drift_N.sub_(self._decode(recent[version], order.fragment))
         return drift_N
 
     def is_staged(self, fragment: FragmentId, version: Version) -> bool:
@@ -333,18 +345,17 @@ class OuterState:
         if staged is None or staged.version != version:
             raise LocalProtocolError(f"no staged step makes version {version} of fragment {fragment}")
         held = self._held(fragment)
+        update_N = self._decode(staged.frame, fragment, out=held.residual_N)  # the old residual is part of the update
         theta_N, momentum_N = apply_update(
             held.theta_N,
             held.momentum_N,
-            staged.update_N,
+            update_N,
             eta=staged.eta,
             mu=staged.mu,
-            theta_out=held.residual_N,  # it is in `staged.update_N`, and nobody else had it
-            momentum_out=held.momentum_N,
+            theta_out=update_N,
+            momentum_out=None if held.is_shared else held.momentum_N,
         )
-        self._advance(
-            fragment, _Fragment(version, theta_N, momentum_N, staged.residual_N, staged.update_N, held.recent)
-        )
+        self._advance(fragment, _Fragment(version, theta_N, momentum_N, staged.residual_N, staged.frame, held.recent))
 
 
 def _require(vector_N: Tensor, wanted: Digest, what: str) -> None:

@@ -39,7 +39,7 @@ from geo_diloco.runtime.driver import Driver, Interpreter, Worker
 from geo_diloco.runtime.identity import Identity
 from geo_diloco.runtime.merger import MergeError, OuterState
 from geo_diloco.runtime.snapshots import SnapshotShelf
-from geo_diloco.runtime.store import BlobStore, blob_ref
+from geo_diloco.runtime.store import BlobStore
 from geo_diloco.runtime.wire import Signed, pack_line, seal_entry
 
 ANNOUNCED_KEPT = 64
@@ -90,7 +90,7 @@ class Serving:
         self._sealed: OrderedDict[Seq, str | bytes] = OrderedDict()
         """As sent to everybody."""
         self._updates: set[Digest] = set()
-        """Made here, on the chain or about to be."""
+        """Made here and not on the chain yet."""
         self._merged: set[Digest] = set()
         """Contributions that are kept: of commits sealed here, and of those on the chain when we started."""
         if parts.keep_contributions:
@@ -117,6 +117,8 @@ class Serving:
         p = self._p
         signed, line = await asyncio.to_thread(self._sign, effect.entry)  # tens of ms with a thousand participants
         await self._append(signed, effect.entry)
+        if isinstance(effect.entry, Commit):
+            self._updates.discard(effect.entry.update.digest)
         if p.keep_contributions:
             self._keep_merged(effect.entry)
         advanced = p.worker.begin(self._advance, effect.entry)  # behind what merges now; who asks later finds it done
@@ -261,5 +263,4 @@ class Serving:
 
     def _put_update(self, frame: bytes) -> BlobRef:
         """From the moment it exists it is ours."""
-        self._updates.add(blob_ref(frame).digest)
-        return self._p.store.put(frame)
+        return self._p.store.put(frame, claim=lambda blob: self._updates.add(blob.digest))

@@ -12,11 +12,14 @@ from __future__ import annotations
 
 import math
 import re
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+
+from torch import Tensor
 
 from geo_diloco.errors import BlobError, DigestMismatch, LocalProtocolError, RemoteProtocolError
 from geo_diloco.manifest import BranchId, Digest, FragmentId, RunId, Seq, Term, Version
@@ -28,13 +31,17 @@ from geo_diloco.protocol.messages import BlobRef, FragmentHead, Snapshot
 from geo_diloco.runtime.disk import atomic_write
 from geo_diloco.runtime.identity import Identity
 from geo_diloco.runtime.merger import OuterState
-from geo_diloco.runtime.store import BlobStore, blob_ref
+from geo_diloco.runtime.store import BlobStore
 from geo_diloco.runtime.wire import Signed, open_snapshot, seal_snapshot
 
 SAVE_EVERY_COMMITS = 64
 KEPT_S = 600.0
-"""A snapshot that was handed out stays fetchable for this long."""
+"""A snapshot that was handed out stays for this long after its last use, unless its slot is needed."""
 KEPT_MIN = 2
+DOWNLOAD_IDLE_S = 60.0
+"""A download that has read nothing for this long no longer counts as in progress."""
+SLOTS_MIN, SLOTS_MAX, SLOTS_BYTES = 2, 16, 1 << 30
+"""Snapshots kept for downloads: as many as fit in SLOTS_BYTES, within these limits."""
 _NAME = re.compile(r"snapshot-(\d{12})\.json")
 
 
@@ -87,19 +94,36 @@ def standing_of(ledger: Ledger, digest_at: Callable[[Seq], Digest | None]) -> St
     return None if before is None else replace(standing, seq=Seq(ledger.seq - 1), head_digest=before)
 
 
-@dataclass
+@dataclass(eq=False)
 class Kept:
     """A snapshot whose blobs are in the store."""
 
     snapshot: Snapshot
     signed: Signed
     at: float
-    """Handed out last."""
+    """When it was last handed out or read; -inf if never."""
     made_at: float
+    read_at: float = -math.inf
+
+    @property
+    def blobs(self) -> tuple[BlobRef, ...]:
+        return (*self.snapshot.theta, *self.snapshot.momentum)
+
+
+@dataclass
+class Capture:
+    """References to the outer state's tensors at one moment. Each fragment is released once it is stored."""
+
+    standing: Standing
+    pending: dict[FragmentId, tuple[Tensor, Tensor | None]]
+    is_cancelled: bool = False
 
 
 class SnapshotShelf:
-    """Makes, keeps and finds the snapshots of one peer. `make`, `write` and `restore` belong to the worker thread."""
+    """Makes, keeps and finds the snapshots of one peer.
+
+    `capture` and `restore` run on the worker thread; `store`, `write`, `drop` and `prune` on the writer thread.
+    """
 
     def __init__(
         self,
@@ -124,6 +148,13 @@ class SnapshotShelf:
         """Commits that the newest one on disk contains; -1 if there is none."""
         self.named: set[Digest] = set()
         """Blobs of kept snapshots, and of one in the making."""
+        self.num_stored = 0
+        """Blobs stored so far, as a sign of progress."""
+        self._borrowed: set[Digest] = set()
+        """Blobs that were here before, as part of the snapshot joined with. They stay until one of ours is on disk."""
+        self._lock = threading.Lock()
+        self._slots = min(SLOTS_MAX, max(SLOTS_MIN, SLOTS_BYTES // (8 * sum(outer.layout.num_elements))))
+        store.on_read = self._renew
 
     def is_due(self, num_commits: int) -> bool:
         """Also if a reform has taken the chain back behind the newest one."""
@@ -144,15 +175,62 @@ class SnapshotShelf:
         is_young = self._clock() - newest.made_at < age_s_max
         if not same_chain or not (is_young or snapshot.head_digest == standing.head_digest):
             return None
-        newest.at = self._clock()
         return newest
 
+    def hand_out(self, is_usable: Callable[[Snapshot], bool]) -> Kept | None:
+        """Reserve the newest usable snapshot for a download. If downloads fill all slots, it shares one of theirs."""
+        with self._lock:
+            usable = [each for each in self._kept if is_usable(each.snapshot) and self._is_whole(each.snapshot)]
+            busy = [each for each in usable if self._is_downloading(each)]
+            if not usable:
+                return None
+            chosen = busy[-1] if len(busy) >= self._slots else usable[-1]
+            chosen.at = self._clock()
+            return chosen
+
+    def _is_downloading(self, kept: Kept) -> bool:
+        return self._clock() - kept.read_at < DOWNLOAD_IDLE_S
+
+    def _renew(self, blob: BlobRef) -> None:
+        if blob.digest not in self.named:
+            return
+        holders = [each for each in self._kept if each.at > -math.inf and blob in each.blobs]
+        # A blob that several snapshots share must not revive the idle ones.
+        for each in [each for each in holders if self._clock() - each.at < DOWNLOAD_IDLE_S] or holders:
+            each.at = each.read_at = self._clock()
+
     def make(self, standing: Standing) -> Kept:
-        """A signed snapshot of now, which the outer state stands at; the same again while nothing has changed."""
+        """`capture` and `store` on one thread."""
+        return self.store(self.capture(standing))
+
+    def capture(self, standing: Standing) -> Capture:
+        """Take references to the outer state, which must be at `standing`. Copies nothing."""
+        for p, head in enumerate(standing.heads):
+            if (version := self._outer.version(FragmentId(p))) != head.version:
+                raise LocalProtocolError(f"a snapshot of fragment {p} at {head.version}, the state is at {version}")
+        return Capture(standing, {p: self._outer.share(p) for p in map(FragmentId, range(len(standing.heads)))})
+
+    def store(self, capture: Capture) -> Kept:
+        """Store a capture's blobs and sign it; the same snapshot again while nothing has changed. Raises BlobError."""
+        standing, pending = capture.standing, capture.pending
         young = self.young(standing, age_s_max=0.0)
         if young is not None:
             return young
-        blobs = [self._blobs_of(FragmentId(p), head) for p, head in enumerate(standing.heads)]
+        try:
+            while pending:
+                if capture.is_cancelled:
+                    raise BlobError("the snapshot was cancelled")
+                # Fragments that a commit has replaced go first: only they take extra memory.
+                p = min(pending, key=lambda p: self._outer.version(p) == standing.heads[p].version)
+                self._store_fragment(p, standing.heads[p], *pending.pop(p))
+            kept = self._sign(standing)
+            self._kept = [*self._kept, kept]
+        finally:
+            self.prune()  # after a failure this frees the disk again
+        return kept
+
+    def _sign(self, standing: Standing) -> Kept:
+        blobs = [self._made[FragmentId(p)][1:] for p in range(len(standing.heads))]
         snapshot = Snapshot(
             run=self._run,
             branch=standing.branch,
@@ -172,11 +250,7 @@ class SnapshotShelf:
             amended=standing.amended,
             lineage=standing.lineage,
         )
-        now = self._clock()
-        kept = Kept(snapshot, seal_snapshot(snapshot, self._identity), now, now)
-        self._kept.append(kept)
-        self._prune()
-        return kept
+        return Kept(snapshot, seal_snapshot(snapshot, self._identity), -math.inf, self._clock())
 
     def _is_whole(self, snapshot: Snapshot) -> bool:
         """A blob that was found damaged on disk is dropped; then its snapshot is made again."""
@@ -185,6 +259,7 @@ class SnapshotShelf:
     def drop(self, kept: Kept) -> None:
         """It turned out to be of a chain that does not count."""
         self._kept = [each for each in self._kept if each is not kept]
+        self.prune()
 
     def write(self, kept: Kept) -> None:
         """Have one that is durable on disk, as the newest. One with a later seq is of what a reform has left behind."""
@@ -196,34 +271,45 @@ class SnapshotShelf:
         self._commits_written = sum(head.version for head in kept.snapshot.heads)
         for path in self._files()[:-KEPT_MIN]:
             path.unlink(missing_ok=True)
+        self.prune()
 
-    def _blobs_of(self, fragment: FragmentId, head: FragmentHead) -> tuple[BlobRef, BlobRef]:
-        version = self._outer.version(fragment)
-        if version != head.version:
-            raise LocalProtocolError(f"a snapshot of fragment {fragment} at {head.version}, the state is at {version}")
+    def _store_fragment(self, fragment: FragmentId, head: FragmentHead, theta: Tensor, momentum: Tensor | None) -> None:
         made = self._made.get(fragment)
-        if made is None or made[0] != head.base or not (self._store.has(made[1]) and self._store.has(made[2])):
-            theta, momentum = self._outer.fragment_bytes(fragment)
-            self.named |= {blob_ref(theta).digest, blob_ref(momentum).digest}
-            made = (head.base, self._store.put(theta), self._store.put(momentum))
-            self._made[fragment] = made
-        return made[1], made[2]
+        if made is None or made[0] != head.base or not all(map(self._holds, made[1:])):
+            self._made[fragment] = (head.base, self._put(theta), self._put(momentum))
+
+    def _holds(self, blob: BlobRef) -> bool:
+        return blob.digest in self.named and self._store.has(blob)
+
+    def _put(self, vector: Tensor | None) -> BlobRef:
+        data = b"" if vector is None else vector.contiguous().numpy().astype("<f4", copy=False).data.cast("B")
+        blob = self._store.put(data, claim=self._claim)
+        self.num_stored += 1
+        return blob
+
+    def _claim(self, blob: BlobRef) -> None:
+        if blob.digest not in self.named and self._store.has(blob):
+            self._borrowed.add(blob.digest)
+        self.named.add(blob.digest)
 
     def _files(self) -> list[Path]:
         """Oldest first."""
         return sorted(path for path in self._folder.glob("snapshot-*.json") if _NAME.fullmatch(path.name))
 
-    def _prune(self) -> None:
+    def prune(self) -> None:
+        """Keep the two snapshots on disk, the newest one and those in download slots; delete the others' blobs."""
         on_disk = {int(match[1]) for path in self._files()[-KEPT_MIN:] if (match := _NAME.fullmatch(path.name))}
-        old_at = self._clock() - KEPT_S
-        stay = [each for each in self._kept[:-KEPT_MIN] if each.at >= old_at or each.snapshot.seq in on_disk]
-        gone = [each for each in self._kept[:-KEPT_MIN] if each not in stay]
-        self._kept = stay + self._kept[-KEPT_MIN:]
-        named = {blob for each in self._kept for blob in (*each.snapshot.theta, *each.snapshot.momentum)}
-        for each in gone:
-            for blob in {*each.snapshot.theta, *each.snapshot.momentum} - named:
-                self._store.delete(blob)
-        self.named = self.blobs()
+        with self._lock:
+            spare = [each for each in self._kept[:-1] if each.snapshot.seq not in on_disk]
+            used = [each for each in spare if self._clock() - each.at < KEPT_S]
+            used.sort(key=lambda each: (self._is_downloading(each), each.at))
+            self._kept = [each for each in self._kept if each not in spare or each in used[-self._slots :]]
+        if on_disk:
+            self._borrowed.clear()
+        named = self.blobs()
+        for digest in self.named - named - self._borrowed:
+            self._store.delete(BlobRef(digest, 0))
+        self.named = named
 
     def blobs(self) -> set[Digest]:
         """Digests of all blobs that kept snapshots name."""

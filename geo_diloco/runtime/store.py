@@ -51,6 +51,8 @@ class BlobStore:
         """`is_read_only`: whoever holds the folder may be at work in it; nothing is tidied up or dropped."""
         self.on_damaged: Callable[[BlobRef], None] = lambda ref: None
         """Told of a blob that was dropped because its bytes had changed on disk; from any thread."""
+        self.on_read: Callable[[BlobRef], None] = lambda ref: None
+        """Called, from any thread, when a piece of a complete blob is read for another peer."""
         self._root = root
         self._is_read_only = is_read_only
         self._budget = budget or OpenBudget()
@@ -63,11 +65,12 @@ class BlobStore:
             root.mkdir(parents=True, exist_ok=True)
             remove_drafts(root)
 
-    def put(self, data: bytes | memoryview) -> BlobRef:
-        """Hold these bytes; they are on disk when it returns."""
+    def put(self, data: bytes | memoryview, *, claim: Callable[[BlobRef], None] = lambda ref: None) -> BlobRef:
+        """Hold these bytes; they are on disk when it returns. `claim` gets the reference before they are written."""
         index = b"".join(piece_digests(data))
         size = memoryview(data).nbytes
         ref = BlobRef(digest_from_index(size, index), size)
+        claim(ref)
         self._remember(ref, index)
         if not self.has(ref):
             self._check_space(ref.size)
@@ -131,7 +134,10 @@ class BlobStore:
         with self._lock:
             known = self._indexes.get(ref.digest)
         if known is None:
-            known = b"".join(piece_digests(self.get(ref)))
+            with disk_errors(), self._path(ref).open("rb") as file:  # by piece: many peers may ask at once
+                known = b"".join(blake3(file.read(PIECE_BYTES)).digest() for _ in range(num_pieces(ref.size)))
+            if digest_from_index(ref.size, known) != ref.digest:
+                raise self._damaged(ref)
             self._remember(ref, known)
         return known
 
@@ -186,6 +192,7 @@ class BlobStore:
         size = piece_size(ref.size, i)
         if not self.has(ref):
             return self._partial(ref).read(i)
+        self.on_read(ref)
         wanted = digest_in_index(self.index(ref), i)
         with disk_errors():
             data = read_at(self._path(ref), i * PIECE_BYTES, size)

@@ -8,14 +8,23 @@ one nothing is measured and the chain carries no records.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from geo_diloco.manifest import RunManifest
 from geo_diloco.training.data.tokens import heldout_batches
+
+TOKENS_MAX = 4096
+"""Tokens in one forward pass, unless a single sequence is longer."""
+LOGITS_MAX = 1 << 22
+"""Logits computed at once: 16 MB."""
+_SLICED_TOKENS_MAX = 512
+_POSITIONS_MIN = 64
+"""Fewer positions in a slice would leave the output layer waiting for memory."""
 
 
 def heldout_loss(model: nn.Module, batches: Iterable[Tensor]) -> float:
@@ -26,13 +35,53 @@ def heldout_loss(model: nn.Module, batches: Iterable[Tensor]) -> float:
     try:
         device = next(model.parameters()).device
         with torch.inference_mode():
-            for batch in batches:
+            for batch in (part for whole in batches for part in _split(whole, TOKENS_MAX)):
                 predicted = batch.shape[0] * (batch.shape[1] - 1)
-                total += float(causal_loss(model, batch.to(device))) * predicted
+                total += _prediction_loss(model, batch.to(device)) * predicted
                 count += predicted
     finally:
         model.train(was_training)
     return total / count if count else math.nan
+
+
+def _split(batch: Tensor, tokens: int) -> tuple[Tensor, ...]:
+    return torch.split(batch, max(1, tokens // batch.shape[1]))
+
+
+def _prediction_loss(model: nn.Module, batch: Tensor) -> float:
+    """Mean next-token loss, without the balancing loss of a mixture of experts."""
+    find_head = getattr(model, "get_output_embeddings", None)
+    if not callable(find_head):
+        return float(causal_loss(model, batch))
+    head, config = find_head(), getattr(model, "config", None)
+    options = {key: False for key in ("output_router_logits", "use_cache") if getattr(config, key, False)}
+    if not isinstance(head, nn.Linear) or batch.numel() * head.out_features <= LOGITS_MAX:
+        return float(model(input_ids=batch, labels=batch, **options).loss)
+    total = 0.0
+    for part in _split(batch, _SLICED_TOKENS_MAX):
+        loss = _sliced_loss(model, head, part, options)
+        total += len(part) * (float(model(input_ids=part, labels=part, **options).loss) if loss is None else loss)
+    return total / len(batch)
+
+
+def _sliced_loss(model: nn.Module, head: nn.Linear, batch: Tensor, options: dict[str, bool]) -> float | None:
+    """Apply the output layer to a few positions at a time. None if the model changes its logits after that layer."""
+    inputs: list[Tensor] = []
+
+    def intercept(module: nn.Module, arguments: tuple[Any, ...]) -> Tensor:
+        inputs.append(arguments[0])
+        return inputs[-1][..., :2, :]
+
+    with head.register_forward_pre_hook(intercept):
+        probe = model(input_ids=batch[:1, :2], **options).logits
+        if len(inputs) != 1 or not torch.equal(probe, head.forward(inputs.pop())):
+            return None
+        model(input_ids=batch, **options)
+    hidden, targets = inputs[0][:, :-1].flatten(0, 1), batch[:, 1:].flatten()
+    size = max(_POSITIONS_MIN, LOGITS_MAX // head.out_features)
+    slices = zip(torch.split(hidden, size), torch.split(targets, size), strict=True)
+    total = sum(float(nn.functional.cross_entropy(head.forward(x).float(), y, reduction="sum")) for x, y in slices)
+    return total / len(targets)
 
 
 def causal_loss(model: nn.Module, batch: Tensor) -> Tensor:
@@ -48,12 +97,20 @@ def heldout_accuracy(model: nn.Module) -> float | None:
     return float(own()) if callable(own) else None
 
 
+def can_measure(model: nn.Module) -> bool:
+    """Whether the model is a causal language model or has a held-out measure of its own."""
+    return callable(getattr(model, "heldout_loss", None)) or not callable(getattr(model, "training_loss", None))
+
+
 class Evaluator:
     """Measures a model against the manifest's held-out sequences. Reads them once, at the first measurement."""
 
-    def __init__(self, manifest: RunManifest, *, data_dir: Path | None = None) -> None:
-        self._manifest = manifest
-        self._data_dir = data_dir
+    def __init__(
+        self, manifest: RunManifest, *, data_dir: Path | None = None, batches: Callable[[], list[Tensor]] | None = None
+    ) -> None:
+        """`batches` returns the held-out batches; by default they are read from the manifest's source."""
+        number = manifest.evaluation.sequences
+        self._read = batches or (lambda: heldout_batches(manifest.data, number, data_dir=data_dir))
         self._batches: list[Tensor] | None = None
         self._stopped = False
 
@@ -66,12 +123,11 @@ class Evaluator:
         own = getattr(model, "heldout_loss", None)
         if callable(own):
             loss = float(own())
-        elif callable(getattr(model, "training_loss", None)):  # not a causal language model, and no measure of its own
+        elif not can_measure(model):
             return None
         else:
             if self._batches is None:
-                data, number = self._manifest.data, self._manifest.evaluation.sequences
-                self._batches = heldout_batches(data, number, data_dir=self._data_dir)
+                self._batches = self._read()
             loss = heldout_loss(model, self._until_stopped(self._batches))
         return loss if math.isfinite(loss) and not self._stopped else None
 

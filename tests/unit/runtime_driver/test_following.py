@@ -46,6 +46,7 @@ class Core:
     """Wants every entry kept that it is told to want; its ledger and chain are set by the test."""
 
     deadline = None
+    role = "follower"
 
     def __init__(self) -> None:
         self.heard: list[Event] = []
