@@ -49,6 +49,40 @@ def overhead_window(seconds: float, invite: str = "", run_dir: Path | None = Non
 
 
 @app.command()
+def memory(
+    size: Annotated[str, typer.Option(help="Parameters of the model: 1M, 10M, 135M or 500M.")] = "135M",
+    commits: Annotated[int, typer.Option(min=1, help="Length of the run; snapshots are 64 commits apart.")] = 80,
+    learners: Annotated[int, typer.Option(min=1, max=PROCESSES_MAX, help="Learners.")] = 2,
+    sequence_length: Annotated[int, typer.Option(min=2, max=2048, help="Tokens in a step.")] = 64,
+    simulated: Annotated[bool, typer.Option("--simulated", help="Use noise as gradients, to save compute.")] = False,
+    all_roles: Annotated[bool, typer.Option("--all-roles", help="Add a standby and a follower.")] = False,
+    pace_ms: Annotated[int, typer.Option(min=0, max=60_000, help="Least duration of a step.")] = 100,
+    keep: Annotated[Path | None, typer.Option(help="Keep the run's files, in this new folder.")] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Peak memory and its growth for each role, from founding to export. Downloads nothing."""
+    from geo_diloco.bench.cases.memory import PROGRAM, Plan, measure_memory
+    from geo_diloco.cli.bench_folder import kept_folder
+    from geo_diloco.cli.demo_files import toml_from_manifest
+    from geo_diloco.cli.demo_processes import Children
+
+    plan = Plan(
+        size=size,
+        commits=commits,
+        learners=learners,
+        sequence_length=sequence_length,
+        simulated=simulated,
+        all_roles=all_roles,
+        pace_ms=pace_ms,
+    )
+    manifest = toml_from_manifest(plan.manifest())
+    with kept_folder(keep, prefix="geo-diloco-memory-") as folder, Children(folder, program=PROGRAM) as children:
+        (folder / "run.toml").write_text(manifest, "utf-8")
+        result = measure_memory(plan, folder / "run.toml", children, typer.echo)
+    _print(result, as_json=as_json)
+
+
+@app.command()
 def kill(
     runs: Annotated[int, typer.Option(min=1, help="How many runs; the median is reported.")] = 5,
     learners: Annotated[int, typer.Option(min=2, max=PROCESSES_MAX, help="Learners in each run.")] = 4,

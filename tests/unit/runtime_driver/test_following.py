@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +28,7 @@ from geo_diloco.runtime.driver import Driver, Worker
 from geo_diloco.runtime.following import Following, FollowingParts
 from geo_diloco.runtime.identity import Identity
 from geo_diloco.runtime.merger import OuterState
-from geo_diloco.runtime.replacing import FragmentReplacing, ReplacingParts
+from geo_diloco.runtime.replacing import FragmentReplacing, ReplacingParts, apply_of
 from geo_diloco.runtime.session import TransferRefused
 from geo_diloco.runtime.snapshots import SnapshotShelf, Standing
 from geo_diloco.runtime.store import BlobStore, ChainStore, blob_ref
@@ -466,3 +467,14 @@ def test_a_snapshot_of_another_chain_is_not_loaded(tmp_path: Path, monkeypatch: 
         assert (await replacing).state_digest == commits[-1].state_digest
 
     with_peer(tmp_path, talk, keeps_snapshots=False)
+
+
+def test_a_peer_that_does_not_train_frees_old_versions(tmp_path: Path) -> None:
+    async def talk(it: Peer) -> None:
+        versions = []
+        for commit in it.commits(5):
+            await it.following._apply(apply_of(commit))
+            versions.append(weakref.ref(it.outer.theta(P0)))
+        assert [version() for version in versions[:3]] == [None] * 3
+
+    with_peer(tmp_path, talk)

@@ -11,6 +11,7 @@ from geo_diloco.errors import DigestMismatch, FrameError, LocalProtocolError
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, PeerId, RunManifest, SyncSpec, Version
 from geo_diloco.numerics import codec
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
+from geo_diloco.numerics.gate import cosine, cosine_with_frame
 from geo_diloco.protocol.effects import ApplyUpdate, Merge, MergeInput
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.merger import MergeError, MergeOutcome, OuterState
@@ -225,3 +226,34 @@ def test_two_that_stood_at_one_place_go_on_apart() -> None:
     other.commit(P0, Version(1))
     assert torch.equal(one.momentum(P0), before)
     assert not torch.equal(other.momentum(P0), before)
+
+
+def test_shared_tensors_survive_later_commits() -> None:
+    outer, blobs, shared = state(), some_blobs(), []
+    for version in range(1, 5):
+        shared += [(tensor, tensor.clone()) for tensor in outer.share(P0) if tensor is not None]
+        outer.merge(blobs.order(version), blobs.read, MANIFEST)
+        outer.commit(P0, Version(version))
+    assert all(torch.equal(*pair) for pair in shared)
+
+
+def test_a_peer_that_flushes_subnormals_follows_decaying_momentum() -> None:
+    syncer, follower = state(), state()
+    for outer in (syncer, follower):
+        outer.momentum(P0).fill_(2e-38)
+    blobs = Blobs(torch.zeros(N))
+    outcome = syncer.merge(blobs.order(), blobs.read, MANIFEST)
+    if not torch.set_flush_denormal(True):
+        pytest.skip("this CPU cannot flush subnormals")
+    try:
+        follower.apply(update_of(outcome), outcome.frame)
+        assert torch.tensor(2e-38) / 4 == 0, "the caller's setting is restored"
+    finally:
+        torch.set_flush_denormal(False)
+    assert 0 < follower.momentum(P0)[0] < torch.finfo(torch.float32).tiny
+
+
+def test_the_cosine_with_a_frame_equals_that_with_its_vector() -> None:
+    first, second = torch.randn(2, 600_001, generator=torch.Generator().manual_seed(0))
+    frame = codec.encode(second, CodecSpec(name="none"), layout_digest=LAYOUT.digest, fragment=0)
+    assert cosine_with_frame(first, frame, layout_digest=LAYOUT.digest, fragment=0) == cosine(first, second)

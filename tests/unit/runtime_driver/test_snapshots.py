@@ -18,7 +18,15 @@ from geo_diloco.protocol.ledger import Ledger
 from geo_diloco.protocol.messages import FragmentHead
 from geo_diloco.runtime.identity import Identity
 from geo_diloco.runtime.merger import OuterState
-from geo_diloco.runtime.snapshots import SAVE_EVERY_COMMITS, SnapshotShelf, Standing, loaded_from, standing_of
+from geo_diloco.runtime.snapshots import (
+    KEPT_S,
+    SAVE_EVERY_COMMITS,
+    SLOTS_MAX,
+    SnapshotShelf,
+    Standing,
+    loaded_from,
+    standing_of,
+)
 from geo_diloco.runtime.store import BlobStore
 from geo_diloco.runtime.wire import open_snapshot
 
@@ -196,3 +204,44 @@ def test_a_ledger_that_is_finished_is_one_entry_too_far() -> None:
     ledger.seq, ledger.finished = Seq(9), "done"
     standing = standing_of(ledger, lambda seq: Digest(f"{seq:064d}"))
     assert standing is not None and (standing.seq, standing.head_digest) == (8, f"{8:064d}")
+
+
+def advance(it: Shelved, seq: int) -> None:
+    it.now += 10.0
+    it.set_theta(float(seq))
+    it.shelf.write(it.shelf.make(it.standing(seq)))
+
+
+def num_thetas(it: Shelved) -> int:
+    return len(list((it.root / "blobs").iterdir())) - 1  # all share one momentum
+
+
+def test_two_snapshots_stay_if_nobody_asks(it: Shelved) -> None:
+    for seq in range(1, 8):
+        advance(it, seq)
+    assert num_thetas(it) == 2
+
+
+@pytest.mark.parametrize("others_download", [False, True])
+def test_downloads_keep_their_snapshots_and_the_disk_stays_bounded(it: Shelved, others_download: bool) -> None:
+    downloads = set()
+    for seq in range(1, 70):  # longer than KEPT_S
+        advance(it, seq)
+        kept = it.shelf.hand_out(lambda snapshot: True)
+        assert kept is not None
+        if seq == 1 or others_download:
+            downloads.add(kept.snapshot.theta[0])
+        assert all(it.store.read_piece(blob, 0) for blob in downloads)
+        assert num_thetas(it) <= 2 + SLOTS_MAX
+    it.now += KEPT_S
+    advance(it, 70)
+    assert num_thetas(it) == 2
+
+
+def test_a_failed_snapshot_leaves_no_blobs(it: Shelved, monkeypatch: pytest.MonkeyPatch) -> None:
+    it.set_theta(1.0)
+    answers = iter(["", "disk full"])
+    monkeypatch.setattr(it.store, "why_full", lambda needed: next(answers))
+    with pytest.raises(BlobError, match="disk full"):
+        it.shelf.make(it.standing())
+    assert not list((it.root / "blobs").iterdir())
