@@ -472,8 +472,8 @@ def test_a_snapshot_of_another_chain_is_not_loaded(tmp_path: Path, monkeypatch: 
 def test_a_peer_that_does_not_train_frees_old_versions(tmp_path: Path) -> None:
     async def talk(it: Peer) -> None:
         versions = []
-        for commit in it.commits(5):
-            await it.following._apply(apply_of(commit))
+        for each in it.commits(5):
+            await it.following._apply(apply_of(each))
             versions.append(weakref.ref(it.outer.theta(P0)))
         assert [version() for version in versions[:3]] == [None] * 3
 
