@@ -54,6 +54,8 @@ def _prediction_loss(model: nn.Module, batch: Tensor) -> float:
     if not callable(find_head):
         return float(causal_loss(model, batch))
     head, config = find_head(), getattr(model, "config", None)
+    if config is not None and hasattr(config, "get_text_config"):
+        config = config.get_text_config()
     options = {key: False for key in ("output_router_logits", "use_cache") if getattr(config, key, False)}
     if not isinstance(head, nn.Linear) or batch.numel() * head.out_features <= LOGITS_MAX:
         return float(model(input_ids=batch, labels=batch, **options).loss)

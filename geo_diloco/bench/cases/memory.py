@@ -194,6 +194,8 @@ def measure_memory(plan: Plan, manifest: Path, launcher: Launcher, say: Callable
 def _figures(monitor: _Monitor, bare: dict[str, Any], learners: list[dict[str, Any]]) -> dict[str, Any]:
     count = bare["parameters"]
     figures = {"parameters": count, "commits": monitor.commits}
+    for number, report in enumerate(learners, 1):  # they reset the peak that the system records
+        monitor.usage[f"learner{number}"].peak = max(report["peak_bytes"], report["checkpoint_peak_bytes"])
     for name, usage in monitor.usage.items():
         figures[f"{name}_peak_gb"] = usage.peak / 1e9
         if (growth := usage.growth_mb(monitor.commits)) is not None:
