@@ -53,7 +53,7 @@ class Evaluation:
 
     def __init__(self, parts: NodeParts, config: PeerConfig, worker: Worker) -> None:
         self._p, self._config, self._worker = parts, config, worker
-        self._evaluator = Evaluator(parts.manifest, data_dir=config.data_dir)
+        self._evaluator = Evaluator(parts.manifest, batches=parts.heldout)
         self._mapped: MappedWeights | None = None
         self._foreground = ThreadPoolExecutor(1, thread_name_prefix="evaluator")
         self._background = ThreadPoolExecutor(1, thread_name_prefix="evaluator", initializer=_lower_priority)
