@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -58,6 +59,8 @@ def discover(location: Location, spec: DataSpec, *, vocabulary: int | None = Non
 
 
 def _glob_of(source: str) -> str:
+    if os.path.exists(os.path.expanduser(source)):
+        return ""
     return split_glob(re.sub(r"\?[\w-]+=.*", "", source))[1]  # a URL's query is not a glob
 
 

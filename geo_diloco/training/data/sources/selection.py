@@ -9,7 +9,7 @@ from typing import NamedTuple
 from geo_diloco.training.data.sources.files import DataFile, Format, Notes
 from geo_diloco.training.data.sources.splits import Splits, split_named
 
-_CODE = "py pyi c h cc cpp hpp cu cs go rs java kt scala swift js jsx ts tsx rb php pl lua jl r hs sh sql lean"
+_CODE = "py pyi c h cc cpp hpp cu cs go rs java kt scala swift js jsx ts tsx rb php pl lua r hs sh sql lean"
 _SUFFIXES: dict[Format, str] = {
     "text": f"txt text md markdown mdx rst tex org adoc raw tokens {_CODE}",
     "jsonl": "jsonl ndjson jsonlines",

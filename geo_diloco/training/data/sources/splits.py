@@ -46,20 +46,25 @@ class Splits:
     """Classifies paths, given without suffixes, in the context of all paths of a corpus.
 
     A split word among other words may be ordinary language, as in "the-turing-test". It counts if the corpus has the
-    same name with "train" in its place, or a plain "train" beside it. In the name of a table or token file it also
-    counts as the last word, or if any name of the corpus says "train".
+    same name without it or with "train" in its place, or a plain "train" beside it. In the name of a table or token
+    file it also counts as the last word, or if any name of the corpus says "train".
     """
 
     def __init__(self, stems: Iterable[str]) -> None:
         self._shapes: set[tuple[str, ...]] = set()
         self._parents: set[tuple[str, ...]] = set()
-        for stem in filter(_ANY.search, stems):
+        self._stems = set(stems)
+        for stem in filter(_ANY.search, self._stems):
             parts = stem.split("/")
             for depth, (split, shape) in enumerate(map(_parse, parts)):
                 if split == "train":
                     self._shapes.add(shape)
                     if shape == ("*",):
                         self._parents.add(tuple(parts[:depth]))
+
+    def _has_base(self, stem: str) -> bool:
+        found = re.fullmatch(r"(.+)[._-]([A-Za-z]+)", stem)
+        return found is not None and found[2].lower() in _SPLIT_OF and found[1] in self._stems
 
     def of(self, stem: str, *, prose: bool) -> Split:
         parts = stem.split("/")
@@ -71,6 +76,7 @@ class Splits:
                 continue
             is_table = not prose and not in_train and depth == len(parts) - 1
             paired = shape in self._shapes or tuple(parts[:depth]) in self._parents
+            paired = paired or (shape[-1] == "*" and self._has_base(stem))
             if shape == ("*",) or paired or (is_table and (shape[-1] == "*" or self._shapes)):
                 found = split
         return found

@@ -131,7 +131,11 @@ def _with_header(context: Context, file: DataFile, head: bytes) -> tuple[DataFil
         offset += len(line)
     if not candidates:
         raise fields.NoTextError("no header row; add one that names the text column")
-    _, file, header = min(candidates, key=lambda candidate: candidate[0])
+    (unnamed, _, _), file, header = min(candidates, key=lambda candidate: candidate[0])
+    if unnamed and not header[-1].strip():  # a spreadsheet pads its title row with empty cells
+        for _, option, row in candidates:
+            if option.delimiter == file.delimiter and len(row) == len(header) and _is_header(row):
+                file, header = option, row
     if head[: file.offset].strip():
         context.notes.add(file.path, "left out: the lines above the header")
     return file.replace(delimiter=_ONE_COLUMN) if len(header) == 1 else file, header

@@ -1,0 +1,154 @@
+"""Servers for remote corpora, all on loopback: files over HTTP, a mock hub, and SeaweedFS for S3."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qs, unquote
+
+from pyarrow import fs
+
+COMMIT = "c0" * 20
+S3_KEYS = {"accessKey": "founder", "secretKey": "founder-secret"}
+
+
+class FileServer(ThreadingHTTPServer):
+    """Serves a folder, also as the hub data set `owner/corpus`."""
+
+    request_queue_size = 64
+
+    def __init__(self, folder: Path, host: str) -> None:
+        super().__init__((host, 0), partial(_Handler, directory=folder))
+        self.folder, self.url = folder, f"http://{host}:{self.server_port}"
+        self.ranges = self.lengths = True
+        self.redirect = ""
+        self.status = self.cuts = self.sent = 0
+        self.requests: list[tuple[str, str | None]] = []
+        """Path and Authorization header."""
+
+
+class _Handler(SimpleHTTPRequestHandler):
+    server: FileServer
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):
+            super().handle()
+
+    def _send(self, status: int, body: bytes, headers: dict[str, str] | None = None) -> None:
+        self.send_response(status)
+        for key, value in (headers or {}).items():
+            self.send_header(key, value)
+        if self.server.lengths:
+            self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        if self.server.cuts:
+            self.server.cuts, body = self.server.cuts - 1, body[: len(body) // 2]
+        self.server.sent += len(body)
+        self.wfile.write(body)
+
+    def _entries(self, paths: Any) -> None:
+        entries = [
+            {"type": "file" if path.is_file() else "directory", "oid": COMMIT, "size": path.stat().st_size}
+            | {"path": path.relative_to(self.server.folder).as_posix()}
+            for path in paths
+        ]
+        self._send(200, json.dumps(entries).encode())
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        self._entries(self.server.folder / name for name in parse_qs(body)["paths"])
+
+    def do_GET(self) -> None:
+        server, path = self.server, unquote(self.path.partition("?")[0])
+        server.requests.append((self.path, self.headers["Authorization"]))
+        file = server.folder / path.removeprefix(f"/datasets/owner/corpus/resolve/{COMMIT}").lstrip("/")
+        if server.status:
+            self._send(server.status, b"")
+        elif tree := re.fullmatch(f"/api/datasets/owner/corpus/tree/{COMMIT}/?(.*)", path):
+            self._entries((server.folder / tree[1]).glob("**/*" if "recursive=true" in self.path.lower() else "*"))
+        elif path.startswith("/api/datasets/owner/corpus"):
+            self._send(200, json.dumps({"id": "owner/corpus", "sha": COMMIT}).encode())
+        elif server.redirect:
+            self._send(302, b"", {"Location": server.redirect + self.path})
+        elif not file.is_file():
+            super().do_GET()
+        elif server.ranges and self.headers["Range"]:
+            first, last = map(int, re.findall(r"\d+", self.headers["Range"]))
+            data = file.read_bytes()
+            self._send(206, data[first : last + 1], {"Content-Range": f"bytes {first}-{last}/{len(data)}"})
+        else:
+            self._send(200, file.read_bytes())
+
+
+@contextmanager
+def file_server(folder: Path, host: str = "127.0.0.1") -> Iterator[FileServer]:
+    with FileServer(folder, host) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+@contextmanager
+def seaweedfs(folder: Path, files: dict[str, bytes]) -> Iterator[str]:
+    """The endpoint of an S3 server with `files` in two buckets: `public`, and `private`, which needs S3_KEYS."""
+    identities = [
+        {"name": "anonymous", "actions": ["Read:public", "List:public"]},
+        {"name": "founder", "credentials": [S3_KEYS], "actions": ["Admin", "Read", "List", "Write"]},
+    ]
+    (folder / "s3.json").write_text(json.dumps({"identities": identities}))
+    with ExitStack() as stack:
+        ports = {
+            f"{service}.{kind}": stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            for service in ("master", "volume", "filer", "s3")
+            for kind in ("port", "port.grpc")
+        }
+    flags = (
+        "-dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none -volume.max=50 "
+        "-master.volumeSizeLimitMB=16 -volume.minFreeSpace=1MiB -filer.localSocket=filer.sock "
+        "-s3 -s3.ip.bind=127.0.0.1 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock"
+    )
+    command = ["weed", "-logdir=.", "server", *flags.split(), *(f"-{flag}={port}" for flag, port in ports.items())]
+    endpoint, log = f"http://127.0.0.1:{ports['s3.port']}", folder / "weed.log"
+    with log.open("wb") as out, subprocess.Popen(command, cwd=folder, stdout=out, stderr=out) as process:
+        try:
+            deadline = time.monotonic() + 120
+            while not _upload(endpoint, files):
+                assert process.poll() is None and time.monotonic() < deadline, log.read_text()[-3000:]
+                time.sleep(0.2)
+            yield endpoint
+        finally:
+            process.kill()
+
+
+def _upload(endpoint: str, files: dict[str, bytes]) -> bool:
+    s3 = fs.S3FileSystem(
+        access_key=S3_KEYS["accessKey"],
+        secret_key=S3_KEYS["secretKey"],
+        endpoint_override=endpoint,
+        region="us-east-1",
+        allow_bucket_creation=True,
+        retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=1),
+    )
+    with suppress(OSError):
+        for bucket in ("public", "private"):
+            s3.create_dir(bucket)
+            for name, content in files.items():
+                with s3.open_output_stream(f"{bucket}/{name}", compression=None) as out:
+                    out.write(content)
+        return True
+    return False
