@@ -11,18 +11,7 @@ from __future__ import annotations
 import typing
 from typing import Literal
 
-from geo_diloco.manifest import (
-    WIRE_VERSION,
-    BootId,
-    CodecSpec,
-    Digest,
-    FragmentId,
-    MonoMs,
-    PeerId,
-    RunId,
-    RunRules,
-    Seq,
-)
+from geo_diloco.manifest import BootId, CodecSpec, Digest, FragmentId, MonoMs, PeerId, RunId, RunRules, Seq
 from geo_diloco.protocol.amendments import codecs_up, rules_at
 from geo_diloco.protocol.chain import Chain, Outcome, SyncerChanged
 from geo_diloco.protocol.effects import Effect, Note, ReadyToLeave, RunFinished, Send
@@ -104,7 +93,6 @@ class Peer:
         layout_digest: Digest,
         hello: HelloFacts | None = None,
         seat: Seat | None = None,
-        wire_version: int = WIRE_VERSION,
     ) -> None:
         self.peer = peer
         self.boot = boot
@@ -124,7 +112,7 @@ class Peer:
         self._learner = (
             Learner(peer, rules, self.ledger, saves_allotment=seat.saves_allotment) if role == "learner" else None
         )
-        self._session = Session(facts, layout_digest, self._chain, self._learner, wire_version)
+        self._session = Session(facts, layout_digest, self._chain, self._learner)
         self._serving = Serving(
             peer,
             boot,
@@ -132,7 +120,7 @@ class Peer:
             rules,
             self._chain,
             address=facts.address,
-            wire_version=wire_version,
+            wire_version=facts.wire_version,
             checks_claims=seat.saves_allotment,
         )
         self._rules = rules
@@ -177,6 +165,11 @@ class Peer:
     def serves(self) -> bool:
         """Whether it is syncer, of a term that is durable."""
         return self._syncer is not None and self._syncer.serving
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether this peer is the syncer and the stop rule holds."""
+        return self._syncer is not None and self._syncer.is_ending
 
     @property
     def seeks(self) -> bool:

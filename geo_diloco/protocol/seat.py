@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from geo_diloco.manifest import OPTIONAL, BootId, PeerId, RunRules
+from geo_diloco.manifest import OPTIONAL, WIRE_VERSION, BootId, PeerId, RunRules
 from geo_diloco.protocol.election.ballots import PeerBoot, VoteRecord
 from geo_diloco.protocol.election.books import ElectionRules, Myself
 from geo_diloco.protocol.election.machine import Election
@@ -20,6 +20,8 @@ class HelloFacts:
     address: str = ""
     """`host:port` where it serves; empty if it only dials out."""
     proof: str = ""
+    wire_version: int = WIRE_VERSION
+    """A replay uses the recorded one."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

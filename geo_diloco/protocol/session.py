@@ -23,10 +23,7 @@ REFUSED_FOR_GOOD = frozenset({"layout", "wire", "token", "run"})
 class Session:
     """One peer's side of it. Nobody has one with itself."""
 
-    def __init__(
-        self, facts: HelloFacts, layout_digest: Digest, chain: Chain, learner: Learner | None, wire_version: int
-    ) -> None:
-        self._wire_version = wire_version
+    def __init__(self, facts: HelloFacts, layout_digest: Digest, chain: Chain, learner: Learner | None) -> None:
         self._facts = facts
         self._layout_digest = layout_digest
         self._chain = chain
@@ -96,7 +93,7 @@ class Session:
         learner, facts = self._learner, self._facts
         self.deadline = MonoMs(now + HELLO_MS)
         hello = Hello(
-            wire_version=self._wire_version,
+            wire_version=facts.wire_version,
             layout_digest=self._layout_digest,
             trains=learner is not None,
             host=facts.host,

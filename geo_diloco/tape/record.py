@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from geo_diloco.errors import TapeError
-from geo_diloco.manifest import WIRE_VERSION, BootId, Digest, MonoMs, PeerId, RunId, RunRules
+from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunId, RunRules
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.events import Event
 from geo_diloco.protocol.peer import Peer, Role
@@ -39,8 +39,6 @@ class Boot:
     rules: RunRules
     seat: Seat = field(default_factory=Seat)
     version: int = TAPE_VERSION
-    wire_version: int = WIRE_VERSION
-    """What the process spoke, and therefore what its core speaks in a replay."""
 
     def fresh_core(self) -> Peer:
         return Peer(
@@ -52,7 +50,6 @@ class Boot:
             layout_digest=self.layout_digest,
             hello=self.hello,
             seat=self.seat,
-            wire_version=self.wire_version,
         )
 
 
@@ -236,7 +233,9 @@ def _parse_line(data: bytes) -> dict[str, Any] | None:
 def _boot_from_record(record: dict[str, Any], where: str) -> Boot:
     if record.get("version") != TAPE_VERSION:
         raise TapeError(f"{where}: tape version {record.get('version')!r}, this program reads {TAPE_VERSION}")
+    if isinstance(record.get("hello"), dict):
+        record["hello"].setdefault("wire_version", _UNRECORDED_WIRE_VERSION)
     try:
-        return cast(Boot, build(Boot, {"wire_version": _UNRECORDED_WIRE_VERSION} | record, where))
+        return cast(Boot, build(Boot, record, where))
     except TapeError as exc:
         raise TapeError(f"{exc}; a tape is for the version of this program that wrote it") from exc
