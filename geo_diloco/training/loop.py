@@ -70,7 +70,7 @@ class TrainingSummary:
 
 def train(peer: TrainingPeer) -> TrainingSummary:
     """Train until the run is done or the peer leaves."""
-    inner, config = peer.manifest.inner, getattr(peer, "config", None) or peer._config
+    inner, config = peer.manifest.inner, peer.config
     model = peer.build_model().to(peer.device)
     if config.activation_checkpointing:
         enable_activation_checkpointing(model)
