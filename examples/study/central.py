@@ -120,7 +120,7 @@ def _finetuned(model: nn.Module, manifest: RunManifest, scratch: Path, *, with_u
 def exported(model: nn.Module, manifest: RunManifest, to: Path) -> Callable[[], nn.Module]:
     """Write what `geo-diloco export` writes; returned is what loads it, as its README says."""
     from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable
-    from geo_diloco.training.checkpoint import export_model
+    from geo_diloco.training.export import export_model
     from geo_diloco.training.models import build_model
 
     layout = layout_from_module(model, num_fragments=1)

@@ -2,22 +2,44 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from geo_diloco.cli.options import answer
-from geo_diloco.errors import ConfigError
+from geo_diloco.cli.options import answer, say
+from geo_diloco.errors import ConfigError, DataError
+
+if TYPE_CHECKING:
+    from geo_diloco.training.recipe import Recipe
+
+_FORMAT_KEYS = ("text_field", "encoding", "token_dtype")
 
 
 def init(
     path: Annotated[Path, typer.Argument(help="File to write.")] = Path("run.toml"),
     force: Annotated[bool, typer.Option("--force", help="Replace the file if it is there.")] = False,
+    model: Annotated[str | None, typer.Option(help="Hub name or save_pretrained folder of a language model.")] = None,
+    data: Annotated[
+        str | None, typer.Option(help="File, folder, glob or URL of the corpus. A local one is served to learners.")
+    ] = None,
+    from_scratch: Annotated[bool, typer.Option("--from-scratch", help="Start --model from random weights.")] = False,
+    revision: Annotated[str | None, typer.Option(help="Branch, tag or commit of a hub model. [default: main]")] = None,
+    device: Annotated[
+        Literal["cpu", "cuda"] | None,
+        typer.Option(help="What learners train on, which sets the step size. [default: cuda if this machine has it]"),
+    ] = None,
+    text_field: Annotated[str | None, typer.Option(help="Column or key of --data that holds the text.")] = None,
+    encoding: Annotated[str | None, typer.Option(help="Encoding of --data, if it is not Unicode.")] = None,
+    token_dtype: Annotated[
+        Literal["uint16", "uint32"] | None, typer.Option(help="Element type of token files without a header.")
+    ] = None,
 ) -> None:
-    """Write a run manifest: model, data and rules of a run, each line explained.
+    """Write a run manifest: model, data and rules of a run.
 
-    As written it trains a model of about 0.2 million parameters on Python's own source text for ten minutes.
+    With --model or --data it is short, has settings that suit them, and each role's needs are printed. Without, each
+    setting is explained, and it trains 0.2 million parameters on Python's own source text for ten minutes.
     """
     from geo_diloco.config import manifest_template
     from geo_diloco.runtime.disk import atomic_write
@@ -28,8 +50,87 @@ def init(
         raise ConfigError(f"{path}: is there already; choose another name, or replace it with --force")
     if path.exists() and not path.is_file():
         raise ConfigError(f"{path}: is no plain file, and is not replaced; choose another name")
+    model_keys = _given("--model", pretrained=model, from_scratch=from_scratch or None, revision=revision)
+    data_keys = _given("--data", source=data, text_field=text_field, encoding=encoding, token_dtype=token_dtype)
+    text, summary = manifest_template(), ""
+    if model_keys or data_keys or device:
+        text, summary = _fitted_manifest(model_keys, data_keys, device)
     try:
-        atomic_write(path, manifest_template().encode())
+        atomic_write(path, text.encode())
     except OSError as exc:
         raise ConfigError(f"{path}: {exc.strerror or exc}; choose a file that you can write") from exc
-    answer(f"wrote {path}; edit it, then found the run: geo-diloco start {path}")
+    answer(f"{summary}wrote {path}; edit it, then found the run: geo-diloco start {shlex.quote(str(path))}")
+
+
+def _given(flag: str, **values: object) -> dict[str, object]:
+    """Return the values that were given. The first is `flag`'s, which the others need."""
+    given = {key: value for key, value in values.items() if value is not None}
+    if given and next(iter(values)) not in given:
+        raise ConfigError(f"{_flag(next(iter(given)))} has no meaning without {flag}; add {flag}")
+    return given
+
+
+def _flag(key: str) -> str:
+    return "--" + key.replace("_", "-")
+
+
+def _fitted_manifest(model: dict[str, object], data: dict[str, object], device: str | None) -> tuple[str, str]:
+    """Return the manifest's text and its summary."""
+    from geo_diloco.config import changed_manifest, manifest_from_toml
+    from geo_diloco.manifest import RunManifest
+    from geo_diloco.node.machine import pick_device
+    from geo_diloco.training.presets import demo_model_config
+    from geo_diloco.training.recipe import make_recipe, to_toml
+
+    changes = {"model": model or {"config": demo_model_config()}, "data": data}
+    asked = changed_manifest(RunManifest(), changes, source="init")
+    on_gpu = (device or pick_device("auto").type) == "cuda"
+    try:
+        recipe = make_recipe(asked.model, asked.data, on_gpu=on_gpu, note=lambda text: say(f"note: {text}", err=True))
+    except DataError as error:
+        hints = "".join(f" ({_flag(key)} sets data.{key})" for key in _FORMAT_KEYS if key in str(error))
+        raise DataError(f"{error}{hints}") from error
+    text = to_toml(recipe)
+    manifest_from_toml(text, source="init")
+    return text, _summary(recipe)
+
+
+def _summary(recipe: Recipe) -> str:
+    from geo_diloco.node.host.resources import estimate
+    from geo_diloco.training.models import run_layout
+
+    manifest, layout = recipe.manifest, run_layout(recipe.manifest)
+    syncer, learner, follower = (estimate(manifest, layout, role) for role in ("syncer", "learner", "follower"))
+    interval, state = manifest.sync.interval_steps, 4 * recipe.parameters
+    served = recipe.corpus_bytes if manifest.data.serve else 0
+    update = recipe.parameters * (0.5 + 2 / manifest.codec_up.block)  # int4 with its scales, before compression
+    rate = f"{8 * update / interval / 1e6:,.2f} Mbit/s"
+    rows = (
+        ("founder", syncer, served, "-", f"{rate} up and down for each learner"),
+        ("standby", syncer, served, _size(2 * state + served), f"{rate} down; up for each learner that it mirrors to"),
+        ("learner", learner, 0, _size(state), f"{rate} up and down"),
+        ("follower", follower, 0, _size(state), f"{rate} down"),
+    )
+    step = f"{manifest.data.batch_size} x {manifest.data.sequence_length} tokens"
+    lines = [
+        f"model: {recipe.parameters:,} parameters",
+        f"corpus: about {_size(recipe.corpus_bytes)}; the run stops after {manifest.stop.tokens:,} tokens",
+        f"step: {step}, for learners on " + ("GPUs" if recipe.on_gpu else "CPUs (--device cuda sizes it for GPUs)"),
+        f"\n{'estimates':<10}{'memory':>9}{'disk':>10}{'to join':>10}  bandwidth at one step a second",
+        *(
+            f"{role:<10}{_size(needs.memory_bytes):>9}{_size(needs.disk_bytes + corpus):>10}{download:>10}  {bandwidth}"
+            for role, needs, corpus, download, bandwidth in rows
+        ),
+        f"\nWith a GPU, {_size(learner.device_bytes)} of a learner's memory are on it. The data cache is extra.",
+    ]
+    if manifest.data.serve:
+        lines.append(
+            "serve = true: learners download the corpus from the run, and so can anyone who can reach it.\n"
+            "Remove that line to keep the corpus on this machine; learners then need --data-dir."
+        )
+    return "\n".join(lines) + "\n\n"
+
+
+def _size(count: float) -> str:
+    unit, name = (1e9, "GB") if count >= 1e9 else (1e6, "MB") if count >= 1e6 else (1e3, "kB")
+    return f"{count / unit:,.1f} {name}"

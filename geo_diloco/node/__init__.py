@@ -12,12 +12,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from geo_diloco.node.admin.export import export
     from geo_diloco.node.amending import amend
     from geo_diloco.node.asking import fetch_status, folder_status
     from geo_diloco.node.founder import Founder
     from geo_diloco.node.handing_over import hand_over
     from geo_diloco.node.inviting import FounderInfo
-    from geo_diloco.node.offline import export, replay
+    from geo_diloco.node.offline import replay
     from geo_diloco.node.peer import Peer
     from geo_diloco.node.reforming import reform
     from geo_diloco.node.starting import found, join, run_follower, run_founder, run_standby
@@ -45,7 +46,7 @@ _HOMES = {
     "FounderInfo": "inviting",
     "Peer": "peer",
     "amend": "amending",
-    "export": "offline",
+    "export": "admin.export",
     "fetch_status": "asking",
     "folder_status": "asking",
     "found": "starting",

@@ -44,8 +44,6 @@ def over_text(status: Mapping[str, Any]) -> str:
 
 def model_text(status: Mapping[str, Any]) -> str:
     """Where the model of a run is that is over."""
-    if not status.get("holds_model"):
-        return "the model is with the founder and the standbys: geo-diloco export RUN_DIR --to my-model"
     return f"the model: geo-diloco export {shlex.quote(status['from_folder'])} --to my-model"
 
 
@@ -79,12 +77,12 @@ def _of_folder(run: RunId, folder: RunDir) -> dict[str, Any] | None:
         "rounds": [],
         "waiting": [],
         "from_folder": str(folder.root),
-        "end_is_durable": _left_at_the_end(folder),
+        "end_is_durable": left_at_the_end(folder),
         "holds_model": folder.key.exists() or folder.state.is_dir(),
     }
 
 
-def _left_at_the_end(folder: RunDir) -> bool:
+def left_at_the_end(folder: RunDir) -> bool:
     """By the last word of that peer's process."""
     try:
         return json.loads(folder.summary.read_bytes()).get("finished") is True

@@ -1,34 +1,13 @@
-"""What can be done with a run's folder while nothing runs: replay its tape, export its model."""
+"""Replay a tape, and check it against the run's folder."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from geo_diloco.config import PeerConfig
-from geo_diloco.manifest import FragmentId
-from geo_diloco.node.founding import bring_to_head, take_up
 from geo_diloco.node.redoing import MergeRedo, Refold, difference_to_chain
 from geo_diloco.node.rundir import RunDir, read_manifest
 from geo_diloco.tape import ReplayResult
 from geo_diloco.tape import replay as replay_tape
-from geo_diloco.training.checkpoint import check_export_folder, export_model
-
-
-def export(run_dir: Path, to: Path) -> Path:
-    """Write a founder's or standby's Theta, brought to the head of its chain, as a `save_pretrained` folder.
-
-    Raises RunDirError if the folder is in use or is no founder's, ConfigError if `to` can't be written or is not empty.
-    """
-    check_export_folder(to)
-    parts = take_up(run_dir, PeerConfig(), quiet=True, at_rest=True)
-    try:
-        bring_to_head(parts)
-        theta = [parts.outer.theta(FragmentId(p)) for p in range(parts.layout.num_fragments)]
-        return export_model(theta, parts.layout, parts.manifest, to)
-    finally:
-        parts.log.close()
-        parts.chain.close()
-        parts.run_dir.release()
 
 
 def replay(tape: Path) -> ReplayResult:

@@ -11,11 +11,14 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
-from geo_diloco.errors import BlobError, DigestMismatch, FrameError, RunDirError, TapeError
+from torch import Tensor
+
+from geo_diloco.errors import BlobError, DigestMismatch, FrameError, ModelError, RunDirError, TapeError
 from geo_diloco.manifest import Digest, FragmentId, RunManifest, Seq, Term, Version
 from geo_diloco.node.rundir import RunDir, joined_snapshot
-from geo_diloco.numerics.fragments import Layout, fragment_digest, gather, layout_from_module, named_trainable
+from geo_diloco.numerics.fragments import Layout, fragment_digest, gather, named_trainable
 from geo_diloco.protocol.effects import Effect, Merge, Seal
 from geo_diloco.protocol.events import Applied, FoundRun, FragmentReplaced, Merged, MergeFailed, Sealed, SnapshotLoaded
 from geo_diloco.protocol.messages import Commit, Found, Snapshot
@@ -25,7 +28,7 @@ from geo_diloco.runtime.replacing import apply_of
 from geo_diloco.runtime.snapshots import load_snapshot, snapshots_in
 from geo_diloco.runtime.store import BlobStore, blob_ref
 from geo_diloco.tape import TapeBoot, TapeEvent
-from geo_diloco.training.models import build_model
+from geo_diloco.training.models import build_model, run_layout
 
 
 def name_of(commit: Commit) -> str:
@@ -47,8 +50,8 @@ class Refold:
     def __init__(self, folder: RunDir, manifest: RunManifest) -> None:
         """Raises RunDirError for a damaged folder."""
         self._folder = folder
-        self._model = build_model(manifest.model)
-        self.layout: Layout = layout_from_module(self._model, num_fragments=manifest.sync.num_fragments)
+        self._spec = manifest.model
+        self.layout: Layout = run_layout(manifest)
         self.store = BlobStore(folder.blobs, is_read_only=True)
         self.updates_kept = manifest.sync.staleness_max if manifest.sync.late_form == "paper" else 0
         self.holds_momentum = folder.key.exists() or folder.state.is_dir()
@@ -74,11 +77,20 @@ class Refold:
             _Beginning(each.heads[fragment].version, lambda each=each: self._load(each, fragment))  # type: ignore[misc]
             for each in usable
         ]
-        if joined is None and found is not None:
-            theta = gather(named_trainable(self._model), self.layout, fragment)
+        has_first = any(each.version == 0 for each in beginnings)
+        if joined is None and found is not None and not has_first and self._initial_weights is not None:
+            theta = gather(self._initial_weights, self.layout, fragment)
             if fragment_digest(theta) == found.state_digests[fragment]:
                 beginnings.append(_Beginning(Version(0), lambda: self.outer.start_fragment(fragment, theta)))
         return sorted(beginnings, key=lambda each: each.version)
+
+    @cached_property
+    def _initial_weights(self) -> dict[str, Tensor] | None:
+        """Theta_0, if it can be rebuilt. Only the founder reads the pretrained model that the manifest names."""
+        try:
+            return named_trainable(build_model(self._spec, with_weights=self._folder.key.exists()))
+        except ModelError:
+            return None
 
     def _is_usable(self, snapshot: Snapshot, fragment: FragmentId) -> bool:
         blobs = [snapshot.theta[fragment], *([snapshot.momentum[fragment]] if self.holds_momentum else [])]

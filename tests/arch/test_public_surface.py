@@ -35,7 +35,17 @@ PEER_FLAGS = [
 COMMANDS: dict[str, list[str]] = {
     "demo": ["--chaos", "--json", "--learners", "--minutes", "--plain", "--run-dir"],
     "bootstrap": ["--announce", "--host", "--json", "--port", "--state-dir"],
-    "init": ["--force"],
+    "init": [
+        "--data",
+        "--device",
+        "--encoding",
+        "--force",
+        "--from-scratch",
+        "--model",
+        "--revision",
+        "--text-field",
+        "--token-dtype",
+    ],
     "start": sorted([*PEER_FLAGS, "--data-dir", "--json", "--keep-contributions", "--run-dir", "--threads"]),
     "join": sorted(
         [
@@ -57,7 +67,7 @@ COMMANDS: dict[str, list[str]] = {
     "handover": ["--to"],
     "amend": ["--contact", "--key", "--set", "--wait"],
     "reform": ["--contact", "--dry-run", "--electors", "--force", "--key", "--yes"],
-    "export": ["--to"],
+    "export": ["--contact", "--dtype", "--to"],
     "replay": ["--json"],
     "bench": [],
     "simulate": [],

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
+from geo_diloco.runtime.chain import read_entries
 from geo_diloco.training.models import build_model
 
 LLAMA = {
@@ -40,3 +43,18 @@ def save_folder(folder: Path, model: Any = None) -> Path:
     model.save_pretrained(folder)
     tiny_tokenizer().save_pretrained(folder)
     return folder
+
+
+def checked_export(folder: Path, peer: Path) -> tuple[int, bool]:
+    """Check an export's weights against the peer's chain at the commit that it names. Return (commit, final)."""
+    from transformers import AutoModelForCausalLM
+
+    facts = json.loads((folder / "geo_diloco.json").read_text())
+    entries: list[Any] = read_entries(peer / "chain.jsonl")
+    expected = list(entries[0].state_digests)
+    for commit in [entry for entry in entries if entry.kind == "commit"][: facts["commit"]]:
+        expected[commit.fragment] = commit.state_digest
+    model = AutoModelForCausalLM.from_pretrained(folder)
+    layout = layout_from_module(model, num_fragments=len(expected))
+    assert [fragment_digest(gather(named_trainable(model), layout, p)) for p in range(len(expected))] == expected
+    return facts["commit"], facts["final"]

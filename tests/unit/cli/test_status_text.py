@@ -142,7 +142,7 @@ def test_what_a_folder_holds_of_a_run_that_is_over_is_told_with_the_way_to_its_m
     assert lines[-1] == "the model: geo-diloco export '/a b' --to my-model"
     lines = status_text(held | {"from_folder": "/l", "holds_model": False, "commits": None}).splitlines()
     assert "term 1, seq 7: 1000 tokens merged" in lines and "(first" not in "\n".join(lines)
-    assert lines[-1].startswith("the model is with the founder and the standbys")
+    assert lines[-1] == "the model: geo-diloco export /l --to my-model"
 
 
 def test_fragments_that_wait_for_the_same_are_one_line_and_of_those_not_due_yet_the_next_is_told() -> None:

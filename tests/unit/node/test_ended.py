@@ -117,7 +117,7 @@ def test_who_would_join_a_run_that_is_over_and_finds_nobody_is_told_so(
         asyncio.run(joining._find_run_or_its_end(lobby))
 
     with pytest.raises(
-        RunOverError, match=r"finished \(12 commits\), and nobody serves it any more; the model is with"
+        RunOverError, match=r"finished \(12 commits\), and nobody serves it any more; the model: geo-diloco export"
     ):
         look(folder(tmp_path / "learner"))
     look(folder(tmp_path / "going-on", finished=False))

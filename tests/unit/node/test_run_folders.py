@@ -173,11 +173,11 @@ def test_a_peer_that_joins_keeps_out_of_a_founders_folder_and_of_another_runs(tm
 @pytest.mark.parametrize(
     ("act", "said"),
     [
-        (lambda folder: export(folder, folder.parent / "out"), "neither a founder's folder nor a standby's"),
+        (lambda folder: export(folder, folder.parent / "out"), "holds no weights"),
         (lambda folder: found(folder), r"has no key\.pem: only the founder's folder can be resumed"),
     ],
 )
-def test_a_learners_folder_is_neither_resumed_nor_exported_and_stays_untouched(
+def test_an_empty_learners_folder_is_neither_resumed_nor_exported_and_stays_untouched(
     act: Any, said: str, tmp_path: Path
 ) -> None:
     folder = joined_folder(tmp_path / "learner")

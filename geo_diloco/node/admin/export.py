@@ -1,0 +1,166 @@
+"""Export a run's merged model from an invite or from any peer's folder."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from torch import nn
+
+from geo_diloco.config import checked_contacts
+from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, DirectoryError, FrameError, RunDirError
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.admin.download import download, model_assets
+from geo_diloco.node.admin.weights import StoredWeights, stored_weights
+from geo_diloco.node.ended import folders_of, left_at_the_end
+from geo_diloco.node.rundir import RunDir, read_manifest
+from geo_diloco.node.startup.consent import is_trusted
+from geo_diloco.observability import EventLog, stderr_log
+from geo_diloco.runtime.invite import Invite
+from geo_diloco.runtime.store import blob_ref
+from geo_diloco.training.export import DTYPES, staged_folder, write_model
+from geo_diloco.training.models import build_model
+from geo_diloco.training.tokenizer_files import open_tokenizer
+
+READ_ATTEMPTS = 3
+"""A running peer can delete a state while it is being read."""
+
+
+def export(run_dir: Path | str | Invite, to: Path, *, dtype: str = "float32", contacts: Sequence[str] = ()) -> Path:
+    """Write a run's merged model as a `save_pretrained` folder, and return `to`.
+
+    `run_dir` is an invite, or the folder of any peer, running or not, which is only read. The commit, and whether it
+    is the final one, go to stderr and into `geo_diloco.json`. Raises ConfigError if `to` is not empty or not writable,
+    RunDirError if the folder holds no model, DirectoryError if nobody serves the invite's run.
+    """
+    if dtype not in DTYPES:
+        raise ConfigError(f"--dtype {dtype}: allowed are {', '.join(DTYPES)}")
+    source, contacts, log = _parse_source(run_dir), checked_contacts(contacts), stderr_log(None, level="info")
+    with staged_folder(Path(to)) as draft:
+        scratch = RunDir(draft.with_name("download"))
+        if isinstance(source, Invite):
+            candidates = _of_invite(source, contacts, scratch, log)
+            model, weights = _load_newest(lambda: candidates)
+        else:
+            model, weights = _load_newest(lambda: _of_folder(source))
+        manifest = read_manifest(weights.folder)
+        if not model_assets(manifest):
+            _add_local_files(manifest, weights.folder, draft, log)
+        facts = {"commit": weights.commit, "final": weights.is_final}
+        write_model(model, manifest, draft, assets=weights.folder.assets, dtype=dtype, facts=facts)
+    _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
+    return Path(to)
+
+
+def _parse_source(source: Path | str | Invite) -> Path | Invite:
+    if isinstance(source, Invite):
+        return source
+    if os.path.isdir(source):
+        return Path(source)
+    if re.match(r"\s*gd\d+-", str(source)):
+        return Invite.parse(str(source))
+    raise RunDirError(f"{str(source)[:200]} is no folder; give a peer's run directory, or the run's invite (gd1-...)")
+
+
+def _of_folder(root: Path) -> list[StoredWeights]:
+    manifest, companion = read_manifest(RunDir(root)), RunDir(root / "standby")
+    found = stored_weights(RunDir(root))
+    with suppress(RunDirError):
+        if read_manifest(companion) == manifest:
+            found += stored_weights(companion)
+    if not found:
+        raise RunDirError(f"{root} holds no weights; export from the run's invite or another peer's folder")
+    return found
+
+
+def _of_this_machine(invite: Invite) -> list[StoredWeights]:
+    found: list[StoredWeights] = []
+    for folder in folders_of(invite.run):
+        with suppress(RunDirError):
+            if read_manifest(folder).run_id() == invite.run:
+                found += stored_weights(folder)
+    return found
+
+
+def _of_invite(invite: Invite, contacts: Sequence[str], scratch: RunDir, log: EventLog) -> list[StoredWeights]:
+    local = _of_this_machine(invite) if any(map(left_at_the_end, folders_of(invite.run))) else []
+    if any(each.is_final for each in local):
+        return local
+    try:
+        return [asyncio.run(download(invite, contacts, scratch, log))]
+    except DirectoryError as error:
+        local = local or _of_this_machine(invite)
+        if any(each.run_is_finished for each in local):
+            return local
+        if not local:
+            raise
+        best = max(local, key=_rank)
+        raise DirectoryError(f"{error}, such as {shlex.quote(str(best.folder.root))} (commit {best.commit})") from error
+
+
+def _rank(weights: StoredWeights) -> tuple[bool, int, bool, int]:
+    return weights.is_final, weights.commit, weights.read is not None, -len(weights.updates)
+
+
+def _load_newest(find: Callable[[], list[StoredWeights]]) -> tuple[nn.Module, StoredWeights]:
+    """Load the best candidate that is intact. An older commit is accepted only in the last attempt."""
+    problems = []
+    for attempt in range(1, READ_ATTEMPTS + 1):
+        ranked = sorted(find(), key=_rank, reverse=True)
+        for weights in ranked:
+            if weights.commit == ranked[0].commit or (attempt == READ_ATTEMPTS and weights.commit > 0):
+                try:
+                    return _load(weights), weights
+                except (BlobError, DigestMismatch, FrameError, OSError) as error:
+                    problems.append(f"{weights.folder.root}: {error}")
+    raise RunDirError(f"{problems[0]}; export from the run's invite or another peer's folder")
+
+
+def _load(weights: StoredWeights) -> nn.Module:
+    folder, manifest = weights.folder, read_manifest(weights.folder)
+    for asset in model_assets(manifest):
+        if blob_ref((folder.assets / asset.name).read_bytes()).digest != asset.digest:
+            raise BlobError(f"assets/{asset.name} is damaged")
+    with_weights = weights.read is None or _may_read(manifest.model.pretrained, manifest, folder)
+    model = build_model(manifest.model, with_weights=with_weights, assets=folder.assets)
+    weights.load_into(model)
+    return model
+
+
+def _may_read(path: str | None, manifest: RunManifest, folder: RunDir) -> bool:
+    """A run without assets keeps its tokenizer and buffers at the manifest's paths, which need the user's trust."""
+    if path is None or model_assets(manifest):
+        return False
+    return is_trusted(manifest.run_id(), folder) and os.path.isdir(os.path.expanduser(path))
+
+
+def _add_local_files(manifest: RunManifest, folder: RunDir, draft: Path, log: EventLog) -> None:
+    """Add the tokenizer of a run without assets, and warn of what this machine lacks."""
+    tokenizer, pretrained, missing = manifest.data.tokenizer, manifest.model.pretrained, []
+    if tokenizer != "bytes" and _may_read(tokenizer, manifest, folder):
+        open_tokenizer(tokenizer).save_pretrained(str(draft))
+    elif tokenizer != "bytes":
+        missing.append(f"the tokenizer {tokenizer!r}")
+    if pretrained is not None and not _may_read(pretrained, manifest, folder):
+        missing.append(f"the generation config and any buffers of {pretrained!r}")
+    for what in missing:
+        log.note("export", f"the export lacks {what}; export on the founder's machine to include it", level="warning")
+
+
+def _report(weights: StoredWeights, manifest: RunManifest, log: EventLog, *, is_downloaded: bool) -> None:
+    which = f"commit {weights.commit} of run {manifest.run_id()[:12]}"
+    if weights.is_final:
+        log.note("export", f"{which} is the final model")
+    elif is_downloaded:
+        log.note("export", f"{which} is not the final model: the run has not finished")
+    else:
+        why = "has no record of the run's end, and the run may have gone on under another peer"
+        if not weights.is_complete:
+            why = "lacks the updates of later commits"
+        remedy = "for a newer model, export from the invite or the folder of the peer that served last"
+        log.note("export", f"{which} is not the final model: {weights.folder.root} {why}; {remedy}", level="warning")

@@ -1,0 +1,152 @@
+"""Find the merged weights that a peer's folder holds. Takes no lock and writes nothing, so the peer may be running."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+from torch import Tensor, nn
+
+from geo_diloco.errors import DigestMismatch, LayoutError, RunDirError, TapeError
+from geo_diloco.manifest import Digest, FragmentId
+from geo_diloco.node.rundir import RunDir, joined_snapshot
+from geo_diloco.numerics import codec
+from geo_diloco.numerics.fragments import (
+    fragment_digest,
+    gather,
+    layout_from_module,
+    named_trainable,
+    scatter_,
+    vector_from_bytes,
+)
+from geo_diloco.numerics.outer import apply_update
+from geo_diloco.protocol.effects import PersistAccounts
+from geo_diloco.protocol.events import SnapshotLoaded
+from geo_diloco.protocol.messages import Commit, Entry, Finished, Found, Reform, Snapshot
+from geo_diloco.runtime.chain import counting_chain, read_log
+from geo_diloco.runtime.snapshots import snapshots_in
+from geo_diloco.runtime.store import BlobStore
+from geo_diloco.tape import from_json
+from geo_diloco.training.checkpoint import load_learner
+
+Chain = Sequence[tuple[Digest, Entry]]
+ReadFragment = Callable[[int], Tensor]
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoredWeights:
+    """The merged model at one commit: a stored state, and the updates that lead on from it."""
+
+    folder: RunDir
+    read: ReadFragment | None
+    """Reads a fragment of the stored state. None stands for the initial weights, which the founder can rebuild."""
+    updates: Sequence[Commit]
+    layout_digest: Digest
+    digests: Sequence[Digest]
+    """Of each fragment after the updates."""
+    commit: int
+    run_is_finished: bool
+    is_complete: bool
+    """It contains every commit of the chain."""
+
+    @property
+    def is_final(self) -> bool:
+        return self.run_is_finished and self.is_complete
+
+    def load_into(self, model: nn.Module) -> None:
+        """Write the weights into the model, one fragment at a time. Raises BlobError, FrameError, DigestMismatch."""
+        layout = layout_from_module(model, num_fragments=len(self.digests))
+        check_layout(layout.digest, self.layout_digest)
+        tensors, store = named_trainable(model), BlobStore(self.folder.blobs, is_read_only=True)
+        for p, size in enumerate(layout.num_elements):
+            theta = gather(tensors, layout, p) if self.read is None else self.read(p)
+            for commit in (each for each in self.updates if each.fragment == p):
+                frame = store.get(commit.update)
+                update = codec.decode(frame, num_elements=size, layout_digest=layout.digest, fragment=FragmentId(p))
+                theta, _ = apply_update(theta, None, update, eta=commit.eta, mu=commit.mu)
+            if fragment_digest(theta) != self.digests[p]:
+                raise DigestMismatch(f"fragment {p} is not the one that was committed")
+            scatter_(theta, tensors, layout, p)
+
+
+def check_layout(built: Digest, trained: Digest) -> None:
+    if built != trained:
+        raise LayoutError(
+            "the manifest builds another model here than the one that was trained; install the founder's version of "
+            "transformers, or of the factory"
+        )
+
+
+def stored_weights(folder: RunDir) -> list[StoredWeights]:
+    """Return one candidate for each state in the folder. Raises RunDirError for a damaged chain."""
+    chain = counting_chain(read_log(folder.chain)) if folder.chain.exists() else []
+    snapshots = [each for each in (*snapshots_in(folder.state), joined_snapshot(folder)) if each is not None]
+    found = [from_snapshot(folder, each, chain) for each in snapshots if _is_on_chain(each, chain)]
+    found += _from_checkpoint(folder, chain)
+    if folder.key.exists() and chain and isinstance(first := chain[0][1], Found):
+        found.append(_advance(folder, first, None, chain))
+    return found
+
+
+def from_snapshot(folder: RunDir, snapshot: Snapshot, chain: Chain) -> StoredWeights:
+    store = BlobStore(folder.blobs, is_read_only=True)
+
+    def read(p: int) -> Tensor:
+        return vector_from_bytes(store.get(snapshot.theta[p]), num_elements=snapshot.num_elements[p])
+
+    return _advance(folder, snapshot, read, chain)
+
+
+def _from_checkpoint(folder: RunDir, chain: Chain) -> Iterator[StoredWeights]:
+    """A learner's anchors are the merged model; the rest of its checkpoint is private to it."""
+    try:
+        saved = load_learner(folder.checkpoint)
+        if saved is None:
+            return
+        fields = {key: value for key, value in json.loads(saved.accounts_json).items() if key != "peer"}
+        accounts = from_json(fields, where="accounts.json")
+    except (RunDirError, TapeError, ValueError):
+        return  # the snapshot that it joined with may still lead to the newest commit
+    if isinstance(accounts, PersistAccounts) and _is_on_chain(accounts.resume_at, chain):
+        yield _advance(folder, accounts.resume_at, lambda p: saved.tensors[f"anchor.{p}"], chain)
+
+
+def _is_on_chain(state: Snapshot | SnapshotLoaded, chain: Chain) -> bool:
+    """False for a state that a reform has discarded."""
+    reforms = (entry for _, entry in chain if isinstance(entry, Reform))
+    return not any(each.lineage > state.lineage and each.header.seq <= state.seq for each in reforms)
+
+
+def _advance(
+    folder: RunDir, start: Snapshot | SnapshotLoaded | Found, read: ReadFragment | None, chain: Chain
+) -> StoredWeights:
+    """Follow the chain from `start` up to the first update that the folder lacks."""
+    if isinstance(start, Found):
+        seq, heads = 0, [(0, digest) for digest in start.state_digests]
+    else:
+        seq, heads = start.seq, [(head.version, head.state_digest) for head in start.heads]
+    store = BlobStore(folder.blobs, is_read_only=True)
+    commits = [entry for _, entry in chain if isinstance(entry, Commit)]
+    # The chain of a peer that was away has a gap, which can hide a fragment's last commit.
+    is_complete = not chain or chain[0][1].header.seq <= seq + 1 or len({c.fragment for c in commits}) == len(heads)
+    updates = []
+    for commit in commits:
+        version = heads[commit.fragment][0]
+        if commit.version == version + 1 and store.has(commit.update):
+            updates.append(commit)
+        elif commit.version > version:
+            is_complete = False
+            break
+        if commit.version >= version:
+            heads[commit.fragment] = commit.version, commit.state_digest
+    return StoredWeights(
+        folder=folder,
+        read=read,
+        updates=updates,
+        layout_digest=start.layout_digest,
+        digests=[digest for _, digest in heads],
+        commit=sum(version for version, _ in heads),
+        run_is_finished=any(isinstance(entry, Finished) for _, entry in chain),
+        is_complete=is_complete,
+    )

@@ -1,0 +1,157 @@
+"""Choose starting settings for a model and a corpus, and write them as a short manifest.
+
+These are rules of thumb, not tuned values.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from urllib.parse import unquote
+
+from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
+from geo_diloco.training.data.sources import Location, discover, is_remote
+from geo_diloco.training.data.stdlib import STDLIB_BYTES
+from geo_diloco.training.hub import is_hub_name
+from geo_diloco.training.models import run_layout, vocabulary_of
+from geo_diloco.training.pretrained import context_length, resolve_manifest
+
+BYTES_PER_TOKEN = 4
+TOKENS_PER_PARAMETER = 20
+STEPS_MIN = 100
+"""A small corpus gets smaller steps, and then more passes, so that a run has this many."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recipe:
+    """A resolved manifest and the sizes that it was chosen for."""
+
+    manifest: RunManifest
+    parameters: int
+    corpus_bytes: int
+    corpus_tokens: int
+    on_gpu: bool
+
+
+def make_recipe(model: ModelSpec, data: DataSpec, *, on_gpu: bool, note: Callable[[str], None]) -> Recipe:
+    """Read the model's config and list the corpus. Loads no weights. Raises ModelError or DataError."""
+    if model.pretrained is not None:
+        name = model.pretrained if is_hub_name(model.pretrained) else _absolute(model.pretrained)
+        model, data = replace(model, pretrained=name), replace(data, tokenizer=name)
+    if data.source != "stdlib" and not is_remote(data.source):
+        data = replace(data, source=_absolute(data.source), serve=True)
+    manifest = resolve_manifest(RunManifest(model=model, data=data), note)
+    size = STDLIB_BYTES
+    if data.source != "stdlib":
+        corpus = discover(Location(data.source), manifest.data, vocabulary=vocabulary_of(manifest.model))
+        for line in corpus.notes:
+            note(line)
+        size = sum(file.weight for file in corpus.train)
+    tokens = max(1, size // (1 if manifest.data.tokenizer == "bytes" else BYTES_PER_TOKEN))
+    parameters = sum(run_layout(manifest).num_elements)
+    manifest = choose_settings(manifest, parameters, tokens, on_gpu=on_gpu)
+    return Recipe(manifest=manifest, parameters=parameters, corpus_bytes=size, corpus_tokens=tokens, on_gpu=on_gpu)
+
+
+def choose_settings(base: RunManifest, parameters: int, corpus_tokens: int, *, on_gpu: bool) -> RunManifest:
+    """Set step size, learning rate, synchronisation, stop rule and evaluation of a resolved manifest."""
+    continues = base.model.pretrained is not None and not base.model.from_scratch
+    is_small = parameters < 10_000_000
+    budget = min(corpus_tokens * (1 if continues else 4), TOKENS_PER_PARAMETER * parameters)
+    length, step_tokens = (1024, 8192) if on_gpu else (128, 1024) if is_small else (256, 512)
+    while length > 16 and 4 * length > corpus_tokens * base.data.heldout_share:
+        length //= 2
+    length = min(length, context_length(base.model) or length)
+    batch = max(1, min(step_tokens, budget // STEPS_MIN) // length)
+    steps = max(STEPS_MIN, budget // (batch * length))
+    rate = min(2e-3, 6e-4 * (125e6 / parameters) ** (1 / 3))
+    if continues:
+        rate = min(1e-4, rate / 6)
+    interval = min(96 if on_gpu else 24, steps // 12)
+    return replace(
+        base,
+        data=replace(base.data, sequence_length=length, batch_size=batch),
+        inner=replace(
+            base.inner,
+            learning_rate=_rounded(rate, 1),
+            warmup_steps=min(steps // 10, 100 if on_gpu else 5 if continues else 20),
+            final_share=0.5 if steps < 2000 else 0.1,
+        ),
+        sync=replace(
+            base.sync,
+            interval_steps=interval,
+            num_fragments=min(base.sync.num_fragments, 4 if is_small else interval),
+        ),
+        stop=replace(base.stop, tokens=int(_rounded(steps * batch * length, 2))),
+        evaluation=replace(
+            base.evaluation,
+            every_seconds=10.0 if is_small else 60.0 * max(1, round(parameters / 150e6)),
+            sequences=64 if is_small else 16 if on_gpu else 4,
+        ),
+    )
+
+
+def to_toml(recipe: Recipe) -> str:
+    """Return the manifest's text, with comments."""
+    m = recipe.manifest
+    name = "".join(filter(str.isprintable, os.path.basename(m.model.pretrained or ""))).strip()[:80]
+    passes = f"about {m.stop.tokens / recipe.corpus_tokens:.2g} times the corpus"
+    lines = [
+        f"# Starting values for {recipe.parameters:,} parameters, trained on {'GPUs' if recipe.on_gpu else 'CPUs'}.",
+        "# `geo-diloco init` without options writes a manifest with the other settings.",
+        _line("name", name or "run"),
+        *_model_lines(m.model),
+        "\n[data]",
+        _line("source", m.data.source),
+        _line("serve", m.data.serve or None, "learners, and anyone else who can reach the run, can download it"),
+        _line("text_field", None if m.data.text_field == DataSpec.text_field else m.data.text_field),
+        _line("encoding", m.data.encoding),
+        _line("token_dtype", m.data.token_dtype),
+        _line("tokenizer", None if m.data.tokenizer == m.model.pretrained else m.data.tokenizer),
+        _line("sequence_length", m.data.sequence_length),
+        _line("batch_size", m.data.batch_size, "per learner and step; `join --micro-batch` splits it to save memory"),
+        "\n[inner]",
+        _line("learning_rate", m.inner.learning_rate, "of AdamW, with cosine decay"),
+        _line("warmup_steps", m.inner.warmup_steps),
+        _line("final_share", m.inner.final_share, "last learning rate, as a share of the peak"),
+        "\n[sync]",
+        _line("interval_steps", m.sync.interval_steps, "steps between merges of a fragment; raise it for slow links"),
+        _line("num_fragments", m.sync.num_fragments),
+        "\n[stop]",
+        _line("tokens", m.stop.tokens, f"{passes}; `minutes` and `commits` can also end a run"),
+        "\n[evaluation]",
+        _line("every_seconds", m.evaluation.every_seconds, "the syncer measures held-out loss"),
+        _line("sequences", m.evaluation.sequences),
+    ]
+    return "\n".join(filter(None, lines)) + "\n"
+
+
+def _model_lines(model: ModelSpec) -> list[str]:
+    if model.pretrained is None:
+        return ["\n[model.config]", *(_line(key, value) for key, value in (model.config or {}).items())]
+    return [
+        "\n[model]",
+        _line("pretrained", model.pretrained),
+        _line("revision", model.revision),
+        _line("from_scratch", model.from_scratch or None, "random weights"),
+    ]
+
+
+def _line(key: str, value: object, comment: str = "") -> str:
+    """Return a TOML line for a scalar, or nothing for None."""
+    if value is None:
+        return ""
+    text = f"{key} = " + (f"{value:_}" if key == "tokens" else json.dumps(value, ensure_ascii=False))
+    return f"{text:<24}  # {comment}" if comment else text
+
+
+def _absolute(path: str) -> str:
+    if path.startswith("file://"):
+        path = unquote(path.removeprefix("file://"))
+    return os.path.abspath(os.path.expanduser(path))
+
+
+def _rounded(value: float, digits: int) -> float:
+    return float(f"{value:.{digits}g}")
