@@ -22,7 +22,6 @@ from geo_diloco.errors import (
     BlobError,
     ConfigError,
     DigestMismatch,
-    FrameError,
     LayoutError,
     RunDirError,
 )
@@ -36,13 +35,12 @@ from geo_diloco.numerics.fragments import Layout, fragment_digest, gather, layou
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.protocol.election.ballots import NO_RANK, Opened
 from geo_diloco.protocol.events import SnapshotLoaded
-from geo_diloco.protocol.messages import Commit, Found, FragmentHead, Reform, RosterChange
-from geo_diloco.runtime.chain import ChainCopy, counting_chain
+from geo_diloco.protocol.messages import Found, FragmentHead
+from geo_diloco.runtime.chain import ChainCopy
 from geo_diloco.runtime.disk import atomic_write
 from geo_diloco.runtime.electing import read_vote_record
 from geo_diloco.runtime.identity import Identity
 from geo_diloco.runtime.merger import OuterState
-from geo_diloco.runtime.replacing import apply_of
 from geo_diloco.runtime.snapshots import SnapshotShelf, load_snapshot, loaded_from
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.store import BlobStore, ChainStore
@@ -91,33 +89,28 @@ def prepare_founder(source: Path | RunManifest, config: PeerConfig, *, quiet: bo
     return _found(manifest, config, quiet=quiet)
 
 
-def take_up(root: Path, config: PeerConfig, *, quiet: bool = False, at_rest: bool = False) -> NodeParts:
-    """Hold a founder's folder and restore a state that its chain can go on from; `at_rest`, only to look at: then a
-    standby's will do, too. Raises RunDirError if it can't be."""
-    _check_can_resume(RunDir(root), at_rest=at_rest)
+def take_up(root: Path, config: PeerConfig, *, quiet: bool = False) -> NodeParts:
+    """Hold a founder's folder and restore a state that its chain can go on from. Raises RunDirError if it can't be."""
+    _check_can_resume(RunDir(root))
     run_dir = hold(root)
     try:
         with disk_failures(root):
-            return _take_up(run_dir, config, quiet=quiet, at_rest=at_rest)
+            return _take_up(run_dir, config, quiet=quiet)
     except BaseException:
         run_dir.release()
         raise
 
 
-def _check_can_resume(folder: RunDir, *, at_rest: bool) -> None:
+def _check_can_resume(folder: RunDir) -> None:
     """Before anything is written there."""
     if not folder.root.is_dir():
         raise RunDirError(f"{folder.root} is no folder; give the run directory that `geo-diloco start` named")
     if not folder.manifest.exists():
         raise RunDirError(f"{folder.root} is not a run directory: no manifest.json")
-    if folder.key.exists():
-        return
-    if not at_rest:
+    if not folder.key.exists():
         raise RunDirError(
             f"{folder.root} has no key.pem: only the founder's folder can be resumed; a standby joins again"
         )
-    if not folder.state.is_dir():
-        raise RunDirError(f"{folder.root} is neither a founder's folder nor a standby's: only those can be exported")
 
 
 def _found(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> NodeParts:
@@ -198,28 +191,23 @@ def discard_if_never_founded(parts: NodeParts) -> None:
     shutil.rmtree(default_root(parts.run), ignore_errors=True)
 
 
-def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool, at_rest: bool) -> NodeParts:
+def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeParts:
     manifest = read_manifest(run_dir)
-    if not at_rest:
-        run_dir.appear_as(_identity_of(run_dir).peer_id)
-        _check_token(run_dir, manifest)
+    run_dir.appear_as(_identity_of(run_dir).peer_id)
+    _check_token(run_dir, manifest)
     for asset in AssetStore(run_dir.assets).restore(manifest.assets):
         raise RunDirError(f"{run_dir.assets / asset.name} is missing or damaged; copy it from any other peer's folder")
     layout = run_layout(manifest, run_dir.assets)
     check_resources(manifest, layout, "syncer", config, run_dir.root)
     parts = _parts(run_dir, manifest, layout, config, quiet=quiet)
-    is_founders = parts.identity.peer_id == manifest.founder
-    if not is_founders and not at_rest:
+    if parts.identity.peer_id != manifest.founder:
         raise RunDirError(f"{run_dir.key} is not the founder's key: only the founder can resume this run")
     entries = parts.chain.load()
-    if not at_rest:
-        _warn_of_lost_entries(parts)
-        check_served_corpus(manifest, parts.assets, parts.log)
-        record_founder(parts.run)
+    _warn_of_lost_entries(parts)
+    check_served_corpus(manifest, parts.assets, parts.log)
+    record_founder(parts.run)
     if restore_state(parts):
         return parts
-    if not is_founders:
-        raise RunDirError(f"{run_dir.root} holds no state: neither a snapshot of its own nor the one it joined with")
     _start_from_theta_0(parts, build_model(manifest.model, with_weights=True))
     if entries:
         signed, found = entries[0]
@@ -252,19 +240,6 @@ def _check_token(run_dir: RunDir, manifest: RunManifest) -> None:
             f"{run_dir.token} is missing or empty, and the run admits only who knows the token: restore the "
             "file; the token is in every invite of this run"
         )
-
-
-def _as_far_as_held(commits: list[Commit], parts: NodeParts) -> list[Commit]:
-    """Each fragment's, up to the first whose update is not here."""
-    held: list[Commit] = []
-    ended: set[FragmentId] = set()
-    for commit in commits:
-        contained = commit.version <= parts.outer.version(commit.fragment)
-        if not contained and not parts.store.has(commit.update):
-            ended.add(commit.fragment)
-        if commit.fragment not in ended:
-            held.append(commit)
-    return held
 
 
 def restore_state(parts: NodeParts) -> bool:
@@ -303,19 +278,6 @@ def loaded_from_found(found: Found, signed: Signed) -> SnapshotLoaded:
         opened=Opened(signed.signer, found.boot, "", ()),
         whole_chain=True,
     )
-
-
-def bring_to_head(parts: NodeParts) -> None:
-    """Fold in what the chain has beyond the restored state, for who looks at a folder at rest. Raises RunDirError."""
-    chain = [entry for _, entry in counting_chain((signed.digest, entry) for signed, entry in parts.chain.entries())]
-    commits = [entry for entry in chain if isinstance(entry, Commit)]
-    rosters = [entry.roster for entry in chain if isinstance(entry, Found | RosterChange | Reform)]
-    if rosters and len(rosters[-1]) > 1:
-        commits = _as_far_as_held(commits, parts)  # the newest ones may not be durable, nor here
-    try:
-        redo_updates(parts.outer, parts.store, commits)
-    except (BlobError, DigestMismatch, FrameError) as exc:
-        raise RunDirError(f"{parts.run_dir.root}: the state can't be brought to the chain's head: {exc}") from exc
 
 
 def _parts(run_dir: RunDir, manifest: RunManifest, layout: Layout, config: PeerConfig, *, quiet: bool) -> NodeParts:
@@ -380,17 +342,6 @@ def _check_theta_0(parts: NodeParts, found: Found) -> None:
     for p, digest in enumerate(found.state_digests):
         if parts.outer.version(FragmentId(p)) == 0 and fragment_digest(parts.outer.theta(FragmentId(p))) != digest:
             raise RunDirError(f"Theta_0 of fragment {p} can't be built again here; restore a snapshot")
-
-
-def redo_updates(outer: OuterState, store: BlobStore, commits: list[Commit]) -> int:
-    """Fold in every update that the state does not have yet; how many. Raises BlobError, FrameError, DigestMismatch."""
-    redone = 0
-    for commit in commits:
-        if commit.version <= outer.version(commit.fragment):
-            continue
-        outer.apply(apply_of(commit), store.get(commit.update))
-        redone += 1
-    return redone
 
 
 def state_digests(outer: OuterState) -> tuple[tuple[Digest, ...], tuple[Digest, ...]]:

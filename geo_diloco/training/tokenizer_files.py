@@ -32,7 +32,7 @@ def open_tokenizer(name: str, revision: str | None = None) -> Any:
     except Exception as error:  # a damaged folder can raise anything
         raise DataError(f"{label}: no tokenizer can be loaded from it: {one_line(error)}") from error
     # Given only a model's config, transformers builds a tokenizer without a vocabulary.
-    if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:
+    if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1 and not has_tokenizer(Path(source)):
         raise DataError(f"{label}: no tokenizer can be loaded from it: it has no vocabulary; name another")
     return tokenizer
 
