@@ -76,7 +76,7 @@ def prepare_corpus(manifest: RunManifest, store: AssetStore, data_dir: Path | No
 
 def _write_index(manifest: RunManifest, source: str, store: AssetStore, log: EventLog) -> CorpusIndex:
     def publish(blob: bytes) -> tuple[str, int]:
-        ref = store.blobs.put(blob)
+        ref = store.add(blob)
         return ref.digest, ref.size
 
     spec, vocabulary = manifest.data, vocabulary_of(manifest.model)

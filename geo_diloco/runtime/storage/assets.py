@@ -10,7 +10,8 @@ from pathlib import Path
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import Asset, Digest
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.pieces import PIECE_BYTES, digest_from_index, piece_digests
+from geo_diloco.runtime.disk import fsync_folder
+from geo_diloco.runtime.pieces import PIECE_BYTES, blob_ref, digest_from_index, piece_digests
 from geo_diloco.runtime.store import BlobStore
 
 _BLOBS = ".blobs"
@@ -36,15 +37,23 @@ class AssetStore:
             raise RunDirError(f"{root} holds other files, which the run would publish; give another --run-dir")
         return cls(root)
 
+    def add(self, data: bytes) -> BlobRef:
+        """Write a blob without waiting for the disk. `register` makes it durable."""
+        ref = blob_ref(data)
+        (self.root / _BLOBS / ref.digest).write_bytes(data)
+        return ref
+
     def register(self) -> tuple[Asset, ...]:
         """Turn the files that founding wrote into assets."""
         assets = []
         for path in sorted(path for path in self.root.glob("[!.]*/**/*") if path.is_file()):
             ref = _file_ref(path)
-            with path.open("rb") as file:
-                os.fsync(file.fileno())
             _link(path, self.root / _BLOBS / ref.digest)
             assets.append(Asset(name=path.relative_to(self.root).as_posix(), digest=ref.digest, size=ref.size))
+        for path in (self.root / _BLOBS).iterdir():
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
+        fsync_folder(self.root / _BLOBS)
         return tuple(assets)
 
     def restore(self, assets: Iterable[Asset]) -> list[Asset]:

@@ -207,7 +207,7 @@ def test_data_dir_selects_a_copy_or_own_data_and_keeps_the_glob(tmp_path):
     write(tmp_path / "copy" / "part-1.jsonl")
     write(tmp_path / "copy" / "other.jsonl", ["<other>"] * 500)
     assert run.epoch(data_dir=tmp_path / "copy") == run.epoch()
-    assert set(run.epoch(data_dir=write(tmp_path / "own" / "a.txt", ["<mine1>"] * 200).parent)) == {"<mine1>"}
+    assert set(run.epoch(data_dir=write(tmp_path / "own" / "a.txt", ["<mine1>"] * 900).parent)) == {"<mine1>"}
 
 
 @pytest.mark.parametrize("name", ["../key.pem", "model/../../key.pem", "/etc/x", ".blobs/x", "model/.."])
