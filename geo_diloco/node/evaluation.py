@@ -163,6 +163,8 @@ class Evaluation:
         if has_final():
             losses = [loss for _, loss in (*ledger.heldout, *late)]
             p.log.note("evaluation", f"final held-out loss {losses[-1]:.4f} (first {losses[0]:.4f})")
+        elif can_measure(self._model):
+            p.log.note("evaluation", "final held-out loss unknown: it failed or was not finite", level="warning")
 
     def _keep_late(self, ledger: Ledger, late: list[tuple[Seq, float]]) -> None:
         newest = max((seq for seq, _ in (*ledger.heldout, *late)), default=-1)

@@ -74,7 +74,8 @@ class SnapshotKeeper:
             with suppress(TimeoutError):
                 async with asyncio.timeout(ASKED_S):
                     await self._refreshed.wait()
-        term = self._driver.core.ledger.term
+        ledger = self._driver.core.ledger
+        term = (ledger.before_the_end or ledger).term
         kept = self._shelf.hand_out(lambda snapshot: snapshot.term == term and self._is_durable(snapshot))
         return None if kept is None else kept.signed
 

@@ -2,15 +2,13 @@
 
 Fetches are tried for as long as the core wants them: a broken connection is waited out, and only the word of a syncer
 that has the chain and not the blob makes an update lost. An update may also be brought by an elector while we wait.
-Theta of every version that was reached is kept until the training thread has adopted it or a later one, so an adoption
-gets exactly the version it names.
+A learner keeps the newest Theta of each fragment for the adoption that the core orders when it is reached.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -102,7 +100,7 @@ class Following:
         self._asked = asyncio.Event()
         self._awaited: dict[Digest, tuple[BlobRef, asyncio.Event]] = {}
         """Updates that are on their way, by their own digest; set when somebody has brought it."""
-        self._reached: dict[FragmentId, OrderedDict[Version, Tensor]] = {}
+        self._reached: dict[FragmentId, tuple[Version, Tensor]] = {}
 
     def interpreters(self) -> Mapping[type, Interpreter]:
         driver = self._p.driver
@@ -270,17 +268,14 @@ class Following:
     # ---- reached versions
 
     def keep_theta(self, fragment: FragmentId, version: Version, theta: Tensor) -> None:
-        if self._p.driver.core.role == "learner":  # only an adoption frees it
-            self._reached.setdefault(fragment, OrderedDict())[version] = theta
+        if self._p.driver.core.role == "learner":
+            self._reached[fragment] = version, theta
 
     def theta(self, fragment: FragmentId, version: Version) -> Tensor:
-        """Theta_p at that version, for an adoption; earlier ones are let go of. Raises LocalProtocolError."""
-        reached = self._reached.get(fragment, OrderedDict())
-        theta = reached.get(version)
-        if theta is None:
+        """Theta_p at the version just reached, for an adoption. Raises LocalProtocolError for any other."""
+        reached, theta = self._reached.get(fragment, (None, None))
+        if theta is None or reached != version:
             raise LocalProtocolError(f"version {version} of fragment {fragment} is not at hand")
-        for older in [each for each in reached if each < version]:
-            del reached[older]
         return theta
 
 

@@ -171,7 +171,7 @@ def measure_memory(plan: Plan, manifest: Path, launcher: Launcher, say: Callable
         for name in (f"learner{number + 1}" for number in range(plan.learners))
     ]
     monitor.wait_ended(learners, "training")
-    monitor.wait(lambda: b"(first " in syncer.output() or syncer.status is not None, "the final evaluation")
+    monitor.wait(lambda: b"evaluation: final" in syncer.output() or syncer.status is not None, "evaluation")
     for peer in peers:
         if peer.status is None:
             os.kill(peer.pid, signal.SIGTERM)

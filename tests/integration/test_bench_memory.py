@@ -1,0 +1,30 @@
+"""The memory limits, measured by `bench memory`."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+
+def bench(options: str) -> Any:
+    command = [sys.executable, "-m", "geo_diloco", "bench", "memory", "--json", *options.split()]
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.splitlines()[-1])
+
+
+def test_every_role_is_flat_over_500_commits() -> None:
+    result = bench("--size 10M --commits 500 --learners 1 --all-roles --simulated")
+    for role in ("syncer", "standby", "follower", "learner1"):
+        assert result[f"{role}_growth_mb"] < 4 * result["parameters"] / 1e6, role
+
+
+def test_the_limits_at_135m() -> None:
+    result = bench("--size 135M")
+    assert result["syncer_peak_gb"] <= 2.8
+    assert result["learner_bytes_per_param"] <= 8
+    assert result["heldout_final"] < result["heldout_first"]
