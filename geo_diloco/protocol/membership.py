@@ -158,6 +158,11 @@ class Membership:
         self.look_at_silent(now)
         return len(self._live)
 
+    def num_loading(self, now: MonoMs) -> int:
+        """Connected learners that are not live because they have yet to report a step."""
+        learners = (each for each in self._members.values() if each.connected and each.trains)
+        return sum(each.step_time_us == 0 and not each.live(now) for each in learners)
+
     def live_peers(self) -> list[PeerId]:
         """As of the last look, in no order."""
         return list(self._live)

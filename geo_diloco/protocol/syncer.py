@@ -168,6 +168,8 @@ class Syncer:
         where somebody else is reached. Nobody trains once the run is finished."""
         patience_ms = 2 * round(self._rules.election.lease_seconds * 1000)
         live = self._membership.num_live(now)
+        if self._rules.leased_shares and live < self._sync.quorum:
+            live += self._membership.num_loading(now)  # another syncer would not speed up their first batch
         is_enough = live >= self._sync.quorum or live == self._membership.num_known_learners()
         if not self._serving or self._ledger.finished is not None or is_enough:
             self._lonely_since = None

@@ -141,6 +141,11 @@ def test_learners_with_their_own_loader_lease_nothing() -> None:
     assert ledger.num_commits > 0 and ledger.leases.frontier == 0
 
 
+def test_a_long_wait_for_the_first_batch_causes_no_handover() -> None:
+    plan = replace(plan_with(), hosts=(FOUNDER,) * 3 + learners(100_000))
+    assert simulate(plan, seconds=60, num_shares=8).world.syncer().core.ledger.term == 1
+
+
 def test_a_run_on_a_tiny_corpus_finishes() -> None:
     run = Run(replace(plan_with(), stop=StopSpec(commits=10), faults_until_ms=0, is_watched=True))
     loaders = Loaders(run.world, 8, 2)
