@@ -1,4 +1,4 @@
-"""A learner's own state on disk, and a model folder for people.
+"""A learner's own state on disk.
 
 A checkpoint is taken at an inner-step boundary: weights, optimizer state, anchors, the undecided scales and random
 state are taken together, so that a learner that comes back continues the very trajectory it left. The protocol's
@@ -9,12 +9,11 @@ checkpoint never runs code.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import json
 import os
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,13 +22,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 from blake3 import blake3
 from safetensors import SafetensorError
-from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from geo_diloco.errors import ConfigError, LayoutError, ModelError, RunDirError
-from geo_diloco.manifest import RunManifest
-from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
-from geo_diloco.training.models import build_model
+from geo_diloco.errors import ModelError, RunDirError
+from geo_diloco.training.export import export_model as export_model  # scripts import it from here too
 from geo_diloco.training.nested import flatten, unflatten
 from geo_diloco.training.tensorfile import TensorFile, write_tensors
 
@@ -236,109 +232,6 @@ def restore_state(
 def saved_schedulers(checkpoint: LearnerCheckpoint) -> list[dict[str, Any]]:
     """Return the `schedulers` that `capture_state` was given."""
     return [unflatten(state, checkpoint.tensors, {}) for state in checkpoint.extra.get("schedulers", [])]
-
-
-def export_model(
-    theta: Sequence[Tensor] | Mapping[int, Tensor], layout: Layout, manifest: RunManifest, to_dir: Path
-) -> Path:
-    """Write Theta as a `save_pretrained` folder (a factory's model: `model.safetensors` and `geo_diloco.json`), with a
-    README that says how to load it.
-
-    theta: one float32 vector per fragment. What the run does not train (frozen parameters, buffers) comes from
-    building the model anew, so a pretrained folder with frozen parts must be at hand. Raises ConfigError if `to_dir`
-    holds anything already, LayoutError if the model is not the layout's.
-    """
-    check_export_folder(to_dir)
-    spec = manifest.model
-    has_folder = spec.pretrained is not None and Path(os.path.expanduser(spec.pretrained)).is_dir()
-    model = build_model(spec, with_weights=has_folder)
-    tensors = named_trainable(model)
-    if set(tensors) != {part.name for part in layout.tensors}:
-        raise LayoutError("the manifest builds another model than the one that was trained")
-    for fragment in range(layout.num_fragments):
-        scatter_(theta[fragment], tensors, layout, fragment)
-    draft = to_dir.with_name(f".{to_dir.name}.{os.getpid()}")
-    try:
-        draft.mkdir(parents=True)
-        _write_model(model, tensors, manifest, draft)
-        draft.replace(to_dir)
-    except OSError as error:
-        raise ConfigError(f"--to {to_dir}: {error.strerror or error}; name a folder that can be written") from error
-    finally:
-        shutil.rmtree(draft, ignore_errors=True)
-    return to_dir
-
-
-def check_export_folder(to_dir: Path) -> None:
-    """Raises ConfigError if nothing can be written there. To be asked before the long part."""
-    try:
-        if to_dir.exists() and (not to_dir.is_dir() or any(to_dir.iterdir())):
-            raise ConfigError(f"--to {to_dir}: already there and not an empty folder; name a new one")
-    except OSError as error:
-        raise ConfigError(f"--to {to_dir}: {error.strerror or error}; name a folder that can be written") from error
-
-
-@contextlib.contextmanager
-def _no_progress_bar() -> Iterator[None]:
-    """The library's own would stand before the one line that says where the model is."""
-    from transformers.utils import logging  # seconds to import
-
-    shown = logging.is_progress_bar_enabled()
-    logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        if shown:
-            logging.enable_progress_bar()
-
-
-def _write_model(model: nn.Module, tensors: Mapping[str, Tensor], manifest: RunManifest, folder: Path) -> None:
-    save_pretrained = getattr(model, "save_pretrained", None)
-    (folder / "README.md").write_text(_model_card(manifest, is_pretrained=callable(save_pretrained)), "utf-8")
-    if callable(save_pretrained):
-        with _no_progress_bar():
-            save_pretrained(str(folder))
-        _export_tokenizer(manifest.data.tokenizer, folder)
-        return
-    try:
-        save_file(
-            {name: _copy(tensor) for name, tensor in {**tensors, **_persistent_buffers(model)}.items()},
-            folder / "model.safetensors",
-        )
-    except SafetensorError as error:  # the disk, in that library's words
-        raise OSError(str(error)) from error
-    spec = manifest.model
-    built_by = {"factory": spec.factory, "factory_arguments": dict(spec.factory_arguments)}
-    (folder / "geo_diloco.json").write_text(json.dumps(built_by, indent=2, sort_keys=True) + "\n", "utf-8")
-
-
-def _model_card(manifest: RunManifest, *, is_pretrained: bool) -> str:
-    """What the folder is, for who finds it, and how to load it."""
-    if is_pretrained:
-        load = 'model = transformers.AutoModelForCausalLM.from_pretrained("this folder")'
-    else:
-        load = (
-            f"# the model itself is built by {manifest.model.factory} (geo_diloco.json)\n"
-            'model.load_state_dict(safetensors.torch.load_file("model.safetensors"))'
-        )
-    tokens = (
-        "its tokens are the bytes of UTF-8 text, so there is no tokenizer: `torch.tensor([list(text.encode())])`"
-        if manifest.data.tokenizer == "bytes"
-        else "its tokenizer was saved beside it where the exporting machine had it"
-    )
-    return (
-        f"# {manifest.name}\n\nTrained by geo_diloco in run `{manifest.run_id()}`; {tokens}.\n\n"
-        f"```python\n{load}\n```\n"
-    )
-
-
-def _export_tokenizer(tokenizer: str, to_dir: Path) -> None:
-    folder = Path(os.path.expanduser(tokenizer))
-    if tokenizer == "bytes" or not folder.is_dir():
-        return
-    from transformers import AutoTokenizer  # seconds to import
-
-    AutoTokenizer.from_pretrained(str(folder), local_files_only=True, trust_remote_code=False).save_pretrained(to_dir)
 
 
 def _digest_of(path: Path, *, like: str = _BLAKE3) -> str:

@@ -1,4 +1,4 @@
-"""A learner's checkpoint appears whole or not at all, and a model folder is one that others can load."""
+"""A learner's checkpoint appears whole or not at all."""
 
 from __future__ import annotations
 
@@ -8,18 +8,10 @@ from typing import Any
 
 import pytest
 import torch
-from safetensors.torch import load_file
-from torch import Tensor
 
-from geo_diloco.errors import ConfigError, LayoutError, RunDirError
-from geo_diloco.manifest import ModelSpec, RunManifest
-from geo_diloco.numerics.fragments import layout_from_module
+from geo_diloco.errors import RunDirError
 from geo_diloco.training import checkpoint
-from geo_diloco.training.checkpoint import export_model, load_learner, save_learner
-from geo_diloco.training.models import build_model
-
-from .test_training_models import TINY
-from .toy import layout_of, make_toy, vectors_of
+from geo_diloco.training.checkpoint import load_learner, save_learner
 
 
 def save(folder: Path, number: int, *, accounts: str = "{}") -> Path:
@@ -100,70 +92,6 @@ def test_what_a_killed_process_left_of_a_checkpoint_goes_with_the_next_one(tmp_p
     (left / "state.safetensors").write_bytes(b"half of it")
     save(tmp_path, 1)
     assert [path.name for path in tmp_path.iterdir()] == ["save-00000001"]
-
-
-def made_theta(manifest: RunManifest, seed: int) -> tuple[Any, list[Tensor]]:
-    model = build_model(ModelSpec(config=manifest.model.config, seed=seed))
-    layout = layout_from_module(model, num_fragments=2)
-    return layout, vectors_of(model, layout)
-
-
-def test_an_exported_folder_loads_with_transformers_and_holds_theta(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    from transformers import AutoModelForCausalLM
-
-    manifest = RunManifest(model=ModelSpec(config=TINY, seed=1))
-    layout, theta = made_theta(manifest, seed=2)
-    export_model(theta, layout, manifest, tmp_path / "out")
-    assert capsys.readouterr().err == "", "no progress bar"
-    loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "out", local_files_only=True)
-    card = (tmp_path / "out" / "README.md").read_text("utf-8")
-    assert manifest.run_id() in card and "AutoModelForCausalLM" in card and "the bytes of UTF-8 text" in card
-    assert all(torch.equal(a, b) for a, b in zip(vectors_of(loaded, layout), theta, strict=True))
-
-
-def test_a_factorys_model_is_exported_as_safetensors(tmp_path: Path) -> None:
-    model = make_toy(1)
-    layout = layout_of(model)
-    theta = vectors_of(make_toy(2), layout)
-    manifest = RunManifest(model=ModelSpec(factory="tests.unit.training.toy:build_toy", factory_arguments={"seed": 5}))
-    export_model(theta, layout, manifest, tmp_path / "out")
-    tensors = load_file(tmp_path / "out" / "model.safetensors")
-    model.load_state_dict(tensors)
-    assert all(torch.equal(a, b) for a, b in zip(vectors_of(model, layout), theta, strict=True))
-    assert (tmp_path / "out" / "geo_diloco.json").is_file()
-    assert "tests.unit.training.toy:build_toy" in (tmp_path / "out" / "README.md").read_text("utf-8")
-
-
-def test_export_does_not_write_into_a_folder_that_holds_something(tmp_path: Path) -> None:
-    manifest = RunManifest(model=ModelSpec(config=TINY))
-    layout, theta = made_theta(manifest, seed=2)
-    (tmp_path / "thesis.txt").write_text("mine", "utf-8")
-    with pytest.raises(ConfigError, match="not an empty folder"):
-        export_model(theta, layout, manifest, tmp_path)
-    with pytest.raises(ConfigError, match="not an empty folder"):
-        export_model(theta, layout, manifest, tmp_path / "thesis.txt")
-
-
-def test_an_export_that_fails_leaves_nothing_half_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    manifest = RunManifest(model=ModelSpec(config=TINY))
-    layout, theta = made_theta(manifest, seed=2)
-
-    def full(tokenizer: str, folder: Path) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(checkpoint, "_export_tokenizer", full)
-    with pytest.raises(ConfigError, match=r"--to .*out: No space left on device"):
-        export_model(theta, layout, manifest, tmp_path / "out")
-    assert list(tmp_path.iterdir()) == []
-
-
-def test_export_refuses_a_layout_of_another_model(tmp_path: Path) -> None:
-    layout = layout_of(make_toy())
-    manifest = RunManifest(model=ModelSpec(config=TINY))
-    with pytest.raises(LayoutError, match="another model"):
-        export_model(vectors_of(make_toy(), layout), layout, manifest, tmp_path / "out")
 
 
 @pytest.mark.parametrize("name", ["state.safetensors", "extra.json", "accounts.json"])
