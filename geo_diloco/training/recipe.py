@@ -97,7 +97,7 @@ def to_toml(recipe: Recipe) -> str:
     """Return the manifest's text, with comments."""
     m = recipe.manifest
     name = "".join(filter(str.isprintable, os.path.basename(m.model.pretrained or ""))).strip()[:80]
-    passes = f"about {m.stop.tokens / recipe.corpus_tokens:.2g} times the corpus"
+    passes = f"about {m.stop.tokens / recipe.corpus_tokens:.2g} epoch(s)"
     lines = [
         f"# Starting values for {recipe.parameters:,} parameters, trained on {'GPUs' if recipe.on_gpu else 'CPUs'}.",
         "# `geo-diloco init` without options writes a manifest with the other settings.",
