@@ -13,12 +13,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from geo_diloco.errors import ConfigError, GeoDilocoError
+from geo_diloco.errors import ConfigError, GeoDilocoError, ResourceError
 from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec
-from geo_diloco.node.host.memory import resident_memory
+from geo_diloco.node.host.memory import available_memory, resident_memory
+from geo_diloco.node.host.resources import Role, estimate
 from geo_diloco.node.rundir import RunDir
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.wire import Signed, open_entry
+from geo_diloco.training.models import run_layout
 
 PROGRAM = (sys.executable, "-P", "-m")
 SIZES = {
@@ -87,6 +89,18 @@ class Plan:
             election=ElectionSpec(electors=1),
         )
 
+    def check_fits(self) -> None:
+        """Raise ResourceError unless all peers fit in memory together. Each peer checks only for itself."""
+        manifest = self.manifest()
+        layout = run_layout(manifest)
+        counts: dict[Role, int] = {"syncer": 1 + self.all_roles, "follower": self.all_roles, "learner": self.learners}
+        needed = sum(count * estimate(manifest, layout, role).memory_bytes for role, count in counts.items())
+        if needed > (available := available_memory()):
+            raise ResourceError(
+                f"this benchmark needs about {needed / 1e9:.1f} GB of memory, and {available / 1e9:.1f} GB are "
+                "available; choose fewer --learners or a smaller --size"
+            )
+
 
 @dataclass
 class Usage:
@@ -152,6 +166,7 @@ class _Monitor:
 
 def measure_memory(plan: Plan, manifest: Path, launcher: Launcher, say: Callable[[str], None]) -> dict[str, Any]:
     """Found, join, train and export the run in `manifest`, then run the bare loop. Files go beside the manifest."""
+    plan.check_fits()
     folder = manifest.parent
     founder = RunDir(folder / "syncer")
     monitor = _Monitor(launcher, founder.chain, say)

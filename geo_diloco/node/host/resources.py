@@ -22,7 +22,7 @@ __all__ = ["Needs", "Role", "available_memory", "check_resources", "estimate"]
 
 Role = Literal["learner", "follower", "syncer"]
 
-LIBRARY_BYTES = 450_000_000
+LIBRARY_BYTES = 500_000_000
 """Python with torch, transformers and hivemind imported."""
 _FRAME_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1.0, "int4": 0.5}
 """Approximate size of an encoded update, per parameter."""
@@ -48,6 +48,7 @@ def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConf
     host, device = 4 * count + 8 * largest, 0
     if role == "learner":  # weights, gradients and two AdamW moments
         device = 16 * count + frozen + _activation_bytes(manifest, layout, config or PeerConfig())
+        host += 12 * largest  # fragments being sampled and adopted
     elif role == "syncer":  # momentum, residual, recent updates and the evaluator's working set
         recent = max(1, sync.staleness_max) if sync.late_form == "paper" else 1
         host += 8 * count + recent * frames + 8 * largest + frozen
@@ -66,10 +67,10 @@ def _activation_bytes(manifest: RunManifest, layout: Layout, config: PeerConfig)
         return next((value for key in keys if isinstance(value := model.get(key), int) and value > 0), 1)
 
     vocabulary, width = max(embeddings)
-    # Per token, autograd saves about 1.6 times the inputs and outputs of each matrix that the token passes through.
+    # Per token, autograd saves about 1.2 times the inputs and outputs of each matrix that the token passes through.
     matrices = [spec.shape for spec in layout.tensors if not spec.embedding and len(spec.shape) >= 2]
     experts = setting("num_experts_per_tok")
-    saved = 1.6 * sum(sum(shape[-2:]) * (experts if len(shape) == 3 else 1) for shape in matrices)
+    saved = 1.2 * sum(sum(shape[-2:]) * (experts if len(shape) == 3 else 1) for shape in matrices)
     if config.activation_checkpointing:
         layers = setting("num_hidden_layers", "n_layer", "n_layers", "num_layers")
         saved = saved / layers + layers * width
