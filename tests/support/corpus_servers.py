@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import socket
 import subprocess
@@ -124,7 +125,8 @@ def seaweedfs(folder: Path, files: dict[str, bytes]) -> Iterator[str]:
     )
     command = ["weed", "-logdir=.", "server", *flags.split(), *(f"-{flag}={port}" for flag, port in ports.items())]
     endpoint, log = f"http://127.0.0.1:{ports['s3.port']}", folder / "weed.log"
-    with log.open("wb") as out, subprocess.Popen(command, cwd=folder, stdout=out, stderr=out) as process:
+    env = os.environ | {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}  # one volume for each bucket
+    with log.open("wb") as out, subprocess.Popen(command, cwd=folder, env=env, stdout=out, stderr=out) as process:
         try:
             deadline = time.monotonic() + 120
             while not _upload(endpoint, files):
@@ -133,6 +135,9 @@ def seaweedfs(folder: Path, files: dict[str, bytes]) -> Iterator[str]:
             yield endpoint
         finally:
             process.kill()
+            for flag, port in ports.items():  # the server has no option for the place of these
+                if flag.endswith("grpc"):
+                    Path(f"/tmp/seaweedfs-{flag.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)
 
 
 def _upload(endpoint: str, files: dict[str, bytes]) -> bool:

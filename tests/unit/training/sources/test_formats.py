@@ -149,6 +149,11 @@ def test_large_files_with_long_rows_are_seekable(tmp_path: Path, suffix: str, en
     assert contents(corpus) == texts
 
 
+def test_parquet_weight_counts_repeated_text(tmp_path: Path) -> None:
+    (file,) = find(write(tmp_path, {"a.parquet": parquet([{"text": "x" * 1000}] * 1000, group=1000)})).train
+    assert file.weight == pytest.approx(1e6, rel=0.1)
+
+
 def test_ranges_of_one_position_and_abandoned_reads(tmp_path: Path) -> None:
     (file,) = find(write(tmp_path, {"a.jsonl": jsonl(ROWS[:3])})).train
     with closing(Reader(Location(str(tmp_path)))) as reader:

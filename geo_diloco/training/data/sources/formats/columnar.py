@@ -92,6 +92,9 @@ def _probe_parquet(context: Context, file: DataFile, stream: IO[bytes]) -> DataF
     groups = [table.metadata.row_group(index) for index in range(table.num_row_groups)]
     leaves = [index for index, leaf in enumerate(table.schema) if f"{leaf.path}.".startswith(f"{file.field}.")]
     weight = sum(group.column(index).total_uncompressed_size for group in groups for index in leaves)
+    if weight < 64 * rows:  # dictionary encoding stores a repeated text only once
+        batch = next(table.iter_batches(64, columns=[file.field], use_threads=False))
+        weight = max(weight, batch.nbytes * rows // max(batch.num_rows, 1))
     return file.replace(extent=rows, weight=max(weight, rows), granule=max(group.num_rows for group in groups))
 
 

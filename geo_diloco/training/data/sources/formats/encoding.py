@@ -32,7 +32,7 @@ def with_encoding(context: Context, file: DataFile, head: bytes) -> DataFile:
             raise FormatError(f"binary data, not text; remove it from the corpus, or {_REMEDY}")
         file = file.replace(encoding="utf-16-le" if odd > even else "utf-16-be")
         context.notes.add(file.path, f"no byte order mark, read as {file.encoding}")
-    else:
+    elif file.compression or len(head) < file.extent or not head.isascii():
         file = _checked_utf8(context, file, given)
     if is_transcoded(file):  # positions count UTF-8 bytes
         extent = file.extent * len(head.decode(file.encoding, "ignore").encode()) // len(head)
