@@ -38,9 +38,10 @@ def test_replay(root: Path, role: str) -> None:
     assert role != "founder" or result.merges_redone >= 6
 
 
-@pytest.mark.parametrize("role", ROLES[:2])
+@pytest.mark.parametrize("role", ROLES)
 def test_export_has_the_committed_weights(root: Path, role: str) -> None:
     commits = [entry for entry in read_entries(root / role / "chain.jsonl") if entry.kind == "commit"]
+    commits = [each for each in commits if (root / role / "blobs" / each.update.digest).exists()]
     model = AutoModelForCausalLM.from_pretrained(export(root / role, root / "model"))
     layout = layout_from_module(model, num_fragments=2)
     exported = {p: fragment_digest(gather(named_trainable(model), layout, p)) for p in range(2)}
