@@ -78,7 +78,7 @@ Pace = Annotated[
 ]
 SaveEvery = Annotated[
     float | None,
-    typer.Option(help="Seconds between checkpoints; more if copying them took over 1% of the time. [default: 10]"),
+    typer.Option(help="Seconds between checkpoints; more for a model that takes long to save. [default: 10]"),
 ]
 DataDir = Annotated[
     Path | None,

@@ -226,3 +226,15 @@ def test_damaged_assets_are_found_and_foreign_files_are_never_published(tmp_path
     assert run.store.restore(run.manifest.assets) == [index]
     with pytest.raises(RunDirError, match="other files"):
         AssetStore.create(tmp_path / "c")
+
+
+@pytest.mark.parametrize("name", ["served", "local"])
+def test_a_stored_index_gives_the_sequences_that_it_gave_when_written(repository, monkeypatch, name):
+    root = repository / "tests" / "fixtures" / "indexes"
+    monkeypatch.chdir(root)
+    folder = RunDir(root / name)
+    manifest = manifest_from_bytes(folder.manifest.read_bytes())
+    data = PeerData(manifest, folder, PeerConfig(data_cache=0), EventLog(), AssetStore(folder.assets).blobs.get)
+    with closing(data.open()) as source:
+        rows = rows_in(row for share in range(manifest.data.leased_shares) for row, _ in source.sequences(share, 0, 0))
+    assert rows[::16] == json.loads((folder.root / "rows.json").read_text())
