@@ -172,6 +172,10 @@ class BlobStore:
         if self.has(ref):
             return True
         partial = self._partial(ref)
+        if self.has(ref):  # another writer has just completed it, so `partial` may be a new, empty one
+            with self._lock:
+                self._partials.pop(ref.digest, None)
+            return True
         if not partial.has_begun(i):
             self._check_space(size)
         is_held = partial.append(i, offset, chunk, syncs=syncs)
