@@ -55,7 +55,7 @@ class TensorFile(Mapping[str, Tensor]):
 
     def __init__(self, path: Path) -> None:
         self._file: Any = safe_open(path, framework="pt", backend="pread")
-        self._names = dict.fromkeys(self._file.keys())
+        self._names = dict.fromkeys(self._file.keys())  # type: ignore[no-untyped-call]
 
     def __getitem__(self, name: str) -> Tensor:
         if name not in self._names:

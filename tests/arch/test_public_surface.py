@@ -46,10 +46,26 @@ COMMANDS: dict[str, list[str]] = {
         "--text-field",
         "--token-dtype",
     ],
-    "start": sorted([*PEER_FLAGS, "--data-dir", "--json", "--keep-contributions", "--run-dir", "--threads"]),
+    "start": sorted(
+        [
+            *PEER_FLAGS,
+            "--data-dir",
+            "--device",
+            "--resource-check",
+            "--json",
+            "--keep-contributions",
+            "--run-dir",
+            "--threads",
+        ]
+    ),
     "join": sorted(
         [
             *PEER_FLAGS,
+            "--activation-checkpointing",
+            "--allow-private-urls",
+            "--data-cache",
+            "--micro-batch",
+            "--resource-check",
             "--data-dir",
             "--device",
             "--dtype",

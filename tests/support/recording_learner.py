@@ -6,9 +6,9 @@ import sys
 from pathlib import Path
 
 import torch
-from geo_diloco.training.data.streaming import ChunkSource, Sequences
 
 import geo_diloco
+from geo_diloco.training.data.streaming import ChunkSource, Sequences
 
 
 def watch_epochs(num_shares: int, listing: Path) -> dict[bytes, int]:
@@ -31,9 +31,7 @@ def watch_epochs(num_shares: int, listing: Path) -> dict[bytes, int]:
 def main(invite: str, run_dir: str, record: str, pace_ms: str) -> None:
     with (
         Path(record).open("ab", buffering=0) as file,
-        geo_diloco.join(
-            invite, run_dir=run_dir, threads=1, pace_ms=int(pace_ms), elector=False
-        ) as peer,
+        geo_diloco.join(invite, run_dir=run_dir, threads=1, pace_ms=int(pace_ms), elector=False) as peer,
     ):
         epochs = watch_epochs(peer.manifest.data.leased_shares, Path(record).with_name("epoch"))
         model = peer.build_model()

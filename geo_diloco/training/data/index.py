@@ -196,7 +196,9 @@ class IndexBuilder:
                 break
             stop = min(order.size, stop + max(unit, stop // 4))
         for start in range(stop, reserved if scan else 0, CHUNK_BYTES):  # only to report errors and empty rows
-            self.reader.read(Chunk(start, min(start + CHUNK_BYTES, reserved)), heldout=True, vocabulary=self._vocabulary)
+            self.reader.read(
+                Chunk(start, min(start + CHUNK_BYTES, reserved)), heldout=True, vocabulary=self._vocabulary
+            )
         return self._finish(0, stop, data), max(reserved, stop)
 
     def _scan(self, index: CorpusIndex, progress: Callable[[int], None]) -> Iterator[Chunk]:

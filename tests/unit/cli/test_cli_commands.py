@@ -155,9 +155,12 @@ class FakeNode:
         return self.replayed
 
     @contextlib.contextmanager
-    def join(self, invite: Invite, config: PeerConfig) -> Iterator[str]:
+    def join(self, invite: Invite, config: PeerConfig) -> Iterator[FakeNode]:
         self.calls.append(("learner", invite, config))
-        yield "a peer"
+        yield self
+
+    def prepare(self) -> None:
+        self.calls.append(("prepare",))
 
 
 @pytest.fixture
@@ -295,7 +298,7 @@ def test_who_founds_a_run_off_loopback_reads_once_that_traffic_is_not_encrypted(
 
 def test_join_needs_only_the_invite(node: FakeNode) -> None:
     assert run("join", LOCAL.to_string()).exit_code == 0
-    assert node.calls == [("learner", LOCAL, PeerConfig()), ("train", "a peer")]
+    assert node.calls == [("learner", LOCAL, PeerConfig()), ("prepare",), ("train", node)]
 
 
 def test_contacts_are_given_by_hand_where_no_bootstrap_answers(node: FakeNode) -> None:

@@ -20,7 +20,7 @@ CONFIG = peer_config_from(
         "port": 31340,
         "bootstraps": (MADDR,),
         "contacts": ("192.0.2.7:31340",),
-        "device": "cpu",
+        "device": "cuda",
         "save_every_s": 3.0,
         "pace_ms": 30,
         "keep_contributions": True,
@@ -39,11 +39,16 @@ def test_the_standby_gets_what_was_said_about_being_reached_and_nothing_about_tr
     got = standbys(CONFIG)
     assert (got.announce, got.host, got.port, got.bootstraps) == ("learner.example:31340", "0.0.0.0", 31340, (MADDR,))
     assert (got.keep_contributions, got.elector, got.data_dir, got.threads) == (True, False, Path("texts"), 1)
-    assert not {"device", "save_every_s", "pace_ms", "run_dir"} & got.model_fields_set
+    assert got.device == "cpu"
+    assert not {"save_every_s", "pace_ms", "run_dir"} & got.model_fields_set
 
 
 def test_what_was_not_said_is_left_to_the_standby() -> None:
-    assert standbys(peer_config_from({"announce": "learner.example"})).model_fields_set == {"announce", "threads"}
+    assert standbys(peer_config_from({"announce": "learner.example"})).model_fields_set == {
+        "announce",
+        "threads",
+        "device",
+    }
 
 
 @pytest.mark.parametrize("name", sorted(set(PeerConfig.model_fields) - LEARNERS_ALONE))
@@ -65,6 +70,8 @@ def test_every_setting_that_is_not_about_training_gets_there(name: str) -> None:
         "mirror": False,
         "congestion": "cubic",
         "log_level": "debug",
+        "allow_private_urls": True,
+        "resource_check": False,
     }
     config = peer_config_from({name: said[name]})
     wanted = getattr(config, name)
@@ -84,6 +91,6 @@ def test_a_limit_on_the_line_is_one_for_learner_and_standby_together() -> None:
 def test_the_learner_dials_out_only_and_leaves_the_vote_to_the_standby() -> None:
     own = learners_own(CONFIG)
     assert (own.announce, own.host, own.dht_host, own.elector) == ("", "127.0.0.1", "127.0.0.1", False)
-    assert (own.device, own.save_every_s, own.pace_ms) == ("cpu", 3.0, 30)
+    assert (own.device, own.save_every_s, own.pace_ms) == ("cuda", 3.0, 30)
     assert (own.data_dir, own.bootstraps) == (Path("texts"), (MADDR,))
     assert own.contacts == CONFIG.contacts

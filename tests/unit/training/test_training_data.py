@@ -120,7 +120,7 @@ def test_another_pass_visits_the_same_windows_in_another_order(folder: Path) -> 
 def test_heldout_sequences_are_in_no_share(folder: Path) -> None:
     spec = make_spec(folder)
     shares = b"".join(share_tokens(spec, share).tobytes() for share in range(3))
-    batches = heldout_batches(spec, 4)
+    batches = evaluation_batches(share_tokens(spec, "heldout"), spec, 4)
     assert sum(len(batch) for batch in batches) == 4
     joined = share_tokens(spec, "heldout").tobytes()
     for row in torch.cat(batches):
