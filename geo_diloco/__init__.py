@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from geo_diloco.errors import GeoDilocoError
     from geo_diloco.manifest import RunManifest
     from geo_diloco.node import Peer, fetch_status, found, join
-    from geo_diloco.runtime.invite import Invite
+    from geo_diloco.runtime.wire.invite import Invite
     from geo_diloco.training.learner import Learner
-    from geo_diloco.training.models import model_factory
+    from geo_diloco.training.models.builder import model_factory
 
 __version__ = "0.1.0"
 
@@ -42,7 +42,7 @@ __all__ = [
 
 _HOMES = {
     "GeoDilocoError": "errors",
-    "Invite": "runtime.invite",
+    "Invite": "runtime.wire.invite",
     "Learner": "training.learner",
     "Peer": "node",
     "PeerConfig": "config",
@@ -51,7 +51,7 @@ _HOMES = {
     "found": "node",
     "join": "node",
     "load_manifest": "config",
-    "model_factory": "training.models",
+    "model_factory": "training.models.builder",
 }
 
 

@@ -20,10 +20,9 @@ from typing import Any, Literal, TextIO
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.manifest import RunRules
 from geo_diloco.protocol.amendments import AMENDABLE, SECTIONS, Amended, amended_at
-from geo_diloco.protocol.election.ballots import Elector
-from geo_diloco.protocol.election.status import ElectionStatus, SeatStatus
-from geo_diloco.protocol.status import LearnerStatus, PeerStatus, RoundStatus
-from geo_diloco.protocol.uplink import codec_text
+from geo_diloco.protocol.ballots import Elector
+from geo_diloco.protocol.learner.uplink import codec_text
+from geo_diloco.protocol.status import ElectionStatus, LearnerStatus, PeerStatus, RoundStatus, SeatStatus
 
 Level = Literal["debug", "info", "warning", "error"]
 _RANK: Mapping[str, int] = {"debug": 0, "info": 1, "warning": 2, "error": 3}

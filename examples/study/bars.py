@@ -15,7 +15,7 @@ from typing import Any
 from plan import EQUAL, MIXED, PARTS, Cell, Fleet, Part, by_fall
 from run import key_of, part_named
 
-from geo_diloco.sim.train.pairing import difference
+from geo_diloco.sim.train.differences import difference
 from geo_diloco.training.presets import ModelName
 
 DEFAULT = "decoupled"

@@ -64,7 +64,7 @@ def missing(folder: Path) -> list[Trial]:
 def run_trial(trial: Trial) -> dict[str, Any]:
     """In a process of its own: torch has one thread there."""
     from geo_diloco.sim.train.arms import arms_from, base_manifest
-    from geo_diloco.sim.train.comparing import run_arm
+    from geo_diloco.sim.train.comparison import run_arm
     from geo_diloco.sim.train.fleet import Fleet, Machine
 
     began = time.process_time()
@@ -109,7 +109,7 @@ def drawn_plan(seed: int, scratch: Path) -> tuple[FaultPlan, str]:
 def _finetuned(model: nn.Module, manifest: RunManifest, scratch: Path, *, with_untrained: bool) -> dict[str, Any]:
     from finetune import finetune
 
-    from geo_diloco.training.models import build_model
+    from geo_diloco.training.models.builder import build_model
 
     found: dict[str, Any] = {"exported": finetune(exported(model, manifest, scratch / "export"))}
     if with_untrained:
@@ -120,8 +120,8 @@ def _finetuned(model: nn.Module, manifest: RunManifest, scratch: Path, *, with_u
 def exported(model: nn.Module, manifest: RunManifest, to: Path) -> Callable[[], nn.Module]:
     """Write what `geo-diloco export` writes; returned is what loads it, as its README says."""
     from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable
-    from geo_diloco.training.export import export_model
-    from geo_diloco.training.models import build_model
+    from geo_diloco.training.models.builder import build_model
+    from geo_diloco.training.models.export import export_model
 
     layout = layout_from_module(model, num_fragments=1)
     export_model([gather(named_trainable(model), layout, 0)], layout, manifest, to)

@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 from central import read_trials
 from trials import REFERENCE, SHARES, UNHARMED, Share, Trial, all_trials, trials_of
 
-from geo_diloco.sim.train.pairing import difference
+from geo_diloco.sim.train.differences import difference
 from geo_diloco.training.presets import ModelName
 
 Rows = dict[str, dict[str, Any]]

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.cli.options import answer
-from geo_diloco.runtime.disk import atomic_write
+from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.training.presets import ModelName
 
 sys.path.insert(0, str(Path(__file__).parent))

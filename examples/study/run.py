@@ -104,7 +104,7 @@ def run_one(cell: Cell, seed: int) -> dict[str, Any]:
 
     from geo_diloco.config import FaultPlan
     from geo_diloco.sim.train.arms import arms_from, base_manifest
-    from geo_diloco.sim.train.comparing import run_arm
+    from geo_diloco.sim.train.comparison import run_arm
     from geo_diloco.sim.train.fleet import Fleet, Machine
 
     fleet, began = cell.fleet, time.process_time()

@@ -10,7 +10,7 @@ of a block is fitted to its codes (least squares) and not to its largest value.
     two-bit   -3, -1, 1, 3 times half a step; a block of normal numbers is cut where its mean square error is least
     ternary   -1, 0, 1; 0 below half the scale, likewise
 
-Codes are packed four to a byte, then zstd level 1, scales as in `numerics/codec.py`. In the arms below the thin codec
+Codes are packed four to a byte, then zstd level 1, scales as in `numerics/codecs/frame.py`. In the arms below the thin codec
 goes by the name of int8, which takes its place in this process.
 """
 
@@ -30,13 +30,14 @@ from errands import in_a_line
 from numpy.typing import NDArray
 from torch import Tensor
 
-from geo_diloco.cli.bench_deltas import trained_deltas
+from geo_diloco.bench.cases.deltas import trained_deltas
 from geo_diloco.cli.options import answer
 from geo_diloco.manifest import CodecSpec, Digest
-from geo_diloco.numerics import codec, gate
-from geo_diloco.numerics.codec import CHUNK_ELEMENTS, Bytes, FrameHeader
+from geo_diloco.numerics import gate
+from geo_diloco.numerics.codecs import frame as codec
+from geo_diloco.numerics.codecs.frame import CHUNK_ELEMENTS, Bytes, FrameHeader
 from geo_diloco.sim.train.arms import arms_from, base_manifest
-from geo_diloco.sim.train.comparing import run_arm
+from geo_diloco.sim.train.comparison import run_arm
 from geo_diloco.sim.train.fleet import Fleet, Machine
 from geo_diloco.sim.train.results import summarize
 

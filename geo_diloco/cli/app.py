@@ -21,7 +21,7 @@ from geo_diloco import __version__
 from geo_diloco.errors import GeoDilocoError, UserError
 
 _COMMANDS = {
-    "demo": "demo:demo",
+    "demo": "demo.command:demo",
     "bootstrap": "bootstrap:bootstrap",
     "init": "init:init",
     "start": "start:start",
@@ -33,7 +33,7 @@ _COMMANDS = {
     "export": "export:export",
     "replay": "replay:replay",
     "bench": "bench:app",
-    "simulate": "simulate:app",
+    "simulate": "simulate.command:app",
 }
 """In the order of `--help`: module and attribute, a function or a group of its own."""
 

@@ -35,7 +35,7 @@ def overhead(
     as_json: AsJson = False,
 ) -> None:
     """What being in a run costs a learner: its training steps per second, in a run and alone."""
-    from geo_diloco.cli.bench_overhead import measure_overhead
+    from geo_diloco.bench.cases.overhead import measure_overhead
 
     _print(measure_overhead(num_pairs=pairs, seconds=seconds, say=typer.echo), as_json=as_json)
 
@@ -43,7 +43,7 @@ def overhead(
 @app.command(name="overhead-window", hidden=True)
 def overhead_window(seconds: float, invite: str = "", run_dir: Path | None = None) -> None:
     """One window of `overhead`, in a process of its own."""
-    from geo_diloco.cli.bench_overhead import measure_window
+    from geo_diloco.bench.cases.overhead import measure_window
 
     typer.echo(json.dumps(measure_window(seconds=seconds, invite=invite, run_dir=run_dir)))
 
@@ -61,10 +61,10 @@ def memory(
     as_json: AsJson = False,
 ) -> None:
     """Peak memory and its growth for each role, from founding to export. Downloads nothing."""
-    from geo_diloco.bench.cases.memory import PROGRAM, Plan, measure_memory
-    from geo_diloco.cli.bench_folder import kept_folder
-    from geo_diloco.cli.demo_files import toml_from_manifest
-    from geo_diloco.cli.demo_processes import Children
+    from geo_diloco.bench.harness.files import toml_from_manifest
+    from geo_diloco.bench.harness.folder import kept_folder
+    from geo_diloco.bench.harness.processes import Children
+    from geo_diloco.bench.memory.run import PROGRAM, Plan, measure_memory
 
     plan = Plan(
         size=size,
@@ -91,7 +91,7 @@ def kill(
     as_json: AsJson = False,
 ) -> None:
     """What killing a learner does to the others: the longest gap between merges after it, against those before."""
-    from geo_diloco.cli.bench_kill import measure_kill
+    from geo_diloco.bench.cases.kill import measure_kill
 
     result = measure_kill(num_runs=runs, num_learners=learners, before_s=before, after_s=after, say=typer.echo)
     _print(result, as_json=as_json)
@@ -105,7 +105,7 @@ def failover(
     as_json: AsJson = False,
 ) -> None:
     """How long a run takes to go on when its syncer is killed, and what learners notice. Takes 40 s a kill."""
-    from geo_diloco.cli.bench_failover import measure_failover
+    from geo_diloco.bench.cases.failover import measure_failover
 
     result = measure_failover(num_kills=kills, num_handovers=handovers, keep=keep, say=typer.echo)
     _print(result, as_json=as_json)
@@ -118,7 +118,7 @@ def failover_learner(
     record: Annotated[Path, typer.Option()],
 ) -> None:
     """A learner of `failover`, in a process of its own."""
-    from geo_diloco.cli.bench_steps import train_measured
+    from geo_diloco.bench.cases.steps import train_measured
 
     train_measured(invite=invite, run_dir=run_dir, record=record)
 
@@ -130,7 +130,7 @@ def quality(
     as_json: AsJson = False,
 ) -> None:
     """Loss of a demo run, against synchronous DiLoCo and each learner alone on as many tokens."""
-    from geo_diloco.cli.bench_quality import measure_quality
+    from geo_diloco.bench.cases.quality import measure_quality
 
     _print(measure_quality(minutes=minutes, num_learners=learners, say=typer.echo), as_json=as_json)
 
@@ -156,7 +156,7 @@ def transfer(
     as_json: AsJson = False,
 ) -> None:
     """How much of a link a large transfer uses, what cuts cost, and how long small messages take meanwhile."""
-    from geo_diloco.cli.bench_transfer import Link, measure_peer, measure_relayed
+    from geo_diloco.bench.cases.transfer import Link, measure_peer, measure_relayed
 
     controls = congestion or ["bbr", "cubic"]
     if to and (cap is not None or len(congestion or ()) > 1):
@@ -205,8 +205,8 @@ def star(
 
     Processes and transfers are real, training is simulated: a step only takes its time.
     """
-    from geo_diloco.cli.bench_star import measure_star
-    from geo_diloco.cli.bench_star_plan import StarPlan, link_from, parameters_from
+    from geo_diloco.bench.star.plan import StarPlan, link_from, parameters_from
+    from geo_diloco.bench.star.run import measure_star
 
     bytes_per_s, round_trip_s = link_from(rate, rtt)
     plan = StarPlan(
@@ -248,7 +248,7 @@ def fleet(
 
     Processes and transfers are real, training is simulated: a step only takes its time.
     """
-    from geo_diloco.cli.bench_fleet import measure_fleet
+    from geo_diloco.bench.star.fleet import measure_fleet
 
     result = measure_fleet(file, warm_up_s=warm_up, seconds=60 * minutes, keep=keep, say=typer.echo)
     _print_rows(result["machines"])
@@ -266,7 +266,7 @@ def star_learner(
     spread: Annotated[float, typer.Option(min=0.0, max=0.5)] = 0.0,
 ) -> None:
     """A learner of `star` and `fleet`, in a process of its own."""
-    from geo_diloco.cli.bench_star_learner import Pace, train_paced
+    from geo_diloco.bench.star.learner import Pace, train_paced
 
     how = Pace(ms=pace, spread=spread)
     train_paced(invite=invite, run_dir=run_dir, records=record, pace=how, congestion=congestion)
@@ -283,8 +283,8 @@ def codec_(
     as_json: AsJson = False,
 ) -> None:
     """Size and speed of every codec on what a model really learned, beside hivemind's codecs."""
-    from geo_diloco.cli.bench_codec import measure_codecs
-    from geo_diloco.cli.bench_star_plan import link_from
+    from geo_diloco.bench.cases.codec import measure_codecs
+    from geo_diloco.bench.star.plan import link_from
 
     bytes_per_s, round_trip_s = link_from(rate, rtt)
     result = measure_codecs(
@@ -303,7 +303,7 @@ def merge(
     as_json: AsJson = False,
 ) -> None:
     """Time and memory of a merge, against merely adding the contributions up."""
-    from geo_diloco.cli.bench_merge import measure_merge
+    from geo_diloco.bench.cases.merge import measure_merge
 
     result = measure_merge(num_elements=elements, num_contributions=contributions, num_rounds=rounds, say=typer.echo)
     _print(result, as_json=as_json)
@@ -332,11 +332,11 @@ def syncer(
 ) -> None:
     """How a syncer bears many learners, on real connections: delays, memory, processor time and bytes."""
     if core_only:
-        from geo_diloco.cli.bench_syncer import measure_syncer
+        from geo_diloco.bench.cases.syncer import measure_syncer
 
         numbers = _numbers("100,300,1000" if learners is None else learners)
         return _print(measure_syncer(num_learners=numbers, seconds=seconds or 20.0, say=typer.echo), as_json=as_json)
-    from geo_diloco.cli.bench_crowd import measure_crowd
+    from geo_diloco.bench.cases.crowd import measure_crowd
 
     rows = [
         measure_crowd(num_learners=number, seconds=seconds or 60.0, step_s=step_s, say=typer.echo)
@@ -353,7 +353,7 @@ def donor(
     as_json: AsJson = False,
 ) -> None:
     """What it costs a learner when a standby on its machine sends the model to a peer that joins."""
-    from geo_diloco.cli.bench_donor import measure_donor
+    from geo_diloco.bench.cases.donor import measure_donor
 
     _print(measure_donor(num_pairs=pairs, seconds=seconds, rate=rate, say=typer.echo), as_json=as_json)
 
@@ -361,7 +361,7 @@ def donor(
 @app.command(name="donor-joiner", hidden=True)
 def donor_joiner(url: str, rate: Annotated[str, typer.Option()]) -> None:
     """The joiner of `donor`, in a process of its own."""
-    from geo_diloco.cli.bench_donor import fetch_for_ever
+    from geo_diloco.bench.cases.donor import fetch_for_ever
 
     fetch_for_ever(url, rate)
 
@@ -376,7 +376,7 @@ def crowd_learners(
     folder: Annotated[Path, typer.Option()],
 ) -> None:
     """Learners of `syncer`, in a process of their own."""
-    from geo_diloco.cli.bench_crowd_learners import run_learners
+    from geo_diloco.bench.cases.crowd_learners import run_learners
     from geo_diloco.manifest import RunId
 
     run_learners(url=url, run=RunId(run), num_learners=learners, step_s=step_s, dial_from=dial_from, folder=folder)

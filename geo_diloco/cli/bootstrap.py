@@ -45,9 +45,9 @@ def bootstrap(
         for maddr in maddrs:
             say(f"  geo-diloco start run.toml --bootstrap {maddr}")
 
-    from geo_diloco.runtime.bootstrap import run_bootstrap
-    from geo_diloco.runtime.dht import load_library
-    from geo_diloco.runtime.records import maddr_of
+    from geo_diloco.runtime.discovery.bootstrap import run_bootstrap
+    from geo_diloco.runtime.discovery.dht import load_library
+    from geo_diloco.runtime.discovery.records import maddr_of
 
     load_library()
     asyncio.run(

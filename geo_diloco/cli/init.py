@@ -42,7 +42,7 @@ def init(
     setting is explained, and it trains 0.2 million parameters on Python's own source text for ten minutes.
     """
     from geo_diloco.config import manifest_template
-    from geo_diloco.runtime.disk import atomic_write
+    from geo_diloco.runtime.storage.disk import atomic_write
 
     if path.is_dir():
         raise ConfigError(f"{path}: is a folder; name a file in it, such as {path / 'run.toml'}")
@@ -78,7 +78,7 @@ def _fitted_manifest(model: dict[str, object], data: dict[str, object], device: 
     """Return the manifest's text and its summary."""
     from geo_diloco.config import changed_manifest, manifest_from_toml
     from geo_diloco.manifest import RunManifest
-    from geo_diloco.node.machine import pick_device
+    from geo_diloco.node.host.hardware import pick_device
     from geo_diloco.training.presets import demo_model_config
     from geo_diloco.training.recipe import make_recipe, to_toml
 
@@ -97,7 +97,7 @@ def _fitted_manifest(model: dict[str, object], data: dict[str, object], device: 
 
 def _summary(recipe: Recipe) -> str:
     from geo_diloco.node.host.resources import estimate
-    from geo_diloco.training.models import run_layout
+    from geo_diloco.training.models.builder import run_layout
 
     manifest, layout = recipe.manifest, run_layout(recipe.manifest)
     syncer, learner, follower = (estimate(manifest, layout, role) for role in ("syncer", "learner", "follower"))

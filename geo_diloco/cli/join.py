@@ -12,7 +12,7 @@ from geo_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
-    from geo_diloco.runtime.invite import Invite
+    from geo_diloco.runtime.wire.invite import Invite
 
 NoTrain = Annotated[
     bool,
@@ -92,7 +92,7 @@ def join(
 
     With --announce it can also take over the run if the syncer is lost. Ctrl-C leaves; join again to go on."""
     flags = {name: value for name, value in locals().items() if name not in ("invite", "no_train", "pace", "config")}
-    from geo_diloco.runtime.invite import Invite
+    from geo_diloco.runtime.wire.invite import Invite
 
     parsed = Invite.parse(invite)
     settings = peer_config(config, pace_ms=pace, **flags)

@@ -169,7 +169,7 @@ def _hush(stream: TextIO) -> None:
 def check_number(flag: str, value: float, low: float, high: float) -> None:
     """Raises ConfigError. `value` may have any number of digits, or be none (NaN)."""
     if not low <= value <= high:
-        from geo_diloco.config.mistakes import shown
+        from geo_diloco.config.validation import shown
 
         written = f"{value:g}" if isinstance(value, float) else shown(value)
         raise ConfigError(f"{flag} {written}: wanted a number from {low:g} to {high:g}")

@@ -26,7 +26,7 @@ def status(
 ) -> None:
     """Show how a run is: held-out loss, who serves it, its learners, the last rounds, and what it waits for."""
     from geo_diloco.node import fetch_status, folder_status
-    from geo_diloco.runtime.invite import place_of
+    from geo_diloco.runtime.wire.invite import place_of
 
     place = place_of(run)
     known = contacts or ()

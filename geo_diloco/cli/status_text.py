@@ -32,7 +32,7 @@ def _lines(status: Json) -> list[str]:
         first = "" if status["commits"] is None else f" (first {status['heldout'][0][1]:.4f})"
         lines.append(f"held-out loss {loss:.4f} nats per token at seq {seq}{first}")
     if status.get("from_folder"):
-        from geo_diloco.node.ended import model_text
+        from geo_diloco.node.host.finished import model_text
 
         return [*lines, model_text(status)]
     lines.append(_bytes_text(status))
@@ -168,7 +168,7 @@ def _standby_lines(status: Json, election: Json) -> list[str]:
 
 
 def _bootstrap_lines(status: Json) -> list[str]:
-    from geo_diloco.runtime.directory import silence_text
+    from geo_diloco.runtime.discovery.directory import silence_text
 
     since = (status.get("bootstraps") or {}).get("silent_since")
     return [silence_text(since)] if isinstance(since, int | float) and 0 < since < 1e11 else []

@@ -26,7 +26,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from geo_diloco.config.mistakes import named, read_toml, sentence
+from geo_diloco.config.validation import named, read_toml, sentence
 from geo_diloco.errors import ConfigError
 
 FaultKind = Literal["crash", "freeze", "cut", "slice"]

@@ -33,7 +33,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
-from geo_diloco.config.mistakes import named, read_toml, sentence, shown
+from geo_diloco.config.validation import named, read_toml, sentence, shown
 from geo_diloco.errors import ConfigError
 
 MACHINES_MAX = 1000

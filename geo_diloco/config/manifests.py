@@ -20,7 +20,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 
-from geo_diloco.config.mistakes import FILE_BYTES_MAX, named, parse_toml, read_toml, sentence, shown
+from geo_diloco.config.validation import FILE_BYTES_MAX, named, parse_toml, read_toml, sentence, shown
 from geo_diloco.errors import ManifestError
 from geo_diloco.manifest import (
     CODEC_CHOICES_MAX,

@@ -16,8 +16,8 @@ from typing import Annotated, Any, Literal
 from platformdirs import user_state_path
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, field_validator
 
-from geo_diloco.config.mistakes import read_toml, sentence
 from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, bytes_per_s, num_bytes
+from geo_diloco.config.validation import read_toml, sentence
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunId
 

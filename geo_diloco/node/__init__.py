@@ -12,16 +12,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from geo_diloco.node.admin.amend import amend
     from geo_diloco.node.admin.export import export
-    from geo_diloco.node.amending import amend
-    from geo_diloco.node.asking import fetch_status, folder_status
-    from geo_diloco.node.founder import Founder
-    from geo_diloco.node.handing_over import hand_over
-    from geo_diloco.node.inviting import FounderInfo
-    from geo_diloco.node.offline import replay
-    from geo_diloco.node.peer import Peer
-    from geo_diloco.node.reforming import reform
-    from geo_diloco.node.starting import found, join, run_follower, run_founder, run_standby
+    from geo_diloco.node.admin.handover import hand_over
+    from geo_diloco.node.admin.reform import reform
+    from geo_diloco.node.admin.replay import replay
+    from geo_diloco.node.admin.status import fetch_status, folder_status
+    from geo_diloco.node.api.founder import Founder
+    from geo_diloco.node.api.launch import found, join, run_follower, run_founder, run_standby
+    from geo_diloco.node.api.peer import Peer
+    from geo_diloco.node.startup.found import FounderInfo
 
 __all__ = [
     "Founder",
@@ -42,21 +42,21 @@ __all__ = [
 ]
 
 _HOMES = {
-    "Founder": "founder",
-    "FounderInfo": "inviting",
-    "Peer": "peer",
-    "amend": "amending",
+    "Founder": "api.founder",
+    "FounderInfo": "startup.found",
+    "Peer": "api.peer",
+    "amend": "admin.amend",
     "export": "admin.export",
-    "fetch_status": "asking",
-    "folder_status": "asking",
-    "found": "starting",
-    "hand_over": "handing_over",
-    "join": "starting",
-    "reform": "reforming",
-    "replay": "offline",
-    "run_follower": "starting",
-    "run_founder": "starting",
-    "run_standby": "starting",
+    "fetch_status": "admin.status",
+    "folder_status": "admin.status",
+    "found": "api.launch",
+    "hand_over": "admin.handover",
+    "join": "api.launch",
+    "reform": "admin.reform",
+    "replay": "admin.replay",
+    "run_follower": "api.launch",
+    "run_founder": "api.launch",
+    "run_standby": "api.launch",
 }
 
 # The interpreter's last garbage collections walk over everything torch and transformers ever made: seconds on a busy

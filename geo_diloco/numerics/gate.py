@@ -15,7 +15,7 @@ from torch import Tensor
 
 from geo_diloco.errors import FrameError, FrameLayoutError
 from geo_diloco.manifest import CodecSpec, Digest
-from geo_diloco.numerics.codec import Bytes, FrameHeader, decoded_chunks, inspect
+from geo_diloco.numerics.codecs.frame import Bytes, FrameHeader, decoded_chunks, inspect
 from geo_diloco.numerics.merge import l2_norm, sum_of_squares
 
 _DOT_ELEMENTS = 8192

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from geo_diloco.manifest import OPTIONAL, BranchId, CodecSpec, Digest, FragmentId, PeerId, Seq, Term, Version
-from geo_diloco.protocol.election.ballots import VoteRecord
+from geo_diloco.protocol.ballots import VoteRecord
 from geo_diloco.protocol.events import FragmentAccount, SnapshotLoaded
 from geo_diloco.protocol.messages import Allotment, BlobRef, ContributionId, Entry, Message, ShareCursor
 

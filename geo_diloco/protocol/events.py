@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from geo_diloco.manifest import OPTIONAL, BootId, BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended, AmendmentOrder
-from geo_diloco.protocol.election.ballots import Elector, Opened, Rank
+from geo_diloco.protocol.ballots import Elector, Opened, Rank
 from geo_diloco.protocol.messages import (
     Allotment,
     BlobRef,

@@ -1,6 +1,6 @@
 """What travels: blob references, chain entries, control messages. Frozen, standard library only.
 
-An **entry** is a record of the chain; the exact bytes that the syncer signed are its only form (`runtime/wire.py`
+An **entry** is a record of the chain; the exact bytes that the syncer signed are its only form (`runtime/wire/signed.py`
 makes and reads them), and its digest is BLAKE3 of those bytes without the signature. A **message** goes over the
 control connection inside a signed `Envelope`. Bulk bytes never travel in either: they are blobs, named here by
 `BlobRef`. Token and step counts are integers; eta and mu are floats, copied and never computed with here.
@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 from geo_diloco.manifest import OPTIONAL, BootId, BranchId, Digest, FragmentId, PeerId, RunId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended, Changes, Stretch
-from geo_diloco.protocol.election.ballots import Ballot, Elector, Opened, SignedVote
+from geo_diloco.protocol.ballots import Ballot, Elector, Opened, SignedVote
 
 
 @dataclass(frozen=True, slots=True)

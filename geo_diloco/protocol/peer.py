@@ -13,11 +13,14 @@ from typing import Literal
 
 from geo_diloco.manifest import BootId, CodecSpec, Digest, FragmentId, MonoMs, PeerId, RunId, RunRules, Seq
 from geo_diloco.protocol.amendments import codecs_up, rules_at
-from geo_diloco.protocol.chain import Chain, Outcome, SyncerChanged
+from geo_diloco.protocol.ballots import Ballot, Refuse
+from geo_diloco.protocol.chain.fold import Step
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
+from geo_diloco.protocol.chain.retention import SPARE_VERSIONS, Pruning
 from geo_diloco.protocol.effects import Effect, Note, ReadyToLeave, RunFinished, Send
-from geo_diloco.protocol.election.ballots import Ballot, Refuse
+from geo_diloco.protocol.election.events import Heard, SealOpen
 from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.polls import Heard, SealOpen
 from geo_diloco.protocol.events import (
     Adopted,
     AmendmentAsked,
@@ -57,16 +60,13 @@ from geo_diloco.protocol.events import (
     UploadSent,
     VotePersisted,
 )
-from geo_diloco.protocol.fold import Step
-from geo_diloco.protocol.learner import Learner
-from geo_diloco.protocol.ledger import Ledger
+from geo_diloco.protocol.identity import HelloFacts, Seat, election_of
+from geo_diloco.protocol.learner.machine import Learner
 from geo_diloco.protocol.messages import ContributionId, Entry, Hello
-from geo_diloco.protocol.pruning import SPARE_VERSIONS, Pruning
-from geo_diloco.protocol.seat import HelloFacts, Seat, election_of
-from geo_diloco.protocol.serving import Order, Serving
 from geo_diloco.protocol.session import Session
 from geo_diloco.protocol.status import FragmentTokens, PeerStatus
-from geo_diloco.protocol.syncer import Syncer
+from geo_diloco.protocol.syncer.lifecycle import Order, Serving
+from geo_diloco.protocol.syncer.machine import Syncer
 
 Role = Literal["learner", "follower"]
 

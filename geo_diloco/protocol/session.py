@@ -7,13 +7,13 @@ yet, or think that it does; what counts in the end is that a proven `open` names
 from __future__ import annotations
 
 from geo_diloco.manifest import Digest, MonoMs, PeerId
-from geo_diloco.protocol.chain import Chain, Outcome, SyncerChanged
+from geo_diloco.protocol.ballots import Refuse
+from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
 from geo_diloco.protocol.effects import CloseConnection, Effect, Note, RefusedForGood, SeekSyncer, Send
-from geo_diloco.protocol.election.ballots import Refuse
 from geo_diloco.protocol.events import Received
-from geo_diloco.protocol.learner import Learner
+from geo_diloco.protocol.identity import HelloFacts
+from geo_diloco.protocol.learner.machine import Learner
 from geo_diloco.protocol.messages import Decision, Durable, Goodbye, Hello, Message, RoundOpen, ShareGrant, Welcome
-from geo_diloco.protocol.seat import HelloFacts
 
 HELLO_MS = 5_000
 """A Hello that is not answered for so long was said to one who does not serve."""

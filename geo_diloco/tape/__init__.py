@@ -23,9 +23,9 @@ from geo_diloco.tape.balance import (
     summarize_tokens,
     tokens_lost_after,
 )
-from geo_diloco.tape.form import build, effects_hash, from_json, plain, to_json
 from geo_diloco.tape.record import TAPE_VERSION, Boot, TapeBoot, TapeEvent, TapeWriter, read_tape
-from geo_diloco.tape.replaying import ReplayResult, replay, replay_boot
+from geo_diloco.tape.replayer import ReplayResult, replay, replay_boot
+from geo_diloco.tape.serialization import build, effects_hash, from_json, plain, to_json
 
 __all__ = [
     "TAPE_VERSION",

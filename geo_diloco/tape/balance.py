@@ -17,13 +17,13 @@ from pathlib import Path
 
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import FragmentId, PeerId, Version
+from geo_diloco.protocol.chain.ledger import id_of
 from geo_diloco.protocol.effects import TokensDropped
 from geo_diloco.protocol.events import Resumed, Saved, StepDone
-from geo_diloco.protocol.ledger import id_of
 from geo_diloco.protocol.messages import Commit, ContributionId, Entry
 from geo_diloco.protocol.peer import Peer
 from geo_diloco.tape.record import TapeBoot, read_tape
-from geo_diloco.tape.replaying import replay_boot
+from geo_diloco.tape.replayer import replay_boot
 
 
 @dataclass

@@ -14,9 +14,9 @@ from geo_diloco.errors import TapeError
 from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunId, RunRules
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.events import Event
+from geo_diloco.protocol.identity import HelloFacts, Seat
 from geo_diloco.protocol.peer import Peer, Role
-from geo_diloco.protocol.seat import HelloFacts, Seat
-from geo_diloco.tape.form import build, effects_hash, from_json, plain, to_json
+from geo_diloco.tape.serialization import build, effects_hash, from_json, plain, to_json
 
 TAPE_VERSION = 3
 _UNRECORDED_WIRE_VERSION = 5

@@ -25,7 +25,7 @@ from safetensors import SafetensorError
 from torch import Tensor, nn
 
 from geo_diloco.errors import ModelError, RunDirError
-from geo_diloco.training.export import export_model as export_model  # scripts import it from here too
+from geo_diloco.training.models.export import export_model as export_model  # scripts import it from here too
 from geo_diloco.training.nested import flatten, unflatten
 from geo_diloco.training.tensorfile import TensorFile, write_tensors
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
-from geo_diloco.training.models import model_factory
+from geo_diloco.training.models.builder import model_factory
 
 NUM_HELD_OUT = 297
 """Of 1,797 images: nobody trains on them."""

@@ -14,9 +14,9 @@ from urllib.parse import unquote
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
 from geo_diloco.training.data.sources import Location, discover, is_remote
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
-from geo_diloco.training.hub import is_hub_name
-from geo_diloco.training.models import run_layout, vocabulary_of
-from geo_diloco.training.pretrained import context_length, resolve_manifest
+from geo_diloco.training.models.builder import run_layout, vocabulary_of
+from geo_diloco.training.models.hub import is_hub_name
+from geo_diloco.training.models.pretrained import context_length, resolve_manifest
 
 BYTES_PER_TOKEN = 4
 TOKENS_PER_PARAMETER = 20

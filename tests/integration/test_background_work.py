@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 
 import geo_diloco
-from geo_diloco.bench.cases.memory import Plan
+from geo_diloco.bench.memory.run import Plan
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import EvalSpec, SyncSpec
-from geo_diloco.node import evaluation, founder
-from geo_diloco.protocol import measuring
-from geo_diloco.runtime import snapshots
+from geo_diloco.node.api import founder
+from geo_diloco.node.handlers import evaluation
+from geo_diloco.protocol.syncer import evaluation as measuring
+from geo_diloco.runtime.storage import snapshots
 from geo_diloco.training.evaluate import Evaluator
 from geo_diloco.training.loop import train
 

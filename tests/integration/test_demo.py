@@ -15,8 +15,8 @@ import psutil
 import pytest
 
 from geo_diloco.protocol.messages import Found
-from geo_diloco.runtime.chain import read_entries
-from geo_diloco.runtime.invite import Invite
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tape import summarize_tokens
 
 pytestmark = pytest.mark.integration

@@ -14,16 +14,15 @@ from typing import Any
 
 import pytest
 
-from geo_diloco.cli.demo_files import toml_from_manifest
+from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.config import load_manifest
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ElectionSpec
 from geo_diloco.node import export, hand_over, replay
 from geo_diloco.protocol.messages import Commit, Entry, Found, Open, RosterChange
-from geo_diloco.runtime.chain import read_entries
+from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
-
-from .test_run import LIMIT_S, Run
+from tests.integration.test_run import LIMIT_S, Run
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 

@@ -15,12 +15,13 @@ import pytest
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import ModelSpec, RunManifest, StopSpec, SyncSpec
-from geo_diloco.node import Founder, export, fetch_status, reachable, replay, station
+from geo_diloco.node import Founder, export, fetch_status, replay
+from geo_diloco.node.roles import base, listening
 from geo_diloco.protocol.messages import Commit
-from geo_diloco.runtime import snapshots
-from geo_diloco.runtime.chain import read_entries
-from geo_diloco.runtime.invite import Invite
-from geo_diloco.runtime.snapshots import snapshots_in
+from geo_diloco.runtime.storage import snapshots
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.storage.snapshots import snapshots_in
+from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.presets import demo_manifest
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
@@ -78,9 +79,9 @@ def lines(chain: Path) -> int:
 
 
 def test_what_was_pruned_is_missed_by_nobody(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reachable, "UPDATES_BYTES_KEPT", 0)
-    monkeypatch.setattr(station, "ENTRIES_KEPT", 0)
-    monkeypatch.setattr(reachable, "LOOK_AFTER_S", 0.2)
+    monkeypatch.setattr(listening, "UPDATES_BYTES_KEPT", 0)
+    monkeypatch.setattr(base, "ENTRIES_KEPT", 0)
+    monkeypatch.setattr(listening, "LOOK_AFTER_S", 0.2)
     monkeypatch.setattr(snapshots, "SAVE_EVERY_COMMITS", 4)
     root = peers.root / "founder"
     learning = ("--threads", "1", "--device", "cpu", "--save-every-s", "1")

@@ -17,16 +17,16 @@ from typing import Any
 
 import pytest
 
-from geo_diloco.cli.demo_files import toml_from_manifest
+from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import EvalSpec, ModelSpec, StopSpec, SyncSpec
 from geo_diloco.node import replay
 from geo_diloco.numerics.outer import outer_update
 from geo_diloco.protocol.messages import Commit, Entry, Found, Open
-from geo_diloco.runtime import merger
-from geo_diloco.runtime.chain import read_entries
-from geo_diloco.runtime.identity import Identity
-from geo_diloco.runtime.wire import Signed, open_entry, seal_entry
+from geo_diloco.runtime import outer_state
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_entry
 from geo_diloco.tape import summarize_tokens
 from geo_diloco.training.presets import demo_manifest
 
@@ -293,7 +293,9 @@ def test_merges_are_redone_bit_for_bit_and_every_change_is_named(
 
     # another arithmetic than the one that merged
     with monkeypatch.context() as patched:
-        patched.setattr(merger, "outer_update", lambda gradient, *of, **how: outer_update(gradient * 1.001, *of, **how))
+        patched.setattr(
+            outer_state, "outer_update", lambda gradient, *of, **how: outer_update(gradient * 1.001, *of, **how)
+        )
         changed = replay(tape).divergence
     assert changed is not None and f"{named}(" in changed and "merged again has update" in changed
 

@@ -15,10 +15,10 @@ from transformers import AutoModelForCausalLM
 import geo_diloco
 from geo_diloco.config import PeerConfig
 from geo_diloco.node import export, replay
-from geo_diloco.node.standby import Standby
+from geo_diloco.node.api.standby import Standby
 from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
-from geo_diloco.runtime.chain import read_entries
-from geo_diloco.runtime.invite import Invite
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.generate import PORT
 from tests.support.stored_runs import NAMES, ROLES, copy_run
 
@@ -81,9 +81,9 @@ from geo_diloco import manifest
 manifest.WIRE_VERSION += 1
 from geo_diloco import tape
 from geo_diloco.config import manifest_from_bytes
-from geo_diloco.protocol.seat import HelloFacts
-from geo_diloco.runtime.chain import read_entries
-from geo_diloco.runtime.wire import Signed, open_snapshot
+from geo_diloco.protocol.identity import HelloFacts
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.wire.signed import Signed, open_snapshot
 
 assert HelloFacts().wire_version == manifest.WIRE_VERSION
 for folder in map(Path, sys.argv[1:]):

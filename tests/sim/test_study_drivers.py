@@ -20,10 +20,10 @@ from torch import nn
 
 from geo_diloco.manifest import StopSpec
 from geo_diloco.sim.train.arms import arms_from, base_manifest
-from geo_diloco.sim.train.comparing import run_arm
+from geo_diloco.sim.train.comparison import run_arm
 from geo_diloco.sim.train.fleet import Fleet, Machine
 from geo_diloco.sim.train.timetable import Timetable
-from geo_diloco.training.models import build_model
+from geo_diloco.training.models.builder import build_model
 
 NAMES = ("plan", "settings", "churn", "errands", "second", "run", "trials", "finetune", "central", "central_report")
 MACHINE = Machine(step_ms=160, up_mbit=10_000, down_mbit=10_000, delay_ms=1)

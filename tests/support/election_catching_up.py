@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from geo_diloco.protocol.election.ballots import NO_HEAD, EntryFacts
-from geo_diloco.protocol.election.polls import EntriesArrived
+from geo_diloco.protocol.ballots import NO_HEAD, EntryFacts
+from geo_diloco.protocol.election.events import EntriesArrived
 from tests.support.election_process import Host, Process
 
 if TYPE_CHECKING:

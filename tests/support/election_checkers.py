@@ -14,9 +14,9 @@ durable; R21 when a roster may change.
 from __future__ import annotations
 
 from geo_diloco.manifest import Digest, PeerId
+from geo_diloco.protocol.ballots import Ack, Append, Ask, EntryFacts, Rank, Release, Vote
 from geo_diloco.protocol.effects import Note
-from geo_diloco.protocol.election.ballots import Ack, Append, Ask, EntryFacts, Rank, Release, Vote
-from geo_diloco.protocol.election.polls import DurableReached, PollEffect, PollEvent, Tell
+from geo_diloco.protocol.election.events import DurableReached, PollEffect, PollEvent, Tell
 from tests.support.election_process import Process
 from tests.support.election_world import Watcher, World
 

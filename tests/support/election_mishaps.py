@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from geo_diloco.manifest import BranchId, PeerId, Seq, Term
-from geo_diloco.protocol.election.ballots import Ask, Ballot, Elector, EntryFacts, Vote
-from geo_diloco.protocol.election.polls import EntriesArrived
+from geo_diloco.protocol.ballots import Ask, Ballot, Elector, EntryFacts, Vote
+from geo_diloco.protocol.election.events import EntriesArrived
 from geo_diloco.protocol.events import EntryLost, HandoverAsked
 from tests.support.election_plans import Mishap
 from tests.support.election_process import Host, Process, digest_of

@@ -13,18 +13,18 @@ from typing import Any
 import pytest
 
 from geo_diloco.manifest import MonoMs, Seq, Term
+from geo_diloco.protocol.ballots import Ack, Append, Rank, majority
 from geo_diloco.protocol.election import elector as elector_module
 from geo_diloco.protocol.election import lease, validity
 from geo_diloco.protocol.election import service as service_module
-from geo_diloco.protocol.election.ballots import Ack, Append, Rank, majority
-from geo_diloco.protocol.election.books import Books, ElectionRules
 from geo_diloco.protocol.election.candidacy import Candidacy
 from geo_diloco.protocol.election.elector import ElectorDuty
+from geo_diloco.protocol.election.events import Tell
 from geo_diloco.protocol.election.forks import Forks
 from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.polls import Tell
 from geo_diloco.protocol.election.roster import RosterPlan, next_roster
 from geo_diloco.protocol.election.service import Service
+from geo_diloco.protocol.election.state import Books, ElectionRules
 from geo_diloco.protocol.election.tenure import Tenure
 from geo_diloco.protocol.election.voting import Verdict, may_vote
 from tests.support.election_plans import swarm_plan

@@ -6,8 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from geo_diloco.manifest import BootId, BranchId, Digest, MonoMs, PeerId, Seq, Term
-from geo_diloco.protocol.effects import PersistVote, SendEntries
-from geo_diloco.protocol.election.ballots import (
+from geo_diloco.protocol.ballots import (
     NO_RANK,
     Ballot,
     Elector,
@@ -23,9 +22,8 @@ from geo_diloco.protocol.election.ballots import (
     SignedVote,
     VoteRecord,
 )
-from geo_diloco.protocol.election.books import ElectionRules, Myself
-from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.polls import (
+from geo_diloco.protocol.effects import PersistVote, SendEntries
+from geo_diloco.protocol.election.events import (
     EntriesArrived,
     EntrySealed,
     FoundingAsked,
@@ -35,6 +33,8 @@ from geo_diloco.protocol.election.polls import (
     Started,
     Tell,
 )
+from geo_diloco.protocol.election.machine import Election
+from geo_diloco.protocol.election.state import ElectionRules, Myself
 from geo_diloco.protocol.events import EntryStored, Tick, VotePersisted
 from tests.support.election_process import digest_of
 

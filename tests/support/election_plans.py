@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from geo_diloco.manifest import PeerId
-from geo_diloco.protocol.election.books import ElectionRules
+from geo_diloco.protocol.election.state import ElectionRules
 
 MishapKind = Literal[
     "crash", "lose", "pause", "cut", "slow disk", "lose blob", "wall", "handover", "bounce", "amnesia", "reform"

@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, MonoMs, PeerId, Seq, Term, Version
-from geo_diloco.protocol.effects import Note, PersistVote, SendEntries
-from geo_diloco.protocol.election.ballots import (
+from geo_diloco.protocol.ballots import (
     Ask,
     EntryFacts,
     EntryKind,
@@ -26,9 +25,8 @@ from geo_diloco.protocol.election.ballots import (
     Use,
     VoteRecord,
 )
-from geo_diloco.protocol.election.books import Myself
-from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.polls import (
+from geo_diloco.protocol.effects import Note, PersistVote, SendEntries
+from geo_diloco.protocol.election.events import (
     ChainMoved,
     DurableReached,
     EntriesArrived,
@@ -44,6 +42,8 @@ from geo_diloco.protocol.election.polls import (
     TakeEntries,
     Tell,
 )
+from geo_diloco.protocol.election.machine import Election
+from geo_diloco.protocol.election.state import Myself
 from geo_diloco.protocol.events import EntryStored, Tick, VotePersisted
 
 if TYPE_CHECKING:

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from geo_diloco.manifest import BootId, Digest, FragmentId, PeerId
+from geo_diloco.protocol.ballots import EntryFacts, Use
 from geo_diloco.protocol.effects import Note
-from geo_diloco.protocol.election.ballots import EntryFacts, Use
+from geo_diloco.protocol.election.events import DurableReached, FoundingAsked, PollEffect, PollEvent, Started, Tell
 from geo_diloco.protocol.election.forks import Forks
-from geo_diloco.protocol.election.polls import DurableReached, FoundingAsked, PollEffect, PollEvent, Started, Tell
 from geo_diloco.protocol.events import Sighted, Sighting
 from geo_diloco.sim.clock import Clockwork
 from tests.support.election_catching_up import CatchingUp

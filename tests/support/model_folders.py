@@ -8,8 +8,8 @@ from typing import Any
 
 from geo_diloco.manifest import ModelSpec
 from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
-from geo_diloco.runtime.chain import read_entries
-from geo_diloco.training.models import build_model
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.training.models.builder import build_model
 
 LLAMA = {
     "model_type": "llama",

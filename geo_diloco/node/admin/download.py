@@ -12,22 +12,29 @@ from dataclasses import dataclass
 from geo_diloco.config import manifest_from_bytes
 from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, ResourceError, TransferError
 from geo_diloco.manifest import Asset, Digest, RunManifest
+from geo_diloco.node.admin.status import ASKED_MAX, known_contacts, visited_directory
 from geo_diloco.node.admin.weights import Chain, StoredWeights, check_layout, from_snapshot
-from geo_diloco.node.asking import ASKED_MAX, known_contacts, visited_directory
-from geo_diloco.node.contacting import first_answer
-from geo_diloco.node.gathering import Gathering
 from geo_diloco.node.host.memory import available_memory
-from geo_diloco.node.rundir import RunDir
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.startup.contacts import first_answer
+from geo_diloco.node.startup.download import Gathering
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Finished, Snapshot
-from geo_diloco.runtime.bulk import make_bulk
-from geo_diloco.runtime.invite import Invite
-from geo_diloco.runtime.proof import PROOF_ENTRIES_MAX, Authority, check_entry, check_snapshot, read_proof
-from geo_diloco.runtime.records import by_claim
-from geo_diloco.runtime.session import Session, fetch_entries, fetch_manifest, fetch_proof, fetch_snapshot, fetch_status
-from geo_diloco.runtime.store import BlobStore
-from geo_diloco.runtime.wire import open_entry, open_snapshot, url_from_address
-from geo_diloco.training.models import run_layout
+from geo_diloco.runtime.discovery.records import by_claim
+from geo_diloco.runtime.net.client import (
+    Session,
+    fetch_entries,
+    fetch_manifest,
+    fetch_proof,
+    fetch_snapshot,
+    fetch_status,
+)
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.transfer.context import make_bulk
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, check_entry, check_snapshot, read_proof
+from geo_diloco.runtime.wire.signed import open_entry, open_snapshot, url_from_address
+from geo_diloco.training.models.builder import run_layout
 
 SEARCH_S = 45.0
 """Long enough for a failover with the default lease."""

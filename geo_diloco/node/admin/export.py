@@ -17,15 +17,15 @@ from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, DirectoryE
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.admin.download import download, model_assets
 from geo_diloco.node.admin.weights import StoredWeights, stored_weights
-from geo_diloco.node.ended import folders_of, left_at_the_end
-from geo_diloco.node.rundir import RunDir, read_manifest
+from geo_diloco.node.host.finished import folders_of, left_at_the_end
+from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.observability import EventLog, stderr_log
-from geo_diloco.runtime.invite import Invite
-from geo_diloco.runtime.store import blob_ref
-from geo_diloco.training.export import DTYPES, staged_folder, write_model
-from geo_diloco.training.models import build_model
-from geo_diloco.training.tokenizer_files import open_tokenizer
+from geo_diloco.runtime.storage.store import blob_ref
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.training.models.builder import build_model
+from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
+from geo_diloco.training.models.tokenizer_files import open_tokenizer
 
 READ_ATTEMPTS = 3
 """A running peer can delete a state while it is being read."""

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import DigestMismatch, LayoutError, RunDirError, TapeError
 from geo_diloco.manifest import Digest, FragmentId
-from geo_diloco.node.rundir import RunDir, joined_snapshot
-from geo_diloco.numerics import codec
+from geo_diloco.node.host.rundir import RunDir, joined_snapshot
+from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import (
     fragment_digest,
     gather,
@@ -24,9 +24,9 @@ from geo_diloco.numerics.outer import apply_update
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.protocol.messages import Commit, Entry, Finished, Found, Reform, Snapshot
-from geo_diloco.runtime.chain import counting_chain, read_log
-from geo_diloco.runtime.snapshots import snapshots_in
-from geo_diloco.runtime.store import BlobStore
+from geo_diloco.runtime.storage.chain import counting_chain, read_log
+from geo_diloco.runtime.storage.snapshots import snapshots_in
+from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.tape import from_json
 from geo_diloco.training.checkpoint import load_learner
 

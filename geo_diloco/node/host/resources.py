@@ -13,10 +13,10 @@ import torch
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.host.hardware import pick_device
 from geo_diloco.node.host.memory import available_memory
-from geo_diloco.node.machine import pick_device
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.protocol.pruning import SPARE_VERSIONS
+from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 
 __all__ = ["Needs", "Role", "available_memory", "check_resources", "estimate"]
 

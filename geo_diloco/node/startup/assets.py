@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from geo_diloco.errors import ResourceError, TransferError
 from geo_diloco.manifest import Asset
+from geo_diloco.node.handlers.follower import Backoff
 from geo_diloco.observability import EventLog, Progress
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.bulk import Bulk
-from geo_diloco.runtime.fetch import Source, fetch_blob
-from geo_diloco.runtime.following import Backoff
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
-from geo_diloco.runtime.store import BlobStore
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 
 PARALLEL_DOWNLOADS = 8
 FALLBACK_S = 2.0

@@ -10,9 +10,9 @@ from contextlib import suppress
 
 from geo_diloco.config import default_root
 from geo_diloco.manifest import RunId
-from geo_diloco.node.ended import folders_of
-from geo_diloco.node.rundir import RunDir
-from geo_diloco.runtime.disk import atomic_write
+from geo_diloco.node.host.finished import folders_of
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.runtime.storage.disk import atomic_write
 
 _FILE = "data-consent"
 _YES, _NO = b"yes\n", b"no\n"

@@ -26,7 +26,7 @@ from geo_diloco.training.data.sources import Location, discover, is_remote
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
 from geo_diloco.training.data.streaming import ChunkSource
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
-from geo_diloco.training.models import vocabulary_of
+from geo_diloco.training.models.builder import vocabulary_of
 
 INDEX_ASSET = "data/index.json.zst"
 FILES_ASSET = "data/files.json.zst"

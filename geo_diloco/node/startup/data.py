@@ -14,7 +14,7 @@ from torch import Tensor
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BlobError, ConsentError, DataError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.rundir import RunDir
+from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.node.startup.corpus import chunk_ref, find_files, read_files, read_index
 from geo_diloco.observability import EventLog
@@ -28,7 +28,7 @@ from geo_diloco.training.data.stdlib import StdlibSource
 from geo_diloco.training.data.streaming import ChunkSource, DataSource
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
 from geo_diloco.training.data.tokens import TokenStream, evaluation_batches, share_tokens, whole_share
-from geo_diloco.training.models import vocabulary_of
+from geo_diloco.training.models.builder import vocabulary_of
 
 RETRY_S = 10.0
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from geo_diloco.manifest import MonoMs, PeerId, Term
-from geo_diloco.protocol.election.ballots import (
+from geo_diloco.protocol.ballots import (
     Ask,
     Elector,
     Head,
@@ -20,9 +20,9 @@ from geo_diloco.protocol.election.ballots import (
     Vote,
     majority,
 )
-from geo_diloco.protocol.election.books import Books, Deadline
-from geo_diloco.protocol.election.status import SeatStatus
+from geo_diloco.protocol.election.state import Books, Deadline
 from geo_diloco.protocol.election.voting import Verdict, text
+from geo_diloco.protocol.status import SeatStatus
 
 OFFER_FRESH_MS = 4_000
 ASK_MS = 3_000

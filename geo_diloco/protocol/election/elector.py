@@ -6,9 +6,9 @@ Electors may be behind a NAT, so everything begins with a dial of theirs: they o
 from __future__ import annotations
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq, Term
+from geo_diloco.protocol.ballots import Ack, Append, Ask, Head, Need, Offer, PeerBoot, Rank, Refuse, Vote
 from geo_diloco.protocol.effects import SendEntries
-from geo_diloco.protocol.election.ballots import Ack, Append, Ask, Head, Need, Offer, PeerBoot, Rank, Refuse, Vote
-from geo_diloco.protocol.election.books import Books, Deadline
+from geo_diloco.protocol.election.state import Books, Deadline
 from geo_diloco.protocol.election.voting import Promise, binds, may_vote, text
 from geo_diloco.protocol.events import Sighting
 

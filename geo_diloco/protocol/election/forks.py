@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from geo_diloco.manifest import BranchId, Digest, PeerId, Seq, Term
-from geo_diloco.protocol.election.ballots import NO_HEAD, EntryFacts, EntryKind, Head, Opened, Rank, Root, Roster, Use
+from geo_diloco.protocol.ballots import NO_HEAD, EntryFacts, EntryKind, Head, Opened, Rank, Root, Roster, Use
 from geo_diloco.protocol.election.validity import Before, why_not_next
 
 SENT_MAX = 256

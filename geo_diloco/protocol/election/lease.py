@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq
-from geo_diloco.protocol.election.ballots import Elector, Roster, majority
+from geo_diloco.protocol.ballots import Elector, Roster, majority
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ Raft's safety argument, on a topology where electors only dial out. Every decisi
 from __future__ import annotations
 
 from geo_diloco.manifest import BranchId, Digest, MonoMs, PeerId, Seq, Term
-from geo_diloco.protocol.election.ballots import (
+from geo_diloco.protocol.ballots import (
     Ack,
     Append,
     Ask,
@@ -28,10 +28,9 @@ from geo_diloco.protocol.election.ballots import (
     Vote,
     VoteRecord,
 )
-from geo_diloco.protocol.election.books import Books, Deadline, ElectionRules, Myself
 from geo_diloco.protocol.election.candidacy import Candidacy
 from geo_diloco.protocol.election.elector import ElectorDuty
-from geo_diloco.protocol.election.polls import (
+from geo_diloco.protocol.election.events import (
     ChainMoved,
     EntriesArrived,
     EntrySealed,
@@ -42,9 +41,10 @@ from geo_diloco.protocol.election.polls import (
     Started,
     TakeEntries,
 )
-from geo_diloco.protocol.election.status import ElectionRole, ElectionStatus
+from geo_diloco.protocol.election.state import Books, Deadline, ElectionRules, Myself
 from geo_diloco.protocol.election.tenure import Tenure
 from geo_diloco.protocol.events import EntryLost, EntryStored, HandoverAsked, Sighted, Tick, VotePersisted
+from geo_diloco.protocol.status import ElectionRole, ElectionStatus
 
 LEAP_MAX = 1 << 20
 """Terms by which a ballot may be ahead of us: who missed more than that hears of them by entries. Terms are bounded on

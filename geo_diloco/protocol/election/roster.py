@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from geo_diloco.protocol.election.ballots import ELECTORS_MAX, Elector, Roster
+from geo_diloco.protocol.ballots import ELECTORS_MAX, Elector, Roster
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections import deque
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq, Term
+from geo_diloco.protocol.ballots import Ack, Append, Elector, EntryFacts, Offer, Release, Roster, majority
 from geo_diloco.protocol.election import lease
-from geo_diloco.protocol.election.ballots import Ack, Append, Elector, EntryFacts, Offer, Release, Roster, majority
-from geo_diloco.protocol.election.books import Books, Deadline
+from geo_diloco.protocol.election.events import DurableReached, SealRoster, ServiceBegan
 from geo_diloco.protocol.election.lease import Acker
-from geo_diloco.protocol.election.polls import DurableReached, SealRoster, ServiceBegan
 from geo_diloco.protocol.election.roster import RosterFacts, next_roster
-from geo_diloco.protocol.election.status import SeatStatus
+from geo_diloco.protocol.election.state import Books, Deadline
 from geo_diloco.protocol.election.voting import seconds
 from geo_diloco.protocol.events import HandoverAsked
+from geo_diloco.protocol.status import SeatStatus
 
 STANDBYS_MAX = 3
 ACKERS_MAX = 64

@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geo_diloco.manifest import BranchId, MonoMs, PeerId, Term
-from geo_diloco.protocol.election.ballots import EntryFacts, Rank, SignedVote
-from geo_diloco.protocol.election.books import Books, Deadline
+from geo_diloco.protocol.ballots import EntryFacts, Rank, SignedVote
 from geo_diloco.protocol.election.candidacy import Candidacy
 from geo_diloco.protocol.election.elector import ElectorDuty
-from geo_diloco.protocol.election.polls import SealFound, SealOpen, ServiceEnded
+from geo_diloco.protocol.election.events import SealFound, SealOpen, ServiceEnded
 from geo_diloco.protocol.election.service import Service
+from geo_diloco.protocol.election.state import Books, Deadline
 
 PARTED_MS = 5_000
 """How long we look for the entries between ours and a later reform."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from geo_diloco.manifest import BranchId, PeerId
 from geo_diloco.protocol.amendments import why_not_changes
-from geo_diloco.protocol.election.ballots import ELECTORS_MAX, EntryFacts, Opened, PeerBoot, Roster, majority
+from geo_diloco.protocol.ballots import ELECTORS_MAX, EntryFacts, Opened, PeerBoot, Roster, majority
 
 
 @dataclass(frozen=True, slots=True)

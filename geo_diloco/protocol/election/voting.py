@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geo_diloco.manifest import MonoMs, Term
-from geo_diloco.protocol.election.ballots import PeerBoot, Rank, VoteRecord
+from geo_diloco.protocol.ballots import PeerBoot, Rank, VoteRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import deque
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq
-from geo_diloco.protocol.membership import AWAY_MS
 from geo_diloco.protocol.messages import Lease, ShareCursor, ShareGrant, ShareReport
 from geo_diloco.protocol.shares.table import END, HELD_MAX, ROWS_MAX, LeaseTable
+from geo_diloco.protocol.syncer.membership import AWAY_MS
 
 IDLE_MS = 600_000
 """Leases of a connected learner expire when it has reported nothing for this long."""

@@ -10,9 +10,9 @@ from pathlib import Path
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import Asset, Digest
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.disk import fsync_folder
-from geo_diloco.runtime.pieces import PIECE_BYTES, blob_ref, digest_from_index, piece_digests
-from geo_diloco.runtime.store import BlobStore
+from geo_diloco.runtime.storage.disk import fsync_folder
+from geo_diloco.runtime.storage.pieces import PIECE_BYTES, blob_ref, digest_from_index, piece_digests
+from geo_diloco.runtime.storage.store import BlobStore
 
 _BLOBS = ".blobs"
 

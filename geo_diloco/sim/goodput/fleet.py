@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from geo_diloco.sim.plans import ShellTimes
+from geo_diloco.sim.protocol.plans import ShellTimes
 
 Booleans = NDArray[np.bool_]
 Floats = NDArray[np.floating[Any]]

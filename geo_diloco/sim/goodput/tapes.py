@@ -18,7 +18,7 @@ from geo_diloco.manifest import Digest, PeerId, RunRules
 from geo_diloco.protocol.events import BlobArrived, Connected, Disconnected, FoundRun, Merged, Received
 from geo_diloco.protocol.messages import BlobRef, Contribution, Hello, Progress
 from geo_diloco.sim.goodput.fleet import BLOB_S, CODEC_BITS, START_S, Fleet, Machine
-from geo_diloco.sim.goodput.relived import Relived, relive
+from geo_diloco.sim.goodput.replay import Relived, relive
 from geo_diloco.tape import TapeBoot, TapeEvent, read_tape
 
 NEVER_S = 1e9

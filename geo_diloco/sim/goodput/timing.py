@@ -2,7 +2,7 @@
 
 It stands apart because no formula here knows the rules. Whom a round waits for follows from quorum, grace, habits, late
 work, turns on thin lines and the round trips of the election, and the core itself decides on all of it, in the world of
-`simulate protocol` (`sim/world.py`): a syncer that only serves and a learner on each machine, nothing fails, and all
+`simulate protocol` (`sim/protocol/world.py`): a syncer that only serves and a learner on each machine, nothing fails, and all
 times are a machine's own. What shells and disks take (`Fleet.shell`) is the only thing measured elsewhere.
 """
 
@@ -16,12 +16,12 @@ from geo_diloco.manifest import ElectionSpec, EvalSpec, PeerId, StopSpec, SyncSp
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.events import Event
 from geo_diloco.protocol.messages import Commit
-from geo_diloco.sim.fakes import SignedEntry
 from geo_diloco.sim.goodput.fleet import BLOB_S, Fleet, Machine, Shift, Timing, by_rates, shifts_of
-from geo_diloco.sim.goodput.relived import Phase, Relived, Watching
-from geo_diloco.sim.plans import HostPlan, Plan, ShellTimes
-from geo_diloco.sim.process import Process
-from geo_diloco.sim.world import Watch, World
+from geo_diloco.sim.goodput.replay import Phase, Relived, Watching
+from geo_diloco.sim.protocol.disk import SignedEntry
+from geo_diloco.sim.protocol.plans import HostPlan, Plan, ShellTimes
+from geo_diloco.sim.protocol.process import Process
+from geo_diloco.sim.protocol.world import Watch, World
 
 JOIN_MS = 20_000
 """All have joined, and the electors are chosen."""

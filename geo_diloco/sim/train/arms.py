@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, get_args
 
 from geo_diloco.config import changed_manifest
-from geo_diloco.config.mistakes import nearest, shown
+from geo_diloco.config.validation import nearest, shown
 from geo_diloco.errors import ConfigError, ManifestError
 from geo_diloco.manifest import EvalSpec, RunManifest, StopSpec
 from geo_diloco.training.digits import digits_missing

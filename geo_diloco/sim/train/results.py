@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from geo_diloco.sim.train.arms import Arm
-from geo_diloco.sim.train.pairing import difference
+from geo_diloco.sim.train.differences import difference
 
 
 @dataclass(frozen=True, kw_only=True)

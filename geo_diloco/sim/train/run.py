@@ -19,18 +19,18 @@ from geo_diloco.config import Fault
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ElectionSpec, FragmentId, RunManifest
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable, scatter_
-from geo_diloco.runtime.merger import OuterState
+from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.sim.clock import Clockwork
 from geo_diloco.sim.outages import NEVER, Group, occurrences
 from geo_diloco.sim.train.budget import Budget
 from geo_diloco.sim.train.disk import MemberDisk
 from geo_diloco.sim.train.fleet import Fleet
-from geo_diloco.sim.train.member import MemberParts, MemberProcess
+from geo_diloco.sim.train.learner import MemberParts, MemberProcess
 from geo_diloco.sim.train.syncer import SyncerProcess
 from geo_diloco.sim.train.world import World, peer_named
 from geo_diloco.tape import TokenSummary, summarize_boots
 from geo_diloco.training.evaluate import Evaluator, heldout_accuracy
-from geo_diloco.training.models import build_model
+from geo_diloco.training.models.builder import build_model
 
 DRAIN_MS = 10_000
 """After the budget is spent, for what is on its way to be merged."""

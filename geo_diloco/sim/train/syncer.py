@@ -1,7 +1,7 @@
 """The syncer's shell: real merges, an honest disk, and every blob it was handed.
 
 It is the founder, and alone on the roster: it votes for itself, and what it has sealed is durable. The order on disk
-is that of `runtime/serving.py`: an entry is on disk before the core hears `Sealed`, a vote before `VotePersisted`, and
+is that of `node/handlers/syncer.py`: an entry is on disk before the core hears `Sealed`, a vote before `VotePersisted`, and
 what a merge made is visible only with its commit.
 """
 
@@ -40,10 +40,10 @@ from geo_diloco.protocol.events import (
     SnapshotLoaded,
     VotePersisted,
 )
+from geo_diloco.protocol.identity import HelloFacts, Seat
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry
-from geo_diloco.protocol.seat import HelloFacts, Seat
-from geo_diloco.runtime.merger import MergeError, OuterState
-from geo_diloco.runtime.pieces import blob_ref
+from geo_diloco.runtime.outer_state import MergeError, OuterState
+from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.sim.train.world import FSYNC_MS, WORK_MS, ControlLink, Process, World, entry_digest
 
 

@@ -15,8 +15,8 @@ from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunManifest
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.effects import Effect, Note, Send
 from geo_diloco.protocol.events import Event, Received, Tick
+from geo_diloco.protocol.identity import HelloFacts, Seat
 from geo_diloco.protocol.peer import Role
-from geo_diloco.protocol.seat import HelloFacts, Seat
 from geo_diloco.sim.clock import Clockwork
 from geo_diloco.sim.train.budget import Budget
 from geo_diloco.sim.train.fleet import Fleet

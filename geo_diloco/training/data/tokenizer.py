@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.sources import Record
-from geo_diloco.training.tokenizer_files import load_tokenizer, open_tokenizer
+from geo_diloco.training.models.tokenizer_files import load_tokenizer, open_tokenizer
 
 BATCH_CHARACTERS = 1 << 16
 """A tokenizer needs about a hundred times its input in memory, so longer documents are split."""

@@ -32,7 +32,7 @@ from geo_diloco.errors import (
     UserError,
 )
 from geo_diloco.manifest import RunId
-from geo_diloco.runtime.invite import Invite
+from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tape import ReplayResult
 
 RUN = RunId("0f" * 20)

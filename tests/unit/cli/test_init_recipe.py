@@ -13,8 +13,8 @@ from geo_diloco.config import load_manifest, manifest_from_toml
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.training.data.tokens import batches_for
-from geo_diloco.training.models import build_model
-from geo_diloco.training.pretrained import prepare_model
+from geo_diloco.training.models.builder import build_model
+from geo_diloco.training.models.pretrained import prepare_model
 from geo_diloco.training.recipe import Recipe, choose_settings, to_toml
 from tests.support.model_folders import save_folder
 

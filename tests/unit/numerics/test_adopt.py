@@ -15,7 +15,7 @@ from torch import Tensor
 from geo_diloco.errors import LayoutError, LocalProtocolError
 from geo_diloco.manifest import CodecSpec, Digest
 from geo_diloco.numerics.adopt import PPM, carry_scale_ppm, shrink_to_carry_
-from geo_diloco.numerics.codec import decode, encode
+from geo_diloco.numerics.codecs.frame import decode, encode
 from geo_diloco.numerics.merge import l2_norm
 
 LAYOUT = Digest("0123456789abcdef" * 4)

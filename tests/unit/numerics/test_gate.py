@@ -10,7 +10,7 @@ import torch
 
 from geo_diloco.manifest import CodecSpec, Digest
 from geo_diloco.numerics import gate
-from geo_diloco.numerics.codec import encode
+from geo_diloco.numerics.codecs.frame import encode
 from geo_diloco.numerics.gate import GateResult, check_contribution, cosine
 
 LAYOUT = Digest("0123456789abcdef" * 4)

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from geo_diloco.errors import LayoutError, LocalProtocolError
 from geo_diloco.manifest import CodecName, CodecSpec, Digest
-from geo_diloco.numerics.codec import decode, encode
+from geo_diloco.numerics.codecs.frame import decode, encode
 from geo_diloco.numerics.fragments import fragment_digest
 from geo_diloco.numerics.outer import apply_update, foresee_update, outer_update, residual_after
 

@@ -25,15 +25,15 @@ from geo_diloco.protocol.amendments import (
     rules_at,
     why_not_changes,
 )
+from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Effect, Merge, Note, PersistAccounts, Seal
 from geo_diloco.protocol.events import AmendmentAsked, Saved
-from geo_diloco.protocol.ledger import Ledger
 from geo_diloco.protocol.messages import Amendment, Commit, Finished
-from geo_diloco.protocol.winding import StopRule
-from geo_diloco.sim.fakes import RUN
-from tests.support.chains import ANN, BEN, FOUNDER, SYNC, ChainBuilder, contribution
-from tests.support.single import Learning, Syncing, known, only
-from tests.support.standing import Standing, seated_chain
+from geo_diloco.protocol.syncer.stop_rule import StopRule
+from geo_diloco.sim.protocol.disk import RUN
+from tests.support.protocol.chains import ANN, BEN, FOUNDER, SYNC, ChainBuilder, contribution
+from tests.support.protocol.single import Learning, Syncing, known, only
+from tests.support.protocol.standing import Standing, seated_chain
 
 RULES = RunRules(founder=FOUNDER, sync=SYNC)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from geo_diloco.protocol.effects import PersistAccounts, RunFinished
 from geo_diloco.protocol.events import Resumed, Saved
-from tests.support.single import Learning, adopt, begun, known, only, take
+from tests.support.protocol.single import Learning, adopt, begun, known, only, take
 
 
 def test_a_learner_that_saved_after_the_end_hears_of_the_end_again() -> None:

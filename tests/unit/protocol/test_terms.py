@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geo_diloco.manifest import Digest, FragmentId, MonoMs, StopSpec, SyncSpec, Version
+from geo_diloco.protocol.ballots import Ack, Append, Refuse
 from geo_diloco.protocol.effects import (
     Announce,
     ApplyUpdate,
@@ -18,13 +19,12 @@ from geo_diloco.protocol.effects import (
     SeekSyncer,
     Send,
 )
-from geo_diloco.protocol.election.ballots import Ack, Append, Refuse
 from geo_diloco.protocol.events import Applied, Disconnected, EntryArrived, FoundRun, FragmentReplaced, VotePersisted
 from geo_diloco.protocol.messages import Commit, Contribution, Decision, Durable, Open, RosterChange, RoundOpen, Welcome
-from geo_diloco.sim.fakes import LAYOUT, fake_digest
-from tests.support.chains import ANN, BEN, CYD, FOUNDER, SYNC, ChainBuilder, contribution, seat
-from tests.support.single import Syncing, hello, merged, only, said
-from tests.support.standing import LEASE_MS, PROMISE_MS, Standing, sealed, seated_chain
+from geo_diloco.sim.protocol.disk import LAYOUT, fake_digest
+from tests.support.protocol.chains import ANN, BEN, CYD, FOUNDER, SYNC, ChainBuilder, contribution, seat
+from tests.support.protocol.single import Syncing, hello, merged, only, said
+from tests.support.protocol.standing import LEASE_MS, PROMISE_MS, Standing, sealed, seated_chain
 
 QUORUM_2 = replace(SYNC, quorum=2)
 """With one learner: what it hands in is held, and not merged."""

@@ -21,7 +21,7 @@ from geo_diloco.manifest import (
     Term,
     Version,
 )
-from geo_diloco.protocol.election.ballots import Elector, Opened
+from geo_diloco.protocol.ballots import Elector, Opened
 from geo_diloco.protocol.messages import (
     BlobRef,
     Commit,
@@ -36,14 +36,14 @@ from geo_diloco.protocol.messages import (
     Record,
     Snapshot,
 )
-from geo_diloco.runtime.bulk import Bulk, Lanes
-from geo_diloco.runtime.contacts import Contacts
-from geo_diloco.runtime.control import ControlLink
-from geo_diloco.runtime.http import HttpServer
-from geo_diloco.runtime.identity import Identity
-from geo_diloco.runtime.session import Session, make_session
-from geo_diloco.runtime.store import BlobStore
-from geo_diloco.runtime.wire import Order, Signed, seal_entry
+from geo_diloco.runtime.discovery.contacts import Contacts
+from geo_diloco.runtime.net.client import Session, make_session
+from geo_diloco.runtime.net.control import ControlLink
+from geo_diloco.runtime.server.app import HttpServer
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.transfer.context import Bulk, Lanes
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.signed import Order, Signed, seal_entry
 
 MANIFEST = RunManifest(nonce="00" * 16).canonical_bytes()
 RUN = RunManifest(nonce="00" * 16).run_id()

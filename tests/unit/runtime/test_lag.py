@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from geo_diloco.runtime.lag import EVERY_S, LagProbe, at_most, counts_between
+from geo_diloco.runtime.driver import EVERY_S, LagProbe, at_most, counts_between
 
 
 def between(before: dict[str, dict[str, int]], probe: LagProbe, name: str) -> dict[float, int]:

@@ -12,10 +12,9 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ModelSpec
 from geo_diloco.training.loop import accumulate_gradients, enable_activation_checkpointing, train, training_loss
-from geo_diloco.training.models import build_model
-
-from .test_training_loop import OnePeer
-from .toy import make_toy
+from geo_diloco.training.models.builder import build_model
+from tests.unit.training.test_training_loop import OnePeer
+from tests.unit.training.toy import make_toy
 
 DENSE = {
     "model_type": "llama",

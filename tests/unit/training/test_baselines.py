@@ -12,7 +12,7 @@ from geo_diloco.training.baselines import alone, data_parallel, synchronous_dilo
 from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.evaluate import Evaluator
 from geo_diloco.training.loop import inner_step, make_optimizer, training_loss
-from geo_diloco.training.models import build_model
+from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.presets import demo_manifest
 
 STEPS = 6

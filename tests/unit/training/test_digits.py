@@ -16,7 +16,7 @@ from geo_diloco.training.data.tokens import TokenStream, batches_for
 from geo_diloco.training.digits import NUM_PATCHES, DigitStream, digits
 from geo_diloco.training.evaluate import heldout_accuracy
 from geo_diloco.training.loop import inner_step, make_optimizer, training_loss
-from geo_diloco.training.models import build_model
+from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.presets import preset_manifest
 
 SPEC = DataSpec(sequence_length=NUM_PATCHES, batch_size=10, num_shares=4, seed=3)

@@ -13,7 +13,7 @@ from geo_diloco.node.host.weights import MappedWeights
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable
 from geo_diloco.training import evaluate
 from geo_diloco.training.evaluate import heldout_loss
-from geo_diloco.training.models import build_model
+from geo_diloco.training.models.builder import build_model
 
 BATCH = torch.randint(64, (3, 200), generator=torch.Generator().manual_seed(0))
 

@@ -17,9 +17,8 @@ from geo_diloco.training import checkpoint
 from geo_diloco.training.checkpoint import begin_save, load_learner, save_learner
 from geo_diloco.training.learner import ResetOrder
 from geo_diloco.training.tensorfile import TensorFile, write_tensors
-
-from .test_learner_step import make_learner, train_once
-from .toy import ScriptedPort
+from tests.unit.training.test_learner_step import make_learner, train_once
+from tests.unit.training.toy import ScriptedPort
 
 EXTRA = {"save": 1, "step": 0, "tokens": 0, "cursor": 0}
 

@@ -23,8 +23,7 @@ from geo_diloco.training.learner import (
     check_given,
     schedule_factor,
 )
-
-from .toy import ScriptedPort, Toy, layout_of, make_manifest, make_toy, vectors_of
+from tests.unit.training.toy import ScriptedPort, Toy, layout_of, make_manifest, make_toy, vectors_of
 
 
 def make_learner(

@@ -17,8 +17,7 @@ from geo_diloco.training.evaluate import Evaluator, heldout_loss
 from geo_diloco.training.learner import FinishOrder, Learner, LearnerSetup
 from geo_diloco.training.loop import inner_step, make_optimizer, train, training_loss
 from geo_diloco.training.presets import demo_manifest
-
-from .toy import ScriptedPort, layout_of, make_manifest, make_toy, vectors_of
+from tests.unit.training.toy import ScriptedPort, layout_of, make_manifest, make_toy, vectors_of
 
 
 class Fixed(nn.Module):
@@ -173,7 +172,7 @@ def test_a_measurement_that_is_stopped_ends_at_its_next_batch_without_a_loss(
 
 
 def test_an_untrained_demo_model_knows_nothing_of_bytes() -> None:
-    from geo_diloco.training.models import build_model
+    from geo_diloco.training.models.builder import build_model
 
     manifest = demo_manifest()
     loss = Evaluator(manifest).measure(build_model(manifest.model))

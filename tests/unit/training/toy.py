@@ -14,7 +14,7 @@ from geo_diloco.manifest import InnerSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable
 from geo_diloco.training.checkpoint import copy_state
 from geo_diloco.training.learner import Order, SampleOrder
-from geo_diloco.training.models import model_factory
+from geo_diloco.training.models.builder import model_factory
 
 
 class Toy(nn.Module):

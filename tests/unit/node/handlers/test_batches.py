@@ -12,16 +12,16 @@ import torch
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, Seq
+from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.handlers import batches
-from geo_diloco.node.thread import NodeThread
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.events import Disconnected, Event, Received, Saved
 from geo_diloco.protocol.messages import ShareCursor, ShareGrant
 from geo_diloco.protocol.shares.table import END
 from geo_diloco.runtime.driver import Driver
-from tests.support.chains import FOUNDER, FOUNDER_BOOT
-from tests.support.single import begun
+from tests.support.protocol.chains import FOUNDER, FOUNDER_BOOT
+from tests.support.protocol.single import begun
 
 
 class Loader:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq, Term
+from geo_diloco.protocol.ballots import Append, Ask, Head, Need, Rank, Refuse, Serving, Vote
 from geo_diloco.protocol.effects import Note
-from geo_diloco.protocol.election.ballots import Append, Ask, Head, Need, Rank, Refuse, Serving, Vote
 from geo_diloco.protocol.election.candidacy import (
     ASK_AGAIN_MS,
     ASK_MS,
@@ -14,7 +14,7 @@ from geo_diloco.protocol.election.candidacy import (
     OFFER_FRESH_MS,
     OFFERS_MAX,
 )
-from geo_diloco.protocol.election.polls import EntriesArrived, SealOpen
+from geo_diloco.protocol.election.events import EntriesArrived, SealOpen
 from geo_diloco.protocol.events import EntryLost, Sighted, Sighting
 from tests.support.election_parts import RULES, A, B, Bench, C, Chain, D, E, ballots, boot, offer_of, seat
 

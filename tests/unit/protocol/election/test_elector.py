@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from geo_diloco.manifest import BranchId, Digest, MonoMs, PeerId, Seq, Term
-from geo_diloco.protocol.election.ballots import (
+from geo_diloco.protocol.ballots import (
     NO_HEAD,
     Ack,
     Append,
@@ -22,8 +22,8 @@ from geo_diloco.protocol.election.ballots import (
     Vote,
 )
 from geo_diloco.protocol.election.elector import CANDIDATES_MAX, OFFER_MS, OFFER_OUTSIDE_MS, SUPPLY_MS
+from geo_diloco.protocol.election.events import EntriesArrived
 from geo_diloco.protocol.election.machine import LEAP_MAX
-from geo_diloco.protocol.election.polls import EntriesArrived
 from geo_diloco.protocol.events import EntryLost, EntryStored, Sighted, Sighting
 from tests.support.election_parts import RULES, A, B, Bench, C, Chain, D, E, ballots, boot, founded, offer_of, seat
 

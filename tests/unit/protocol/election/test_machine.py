@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from geo_diloco.manifest import Digest, FragmentId, MonoMs, PeerId, Seq, Term
-from geo_diloco.protocol.effects import Note, PersistVote
-from geo_diloco.protocol.election.ballots import (
+from geo_diloco.protocol.ballots import (
     NO_HEAD,
     Ack,
     Append,
@@ -21,7 +20,8 @@ from geo_diloco.protocol.election.ballots import (
     Use,
     Vote,
 )
-from geo_diloco.protocol.election.polls import (
+from geo_diloco.protocol.effects import Note, PersistVote
+from geo_diloco.protocol.election.events import (
     ChainMoved,
     EntriesArrived,
     EntrySealed,

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geo_diloco.manifest import PeerId
-from geo_diloco.protocol.election.ballots import Elector, Roster
+from geo_diloco.protocol.ballots import Elector, Roster
 from geo_diloco.protocol.election.roster import RosterFacts, next_roster
 from geo_diloco.protocol.election.validity import why_not_next_roster
 from tests.support.election_parts import A, B, C, D, E, seat

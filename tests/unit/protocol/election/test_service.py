@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq, Term
+from geo_diloco.protocol.ballots import Ack, Append, Ask, Head, Need, Offer, Rank, Refuse, Release, Vote
 from geo_diloco.protocol.effects import Note
-from geo_diloco.protocol.election.ballots import Ack, Append, Ask, Head, Need, Offer, Rank, Refuse, Release, Vote
-from geo_diloco.protocol.election.books import ElectionRules
-from geo_diloco.protocol.election.polls import (
+from geo_diloco.protocol.election.events import (
     DurableReached,
     EntrySealed,
     PollEffect,
@@ -18,6 +17,7 @@ from geo_diloco.protocol.election.polls import (
     ServiceEnded,
 )
 from geo_diloco.protocol.election.service import ACKERS_MAX, HANDOVER_LEASES, ROSTER_MS
+from geo_diloco.protocol.election.state import ElectionRules
 from geo_diloco.protocol.election.tenure import RELEASE_AGAIN_MS, RELEASES
 from geo_diloco.protocol.events import EntryLost, HandoverAsked
 from tests.support.election_parts import RULES, A, B, Bench, C, Chain, D, E, ballots, boot, founded, offer_of, seat

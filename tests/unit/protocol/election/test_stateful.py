@@ -17,11 +17,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, MonoMs, PeerId, Seq, Term, Version
+from geo_diloco.protocol.ballots import EntryFacts, Opened, PeerBoot
 from geo_diloco.protocol.effects import PersistVote, SendEntries
-from geo_diloco.protocol.election.ballots import EntryFacts, Opened, PeerBoot
-from geo_diloco.protocol.election.books import ElectionRules, Myself
-from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.polls import (
+from geo_diloco.protocol.election.events import (
     EntriesArrived,
     EntrySealed,
     FoundingAsked,
@@ -34,6 +32,8 @@ from geo_diloco.protocol.election.polls import (
     TakeEntries,
     Tell,
 )
+from geo_diloco.protocol.election.machine import Election
+from geo_diloco.protocol.election.state import ElectionRules, Myself
 from geo_diloco.protocol.events import EntryLost, EntryStored, HandoverAsked, Sighted, Sighting, Tick, VotePersisted
 from tests.support.election_checkers import AppendChecker, DurableChecker, RecordChecker
 from tests.support.election_process import Book, Disk, digest_of

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from geo_diloco.manifest import Digest, Seq, Term
-from geo_diloco.protocol.election.ballots import EntryFacts, Roster
+from geo_diloco.protocol.ballots import EntryFacts, Roster
 from geo_diloco.protocol.election.validity import Before, why_not_next, why_not_next_roster
 from tests.support.election_parts import OWNER, THREE, A, B, C, Chain, D, E, boot, seat
 

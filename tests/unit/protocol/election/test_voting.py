@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geo_diloco.manifest import BranchId, MonoMs, Seq, Term
-from geo_diloco.protocol.election.ballots import PeerBoot, Rank, VoteRecord
+from geo_diloco.protocol.ballots import PeerBoot, Rank, VoteRecord
 from geo_diloco.protocol.election.voting import Promise, Verdict, binds, may_vote, seconds
 from tests.support.election_parts import A, B, boot
 

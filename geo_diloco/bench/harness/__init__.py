@@ -1,0 +1,1 @@
+"""Processes, folders and links that benchmarks and the demo share."""

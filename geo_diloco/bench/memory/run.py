@@ -1,0 +1,226 @@
+"""`geo-diloco bench memory`: resident memory of every role in a real run on this machine."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import statistics
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Protocol
+
+from geo_diloco.errors import ConfigError, GeoDilocoError, ResourceError
+from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec
+from geo_diloco.node.host.memory import available_memory, resident_memory
+from geo_diloco.node.host.resources import Role, estimate
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.protocol.messages import Commit
+from geo_diloco.runtime.wire.signed import Signed, open_entry
+from geo_diloco.training.models.builder import run_layout
+
+PROGRAM = (sys.executable, "-P", "-m")
+SIZES = {
+    "1M": (256, 128, 512, 4, 4, 4),
+    "10M": (2048, 256, 1024, 9, 4, 4),
+    "135M": (49152, 576, 1536, 30, 9, 3),
+    "500M": (49152, 1280, 3456, 25, 20, 5),
+}
+"""Llama shapes, in the order of `_SHAPE`. 135M is that of SmolLM2-135M."""
+_SHAPE = (
+    "vocab_size",
+    "hidden_size",
+    "intermediate_size",
+    "num_hidden_layers",
+    "num_attention_heads",
+    "num_key_value_heads",
+)
+_PROBE = "geo_diloco.bench.memory.learner"
+_BARE_STEPS = 10
+_LOOK_S = 0.1
+_STALL_S = 1800.0
+
+
+class Process(Protocol):
+    """A child process."""
+
+    @property
+    def pid(self) -> int: ...
+    @property
+    def status(self) -> int | None: ...
+    def output(self) -> bytes: ...
+
+
+class Launcher(Protocol):
+    """Starts `PROGRAM` with arguments, and raises from `check` if a child has failed."""
+
+    def start(self, name: str, *arguments: str, ends_by_itself: bool = False) -> Process: ...
+    def check(self) -> None: ...
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The command's options."""
+
+    size: str
+    commits: int
+    learners: int
+    sequence_length: int
+    simulated: bool
+    all_roles: bool
+    pace_ms: int
+
+    def manifest(self) -> RunManifest:
+        """Raises ConfigError for an unknown size."""
+        shape = SIZES.get(self.size.upper())
+        if shape is None:
+            raise ConfigError(f"--size {self.size}: allowed are {', '.join(SIZES)}")
+        config = {"model_type": "llama", "tie_word_embeddings": True, **dict(zip(_SHAPE, shape, strict=True))}
+        return RunManifest(
+            name="bench-memory",
+            model=ModelSpec(config=config),
+            data=DataSpec(sequence_length=self.sequence_length, batch_size=1),
+            inner=InnerSpec(learning_rate=3e-4),
+            stop=StopSpec(commits=self.commits),
+            evaluation=EvalSpec(sequences=8),
+            election=ElectionSpec(electors=1),
+        )
+
+    def check_fits(self) -> None:
+        """Raise ResourceError unless all peers fit in memory together. Each peer checks only for itself."""
+        manifest = self.manifest()
+        layout = run_layout(manifest)
+        counts: dict[Role, int] = {"syncer": 1 + self.all_roles, "follower": self.all_roles, "learner": self.learners}
+        needed = sum(count * estimate(manifest, layout, role).memory_bytes for role, count in counts.items())
+        if needed > (available := available_memory()):
+            raise ResourceError(
+                f"this benchmark needs about {needed / 1e9:.1f} GB of memory, and {available / 1e9:.1f} GB are "
+                "available; choose fewer --learners or a smaller --size"
+            )
+
+
+@dataclass
+class Usage:
+    """Resident bytes of one process: its peak, and samples with the number of commits made by then."""
+
+    peak: int = 0
+    samples: list[tuple[int, int]] = field(default_factory=list)
+
+    def growth_mb(self, commits: int) -> float | None:
+        """Median of the run's last quarter minus that of its second. The first quarter is warm-up."""
+        early, late = ([size for at, size in self.samples if 4 * at // commits == quarter] for quarter in (1, 3))
+        return (statistics.median(late) - statistics.median(early)) / 1e6 if early and late else None
+
+
+class _Monitor:
+    """Starts processes and samples their memory while it waits."""
+
+    def __init__(self, launcher: Launcher, chain: Path, say: Callable[[str], None]) -> None:
+        self._launcher, self._chain, self._say = launcher, chain, say
+        self._processes: dict[str, Process] = {}
+        self._offset = 0
+        self.usage: dict[str, Usage] = {}
+        self.commits = 0
+
+    def start(self, name: str, *arguments: object) -> Process:
+        self._say(f"starting {name}")
+        self._processes[name] = self._launcher.start(name, *map(str, arguments), ends_by_itself=True)
+        self.usage[name] = Usage()
+        return self._processes[name]
+
+    def wait(self, is_done: Callable[[], object], what: str) -> None:
+        deadline = time.monotonic() + _STALL_S
+        while not is_done():
+            self._launcher.check()
+            if self._read_commits():
+                deadline = time.monotonic() + _STALL_S
+            elif time.monotonic() > deadline:
+                raise GeoDilocoError(f"no progress for {_STALL_S:.0f} s in {what}; see {self._chain.parent.parent}")
+            for name, process in self._processes.items():
+                current, peak = resident_memory(process.pid) if process.status is None else (0, 0)
+                if current:
+                    self.usage[name].peak = max(self.usage[name].peak, peak)
+                    self.usage[name].samples.append((self.commits, current))
+            time.sleep(_LOOK_S)
+        self._launcher.check()
+
+    def wait_ended(self, processes: Sequence[Process], what: str) -> None:
+        self.wait(lambda: all(each.status is not None for each in processes), what)
+
+    def _read_commits(self) -> bool:
+        if not self._chain.exists():
+            return False
+        with self._chain.open("rb") as file:
+            file.seek(self._offset)
+            lines = file.read().split(b"\n")[:-1]
+        self._offset += sum(len(line) + 1 for line in lines)
+        before = self.commits
+        self.commits += sum(isinstance(open_entry(Signed.from_line(line)), Commit) for line in lines)
+        if self.commits // 25 > before // 25:
+            self._say(f"{self.commits} commits")
+        return self.commits > before
+
+
+def measure_memory(plan: Plan, manifest: Path, launcher: Launcher, say: Callable[[str], None]) -> dict[str, Any]:
+    """Found, join, train and export the run in `manifest`, then run the bare loop. Files go beside the manifest."""
+    plan.check_fits()
+    folder = manifest.parent
+    founder = RunDir(folder / "syncer")
+    monitor = _Monitor(launcher, founder.chain, say)
+    compute = ["--simulated"] if plan.simulated else []
+
+    def start(name: str, *arguments: object) -> Process:
+        return monitor.start(name, "geo_diloco", *arguments, "--device", "cpu", "--run-dir", folder / name)
+
+    peers = [syncer := start("syncer", "start", manifest, "--port", 0, "--json")]
+    monitor.wait(lambda: _report(syncer), "founding")
+    invite = _report(syncer)["invite"]
+    if plan.all_roles:
+        peers.append(start("standby", "join", invite, "--no-train", "--announce", "127.0.0.1", "--port", 0))
+        peers.append(start("follower", "join", invite, "--no-train"))
+    learners = [
+        monitor.start(name, _PROBE, "learner", invite, "--run-dir", folder / name, "--pace-ms", plan.pace_ms, *compute)
+        for name in (f"learner{number + 1}" for number in range(plan.learners))
+    ]
+    monitor.wait_ended(learners, "training")
+    monitor.wait(lambda: b"evaluation: final" in syncer.output() or syncer.status is not None, "evaluation")
+    for peer in peers:
+        if peer.status is None:
+            os.kill(peer.pid, signal.SIGTERM)
+    monitor.wait_ended(peers, "leaving")
+    monitor.wait_ended(
+        [monitor.start("export", "geo_diloco", "export", founder.root, "--to", folder / "model")], "export"
+    )
+    bare = monitor.start("bare", _PROBE, "bare", founder.manifest, "--steps", _BARE_STEPS, *compute)
+    monitor.wait_ended([bare], "the bare loop")
+
+    losses = [loss for _, loss, _ in json.loads(founder.summary.read_bytes())["heldout"]]
+    return _figures(monitor, _report(bare), [_report(each) for each in learners]) | {
+        "evaluations": len(losses),
+        "heldout_first": losses[0] if losses else None,
+        "heldout_final": losses[-1] if losses else None,
+        "exported_mb": sum(file.stat().st_size for file in (folder / "model").glob("*.safetensors")) / 1e6,
+    }
+
+
+def _figures(monitor: _Monitor, bare: dict[str, Any], learners: list[dict[str, Any]]) -> dict[str, Any]:
+    count = bare["parameters"]
+    figures = {"parameters": count, "commits": monitor.commits}
+    for number, report in enumerate(learners, 1):  # they reset the peak that the system records
+        monitor.usage[f"learner{number}"].peak = max(report["peak_bytes"], report["checkpoint_peak_bytes"])
+    for name, usage in monitor.usage.items():
+        figures[f"{name}_peak_gb"] = usage.peak / 1e9
+        if (growth := usage.growth_mb(monitor.commits)) is not None:
+            figures[f"{name}_growth_mb"] = growth
+    for name, key in (("learner", "peak_bytes"), ("checkpoint", "checkpoint_peak_bytes")):
+        figures[f"{name}_bytes_per_param"] = (max(each[key] for each in learners) - bare["peak_bytes"]) / count
+    return figures
+
+
+def _report(process: Process) -> dict[str, Any]:
+    """The last JSON object that a process has printed; empty if there is none."""
+    lines = [line for line in process.output().split(b"\n")[:-1] if line.startswith(b'{"')]
+    return dict(json.loads(lines[-1])) if lines else {}

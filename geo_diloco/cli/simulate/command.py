@@ -1,0 +1,27 @@
+"""`geo-diloco simulate`: find out before asking real machines. The group; its three commands have files of their own,
+and the simulators are in `geo_diloco/sim`."""
+
+from __future__ import annotations
+
+import typer
+
+from geo_diloco.cli.simulate.goodput import goodput
+from geo_diloco.cli.simulate.protocol import protocol
+from geo_diloco.cli.simulate.train import train
+
+app = typer.Typer(
+    add_completion=False,
+    rich_markup_mode=None,
+    no_args_is_help=True,
+    help="Simulate a run before asking for real machines.",
+)
+
+
+@app.callback()
+def _about() -> None:
+    """Simulate a run before asking for real machines."""
+
+
+app.command()(train)
+app.command()(protocol)
+app.command()(goodput)

@@ -1,0 +1,162 @@
+"""A peer that others can reach as its owner sees it, from the owner's thread, and the founder among them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import SlowError
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.host.rundir import disk_failures
+from geo_diloco.node.host.settings import as_before
+from geo_diloco.node.roles.listening import ReachableNode
+from geo_diloco.node.startup.found import FounderInfo, NodeParts, discard_if_never_founded, prepare_founder
+from geo_diloco.runtime.discovery.dht import load_library
+
+__all__ = ["Founder", "FounderInfo", "Reachable"]
+
+
+LEAVE_S = 30.0
+"""Leaving is given up after this long without progress, plus the time that a slow disk needs for one fragment."""
+SLOW_DISK_BYTES_PER_S = 5e6
+
+
+class Reachable:
+    """A founder or a standby, on its way up, on the air or gone; a context manager."""
+
+    _node: ReachableNode
+
+    def __init__(self, thread: NodeThread) -> None:
+        self._thread = thread
+        self._is_closed = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    @property
+    def failure(self) -> BaseException | None:
+        """What ended the peer, if something did."""
+        return self._node.failure
+
+    @property
+    def is_finished(self) -> bool:
+        return self._node.finished.is_set()
+
+    @property
+    def serves(self) -> bool:
+        """Whether it is the run's syncer now."""
+        return self._node.station.core.serves
+
+    @property
+    def num_connected(self) -> int:
+        """Peers with a control connection."""
+        return self._node.num_connected
+
+    def wait_finished(self, timeout_s: float | None = None) -> bool:
+        """Until the run is finished; False if time is up first. Raises what ended the peer, if something did."""
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        while not self.is_finished:
+            if self.failure is not None:
+                raise self.failure
+            if deadline is not None and time.monotonic() > deadline:
+                return False
+            time.sleep(0.05)
+        return True
+
+    def status(self) -> dict[str, Any]:
+        """As `GET /v1/status`."""
+
+        async def ask() -> dict[str, Any]:
+            return self._node.status()
+
+        return self._thread.wait(ask(), timeout_s=10.0)
+
+    def close(self) -> None:
+        """Leave. May be called again."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        try:
+            node = getattr(self, "_node", None)
+            if node is not None:
+                self._thread.wait(node.leave("closed by its owner"), check=_stall_check(node.parts))
+        finally:
+            self._thread.stop()
+            self._let_go()
+
+    def _let_go(self) -> None:
+        """Of the folder."""
+
+
+class Founder(Reachable):
+    """A run founded (or resumed) by this process. Safe from the caller's thread."""
+
+    def __init__(
+        self,
+        source: Path | RunManifest,
+        config: PeerConfig,
+        *,
+        quiet: bool = True,
+        check: Callable[[], None] = lambda: None,
+        preparing: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
+        """`check` is called while starting, which may wait for bootstraps for ever; what it raises ends the start.
+        `preparing` is entered while the model is built, when nothing has to be undone yet."""
+        with preparing():
+            load_library()
+            self._parts = prepare_founder(source, config, quiet=quiet)
+        super().__init__(NodeThread("geo_diloco founder"))
+        try:
+            with disk_failures(self._parts.run_dir.root):
+                config = as_before(self._parts.run_dir, config)
+                self._node = self._thread.wait(_make(self._parts, config), check=check)
+                self.info = self._thread.wait(self._node.start(), check=check)
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def invite(self) -> str:
+        return self.info.invite
+
+    @property
+    def run_dir(self) -> Path:
+        return self.info.run_dir
+
+    def _let_go(self) -> None:
+        self._parts.log.close()
+        discard_if_never_founded(self._parts)
+        self._parts.run_dir.release()
+
+
+def _stall_check(parts: NodeParts) -> Callable[[], None]:
+    """Return a function that raises SlowError once the last snapshot has stopped making progress."""
+    limit_s = LEAVE_S + 4 * max(parts.layout.num_elements) / SLOW_DISK_BYTES_PER_S
+    seen, since = parts.snapshots.num_stored, time.monotonic()
+
+    def check() -> None:
+        nonlocal seen, since
+        if parts.snapshots.num_stored != seen:
+            seen, since = parts.snapshots.num_stored, time.monotonic()
+        elif time.monotonic() - since > limit_s:
+            raise SlowError(
+                f"this peer did not leave in good order: nothing was written to {parts.run_dir.root} for "
+                f"{limit_s:.0f} s; check that disk. The next start resumes from the previous snapshot and the chain"
+            )
+
+    return check
+
+
+async def _make(parts: NodeParts, config: PeerConfig) -> ReachableNode:
+    return ReachableNode(parts, config)

@@ -1,0 +1,225 @@
+"""Measures the held-out loss of Theta without delaying merges or the end of the run.
+
+One measurement runs at a time, at low priority. When the stop rule holds, the core waits for a last loss; if that takes
+long it is told that there is none, so the chain ends and learners stop. The final loss is then measured afterwards,
+logged, and stored in the run folder.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import threading
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import torch
+from torch import Tensor, nn
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import DataError
+from geo_diloco.manifest import FragmentId, Seq
+from geo_diloco.node.host.hardware import pick_device
+from geo_diloco.node.host.memory import release_free_memory
+from geo_diloco.node.host.weights import MappedWeights
+from geo_diloco.node.startup.found import NodeParts
+from geo_diloco.numerics.fragments import named_trainable, scatter_
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.effects import Evaluate
+from geo_diloco.protocol.events import Evaluated
+from geo_diloco.runtime.driver import Driver, Interpreter, Worker
+from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.training.evaluate import Evaluator, can_measure
+from geo_diloco.training.models.builder import build_model
+
+NICENESS = 10
+MAPPED_BYTES_MIN = 64 << 20
+"""From this size on, a model on the CPU reads its weights from a file, and the end of the run never waits for it."""
+END_WAIT_S = 10.0
+"""How long the end of the run waits for any other model's measurement, so that the chain records it."""
+LATE_FILE = "heldout.json"
+
+
+class _Interrupted(Exception):
+    """Raised inside a forward pass to abandon it."""
+
+
+class Evaluation:
+    """Handles `Evaluate`. For the event loop's thread."""
+
+    _model: nn.Module
+
+    def __init__(self, parts: NodeParts, config: PeerConfig, worker: Worker) -> None:
+        self._p, self._config, self._worker = parts, config, worker
+        self._evaluator = Evaluator(parts.manifest, batches=parts.heldout)
+        self._mapped: MappedWeights | None = None
+        self._foreground = ThreadPoolExecutor(1, thread_name_prefix="evaluator")
+        self._background = ThreadPoolExecutor(1, thread_name_prefix="evaluator", initializer=_lower_priority)
+        self._interrupt = threading.Event()
+        self._idle = asyncio.Event()
+        self._idle.set()
+        self._periodic: Seq | None = None
+        """The entry being measured, unless this is the first or the final measurement, which are never interrupted."""
+        self._order: Evaluate | None = None
+        """What the core is waiting for."""
+        self._gave_way = False
+        """The core was told not to wait for a measurement."""
+        self._results: list[tuple[Seq, float]] = []
+        """This process's first and newest loss."""
+
+    async def prepare(self) -> None:
+        """Build the model, before merging needs the memory. Raises ModelError or ConfigError."""
+        await asyncio.get_running_loop().run_in_executor(self._foreground, self._build)
+
+    def _build(self) -> None:
+        p = self._p
+        size = 4 * sum(p.layout.num_elements)
+        device = self._device(size)
+        release_free_memory()
+        self._model = build_model(p.manifest.model, assets=p.run_dir.assets).to(device)
+        modules = [each for each in self._model.modules() if not isinstance(each, torch.jit.ScriptModule)]
+        if device.type == "cpu" and size >= MAPPED_BYTES_MIN:
+            self._mapped = mapped = MappedWeights(self._model, p.layout, p.run_dir.root)
+            for module in modules:
+                module.register_forward_hook(lambda *_: mapped.release())
+        for module in modules:
+            module.register_forward_pre_hook(self._check_interrupt)
+        release_free_memory()
+
+    def _device(self, size: int) -> torch.device:
+        """`auto` stays on the CPU if the GPU is too small, and for a factory's model, which may hold data there."""
+        device = pick_device(self._config.device)
+        if self._config.device != "auto":
+            return device
+        if self._p.manifest.model.factory or (device.type == "cuda" and torch.cuda.mem_get_info()[0] < 2 * size):
+            return torch.device("cpu")
+        return device
+
+    def _check_interrupt(self, *_: object) -> None:
+        if self._interrupt.is_set():
+            raise _Interrupted
+
+    def interpreters(self, driver: Driver) -> Mapping[type, Interpreter]:
+        def evaluate(order: Evaluate) -> None:
+            self._order = order
+            if self._idle.is_set():  # else the core has timed out, and the running measurement answers
+                self._idle.clear()
+                self._interrupt.clear()
+                is_first = not (self._results or driver.core.ledger.heldout)
+                self._periodic = None if is_first or driver.core.is_ending else order.seq
+                driver.start(self._answer(driver, order.seq, self._worker.begin(self._thetas)), name="evaluate")
+            driver.start(self._unblock_end(driver, order), name="evaluation deadline")
+
+        return {Evaluate: evaluate}
+
+    async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[list[Tensor]]) -> None:
+        loss = await self._measure(seq, await thetas, urgent=driver.core.is_ending)
+        self._order = None
+        self._idle.set()
+        # Once the end is drafted, no record may follow it.
+        driver.feed(Evaluated(seq, None if self._gave_way and driver.core.is_ending else loss))
+
+    async def _unblock_end(self, driver: Driver, order: Evaluate) -> None:
+        await driver.wait_until(lambda: self._order is not order or driver.core.is_ending)
+        if self._order is order and self._periodic and self._is_outdated(driver.core.ledger, self._periodic):
+            self._interrupt.set()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0 if self._mapped or self._gave_way else END_WAIT_S):
+                await driver.wait_until(lambda: self._order is not order)
+        if self._order is order:
+            self._order, self._gave_way = None, True
+            driver.feed(Evaluated(order.seq, None))
+
+    def _is_outdated(self, ledger: Ledger, seq: Seq) -> bool:
+        """Whether a commit follows entry `seq`."""
+        newest = (self._p.chain.entry(head.base) for head in ledger.heads)
+        return any(entry is not None and entry.header.seq > seq for entry in newest)
+
+    async def finish(self, driver: Driver, late: list[tuple[Seq, float]]) -> None:
+        """After the chain's end, add the first and final loss to `late` if the chain lacks them."""
+        p, ledger = self._p, driver.core.ledger
+        if ledger.opened is None or ledger.opened.syncer != p.identity.peer_id:
+            return
+
+        def has_final() -> bool:
+            known = late or ledger.heldout
+            return bool(known) and not self._is_outdated(ledger, known[-1][0])
+
+        with suppress(OSError, ValueError, TypeError):
+            late += [
+                (Seq(int(seq)), float(loss)) for seq, loss in json.loads((p.run_dir.root / LATE_FILE).read_bytes())
+            ]
+        if not has_final() and can_measure(self._model):
+            p.log.note("evaluation", "training is over; measuring the final held-out loss")
+            await self._idle.wait()
+            self._keep_late(ledger, late)
+            if not has_final():
+                self._interrupt.clear()
+                await driver.wait_until(lambda: driver.core.state_ledger() is not None)
+                await self._measure(ledger.seq, await self._worker.call(self._thetas), urgent=True)
+                self._keep_late(ledger, late)
+        if has_final():
+            losses = [loss for _, loss in (*ledger.heldout, *late)]
+            p.log.note("evaluation", f"final held-out loss {losses[-1]:.4f} (first {losses[0]:.4f})")
+        elif can_measure(self._model):
+            p.log.note("evaluation", "final held-out loss unknown: it failed or was not finite", level="warning")
+
+    def _keep_late(self, ledger: Ledger, late: list[tuple[Seq, float]]) -> None:
+        newest = max((seq for seq, _ in (*ledger.heldout, *late)), default=-1)
+        late += [result for result in self._results if result[0] > newest]
+        try:
+            atomic_write(self._p.run_dir.root / LATE_FILE, json.dumps(late).encode(), syncs=False)
+        except OSError as exc:
+            self._p.log.note("evaluation", f"the final held-out loss is not saved: {exc}", level="warning")
+
+    def _thetas(self) -> list[Tensor]:
+        return [self._p.outer.theta(FragmentId(p)) for p in range(self._p.layout.num_fragments)]
+
+    async def _measure(self, seq: Seq, thetas: list[Tensor], *, urgent: bool) -> float | None:
+        run = asyncio.get_running_loop().run_in_executor
+        try:
+            await run(self._foreground, self._load, thetas)
+            loss = await run(self._foreground if urgent else self._background, self._loss)
+        except _Interrupted:
+            return None
+        except Exception as exc:  # the model's code is its author's: what it raises must not end the run
+            what = str(exc) if isinstance(exc, DataError) else f"{type(exc).__name__}: {exc}"
+            self._p.log.note("evaluation", f"held-out loss can't be measured: {what}", level="warning")
+            return None
+        if loss is not None:
+            self._results[1:] = [(seq, loss)]
+        return loss
+
+    def _load(self, thetas: list[Tensor]) -> None:
+        """Empties `thetas`, so that no old version of Theta stays in memory during the measurement."""
+        tensors = named_trainable(self._model)
+        for fragment in range(len(thetas) if can_measure(self._model) else 0):
+            self._check_interrupt()
+            if self._mapped is None:
+                scatter_(thetas.pop(0), tensors, self._p.layout, fragment)
+            else:
+                self._mapped.load(fragment, thetas.pop(0))
+
+    def _loss(self) -> float | None:
+        try:
+            return self._evaluator.measure(self._model)
+        finally:
+            if self._mapped is not None:
+                self._mapped.release()
+
+    def close(self) -> None:
+        """Abandon a running measurement at its next module. The process can't end before its threads have."""
+        self._interrupt.set()
+        self._evaluator.stop()
+        if self._mapped is not None:
+            self._mapped.close()
+        for pool in (self._foreground, self._background):
+            pool.shutdown(wait=False, cancel_futures=True)
+
+
+def _lower_priority() -> None:
+    """Of this thread alone, where the system can do that."""
+    with suppress(OSError, AttributeError):
+        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)

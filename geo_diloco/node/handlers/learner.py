@@ -1,0 +1,316 @@
+"""The learner's hands: turns the core's effects into orders for the training thread, and its reports into events.
+
+Orders of a fragment reach the training thread in the order in which the core asked for them. A contribution's blob
+outlives its decision by two checkpoints: a process that dies resumes from a checkpoint that may still need it, to
+subtract what the merge has taken.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from torch import Tensor
+
+from geo_diloco.errors import BlobError, ModelError, NonFiniteFrame, RefusedError, RunDirError, TransferError
+from geo_diloco.manifest import CodecSpec, Digest, FragmentId, RunManifest
+from geo_diloco.node.handlers.follower import Backoff, Following
+from geo_diloco.node.handlers.mailbox import Mailbox
+from geo_diloco.numerics.codecs import frame as codec
+from geo_diloco.numerics.merge import l2_norm
+from geo_diloco.observability import EventLog
+from geo_diloco.protocol.effects import (
+    Adopt,
+    ForgetBlob,
+    PersistAccounts,
+    RefusedForGood,
+    Reset,
+    RunFinished,
+    StartTraining,
+    TakeSample,
+    Upload,
+)
+from geo_diloco.protocol.events import (
+    DeltaEncoded,
+    SampleTaken,
+    Saved,
+    SnapshotKept,
+    UploadDone,
+    UploadFailed,
+    UploadSent,
+)
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.driver import Driver, Interpreter, Worker
+from geo_diloco.runtime.net.client import TransferRefused
+from geo_diloco.runtime.outer_state import OuterState
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.transfer.sources import Donors
+from geo_diloco.tape import to_json
+from geo_diloco.training.checkpoint import KEPT
+from geo_diloco.training.learner import AdoptOrder, CatchUpOrder, ResetOrder, SampleOrder
+from geo_diloco.training.replica import Merge
+from geo_diloco.training.reports import Report
+
+_OF_ONE_BLOB = re.compile(r"[0-9a-f]{64}|[0-9]+")
+
+
+@dataclass(frozen=True, kw_only=True)
+class LearningParts:
+    """What a learner's side works with."""
+
+    driver: Driver
+    worker: Worker
+    outer: OuterState
+    store: BlobStore
+    donor: Donors
+    following: Following
+    manifest: RunManifest
+    checkpoints: Path
+    log: EventLog
+    connection: Callable[[], int]
+    """A number that changes with every control connection; 0 while there is none."""
+
+
+class _CachedMerge:
+    """Loads a merge once, on whichever thread asks first."""
+
+    def __init__(self, load: Callable[[], Merge | None]) -> None:
+        self._load = load
+        self._lock = threading.Lock()
+        self._is_loaded = False
+        self._merge: Merge | None = None
+
+    def __call__(self) -> Merge | None:
+        with self._lock:
+            if not self._is_loaded:
+                self._merge, self._is_loaded = self._load(), True
+            return self._merge
+
+
+class Learning:
+    """Interprets a learner's effects and receives its training thread's reports. For the loop's thread."""
+
+    def __init__(self, parts: LearningParts) -> None:
+        self._p = parts
+        self.driver = parts.driver
+        self.mailbox = Mailbox(asyncio.get_running_loop(), self.receive, parts.checkpoints, parts.log)
+        self.started = asyncio.Event()
+        """Admitted, or the run is over."""
+        self.finished = asyncio.Event()
+        self.allotment: StartTraining | None = None
+        self.refused: RefusedError | None = None
+        self._saves: dict[int, Report] = {}
+        self._prefetched: weakref.WeakSet[_CachedMerge] = weakref.WeakSet()
+        """At most one own delta waits decoded. The others stay on disk until they are adopted."""
+        self._num_saved = 0
+        self._saved = asyncio.Condition()
+        self._newest_saved = 0
+        self._not_saved: tuple[int, str] = (0, "")
+        """The text only: an exception's traceback would keep the checkpoint's tensors."""
+        self._untried: set[BlobRef] = set()
+        """Contributions that nobody can have any of yet."""
+        self._not_handed_in = ""
+        """Why, as last said; empty since a contribution got through."""
+        self._forgotten: deque[tuple[int, BlobRef]] = deque()
+
+    def interpreters(self) -> Mapping[type, Interpreter]:
+        start = self._p.driver.start
+        return {
+            StartTraining: self._start_training,
+            TakeSample: lambda effect: self.mailbox.post(SampleOrder(effect.fragment, effect.round)),
+            Upload: lambda effect: start(self._upload(effect), name="upload"),
+            Adopt: self._adopt,
+            Reset: self._adopt,
+            PersistAccounts: lambda effect: start(self._persist(effect), name="save"),
+            ForgetBlob: self._forget,
+            RunFinished: self._run_finished,
+            RefusedForGood: self._refuse,
+        }
+
+    # ---- orders
+
+    def _start_training(self, effect: StartTraining) -> None:
+        self.allotment = effect
+        self.started.set()
+
+    def _adopt(self, effect: Adopt | Reset) -> None:
+        p = self._p
+        theta = p.following.theta(effect.fragment, effect.version)
+        if p.manifest.sync.lockstep:  # each version is adopted at its own step, and the run waits for that
+            p.driver.start(self._adopt_in_lockstep(effect, theta), name="adopt")
+            return
+        load: Callable[[], Merge | None] = partial(self._load_merge, effect)
+        if isinstance(effect, Adopt) and effect.participant is not None and not self._prefetched:
+            load = cached = _CachedMerge(load)
+            self._prefetched.add(cached)
+            p.driver.start(self._prefetch(cached), name="decode")
+        self.mailbox.post(CatchUpOrder(effect.fragment, theta, [(effect.version, load)]))
+
+    async def _prefetch(self, merge: _CachedMerge) -> None:
+        await self._p.worker.call(merge)
+
+    async def _adopt_in_lockstep(self, effect: Adopt | Reset, theta: Tensor) -> None:
+        merge = await self._p.worker.call(self._load_merge, effect)
+        target = effect.fragment, effect.version, theta
+        self.mailbox.post(ResetOrder(*target) if merge is None else AdoptOrder(*target, *merge))
+
+    def _load_merge(self, effect: Adopt | Reset) -> Merge | None:
+        """For any thread. None if the fragment must be reset."""
+        if isinstance(effect, Reset):
+            return None
+        if effect.participant is None:
+            return None, effect.rbar
+        try:
+            return self._decode(effect.participant, effect.fragment), effect.rbar
+        except BlobError as exc:
+            # What was merged can't be subtracted, so nothing may be carried: the work counts once, in the merge.
+            self._p.log.note("adopt", f"own contribution is gone, carrying nothing: {exc}", level="warning")
+            return None
+
+    def _decode(self, blob: BlobRef, fragment: FragmentId) -> Tensor:
+        layout = self._p.outer.layout
+        return codec.decode(
+            self._p.store.get(blob),
+            num_elements=layout.num_elements[fragment],
+            layout_digest=layout.digest,
+            fragment=fragment,
+        )
+
+    def _run_finished(self, effect: RunFinished) -> None:
+        async def finish() -> None:
+            await self._p.worker.call(lambda: None)  # after the adoptions before it
+            self.mailbox.finish(effect.reason)
+            self.finished.set()
+            self.started.set()
+
+        self._p.driver.start(finish(), name="finish")
+
+    def _refuse(self, effect: RefusedForGood) -> None:
+        self.refused = RefusedError(effect.reason)
+        self.mailbox.fail(self.refused)
+        self.started.set()
+
+    # ---- reports
+
+    def receive(self, report: Report) -> None:
+        """From the training thread, in order."""
+        p = self._p
+        event = report.event
+        if isinstance(event, Saved):
+            self._saves[event.save] = report
+        p.driver.feed(event)
+        if isinstance(event, SampleTaken) and report.delta is not None:
+            spec = p.driver.core.codec_for(event.fragment)
+            p.driver.start(self._encode(event, report.delta, spec), name="encode")
+        self.mailbox.set_progress(p.driver.core.ledger.progress)
+
+    async def _encode(self, event: SampleTaken, delta: Tensor, spec: CodecSpec) -> None:
+        p, layout = self._p, self._p.outer.layout
+
+        def encode() -> tuple[BlobRef, float]:
+            frame = codec.encode(delta, spec, layout_digest=layout.digest, fragment=event.fragment)
+            blob = p.store.put(frame)
+            return blob, l2_norm(delta)
+
+        backoff = Backoff()
+        while True:
+            try:
+                blob, norm = await p.worker.call(encode)
+                break
+            except BlobError as exc:
+                p.log.note("contribution", f"can't be kept, trying again: {exc}", level="warning")
+                await backoff.wait()
+            except NonFiniteFrame as exc:
+                raise ModelError(
+                    f"this learner's model diverged: fragment {event.fragment} has values that are NaN or infinite "
+                    f"after step {event.step}, so it can't be merged. Lower the learning rate; to begin again from the "
+                    f"run's state, remove {p.checkpoints}"
+                ) from exc
+        self._untried.add(blob)
+        p.driver.feed(DeltaEncoded(event.fragment, event.round, blob, norm))
+
+    async def _upload(self, effect: Upload) -> None:
+        """Until the collector has it or refuses it. A refusal that a broken connection explains is no refusal: the
+        syncer may not have heard the announcement."""
+        p, blob = self._p, effect.blob
+        backoff = Backoff()
+        while True:
+            connection = p.connection()
+            is_new = blob in self._untried
+            self._untried.discard(blob)
+            try:
+                rate = await p.donor.upload(
+                    blob, effect.collect_at, is_new=is_new, on_sent=lambda: p.driver.feed(UploadSent(blob))
+                )
+            except TransferRefused as exc:
+                if connection == p.connection() != 0 or not p.store.has(blob):
+                    p.driver.feed(UploadFailed(blob, str(exc)))
+                    return
+            except TransferError as exc:
+                self._say_not_handed_in(str(exc))
+            else:
+                self._not_handed_in = ""
+                p.log.forget("upload")
+                p.driver.feed(UploadDone(blob, rate))
+                return
+            await backoff.wait()
+
+    def _say_not_handed_in(self, why: str) -> None:
+        """Once for a reason, though each contribution has a digest and a size of its own."""
+        reason = _OF_ONE_BLOB.sub("", why)
+        is_known = self._p.connection() == 0  # that the syncer is lost was said, and is why
+        if is_known or reason != self._not_handed_in:
+            text = f"a contribution could not be handed in, trying again: {why}"
+            self._p.log.note("upload", text, level="debug" if is_known else "warning")
+        if not is_known:
+            self._not_handed_in = reason
+
+    # ---- checkpoints
+
+    async def _persist(self, effect: PersistAccounts) -> None:
+        report = self._saves.pop(effect.save)
+        assert report.finish_save is not None
+        books = {"peer": self._p.driver.core.peer} | to_json(effect)
+        accounts_json = json.dumps(books, separators=(",", ":"))
+        try:
+            await asyncio.to_thread(report.finish_save, accounts_json)
+        except RunDirError as exc:
+            self._p.log.note("save", f"no checkpoint now, the one before stays: {exc}", level="warning")
+            async with self._saved:
+                self._not_saved = effect.save, str(exc)
+                self._saved.notify_all()
+            return
+        finally:
+            self.mailbox.save_ended()
+        self._num_saved += 1
+        self._p.driver.feed(SnapshotKept(effect.resume_at.seq))
+        while self._forgotten and self._forgotten[0][0] + KEPT < self._num_saved:
+            self._p.store.delete(self._forgotten.popleft()[1])
+        async with self._saved:
+            self._newest_saved = max(self._newest_saved, effect.save)
+            self._saved.notify_all()
+
+    async def wait_saved(self, save: int) -> None:
+        """Until checkpoint `save` or a later one is on disk. Raises RunDirError if the disk does not take it."""
+        async with self._saved:
+            await self._saved.wait_for(lambda: max(self._newest_saved, self._not_saved[0]) >= save)
+        if self._newest_saved < save:
+            raise RunDirError(self._not_saved[1])
+
+    def _forget(self, effect: ForgetBlob) -> None:
+        self._untried.discard(effect.blob)
+        self._forgotten.append((self._num_saved, effect.blob))
+
+
+def blobs_to_keep(digests: set[Digest], accounts: PersistAccounts | None) -> set[Digest]:
+    """What a learner's blob store must keep at start: known updates, and contributions without a decision."""
+    undecided = [] if accounts is None else [each.undecided for each in accounts.accounts if each.undecided is not None]
+    return digests | {each.contribution.blob.digest for each in undecided}

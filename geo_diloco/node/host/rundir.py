@@ -1,0 +1,361 @@
+"""A peer's folder: what lies where, and that only one process at a time has it.
+
+A founder's folder is the run; a learner's is one of several slots, so that four learners on one machine are four
+peers with four identities. The lock is the kernel's: it is gone with its process, however that ends.
+
+That no other process on this machine is the same peer, from a copy of its folder.
+
+A folder's lock tells nothing of its copies, and two processes with one key are one peer to everybody else: each would
+vote and sign with what it alone knows, and a founder that is its own only elector would found two futures of its run.
+So whoever goes on the air says so on this machine, under its peer id, by a name that the kernel gives to one process
+only and takes back when that ends. Where there are no such names (they are Linux's, one space for each network
+namespace), and on other machines, a double is noticed by what it says to others (`runtime/README.md`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import json
+import os
+import socket
+import struct
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from geo_diloco.config import default_root, manifest_from_bytes
+from geo_diloco.errors import ManifestError, RemoteProtocolError, RunDirError
+from geo_diloco.manifest import PeerId, RunId, RunManifest, run_id_from_bytes
+from geo_diloco.protocol.messages import Snapshot
+from geo_diloco.runtime.storage.disk import remove_drafts
+from geo_diloco.runtime.wire.signed import Signed, open_snapshot
+
+_ASK_S = 1.0
+_CREDENTIALS = struct.Struct("3i")
+"""Process, user and group."""
+
+_taken: set[socket.socket] = set()
+
+
+class Presence:
+    """This process is that peer, until `end` or its own end."""
+
+    def __init__(self, peer: PeerId, root: Path) -> None:
+        """Raises RunDirError if another process of this user is that peer already; `root` is our folder."""
+        self._name: socket.socket | None = None
+        if sys.platform != "linux":
+            return
+        name = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            name.bind(f"\0geo-diloco {peer}")
+            name.listen(1)
+        except OSError as exc:
+            name.close()
+            if exc.errno == errno.EADDRINUSE:
+                _refuse_double(peer, root)
+            return
+        _taken.add(name)
+        self._name = name
+
+    def end(self) -> None:
+        """May be called again."""
+        if self._name is not None:
+            _taken.discard(self._name)
+            self._name.close()
+            self._name = None
+
+
+def _refuse_double(peer: PeerId, root: Path) -> None:
+    """A name that another user's process took proves nothing: anybody here can take any."""
+    process, user = _holder_of(peer)
+    if user not in (-1, os.getuid()):
+        return
+    who = f"process {process}" if process > 0 else "another process"
+    raise RunDirError(
+        f"run directory {root} and the folder of {who} are copies of each other, and that one is in the run with their "
+        "identity; end it first, or give this peer a folder of its own"
+    )
+
+
+def _holder_of(peer: PeerId) -> tuple[int, int]:
+    """Process and user of who has the name; -1 if they can't be told."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as asking:
+        asking.settimeout(_ASK_S)
+        asking.connect(f"\0geo-diloco {peer}")
+        process, user, _ = _CREDENTIALS.unpack(
+            asking.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        )
+        return process, user
+    return -1, -1
+
+
+def _let_go_in_fork() -> None:
+    """A data loader's process, say, may outlive us and is not this peer."""
+    for name in _taken:
+        name.close()
+    _taken.clear()
+
+
+os.register_at_fork(after_in_child=_let_go_in_fork)
+
+
+SLOTS_MAX = 256
+
+
+@dataclass
+class RunDir:
+    """A folder that this process holds. `release` lets go of it."""
+
+    root: Path
+    _lock_fd: int = field(default=-1, repr=False)
+    _presence: Presence | None = field(default=None, repr=False)
+
+    @property
+    def manifest(self) -> Path:
+        return self.root / "manifest.json"
+
+    @property
+    def key(self) -> Path:
+        return self.root / "key.pem"
+
+    @property
+    def identity_key(self) -> Path:
+        """Of a peer that did not found the run."""
+        return self.root / "identity.key"
+
+    @property
+    def chain(self) -> Path:
+        return self.root / "chain.jsonl"
+
+    @property
+    def blobs(self) -> Path:
+        return self.root / "blobs"
+
+    @property
+    def assets(self) -> Path:
+        """The files that the manifest lists by digest, under their names."""
+        return self.root / "assets"
+
+    @property
+    def cache(self) -> Path:
+        """Downloaded and tokenised data, which can be deleted while the peer is stopped."""
+        return self.root / "cache"
+
+    @property
+    def state(self) -> Path:
+        return self.root / "state"
+
+    @property
+    def joined(self) -> Path:
+        """The snapshot this peer joined with, as signed; its blobs are kept, so that a replay has a beginning."""
+        return self.root / "joined.json"
+
+    @property
+    def joining(self) -> Path:
+        """The snapshot that this peer is fetching, as signed; gone once it has joined."""
+        return self.root / "joining.json"
+
+    @property
+    def checkpoint(self) -> Path:
+        return self.root / "checkpoint"
+
+    @property
+    def tape(self) -> Path:
+        return self.root / "tape.jsonl"
+
+    @property
+    def log(self) -> Path:
+        return self.root / "log.jsonl"
+
+    @property
+    def layout(self) -> Path:
+        return self.root / "layout.json"
+
+    @property
+    def token(self) -> Path:
+        return self.root / "token"
+
+    @property
+    def invite(self) -> Path:
+        return self.root / "invite.txt"
+
+    @property
+    def ports(self) -> Path:
+        """Where this peer listened last."""
+        return self.root / "ports.json"
+
+    @property
+    def addresses(self) -> Path:
+        """What was said about addresses when the run was founded, for the next start."""
+        return self.root / "addresses.json"
+
+    @property
+    def contacts(self) -> Path:
+        """Where other peers could be reached lately."""
+        return self.root / "contacts.json"
+
+    @property
+    def quota(self) -> Path:
+        """Bulk of today."""
+        return self.root / "quota.json"
+
+    @property
+    def summary(self) -> Path:
+        return self.root / "summary.json"
+
+    @property
+    def vote(self) -> Path:
+        """What this disk has voted, which must never be forgotten, nor be in any copy of the folder."""
+        return self.root / "vote.json"
+
+    @property
+    def directory(self) -> Path:
+        """p2pd's own files."""
+        return self.root / "dht"
+
+    def check_kinds(self) -> None:
+        """What belongs here is a file, or a folder of files, or missing: who reads from a pipe waits for ever. Raises
+        RunDirError."""
+        folders = (self.blobs, self.assets, self.cache, self.state, self.checkpoint, self.directory)
+        ours = [getattr(self, name) for name, each in vars(RunDir).items() if isinstance(each, property)]
+        for path in ours:
+            if path.exists() and not (path.is_dir() if path in folders else path.is_file()):
+                wanted = "folder" if path in folders else "file"
+                raise RunDirError(f"{path} is no {wanted}; put back the one that belongs there, or move this away")
+        within = (Path(at, name) for folder in folders for at, _, names in os.walk(folder) for name in names)
+        for path in within:
+            if path.exists() and not path.is_file():
+                raise RunDirError(f"{path} is neither a file nor a folder; move it away")
+
+    def num_bytes(self) -> int:
+        """What this peer's own files take on the disk, as far as that can be read. May take long."""
+        parts = (self.chain, self.tape, self.log, self.blobs, self.assets, self.cache, self.state, self.checkpoint)
+        return sum(_num_bytes(part) for part in parts)
+
+    def appear_as(self, peer: PeerId) -> None:
+        """Before it goes on the air: this process, and no other one here, is that peer until `release`. Raises
+        RunDirError if another is it, which has a copy of this folder, or the original."""
+        if self._presence is None:
+            self._presence = Presence(peer, self.root)
+
+    def release(self) -> None:
+        if self._presence is not None:
+            self._presence.end()
+            self._presence = None
+        if self._lock_fd >= 0:
+            os.close(self._lock_fd)
+            self._lock_fd = -1
+
+
+def read_manifest(run_dir: RunDir) -> RunManifest:
+    """The manifest of a run directory. Raises RunDirError if there is none."""
+    run_dir.check_kinds()
+    try:
+        return manifest_from_bytes(run_dir.manifest.read_bytes())
+    except OSError as exc:
+        raise RunDirError(f"{run_dir.root} is not a run directory: no manifest.json") from exc
+    except ManifestError as exc:
+        hint = "every peer of the run has the same file, should this one be damaged"
+        raise RunDirError(f"{run_dir.manifest}: {exc} ({hint})") from exc
+
+
+def _num_bytes(path: Path) -> int:
+    try:
+        if not path.is_dir():
+            return path.stat().st_size
+        return sum(_num_bytes(each) for each in path.iterdir())
+    except OSError:  # gone meanwhile, or never there
+        return 0
+
+
+def joined_snapshot(run_dir: RunDir) -> Snapshot | None:
+    """What this peer joined with; it was checked then."""
+    try:
+        return open_snapshot(Signed.from_line(run_dir.joined.read_bytes()))
+    except (OSError, RemoteProtocolError):
+        return None
+
+
+def disk_failure(root: Path, failure: OSError) -> RunDirError:
+    """What the operating system said about a peer's folder, for the person whose folder it is."""
+    reason = failure.strerror or str(failure) or type(failure).__name__
+    where = f" ({failure.filename})" if failure.filename and str(failure.filename) != str(root) else ""
+    is_full = failure.errno in (errno.ENOSPC, errno.EDQUOT)
+    hint = "free some space and go on" if is_full else "see that it can be written"
+    return RunDirError(f"run directory {root}: {reason.lower()}{where}; {hint}, or give another --run-dir")
+
+
+@contextlib.contextmanager
+def disk_failures(root: Path) -> Iterator[None]:
+    """OSError becomes RunDirError, except what is a network's."""
+    try:
+        yield
+    except (TimeoutError, ConnectionError):
+        raise
+    except OSError as exc:
+        raise disk_failure(root, exc) from exc
+
+
+def hold(root: Path) -> RunDir:
+    """Create the folder if need be and hold it. Raises RunDirError if another process does, or it can't be written."""
+    try:
+        root.mkdir(parents=True, exist_ok=True)
+        RunDir(root).check_kinds()
+        handle = os.open(root / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    except OSError as exc:
+        raise RunDirError(f"run directory {root}: {exc.strerror or exc}; give a folder you can write to") from exc
+    try:
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as exc:
+        os.close(handle)
+        if exc.errno not in (errno.EWOULDBLOCK, errno.EACCES):
+            reason = exc.strerror or str(exc)
+            raise RunDirError(f"run directory {root} can't be locked: {reason}; give a folder on another disk") from exc
+        raise RunDirError(f"run directory {root} is in use by another process; wait for its end, or end it") from exc
+    run_dir = RunDir(root, handle)
+    for folder in (root, run_dir.state):
+        with contextlib.suppress(OSError):
+            remove_drafts(folder)
+    return run_dir
+
+
+def check_is_members(folder: RunDir, run: RunId) -> None:
+    """Nothing of another peer's may be written over: what a founder's folder holds is the run itself."""
+    folder.check_kinds()
+    if folder.key.exists():
+        raise RunDirError(f"{folder.root} is a founder's folder; give this peer one of its own")
+    try:
+        manifest = folder.manifest.read_bytes()
+        json.loads(manifest)
+    except FileNotFoundError:
+        return
+    except OSError as exc:
+        raise disk_failure(folder.root, exc) from exc
+    except (ValueError, RecursionError):
+        return  # torn or overwritten: it comes anew with the run
+    held = run_id_from_bytes(manifest)
+    if held != run:
+        raise RunDirError(
+            f"{folder.root} holds run {held[:12]}, the invite is for {run[:12]}; give another --run-dir (if it is the "
+            f"invite's run after all, {folder.manifest.name} there is damaged: remove that file)"
+        )
+
+
+def hold_slot(run: RunId, run_dir: Path | None) -> RunDir:
+    """A learner's or follower's folder: the one asked for, or the run's first free slot among this user's state.
+
+    Raises RunDirError if it is in use, or is the folder of a founder or of another run.
+    """
+    if run_dir is not None:
+        check_is_members(RunDir(run_dir), run)
+        return hold(run_dir)
+    for number in range(1, SLOTS_MAX + 1):
+        try:
+            return hold(default_root(run) / f"peer-{number}")
+        except RunDirError:
+            if number == SLOTS_MAX:
+                raise
+    raise AssertionError("unreachable")

@@ -1,0 +1,1 @@
+"""Running nodes: a state machine connected to its handlers."""

@@ -1,0 +1,288 @@
+"""What a reachable peer answers those who dial it: its side of the HTTP server.
+
+The port is bound before the chain is read, because the core's first words name it. Until `begin` there is nothing to
+give, and whoever wants a connection is sent away.
+
+What the run's owner may order of a peer that others can reach: to hand over, to amend, to reform.
+
+The HTTP door has checked who orders; here it is decided whether this peer can do it, and the owner reads the answer.
+
+The proof of who serves (`runtime/wire/proof.py`), kept in memory as the chain grows: whoever joins asks for it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ConfigError, RefusedError, TransferError
+from geo_diloco.manifest import Digest, PeerId, Seq
+from geo_diloco.node.handlers.syncer import Serving
+from geo_diloco.node.host.settings import http_address
+from geo_diloco.node.roles.base import Station, directory_status
+from geo_diloco.node.roles.snapshots import SnapshotKeeper
+from geo_diloco.node.startup.contacts import ContactBook
+from geo_diloco.node.startup.found import NodeParts
+from geo_diloco.observability import Counters, EventLog, status_json
+from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
+from geo_diloco.protocol.messages import BlobRef, Envelope, Record, Reform
+from geo_diloco.protocol.peer import Peer
+from geo_diloco.runtime.discovery.contacts import Contacts
+from geo_diloco.runtime.discovery.dht import Directory
+from geo_diloco.runtime.driver import LagProbe
+from geo_diloco.runtime.net.control import ControlLink
+from geo_diloco.runtime.server.app import HttpServer
+from geo_diloco.runtime.storage.chain import ChainCopy
+from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.wire.identity import proof_is_valid
+from geo_diloco.runtime.wire.proof import is_of_proof
+from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
+
+
+class Obedience:
+    def __init__(self, station: Station, chain: ChainCopy, log: EventLog, *, owner: PeerId) -> None:
+        self._station = station
+        self._chain = chain
+        self._log = log
+        self._owner = owner
+
+    def obey(self, order: Order) -> str:
+        """What becomes of it. Raises RefusedError, TransferError."""
+        if order.wish == "reform":
+            return self._reform(Signed.from_line(order.signed))
+        if not self._station.core.serves:
+            raise TransferError("this peer is not the syncer now")
+        if order.wish == "amend":
+            return self._amend(order.signed)
+        self._log.note("handover", "its owner wants this peer to hand over")
+        self._station.driver.feed(HandoverAsked(order.to))
+        return "handing over"
+
+    def _reform(self, signed: Signed) -> str:
+        entry = self._chain.verify(signed)
+        if not isinstance(entry, Reform) or signed.signer != self._owner:
+            raise RefusedError("not a reform that the run's owner signed")
+        self._log.note("reform", f"the run's owner goes on with other electors: reform {entry.lineage}")
+        self._station.following.take_entry(signed)
+        if not self._station.core.election.knows(signed.digest):
+            raise RefusedError(f"reform {entry.lineage} can't be taken in here: see this peer's log")
+        return f"reform {entry.lineage} is taken in"
+
+    def _amend(self, signed: str) -> str:
+        asked = AmendmentAsked(*open_amendment(signed), signed)
+        core, number = self._station.core, asked.order.number
+        if any(each.order == signed for each in core.ledger.amended):
+            return f"amendment {number} is in force"
+        if why_not := core.why_not_amend(asked):
+            raise RefusedError(f"amendment {number} is refused: {why_not}")
+        self._log.note("amend", f"the run's owner wants amendment {number}")
+        self._station.driver.feed(asked)
+        return f"amendment {number} is being appended"
+
+
+class ProofShelf:
+    """Of the chain that counts, as far as it is durable. A reform counts before anything on top of it is durable: the
+    owner who reforms once more asks for a proof of it."""
+
+    def __init__(self, core: Peer, chain: ChainCopy) -> None:
+        self._core = core
+        self._chain = chain
+        self._entries: list[Signed] = []
+        self._seq = Seq(-1)
+        self._last: Digest | None = None
+        """The entry there."""
+
+    def entries(self, first: int, limit: int) -> list[Signed]:
+        self.collect()
+        return self._entries[first : first + limit]
+
+    def collect(self) -> None:
+        """What is durable by now; done as a rule while it is in memory, not when somebody asks."""
+        ledger, chain = self._core.ledger, self._chain
+        if self._last != self._core.election.digest_at(self._seq):  # a reform has left some of it behind
+            self._entries, self._seq, self._last = [], Seq(-1), None
+        while self._seq < ledger.seq:
+            digest = self._core.election.digest_at(Seq(self._seq + 1))
+            entry = None if digest is None else chain.entry(digest)
+            signed = None if digest is None else chain.signed(digest)
+            if entry is None or signed is None:
+                break
+            self._seq, self._last = Seq(self._seq + 1), digest
+            if is_of_proof(entry):
+                self._entries.append(signed)
+
+
+@dataclass(frozen=True, kw_only=True)
+class OnAir:
+    """Whom the answers come from."""
+
+    station: Station
+    serving: Serving
+    keeper: SnapshotKeeper
+    proof: ProofShelf
+    obedience: Obedience
+    directory: Directory
+
+
+class Answering:
+    """An `http.ServerPort`, and the server that asks it. Belongs to the node thread's loop."""
+
+    def __init__(self, parts: NodeParts, config: PeerConfig, bulk: Bulk, book: ContactBook) -> None:
+        self.run = parts.run
+        self.manifest = parts.manifest.canonical_bytes()
+        self.layout = parts.layout.to_json().encode()
+        self.address = ""
+        """Where others dial; known once it listens."""
+        self.counters = Counters()
+        self.lag = LagProbe()
+        self.disk_bytes = 0
+        self.late_heldout: list[tuple[Seq, float]] = []
+        """Losses measured after the chain ended."""
+        self._p = parts
+        self._config = config
+        self._bulk = bulk
+        self._book = book
+        self._heldout_at: dict[int, float] = {}
+        self._server = HttpServer(self, parts.identity, parts.store, lanes=bulk.lanes, assets=parts.assets.blobs)
+        self._on_air: OnAir | None = None
+
+    async def listen(self, port: int) -> int:
+        """At the port asked for; one of an earlier process may be taken by now, then any. Returns which."""
+        host = self._config.host
+        try:
+            bound = await self._server.start(host, port)
+        except ConfigError:
+            if self._config.port:
+                raise
+            bound = await self._server.start(host, 0)
+        self.address = http_address(self._config, bound)
+        return bound
+
+    def begin(self, on_air: OnAir) -> None:
+        self._on_air = on_air
+
+    @property
+    def has_begun(self) -> bool:
+        return self._on_air is not None
+
+    async def stop(self) -> None:
+        await self._server.stop()
+
+    def sealed(self, entry: object) -> None:
+        """By this peer as syncer."""
+        if isinstance(entry, Record):
+            self._heldout_at[entry.measured_seq] = self.counters.uptime_s
+
+    # ---- the chain
+
+    def signed_entries(self, from_seq: int, limit: int) -> list[Signed]:
+        """Of the chain that counts, as far as it is on this disk; the newest ones may not be durable yet."""
+        found: list[Signed] = []
+        if self._on_air is None:
+            return found
+        election = self._on_air.station.core.election
+        for seq in range(from_seq, from_seq + limit):
+            digest = election.digest_at(Seq(seq))
+            signed = None if digest is None else self._p.chain.signed(digest)
+            if signed is None:
+                break
+            found.append(signed)
+        return found
+
+    def proof(self, first: int, limit: int) -> list[Signed]:
+        return [] if self._on_air is None else self._on_air.proof.entries(first, limit)
+
+    async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None:
+        return None if self._on_air is None else await self._on_air.keeper.newest()
+
+    # ---- this peer
+
+    def status(self) -> dict[str, Any]:
+        p, served, asked = self._p, self._server.counters, self._bulk.counters
+        self.counters.bytes_in = served.bulk_in + served.control_in + asked.bulk_in + asked.control_in
+        self.counters.bytes_out = served.bulk_out + served.control_out + asked.bulk_out + asked.control_out
+        if self._on_air is None:
+            return {"run": p.run, "name": p.manifest.name, "peer": p.identity.peer_id}
+        station = self._on_air.station
+        now = station.driver.now()
+        status = station.core.status(now)
+        status = replace(status, heldout=(*status.heldout, *self.late_heldout))
+        if why := p.store.why_full():
+            waiting = tuple(replace(each, reason=f"{why}; {each.reason}", due_ms=None) for each in status.waiting)
+            status = replace(status, waiting=waiting)
+        lease_until = station.core.election.lease_until(now)
+        core_status = status_json(
+            status,
+            self.counters,
+            run=p.run,
+            name=p.manifest.name,
+            peer=p.identity.peer_id,
+            heldout_at=self._heldout_at,
+            disk_bytes=self.disk_bytes,
+            lease_ms=None if lease_until is None else lease_until - now,
+        )
+        return (
+            core_status
+            | directory_status(self._on_air.directory)
+            | self._bulk.lanes.status()
+            | {"mirror": self.why_no_mirror() or None, "loop": self.lag.status()}
+        )
+
+    def contacts(self) -> Contacts:
+        if self._on_air is None:
+            return Contacts((self.address,) if self.address else ()).before(self._book.known)
+        whereabouts = self._on_air.station.whereabouts
+        return whereabouts.own_contacts().before(Contacts(whereabouts.named())).before(self._book.known)
+
+    @property
+    def owner(self) -> PeerId:
+        return self._p.manifest.founder
+
+    def order(self, order: Order) -> str:
+        if self._on_air is None:
+            raise TransferError("this peer has not begun yet")
+        return self._on_air.obedience.obey(order)
+
+    # ---- blobs
+
+    def accepts(self, digest: Digest) -> BlobRef | None:
+        if self._on_air is None:
+            return None
+        return self._on_air.serving.accepts(digest) or self._on_air.station.following.accepts(digest)
+
+    def must_last(self, digest: Digest) -> bool:
+        return self._on_air is None or self._on_air.station.following.accepts(digest) is not None
+
+    def blob_arrived(self, ref: BlobRef) -> None:
+        if self._on_air is not None:
+            self._on_air.serving.blob_arrived(ref)
+            self._on_air.station.following.blob_arrived(ref)
+
+    def why_no_mirror(self) -> str:
+        if self._on_air is not None and self._on_air.station.core.serves:
+            return ""  # whoever is syncer is where updates come from
+        return self._bulk.lanes.quota.why_used_up() if self._config.mirror else "its owner doesn't want it to"
+
+    # ---- connections
+
+    def verify_token(self, proof: str, nonce: str, peer: PeerId) -> bool:
+        return not self._p.token or proof_is_valid(proof, self._p.token, nonce=nonce, peer=peer)
+
+    def opened(self, link: ControlLink, envelope: Envelope) -> None:
+        if self._on_air is None:
+            link.close("this peer has not begun yet")
+            return
+        self._on_air.station.links.opened(link, envelope)
+
+    def received(self, link: ControlLink, item: Envelope | Signed) -> None:
+        if self._on_air is not None:
+            self._on_air.station.links.received(link, item)
+
+    def closed(self, link: ControlLink, reason: str) -> None:
+        if self._on_air is not None:
+            self._on_air.station.links.closed(link, reason)
+
+    @property
+    def num_connected(self) -> int:
+        return 0 if self._on_air is None else self._on_air.station.links.num_peers

@@ -1,0 +1,146 @@
+"""Snapshots of a peer that others can reach: one on disk every so many commits, and one for whoever asks.
+
+Facts and tensors must be of one moment (`runtime/storage/snapshots.py`), and only moments that are durable count: a syncer's
+state runs ahead of that. So one is made when the outer state stands somewhere exactly, and waits until the chain has
+got there, or until it is clear that it never will.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+from geo_diloco.errors import BlobError
+from geo_diloco.node.host.memory import release_free_memory
+from geo_diloco.observability import EventLog
+from geo_diloco.protocol.events import SnapshotKept
+from geo_diloco.protocol.messages import Snapshot
+from geo_diloco.runtime.driver import Driver, Worker
+from geo_diloco.runtime.storage.snapshots import Kept, SnapshotShelf, Standing, standing_of
+from geo_diloco.runtime.wire.signed import Signed
+
+AGE_S_MAX = 5.0
+"""One is made for whoever asks, but not more often: each puts all that changed on the disk."""
+ASKED_S = 10.0
+"""How long whoever asks for one waits for a durable moment."""
+RETRY_S = 10.0
+REST_FACTOR = 4
+"""A snapshot that took over a second is followed by a pause of this many times the excess, to spare the disk."""
+
+
+class SnapshotKeeper:
+    """For the event loop's thread."""
+
+    def __init__(self, driver: Driver, worker: Worker, shelf: SnapshotShelf, *, log: EventLog) -> None:
+        self._driver = driver
+        self._worker = worker
+        self._shelf = shelf
+        self._log = log
+        self._making = asyncio.Lock()
+        self._refreshed: asyncio.Event | None = None
+        """Of the snapshot being made on request. All who ask share it, and it outlives their requests."""
+        self._rest_s = 0.0
+
+    async def run(self) -> None:
+        """One on disk every so many commits; a full disk leaves it out and the one before stays."""
+        while True:
+            await self._driver.wait_until(lambda: self._is_due() and self._standing() is not None)
+            try:
+                pause_s = self._rest_s if await self.save() else RETRY_S
+            except (BlobError, OSError) as exc:
+                self._log.note("snapshot", f"none is saved, the one before stays: {exc}", level="warning")
+                pause_s = RETRY_S
+            await asyncio.sleep(pause_s)
+
+    async def save(self) -> bool:
+        """Write a snapshot if one is due. False if it never became durable. Raises BlobError or OSError."""
+        async with self._making:
+            if self._is_due():
+                kept = await self._make()
+                if kept is None:
+                    return False
+                await self._worker.call_writer(self._shelf.write, kept)
+                self._driver.feed(SnapshotKept(kept.snapshot.seq))
+        await self._worker.call_writer(release_free_memory)
+        return True
+
+    async def newest(self) -> Signed | None:
+        """Of a durable moment of this term, as new as can be had in time; None if there is none."""
+        if self._young() is None:
+            if self._refreshed is None:
+                self._refreshed = asyncio.Event()
+                self._driver.start(self._refresh(self._refreshed), name="snapshot")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ASKED_S):
+                    await self._refreshed.wait()
+        ledger = self._driver.core.ledger
+        term = (ledger.before_the_end or ledger).term
+        kept = self._shelf.hand_out(lambda snapshot: snapshot.term == term and self._is_durable(snapshot))
+        return None if kept is None else kept.signed
+
+    async def _refresh(self, done: asyncio.Event) -> None:
+        try:
+            async with self._making:
+                if self._young() is None:
+                    await self._make()
+        except (BlobError, OSError) as exc:
+            self._log.note("snapshot", f"none for who asks: {exc}", level="warning")
+        finally:
+            self._refreshed = None
+            done.set()
+
+    async def save_last(self) -> None:
+        """On leaving, if there is a moment to be saved; else the next start folds in a little more."""
+        standing = self._standing()
+        if standing is None or self._driver.core.ledger.seq < standing.seq:
+            return
+        try:
+            kept = await self._store(standing)
+            await self._worker.call_writer(self._shelf.write, kept)
+        except (BlobError, OSError) as exc:
+            self._log.note("leave", f"no last snapshot, the next start redoes more: {exc}", level="warning")
+
+    def _standing(self) -> Standing | None:
+        """Where the outer state stands exactly, if it does."""
+        core = self._driver.core
+        ledger = core.state_ledger()
+        return None if ledger is None else standing_of(ledger, core.election.digest_at)
+
+    def _is_due(self) -> bool:
+        ledger = self._driver.core.ledger
+        return ledger.opened is not None and self._shelf.is_due(ledger.num_commits)
+
+    def _young(self) -> Kept | None:
+        standing = self._standing()
+        young = None if standing is None else self._shelf.young(standing, age_s_max=AGE_S_MAX + self._rest_s)
+        return young if young is not None and self._is_durable(young.snapshot) else None
+
+    async def _make(self) -> Kept | None:
+        """None if its moment came to be of a chain that does not count."""
+        while (standing := self._standing()) is None:
+            await self._driver.wait_until(lambda: self._standing() is not None)
+        kept = await self._store(standing)
+        await self._driver.wait_until(lambda: self._is_durable(kept.snapshot) or not self._may_become_durable(standing))
+        if self._is_durable(kept.snapshot):
+            return kept
+        await self._worker.call_writer(self._shelf.drop, kept)
+        return None
+
+    async def _store(self, standing: Standing) -> Kept:
+        capture = await self._worker.call(self._shelf.capture, standing)
+        began = time.monotonic()
+        try:
+            kept = await self._worker.call_writer(self._shelf.store, capture)
+        finally:
+            capture.is_cancelled = True  # stops the writer if this task is cancelled
+        self._rest_s = REST_FACTOR * max(0.0, time.monotonic() - began - 1.0)
+        return kept
+
+    def _is_durable(self, snapshot: Snapshot) -> bool:
+        core = self._driver.core
+        return core.ledger.seq >= snapshot.seq and core.election.digest_at(snapshot.seq) == snapshot.head_digest
+
+    def _may_become_durable(self, standing: Standing) -> bool:
+        election = self._driver.core.election
+        return election.role == "syncer" and election.digest_at(standing.seq) == standing.head_digest

@@ -1,0 +1,387 @@
+"""Founding a run, or taking one up again from its folder: everything before the first event.
+
+A new run's manifest gets the founder's key and a nonce, which make its id. What resumes stands at the newest snapshot
+on disk, and the core has the updates after it folded in once they are durable again; if no snapshot can be used,
+Theta_0 is built again from the manifest's seed.
+
+What a person is told once a run can be joined, the invite above all, which is also kept in the run's folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from torch import Tensor, nn
+
+from geo_diloco.config import PeerConfig, changed_manifest, default_root, load_manifest, manifest_from_bytes
+from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
+from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, RunId, RunManifest, Version
+from geo_diloco.node.handlers.elector import read_vote_record
+from geo_diloco.node.host.resources import check_resources
+from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
+from geo_diloco.node.startup.consent import record_founder
+from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus
+from geo_diloco.node.startup.data import PeerData
+from geo_diloco.numerics.fragments import Layout, fragment_digest, gather, layout_from_module, named_trainable
+from geo_diloco.observability import EventLog, stderr_log
+from geo_diloco.protocol.ballots import NO_RANK, Opened
+from geo_diloco.protocol.events import SnapshotLoaded
+from geo_diloco.protocol.messages import Found, FragmentHead
+from geo_diloco.runtime.outer_state import OuterState
+from geo_diloco.runtime.storage.assets import AssetStore
+from geo_diloco.runtime.storage.chain import ChainCopy
+from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.snapshots import SnapshotShelf, load_snapshot, loaded_from
+from geo_diloco.runtime.storage.store import BlobStore, ChainStore
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.signed import Signed
+from geo_diloco.training.models.builder import build_model, run_layout
+from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
+
+_REPAIR = "restore a backup of this folder, but for its vote.json"
+_OR_ASK_OTHERS = "or move that file away, if another peer can serve the run and bring it"
+
+
+@dataclass
+class NodeParts:
+    """What the process of a founder or a standby holds before it goes on the air."""
+
+    run_dir: RunDir
+    manifest: RunManifest
+    run: RunId
+    identity: Identity
+    token: str
+    assets: AssetStore
+    heldout: Callable[[], list[Tensor]]
+    """Reads the held-out batches. Blocks, and raises DataError."""
+    layout: Layout
+    outer: OuterState
+    store: BlobStore
+    chain: ChainCopy
+    snapshots: SnapshotShelf
+    log: EventLog
+    snapshot: SnapshotLoaded | None = None
+    """Where `outer` stands; none while the run is not founded."""
+    kept_blobs: frozenset[Digest] = frozenset()
+    """Named neither on the chain nor on the shelf, and to be kept."""
+
+
+def prepare_founder(source: Path | RunManifest, config: PeerConfig, *, quiet: bool = False) -> NodeParts:
+    """Found (from a manifest or its file) or take up (from a run directory). Raises UserError of some kind."""
+    if isinstance(source, Path) and source.is_dir():
+        if config.run_dir is not None and os.path.realpath(config.run_dir) != os.path.realpath(source):
+            raise ConfigError(f"--run-dir {config.run_dir}: {source} is a run's folder already and resumes where it is")
+        return take_up(source, config, quiet=quiet)
+    if isinstance(source, Path):
+        manifest = load_manifest(source)
+    else:  # a script's own: what no file could say nobody could read back, the founder included
+        manifest = changed_manifest(source, {}, source="the manifest given")
+    return _found(manifest, config, quiet=quiet)
+
+
+def take_up(root: Path, config: PeerConfig, *, quiet: bool = False) -> NodeParts:
+    """Hold a founder's folder and restore a state that its chain can go on from. Raises RunDirError if it can't be."""
+    _check_can_resume(RunDir(root))
+    run_dir = hold(root)
+    try:
+        with disk_failures(root):
+            return _take_up(run_dir, config, quiet=quiet)
+    except BaseException:
+        run_dir.release()
+        raise
+
+
+def _check_can_resume(folder: RunDir) -> None:
+    """Before anything is written there."""
+    if not folder.root.is_dir():
+        raise RunDirError(f"{folder.root} is no folder; give the run directory that `geo-diloco start` named")
+    if not folder.manifest.exists():
+        raise RunDirError(f"{folder.root} is not a run directory: no manifest.json")
+    if not folder.key.exists():
+        raise RunDirError(
+            f"{folder.root} has no key.pem: only the founder's folder can be resumed; a standby joins again"
+        )
+
+
+def _found(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> NodeParts:
+    """Prepare everything in the folder. The run's id depends on it, so a default folder gets its name last."""
+    root = config.run_dir or _draft_folder()
+    is_new = not os.path.lexists(root)
+    run_dir = hold(root)
+    try:
+        _check_is_free(run_dir)
+        with disk_failures(root):
+            for stale in (run_dir.manifest, run_dir.layout, run_dir.token, run_dir.tape):  # of a founding that failed
+                stale.unlink(missing_ok=True)
+            manifest, model, layout = _complete_manifest(manifest, run_dir, config)
+            if config.run_dir is None:
+                run_dir.root = root.rename(default_root(manifest.run_id()))
+            if manifest.admission == "token":
+                atomic_write(run_dir.token, secrets.token_urlsafe(24).encode(), mode=0o600)
+            run_dir.appear_as(manifest.founder)
+            parts = _parts(run_dir, manifest, layout, config, quiet=quiet)
+            atomic_write(run_dir.layout, layout.to_json().encode())
+            _start_from_theta_0(parts, model)
+            check_served_corpus(manifest, parts.assets, parts.log)
+            record_founder(parts.run)
+            atomic_write(run_dir.manifest, manifest.canonical_bytes())
+    except BaseException:
+        if is_new:
+            shutil.rmtree(run_dir.root, ignore_errors=True)
+        run_dir.release()
+        raise
+    return parts
+
+
+def _draft_folder() -> Path:
+    """Return a new folder name, and remove the drafts of killed processes: each can hold a copy of a corpus."""
+    draft = default_root(RunId(f".founding-{secrets.token_hex(8)}"))
+    for assets in draft.parent.glob(".founding-*/assets"):
+        with contextlib.suppress(RunDirError):
+            abandoned = hold(assets.parent)
+            shutil.rmtree(abandoned.root, ignore_errors=True)
+            abandoned.release()
+    return draft
+
+
+def _complete_manifest(
+    manifest: RunManifest, run_dir: RunDir, config: PeerConfig
+) -> tuple[RunManifest, nn.Module, Layout]:
+    """Load the model, index the corpus, and write the assets and the founder's key."""
+    store = AssetStore.create(run_dir.assets)
+    with contextlib.closing(stderr_log(run_dir.log, level=config.log_level)) as log:
+        if manifest.model.factory is None:  # its size is known without loading weights
+            resolved = resolve_manifest(manifest)
+            check_resources(resolved, run_layout(resolved), "syncer", config, run_dir.root)
+        manifest, model = prepare_model(manifest, run_dir.assets, lambda text: log.note("model", text, level="warning"))
+        layout = layout_from_module(model, num_fragments=manifest.sync.num_fragments)
+        check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=4 * sum(layout.num_elements))
+        manifest = prepare_corpus(manifest, store, config.data_dir, log)
+    founder = Identity.load_or_create(run_dir.key).peer_id
+    manifest = replace(manifest, assets=store.register(), founder=founder, nonce=secrets.token_hex(16))
+    return manifest_from_bytes(manifest.canonical_bytes()), model, layout  # as every other peer will read it
+
+
+def _check_is_free(run_dir: RunDir) -> None:
+    """No run is here. One whose chain has no entry never was: its founding failed, and may be tried again."""
+    root = run_dir.root
+    if run_dir.identity_key.exists():
+        raise RunDirError(f"{root} is the folder of a peer that joined a run; give the founder one of its own")
+    has_entries = run_dir.chain.exists() and run_dir.chain.stat().st_size > 0
+    if has_entries:
+        raise RunDirError(f"{root} already holds a run; resume it with `geo-diloco start {root}`")
+
+
+def discard_if_never_founded(parts: NodeParts) -> None:
+    """A start that failed before the run's first entry leaves nothing to resume: what can mislead is taken away, and
+    the whole folder where we chose its name."""
+    if parts.chain.num_entries:
+        return
+    parts.run_dir.manifest.unlink(missing_ok=True)
+    shutil.rmtree(default_root(parts.run), ignore_errors=True)
+
+
+def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeParts:
+    manifest = read_manifest(run_dir)
+    run_dir.appear_as(_identity_of(run_dir).peer_id)
+    _check_token(run_dir, manifest)
+    for asset in AssetStore(run_dir.assets).restore(manifest.assets):
+        raise RunDirError(f"{run_dir.assets / asset.name} is missing or damaged; copy it from any other peer's folder")
+    layout = run_layout(manifest, run_dir.assets)
+    check_resources(manifest, layout, "syncer", config, run_dir.root)
+    parts = _parts(run_dir, manifest, layout, config, quiet=quiet)
+    if parts.identity.peer_id != manifest.founder:
+        raise RunDirError(f"{run_dir.key} is not the founder's key: only the founder can resume this run")
+    entries = parts.chain.load()
+    _warn_of_lost_entries(parts)
+    check_served_corpus(manifest, parts.assets, parts.log)
+    record_founder(parts.run)
+    if restore_state(parts):
+        return parts
+    _start_from_theta_0(parts, build_model(manifest.model, with_weights=True))
+    if entries:
+        signed, found = entries[0]
+        if not isinstance(found, Found):
+            raise RunDirError(f"{run_dir.chain} does not begin with `found`; {_REPAIR}")
+        _check_theta_0(parts, found)
+        parts.snapshot = loaded_from_found(found, signed)
+    return parts
+
+
+def _warn_of_lost_entries(parts: NodeParts) -> None:
+    """Other peers may have them and bring them. A founder that is alone would wait for them, and not say for what."""
+    record = read_vote_record(parts.run_dir.vote)
+    if record is None:
+        return
+    ranks = [(entry.header.term, entry.header.seq) for _, entry in parts.chain.entries()]
+    if max(ranks, default=NO_RANK[1:]) < (record.held.term, record.held.seq):
+        parts.log.note(
+            "start",
+            f"{parts.run_dir.chain} lacks entries that this disk has held. If no other peer of the run can serve it "
+            f"and bring them, {_REPAIR}; the model can be exported as it is",
+            level="warning",
+        )
+
+
+def _check_token(run_dir: RunDir, manifest: RunManifest) -> None:
+    """Without it everybody would be admitted."""
+    if manifest.admission == "token" and not _read_token(run_dir):
+        raise RunDirError(
+            f"{run_dir.token} is missing or empty, and the run admits only who knows the token: restore the "
+            "file; the token is in every invite of this run"
+        )
+
+
+def restore_state(parts: NodeParts) -> bool:
+    """From this disk: its newest snapshot, or the one it joined with. False if there is none that can be used."""
+    snapshot = parts.snapshots.restore()
+    joined = None if snapshot is not None else joined_snapshot(parts.run_dir)
+    if joined is not None and joined.run == parts.run:
+        try:
+            load_snapshot(joined, parts.outer, parts.store.get)
+            snapshot = joined
+        except (BlobError, DigestMismatch) as exc:
+            parts.log.note("join", f"the snapshot this peer joined with can't be used: {exc}", level="warning")
+    if snapshot is None:
+        return False
+    parts.snapshot = loaded_from(snapshot, whole_chain=True)
+    return True
+
+
+def loaded_from_found(found: Found, signed: Signed) -> SnapshotLoaded:
+    """Theta_0 as a snapshot."""
+    return SnapshotLoaded(
+        branch=BranchId(signed.digest),
+        term=found.header.term,
+        seq=found.header.seq,
+        head_digest=signed.digest,
+        heads=tuple(
+            FragmentHead(version=Version(0), base=signed.digest, state_digest=state, momentum_digest=momentum)
+            for state, momentum in zip(found.state_digests, found.momentum_digests, strict=True)
+        ),
+        num_elements=found.num_elements,
+        layout_digest=found.layout_digest,
+        tokens_per_fragment=(0,) * len(found.num_elements),
+        progress=0.0,
+        roster=found.roster,
+        roster_seq=found.header.seq,
+        opened=Opened(signed.signer, found.boot, "", ()),
+        whole_chain=True,
+    )
+
+
+def _parts(run_dir: RunDir, manifest: RunManifest, layout: Layout, config: PeerConfig, *, quiet: bool) -> NodeParts:
+    identity = _identity_of(run_dir)
+    run = manifest.run_id()
+    if run_dir.layout.exists():
+        try:
+            difference = layout.first_difference(Layout.from_json(run_dir.layout.read_text("utf-8")))
+        except (LayoutError, UnicodeDecodeError) as exc:
+            raise RunDirError(f"{run_dir.layout} is damaged: {exc}; remove it and start again") from exc
+        if difference is not None:
+            raise RunDirError(f"{run_dir.root}: the manifest builds another model here than when founded: {difference}")
+    kept = manifest.sync.staleness_max if manifest.sync.late_form == "paper" else 0
+    outer = OuterState(layout, with_momentum=True, with_residual=True, updates_kept=kept)
+    store = BlobStore(run_dir.blobs)
+    run_dir.state.mkdir(exist_ok=True)
+    assets = AssetStore(run_dir.assets)
+    log = EventLog(run_dir.log, level=config.log_level) if quiet else stderr_log(run_dir.log, level=config.log_level)
+    return NodeParts(
+        run_dir=run_dir,
+        manifest=manifest,
+        run=run,
+        identity=identity,
+        token=_read_token(run_dir),
+        assets=assets,
+        heldout=PeerData(manifest, run_dir, config, log, assets.blobs.get).heldout,
+        layout=layout,
+        outer=outer,
+        store=store,
+        chain=ChainCopy(ChainStore(run_dir.chain, repair=f"{_REPAIR}; {_OR_ASK_OTHERS}"), run=run),
+        snapshots=SnapshotShelf(run_dir.state, run=run, outer=outer, store=store, identity=identity),
+        log=log,
+    )
+
+
+def _identity_of(run_dir: RunDir) -> Identity:
+    if run_dir.identity_key.exists():
+        return Identity.load_or_create(run_dir.identity_key)
+    return Identity.load_or_create(run_dir.key, repair="restore it from a backup; nobody owns the run without it")
+
+
+def _read_token(run_dir: RunDir) -> str:
+    """Empty if there is none. `start` writes plain characters."""
+    try:
+        return run_dir.token.read_text("ascii").strip()
+    except FileNotFoundError:
+        return ""
+    except UnicodeDecodeError as exc:
+        raise RunDirError(f"{run_dir.token} is damaged: restore it; the token is in every invite of this run") from exc
+
+
+def _start_from_theta_0(parts: NodeParts, model: nn.Module) -> None:
+    tensors = named_trainable(model)
+    for p in range(parts.layout.num_fragments):
+        parts.outer.start_fragment(FragmentId(p), gather(tensors, parts.layout, p))
+
+
+def _check_theta_0(parts: NodeParts, found: Found) -> None:
+    """A rebuilt Theta_0 must be the one that was founded; later versions are checked by their commits."""
+    if found.layout_digest != parts.layout.digest:
+        raise RunDirError("the chain was founded with another layout")
+    for p, digest in enumerate(found.state_digests):
+        if parts.outer.version(FragmentId(p)) == 0 and fragment_digest(parts.outer.theta(FragmentId(p))) != digest:
+            raise RunDirError(f"Theta_0 of fragment {p} can't be built again here; restore a snapshot")
+
+
+def state_digests(outer: OuterState) -> tuple[tuple[Digest, ...], tuple[Digest, ...]]:
+    """Of Theta and of momentum, per fragment."""
+    fragments = [FragmentId(p) for p in range(outer.layout.num_fragments)]
+    return (
+        tuple(fragment_digest(outer.theta(p)) for p in fragments),
+        tuple(fragment_digest(outer.momentum(p)) for p in fragments),
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class FounderInfo:
+    """What a person needs once the run is open."""
+
+    run: RunId
+    name: str
+    peer: PeerId
+    invite: str
+    http: str
+    """`host:port` of the HTTP side."""
+    maddrs: tuple[str, ...]
+    """Of its own DHT side."""
+    run_dir: Path
+    served_by: PeerId | None = None
+    """Who serves the run now: this peer or another; none while that is not known."""
+    served_at: str = ""
+    """Where that is, if it is another."""
+    finished: str | None = None
+    """Why, of a run that is over."""
+
+
+def info_of(parts: NodeParts, config: PeerConfig, *, maddrs: Sequence[str], http: str) -> FounderInfo:
+    """Of a founder or a standby whose DHT side has these `maddrs`; writes `invite.txt`."""
+    bootstraps = tuple(dict.fromkeys((*config.bootstraps, *maddrs)))
+    invite = Invite(run=parts.run, bootstraps=bootstraps, token=parts.token, name=parts.manifest.name).to_string()
+    atomic_write(parts.run_dir.invite, (invite + "\n").encode(), mode=0o600 if parts.token else 0o644)
+    return FounderInfo(
+        run=parts.run,
+        name=parts.manifest.name,
+        peer=parts.identity.peer_id,
+        invite=invite,
+        http=http,
+        maddrs=tuple(maddrs),
+        run_dir=parts.run_dir.root,
+    )

@@ -1,0 +1,1 @@
+"""Codecs that encode a fragment as a frame."""

@@ -1,0 +1,1 @@
+"""The chain of signed entries and the state folded from it."""

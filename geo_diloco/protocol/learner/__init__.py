@@ -1,0 +1,1 @@
+"""The learner's state machine: sampling, uploads and adoption."""

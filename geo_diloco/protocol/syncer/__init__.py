@@ -1,0 +1,1 @@
+"""The syncer's state machine: rounds, quorum and commits."""

@@ -1,0 +1,1 @@
+"""Peer discovery through the DHT and remembered contacts."""

@@ -1,0 +1,1 @@
+"""The HTTP client, control connections and connection limits."""

@@ -1,0 +1,291 @@
+"""A blob of which some pieces are still missing.
+
+Nothing unverified is ever written to disk: an unfinished piece lives in memory, and after a restart the held pieces
+are found again by hashing them.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from pathlib import Path
+
+from blake3 import blake3
+
+from geo_diloco.errors import BlobError
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.storage.disk import StoreFullError, atomic_write, disk_errors, fsync_folder, read_at, write_at
+from geo_diloco.runtime.storage.pieces import (
+    PIECE_BYTES,
+    PIECE_DIGEST_BYTES,
+    BlobStatus,
+    IndexMissingError,
+    Range,
+    check_index,
+    digest_from_index,
+    digest_in_index,
+    joined,
+    num_pieces,
+    piece_size,
+)
+
+PART_SUFFIX = ".part"
+INDEX_SUFFIX = ".index"
+
+
+class OpenBudget:
+    """Memory that unfinished pieces of all blobs may take. A piece that nobody added to for a while gives way."""
+
+    def __init__(self, bytes_max: int = 256 << 20, idle_s: float = 60.0) -> None:
+        self._bytes_max = bytes_max
+        self._idle_s = idle_s
+        self._lock = threading.Lock()
+        self._open: dict[OpenPiece, None] = {}
+
+    def open_piece(self, size: int) -> OpenPiece:
+        with self._lock:
+            taken = sum(piece.size for piece in self._open)
+            for piece in list(self._open):
+                if taken + size <= self._bytes_max:
+                    break
+                if time.monotonic() - piece.touched_at >= self._idle_s:
+                    taken -= piece.size
+                    self._open.pop(piece)
+                    piece.give_up()
+            if taken + size > self._bytes_max:
+                raise StoreFullError(f"too many unfinished pieces: {taken} of {self._bytes_max} bytes are taken")
+            piece = OpenPiece(size)
+            self._open[piece] = None
+        return piece
+
+    def close_piece(self, piece: OpenPiece) -> None:
+        with self._lock:
+            self._open.pop(piece, None)
+
+
+class OpenPiece:
+    """An unfinished piece: its bytes come in any order. Hashed only when it is full."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.buffer = bytearray(size)
+        self.came: list[Range] = []
+        """Offsets in the piece."""
+        self.touched_at = time.monotonic()
+        self.is_given_up = False
+
+    def is_filled_by(self, offset: int, size: int) -> bool:
+        return joined([*self.came, (offset, offset + size)]) == [(0, self.size)]
+
+    def put(self, offset: int, chunk: bytes | memoryview) -> bool:
+        """True when full."""
+        self.buffer[offset : offset + len(chunk)] = chunk
+        self.came = joined([*self.came, (offset, offset + len(chunk))])
+        self.touched_at = time.monotonic()
+        return self.came == [(0, self.size)]
+
+    def give_up(self) -> None:
+        self.is_given_up = True
+        self.buffer = bytearray()
+
+
+class PartialBlob:
+    """A blob that is not complete: `path`.part holds its verified pieces, `path`.index their digests.
+
+    Thread-safe. When the last piece is held it renames itself to `path` and is over.
+    """
+
+    def __init__(self, ref: BlobRef, path: Path, budget: OpenBudget) -> None:
+        self.ref = ref
+        self.is_over = False
+        self._path = path
+        self._part = path.with_name(path.name + PART_SUFFIX)
+        self._index_path = path.with_name(path.name + INDEX_SUFFIX)
+        self._budget = budget
+        self._lock = threading.Condition()
+        self._index: bytes | None = None
+        self._held: set[int] | None = None
+        self._is_complete = False
+        self._open: dict[int, OpenPiece] = {}
+        self._closing: set[int] = set()
+        """Full pieces that a thread is hashing and writing, outside the lock."""
+
+    def status(self) -> BlobStatus:
+        """Waits for pieces that are being written: else a whole one would be asked for again."""
+        with self._lock:
+            held = self._load()
+            closing = set(self._closing)
+            self._lock.wait_for(lambda: not closing & self._closing)
+            unverified = [
+                (i * PIECE_BYTES + begin, i * PIECE_BYTES + end)
+                for i, piece in sorted(self._open.items())
+                if not piece.is_given_up
+                for begin, end in piece.came
+            ]
+            return BlobStatus(self._is_complete, self._index is not None, frozenset(held), tuple(joined(unverified)))
+
+    def index(self) -> bytes:
+        with self._lock:
+            self._load()
+            if self._index is None:
+                raise IndexMissingError(f"index of blob {self.ref.digest[:12]} is not held")
+            return self._index
+
+    def set_index(self, index: bytes) -> None:
+        """`index` has passed `check_index`."""
+        with self._lock:
+            held = self._load()
+            if self._is_complete:
+                return  # an earlier process was killed when all but the new name was there
+            self._check_alive()
+            if self._index is None:
+                with disk_errors():
+                    atomic_write(self._index_path, index)
+                self._index = index
+                self._complete_if_all(held)
+
+    def has_begun(self, i: int) -> bool:
+        """Whether room for piece `i` is taken."""
+        with self._lock:
+            return i in self._load() or i in self._open or i in self._closing
+
+    def is_filled_by(self, i: int, offset: int, size: int) -> bool:
+        """Whether `append` of so many bytes from `offset` on waits for the disk."""
+        with self._lock:
+            if i in self._closing:
+                return offset + size == piece_size(self.ref.size, i)
+            piece = self._open.get(i)
+            if piece is None or piece.is_given_up:
+                return size == piece_size(self.ref.size, i)
+            return piece.is_filled_by(offset, size)
+
+    def append(self, i: int, offset: int, chunk: bytes | memoryview, *, syncs: bool = True) -> bool:
+        """True once piece `i` is held. Waits for the disk only with a chunk that fills the piece, or that reaches its
+        end while it is written. `syncs`: once complete the blob outlives a crash of the machine."""
+        size = piece_size(self.ref.size, i)
+        with self._lock:
+            held = self._load()
+            if i in self._closing and offset + len(chunk) == size:
+                self._lock.wait_for(lambda: i not in self._closing)
+            if i in held:
+                return True
+            if i in self._closing:
+                return False
+            self._check_alive()
+            if self._index is None and num_pieces(self.ref.size) > 1:
+                raise IndexMissingError(f"index of blob {self.ref.digest[:12]} is wanted before its pieces")
+            piece = self._open.get(i)
+            if piece is None or piece.is_given_up:
+                piece = self._open[i] = self._budget.open_piece(size)
+            if not piece.put(offset, chunk):
+                return False
+            self._close(i)
+            self._closing.add(i)
+        try:
+            self._hold(i, piece.buffer, held, syncs=syncs)
+        finally:
+            with self._lock:
+                self._closing.discard(i)
+                self._lock.notify_all()
+        return True
+
+    def read(self, i: int) -> bytes:
+        with self._lock:
+            if i not in self._load() or self._index is None or (self.is_over and not self._is_complete):
+                raise BlobError(f"piece {i} of blob {self.ref.digest[:12]} is not held")
+            with disk_errors():
+                path = self._path if self._is_complete else self._part
+                data = read_at(path, i * PIECE_BYTES, piece_size(self.ref.size, i))
+            if blake3(data).digest() != digest_in_index(self._index, i):
+                self._load().discard(i)
+                raise BlobError(f"piece {i} of blob {self.ref.digest[:12]} was damaged on disk and is dropped")
+            return data
+
+    def drop_open(self, i: int) -> None:
+        """What came of an unfinished piece is forgotten."""
+        with self._lock:
+            self._close(i)
+
+    def discard(self) -> None:
+        """Remove all that is held of it, unless it is complete."""
+        with self._lock:
+            self.is_over = True
+            for i in list(self._open):
+                self._close(i)
+            with disk_errors():
+                self._part.unlink(missing_ok=True)
+                self._index_path.unlink(missing_ok=True)
+
+    def _hold(self, i: int, data: bytearray, held: set[int], *, syncs: bool) -> None:
+        """Verify a full piece and put it on disk, outside the lock; then it is held, under it."""
+        digest = blake3(data).digest()
+        index = self._index
+        if index is None and digest_from_index(self.ref.size, digest) == self.ref.digest:
+            index = digest
+        if index is None or digest != digest_in_index(index, i):
+            raise BlobError(f"piece {i} of blob {self.ref.digest[:12]} has a wrong digest and begins again")
+        with disk_errors():
+            write_at(self._part, i * PIECE_BYTES, memoryview(data))
+        with self._lock:
+            if self.is_over:
+                with disk_errors():
+                    self._part.unlink(missing_ok=True)
+            self._check_alive()
+            self._index = index
+            self._complete_if_all(held | {i}, syncs=syncs)
+            held.add(i)
+
+    # Below: with the lock held.
+
+    def _load(self) -> set[int]:
+        """Held pieces; the first time, those that an earlier process left and that are still right."""
+        if self._held is None:
+            held: set[int] = set()
+            with disk_errors():
+                self._index = self._load_index()
+                if self._index is not None and self._part.exists():
+                    held.update(i for i in range(num_pieces(self.ref.size)) if self._is_right_on_disk(i, self._index))
+            self._complete_if_all(held)
+            self._held = held
+        return self._held
+
+    def _load_index(self) -> bytes | None:
+        if self.is_over or not self._index_path.exists():
+            return None
+        index = read_at(self._index_path, 0, num_pieces(self.ref.size) * PIECE_DIGEST_BYTES + 1)
+        try:
+            check_index(self.ref, index)
+        except BlobError:
+            self._index_path.unlink(missing_ok=True)
+            return None
+        return index
+
+    def _is_right_on_disk(self, i: int, index: bytes) -> bool:
+        return blake3(read_at(self._part, i * PIECE_BYTES, PIECE_BYTES)).digest() == digest_in_index(index, i)
+
+    def _complete_if_all(self, held: set[int], *, syncs: bool = True) -> None:
+        if self._index is None or len(held) < num_pieces(self.ref.size):
+            return
+        with disk_errors():
+            handle = os.open(self._part, os.O_RDWR | os.O_CREAT, 0o644)
+            try:
+                os.ftruncate(handle, self.ref.size)
+                if syncs:
+                    os.fsync(handle)
+            finally:
+                os.close(handle)
+            os.replace(self._part, self._path)
+            if syncs:
+                fsync_folder(self._path.parent)
+            self._index_path.unlink(missing_ok=True)
+        self.is_over = self._is_complete = True
+
+    def _check_alive(self) -> None:
+        if self.is_over:
+            raise BlobError(f"blob {self.ref.digest[:12]} was forgotten meanwhile")
+
+    def _close(self, i: int) -> None:
+        piece = self._open.pop(i, None)
+        if piece is not None:
+            self._budget.close_piece(piece)

@@ -1,0 +1,403 @@
+"""Snapshots of the outer state: one blob per fragment, raw float32, named and signed as of a seq.
+
+A snapshot must be of one moment. The facts are taken from the core on the loop's thread while the outer state stands
+exactly there (`Standing`), and the worker thread, which does one thing after another, is asked for the tensors in the
+same breath. Fragments that did not change keep their blob. A syncer's state may be ahead of what is durable: such a
+snapshot is neither written down nor handed out before it is. One is put on disk every so many commits, so that a
+restart is "the newest snapshot and the entries after it"; blobs that only older snapshots name are deleted once nobody
+can still be fetching them.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from torch import Tensor
+
+from geo_diloco.errors import BlobError, DigestMismatch, LocalProtocolError, RemoteProtocolError
+from geo_diloco.manifest import BranchId, Digest, FragmentId, RunId, Seq, Term, Version
+from geo_diloco.protocol.amendments import Amended
+from geo_diloco.protocol.ballots import Elector, Opened
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.events import SnapshotLoaded
+from geo_diloco.protocol.messages import BlobRef, FragmentHead, Snapshot
+from geo_diloco.runtime.outer_state import OuterState
+from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.signed import Signed, open_snapshot, seal_snapshot
+
+SAVE_EVERY_COMMITS = 64
+KEPT_S = 600.0
+"""A snapshot that was handed out stays for this long after its last use, unless its slot is needed."""
+KEPT_MIN = 2
+DOWNLOAD_IDLE_S = 60.0
+"""A download that has read nothing for this long no longer counts as in progress."""
+SLOTS_MIN, SLOTS_MAX, SLOTS_BYTES = 2, 16, 1 << 30
+"""Snapshots kept for downloads: as many as fit in SLOTS_BYTES, within these limits."""
+_NAME = re.compile(r"snapshot-(\d{12})\.json")
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Standing:
+    """Where the outer state stands: the facts of a ledger at one moment."""
+
+    branch: BranchId
+    term: Term
+    seq: Seq
+    head_digest: Digest
+    heads: tuple[FragmentHead, ...]
+    tokens_per_fragment: tuple[int, ...]
+    num_elements: tuple[int, ...]
+    layout_digest: Digest
+    progress: float
+    roster: tuple[Elector, ...]
+    roster_seq: Seq
+    opened: Opened
+    amended: tuple[Amended, ...]
+    lineage: int
+    num_commits: int
+
+
+def standing_of(ledger: Ledger, digest_at: Callable[[Seq], Digest | None]) -> Standing | None:
+    """None before the first term is open. No snapshot goes beyond the last commit of a run: that it is finished is for
+    whoever loads one to hear from the chain."""
+    if ledger.opened is None or not ledger.heads:
+        return None
+    standing = Standing(
+        branch=ledger.branch,
+        term=ledger.term,
+        seq=ledger.seq,
+        head_digest=ledger.head_digest,
+        heads=tuple(ledger.heads),
+        tokens_per_fragment=tuple(ledger.tokens),
+        num_elements=ledger.num_elements,
+        layout_digest=ledger.layout_digest,
+        progress=ledger.progress,
+        roster=ledger.roster,
+        roster_seq=ledger.roster_seq,
+        opened=ledger.opened,
+        amended=ledger.amended,
+        lineage=ledger.lineage,
+        num_commits=ledger.num_commits,
+    )
+    if ledger.finished is None:
+        return standing
+    before = digest_at(Seq(ledger.seq - 1))
+    return None if before is None else replace(standing, seq=Seq(ledger.seq - 1), head_digest=before)
+
+
+@dataclass(eq=False)
+class Kept:
+    """A snapshot whose blobs are in the store."""
+
+    snapshot: Snapshot
+    signed: Signed
+    at: float
+    """When it was last handed out or read; -inf if never."""
+    made_at: float
+    read_at: float = -math.inf
+
+    @property
+    def blobs(self) -> tuple[BlobRef, ...]:
+        return (*self.snapshot.theta, *self.snapshot.momentum)
+
+
+@dataclass
+class Capture:
+    """References to the outer state's tensors at one moment. Each fragment is released once it is stored."""
+
+    standing: Standing
+    pending: dict[FragmentId, tuple[Tensor, Tensor | None]]
+    is_cancelled: bool = False
+
+
+class SnapshotShelf:
+    """Makes, keeps and finds the snapshots of one peer.
+
+    `capture` and `restore` run on the worker thread; `store`, `write`, `drop` and `prune` on the writer thread.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        run: RunId,
+        outer: OuterState,
+        store: BlobStore,
+        identity: Identity,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._folder = folder
+        self._run = run
+        self._outer = outer
+        self._store = store
+        self._identity = identity
+        self._clock = clock
+        self._made: dict[FragmentId, tuple[Digest, BlobRef, BlobRef]] = {}
+        """By the entry that made the version: after a fork a version number may stand for other bits."""
+        self._kept: list[Kept] = []
+        self._commits_written = -1
+        """Commits that the newest one on disk contains; -1 if there is none."""
+        self.named: set[Digest] = set()
+        """Blobs of kept snapshots, and of one in the making."""
+        self.num_stored = 0
+        """Blobs stored so far, as a sign of progress."""
+        self._borrowed: set[Digest] = set()
+        """Blobs that were here before, as part of the snapshot joined with. They stay until one of ours is on disk."""
+        self._lock = threading.Lock()
+        self._slots = min(SLOTS_MAX, max(SLOTS_MIN, SLOTS_BYTES // (8 * sum(outer.layout.num_elements))))
+        store.on_read = self._renew
+
+    def is_due(self, num_commits: int) -> bool:
+        """Also if a reform has taken the chain back behind the newest one."""
+        since = num_commits - self._commits_written
+        return self._commits_written < 0 or not 0 <= since < SAVE_EVERY_COMMITS
+
+    def hurry(self) -> None:
+        """Something that a restart may need is gone from here: with a snapshot of now it doesn't. For any thread."""
+        self._commits_written = -1
+
+    def young(self, standing: Standing, *, age_s_max: float) -> Kept | None:
+        """The newest one, if it is of this term and branch, whole, and made lately or of this very moment."""
+        newest = self._kept[-1] if self._kept else None
+        if newest is None or not self._is_whole(newest.snapshot):
+            return None
+        snapshot = newest.snapshot
+        same_chain = (snapshot.branch, snapshot.term) == (standing.branch, standing.term)
+        is_young = self._clock() - newest.made_at < age_s_max
+        if not same_chain or not (is_young or snapshot.head_digest == standing.head_digest):
+            return None
+        return newest
+
+    def hand_out(self, is_usable: Callable[[Snapshot], bool]) -> Kept | None:
+        """Reserve the newest usable snapshot for a download. If downloads fill all slots, it shares one of theirs."""
+        with self._lock:
+            usable = [each for each in self._kept if is_usable(each.snapshot) and self._is_whole(each.snapshot)]
+            busy = [each for each in usable if self._is_downloading(each)]
+            if not usable:
+                return None
+            chosen = busy[-1] if len(busy) >= self._slots else usable[-1]
+            chosen.at = self._clock()
+            return chosen
+
+    def _is_downloading(self, kept: Kept) -> bool:
+        return self._clock() - kept.read_at < DOWNLOAD_IDLE_S
+
+    def _renew(self, blob: BlobRef) -> None:
+        if blob.digest not in self.named:
+            return
+        holders = [each for each in self._kept if each.at > -math.inf and blob in each.blobs]
+        # A blob that several snapshots share must not revive the idle ones.
+        for each in [each for each in holders if self._clock() - each.at < DOWNLOAD_IDLE_S] or holders:
+            each.at = each.read_at = self._clock()
+
+    def make(self, standing: Standing) -> Kept:
+        """`capture` and `store` on one thread."""
+        return self.store(self.capture(standing))
+
+    def capture(self, standing: Standing) -> Capture:
+        """Take references to the outer state, which must be at `standing`. Copies nothing."""
+        for p, head in enumerate(standing.heads):
+            if (version := self._outer.version(FragmentId(p))) != head.version:
+                raise LocalProtocolError(f"a snapshot of fragment {p} at {head.version}, the state is at {version}")
+        return Capture(standing, {p: self._outer.share(p) for p in map(FragmentId, range(len(standing.heads)))})
+
+    def store(self, capture: Capture) -> Kept:
+        """Store a capture's blobs and sign it; the same snapshot again while nothing has changed. Raises BlobError."""
+        standing, pending = capture.standing, capture.pending
+        young = self.young(standing, age_s_max=0.0)
+        if young is not None:
+            return young
+        try:
+            while pending:
+                if capture.is_cancelled:
+                    raise BlobError("the snapshot was cancelled")
+                # Fragments that a commit has replaced go first: only they take extra memory.
+                p = min(pending, key=lambda p: self._outer.version(p) == standing.heads[p].version)
+                self._store_fragment(p, standing.heads[p], *pending.pop(p))
+            kept = self._sign(standing)
+            self._kept = [*self._kept, kept]
+        finally:
+            self.prune()  # after a failure this frees the disk again
+        return kept
+
+    def _sign(self, standing: Standing) -> Kept:
+        blobs = [self._made[FragmentId(p)][1:] for p in range(len(standing.heads))]
+        snapshot = Snapshot(
+            run=self._run,
+            branch=standing.branch,
+            term=standing.term,
+            seq=standing.seq,
+            head_digest=standing.head_digest,
+            heads=standing.heads,
+            theta=tuple(theta for theta, _ in blobs),
+            momentum=tuple(momentum for _, momentum in blobs),
+            tokens_per_fragment=standing.tokens_per_fragment,
+            num_elements=standing.num_elements,
+            layout_digest=standing.layout_digest,
+            progress=standing.progress,
+            roster=standing.roster,
+            roster_seq=standing.roster_seq,
+            opened=standing.opened,
+            amended=standing.amended,
+            lineage=standing.lineage,
+        )
+        return Kept(snapshot, seal_snapshot(snapshot, self._identity), -math.inf, self._clock())
+
+    def _is_whole(self, snapshot: Snapshot) -> bool:
+        """A blob that was found damaged on disk is dropped; then its snapshot is made again."""
+        return all(self._store.has(blob) for blob in (*snapshot.theta, *snapshot.momentum))
+
+    def drop(self, kept: Kept) -> None:
+        """It turned out to be of a chain that does not count."""
+        self._kept = [each for each in self._kept if each is not kept]
+        self.prune()
+
+    def write(self, kept: Kept) -> None:
+        """Have one that is durable on disk, as the newest. One with a later seq is of what a reform has left behind."""
+        seq = kept.snapshot.seq
+        for path in self._files():
+            if path.name > f"snapshot-{seq:012d}.json":
+                path.unlink(missing_ok=True)
+        atomic_write(self._folder / f"snapshot-{seq:012d}.json", kept.signed.to_line().encode())
+        self._commits_written = sum(head.version for head in kept.snapshot.heads)
+        for path in self._files()[:-KEPT_MIN]:
+            path.unlink(missing_ok=True)
+        self.prune()
+
+    def _store_fragment(self, fragment: FragmentId, head: FragmentHead, theta: Tensor, momentum: Tensor | None) -> None:
+        made = self._made.get(fragment)
+        if made is None or made[0] != head.base or not all(map(self._holds, made[1:])):
+            self._made[fragment] = (head.base, self._put(theta), self._put(momentum))
+
+    def _holds(self, blob: BlobRef) -> bool:
+        return blob.digest in self.named and self._store.has(blob)
+
+    def _put(self, vector: Tensor | None) -> BlobRef:
+        data = b"" if vector is None else vector.contiguous().numpy().astype("<f4", copy=False).data.cast("B")
+        blob = self._store.put(data, claim=self._claim)
+        self.num_stored += 1
+        return blob
+
+    def _claim(self, blob: BlobRef) -> None:
+        if blob.digest not in self.named and self._store.has(blob):
+            self._borrowed.add(blob.digest)
+        self.named.add(blob.digest)
+
+    def _files(self) -> list[Path]:
+        """Oldest first."""
+        return sorted(path for path in self._folder.glob("snapshot-*.json") if _NAME.fullmatch(path.name))
+
+    def prune(self) -> None:
+        """Keep the two snapshots on disk, the newest one and those in download slots; delete the others' blobs."""
+        on_disk = {int(match[1]) for path in self._files()[-KEPT_MIN:] if (match := _NAME.fullmatch(path.name))}
+        with self._lock:
+            spare = [each for each in self._kept[:-1] if each.snapshot.seq not in on_disk]
+            used = [each for each in spare if self._clock() - each.at < KEPT_S]
+            used.sort(key=lambda each: (self._is_downloading(each), each.at))
+            self._kept = [each for each in self._kept if each not in spare or each in used[-self._slots :]]
+        if on_disk:
+            self._borrowed.clear()
+        named = self.blobs()
+        for digest in self.named - named - self._borrowed:
+            self._store.delete(BlobRef(digest, 0))
+        self.named = named
+
+    def blobs(self) -> set[Digest]:
+        """Digests of all blobs that kept snapshots name."""
+        return {blob.digest for each in self._kept for blob in (*each.snapshot.theta, *each.snapshot.momentum)}
+
+    # ---- finding
+
+    def restore(self) -> Snapshot | None:
+        """Load the newest snapshot on disk that can be used into the outer state. None if there is none. An older one
+        that is whole stays, for the day on which this one turns out to be damaged."""
+        newest: Kept | None = None
+        for path in reversed(self._files()):
+            try:
+                signed = Signed.from_line(path.read_bytes())
+                snapshot = open_snapshot(signed)
+                if signed.signer != self._identity.peer_id or snapshot.run != self._run:
+                    continue
+                if newest is None:
+                    load_snapshot(snapshot, self._outer, self._store.get)
+            except (OSError, RemoteProtocolError, BlobError, DigestMismatch):
+                continue
+            kept = Kept(snapshot, signed, self._clock(), -math.inf)
+            if newest is None:
+                newest = kept
+            if snapshot.branch == newest.snapshot.branch and self._is_whole(snapshot):
+                self._kept.insert(0, kept)
+        if newest is None:
+            return None
+        self._commits_written = sum(head.version for head in newest.snapshot.heads)
+        for p, head in enumerate(newest.snapshot.heads):
+            self._made[FragmentId(p)] = (head.base, newest.snapshot.theta[p], newest.snapshot.momentum[p])
+        self.named = self.blobs()
+        return newest.snapshot
+
+    def newest_for(self, fragment: FragmentId, at_most: Version) -> Snapshot | None:
+        """The newest kept one on disk that holds the fragment at that version or an earlier one."""
+        on_disk = {path.name for path in self._files()}
+        fitting = [
+            each.snapshot
+            for each in self._kept
+            if f"snapshot-{each.snapshot.seq:012d}.json" in on_disk and each.snapshot.heads[fragment].version <= at_most
+        ]
+        return fitting[-1] if fitting else None
+
+
+def snapshots_in(folder: Path) -> list[Snapshot]:
+    """Those written down in a peer's folder that can be read, oldest first; whether their blobs are held is another
+    matter."""
+    found: list[Snapshot] = []
+    for path in sorted(path for path in folder.glob("snapshot-*.json") if _NAME.fullmatch(path.name)):
+        with suppress(OSError, RemoteProtocolError):
+            found.append(open_snapshot(Signed.from_line(path.read_bytes())))
+    return found
+
+
+def loaded_from(snapshot: Snapshot, *, whole_chain: bool) -> SnapshotLoaded:
+    """What the core hears of a snapshot that the outer state was loaded from."""
+    return SnapshotLoaded(
+        branch=snapshot.branch,
+        term=snapshot.term,
+        seq=snapshot.seq,
+        head_digest=snapshot.head_digest,
+        heads=snapshot.heads,
+        num_elements=snapshot.num_elements,
+        layout_digest=snapshot.layout_digest,
+        tokens_per_fragment=snapshot.tokens_per_fragment,
+        progress=snapshot.progress,
+        roster=snapshot.roster,
+        roster_seq=snapshot.roster_seq,
+        opened=snapshot.opened,
+        whole_chain=whole_chain,
+        amended=snapshot.amended,
+        lineage=snapshot.lineage,
+    )
+
+
+def load_snapshot(
+    snapshot: Snapshot, outer: OuterState, read: Callable[[BlobRef], bytes], *, only: FragmentId | None = None
+) -> None:
+    """Take a snapshot's fragments (or one) into the outer state. Raises BlobError or DigestMismatch."""
+    for p, head in enumerate(snapshot.heads):
+        if only is not None and p != only:
+            continue
+        outer.load_fragment(
+            FragmentId(p),
+            head.version,
+            theta=read(snapshot.theta[p]),
+            momentum=read(snapshot.momentum[p]) if outer.with_momentum else None,
+            state_digest=head.state_digest,
+            momentum_digest=head.momentum_digest,
+        )

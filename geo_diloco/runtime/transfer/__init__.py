@@ -1,0 +1,1 @@
+"""Resumable blob uploads and downloads."""

@@ -1,0 +1,145 @@
+"""How much bulk may go over this machine's line in a day, remembered over restarts.
+
+What is used up ends being a mirror for others and nothing else: a run that its owner wants to take part in must not
+stop for it. A day is one of UTC, so that a restart or a clock change does not give it twice.
+
+Bulk held below a rate that this machine's owner set, so that others in the house can still use the line.
+
+Everything that is bulk, in a direction, goes through one bucket, however many transfers and streams there are: who
+takes more than there is goes into debt with the rest, and waits his turn. The bucket is pure; `Shaper` waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from geo_diloco.runtime.storage.disk import atomic_write
+
+BURST_S = 0.1
+"""What may go at once after a pause, in seconds of the rate."""
+PORTION_BYTES = 16 << 10
+"""Bulk that is held back is moved in portions of that size, or one stream would wait for ever behind another."""
+_SLEEP_S_MAX = 1.0
+
+
+class Bucket:
+    """So many bytes per second, by a clock that the caller reads."""
+
+    def __init__(self, bytes_per_s: float, now: float) -> None:
+        self._rate = bytes_per_s
+        self._free_at = now
+        """When all that was taken so far is paid for, at the rate."""
+
+    def wait_s(self, size: int, now: float) -> float:
+        """Take `size` bytes; how long to wait before they may go."""
+        begin = max(self._free_at, now - BURST_S)
+        self._free_at = begin + size / self._rate
+        return max(0.0, begin - now)
+
+
+class Shaper:
+    """One direction's limit; none if the rate is 0. For the event loop's thread."""
+
+    def __init__(
+        self,
+        bytes_per_s: float = 0.0,
+        *,
+        spend: Callable[[int], None] = lambda size: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """`spend` is told of all that goes through."""
+        self.bytes_per_s = bytes_per_s
+        self._spend = spend
+        self._clock = clock
+        self._bucket = Bucket(bytes_per_s, clock()) if bytes_per_s else None
+
+    @property
+    def is_open(self) -> bool:
+        return self._bucket is None
+
+    def portion(self, unlimited: int) -> int:
+        """How many bytes to move at a time, where without a limit it would be `unlimited`."""
+        return unlimited if self._bucket is None else min(unlimited, PORTION_BYTES)
+
+    async def take(self, size: int, *, touch: Callable[[], None] = lambda: None) -> None:
+        """Wait until so many bytes may go. `touch` is called meanwhile: being held back is no standstill."""
+        self._spend(size)
+        if self._bucket is None:
+            return
+        wait_s = self._bucket.wait_s(size, self._clock())
+        while wait_s > 0.0:
+            await asyncio.sleep(min(wait_s, _SLEEP_S_MAX))
+            wait_s -= _SLEEP_S_MAX
+            touch()
+
+
+WRITE_EVERY_BYTES = 16 << 20
+WRITES_MAX = 100
+"""Before a small quota is used up. A process that is killed forgets at most what lies between two of them."""
+_FILE_BYTES_MAX = 1024
+_DAY_S = 86_400
+
+
+class Quota:
+    """For the event loop's thread."""
+
+    def __init__(self, path: Path | None, bytes_per_day: int, *, clock: Callable[[], float] = time.time) -> None:
+        """No limit if `bytes_per_day` is 0; without a path nothing is remembered."""
+        self._path = path if bytes_per_day else None
+        self.bytes_per_day = bytes_per_day
+        self._clock = clock
+        self._day, self._used = self._read()
+        self._written = self._used
+
+    @property
+    def used(self) -> int:
+        """Bytes, today."""
+        self._turn_day()
+        return self._used
+
+    def spend(self, size: int) -> None:
+        self._turn_day()
+        self._used += size
+        write_every = min(WRITE_EVERY_BYTES, self.bytes_per_day // WRITES_MAX)
+        if self._used - self._written >= (write_every if self._written < self.bytes_per_day else WRITE_EVERY_BYTES):
+            self.save()
+
+    def why_used_up(self) -> str:
+        """Empty while there is some left."""
+        if not self.bytes_per_day or self.used < self.bytes_per_day:
+            return ""
+        left_h = (_DAY_S - self._clock() % _DAY_S) / 3600
+        return f"the quota of {self.bytes_per_day / 1e9:g} GB a day is used up for another {left_h:.1f} h"
+
+    def save(self) -> None:
+        """A disk that can't take it costs the memory of a day, no more."""
+        self._written = self._used
+        if self._path is None:
+            return
+        try:
+            atomic_write(self._path, json.dumps({"day": self._day, "bytes": self._used}).encode(), syncs=False)
+        except OSError:
+            return
+
+    def _turn_day(self) -> None:
+        day = int(self._clock() // _DAY_S)
+        if not day <= self._day <= day + 1:  # a clock that was far ahead is right again
+            self._day, self._used, self._written = day, 0, 0
+
+    def _read(self) -> tuple[int, int]:
+        today = int(self._clock() // _DAY_S)
+        if self._path is None:
+            return today, 0
+        try:
+            with self._path.open("rb") as file:
+                found = json.loads(file.read(_FILE_BYTES_MAX))
+            day, used = found["day"], found["bytes"]
+        except (OSError, ValueError, KeyError, TypeError):
+            return today, 0
+        if not isinstance(day, int) or not isinstance(used, int) or not today <= day <= today + 1 or used < 0:
+            return today, 0
+        return day, used

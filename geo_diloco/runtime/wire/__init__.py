@@ -1,0 +1,1 @@
+"""Signed messages, identities, proofs and invites."""

@@ -1,0 +1,1 @@
+"""The tensor-free protocol simulator and its invariant checkers."""

@@ -1,0 +1,102 @@
+"""What survives a simulated process: its vote, the chain as signed, blobs, snapshots, a learner's checkpoint.
+
+What stands for bytes in a simulation: names, and digests that are functions of what they are digests of.
+
+Theta of a fragment is a digest: an update hashes into it, so two peers agree exactly if they folded the same updates in
+the same order.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+
+from geo_diloco.manifest import Digest, PeerId, RunId
+from geo_diloco.protocol.ballots import VoteRecord
+from geo_diloco.protocol.effects import PersistAccounts
+from geo_diloco.protocol.events import SnapshotLoaded
+from geo_diloco.protocol.messages import Commit, Entry
+from geo_diloco.sim.protocol.work import Replica
+
+RUN = RunId("ab" * 20)
+LAYOUT = Digest("1a" * 32)
+
+
+def fake_digest(*parts: object) -> Digest:
+    """64 hex characters that stand for the parts."""
+    return Digest(hashlib.sha256(repr(parts).encode()).hexdigest())
+
+
+def fake_peer(name: str) -> PeerId:
+    return PeerId(hashlib.sha256(name.encode()).hexdigest())
+
+
+def theta_after(theta: Digest, update: Digest) -> Digest:
+    return fake_digest("theta", theta, update)
+
+
+def momentum_after(momentum: Digest, update: Digest) -> Digest:
+    return fake_digest("momentum", momentum, update)
+
+
+def fake_cosine(update: Digest) -> float:
+    """Between that update and the one before it, in [-1, 1): any value, as often as any other."""
+    return int(update[:8], 16) / (1 << 31) - 1
+
+
+@dataclass(frozen=True, slots=True)
+class SignedEntry:
+    """An entry as it is sent and lies on a disk."""
+
+    entry: Entry
+    digest: Digest
+    signer: PeerId
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """What a learner's disk holds of one save."""
+
+    accounts: PersistAccounts
+    replica: Replica
+
+
+@dataclass
+class Disk:
+    """One host's disk. A lost disk comes back empty, with another enrolment."""
+
+    enrolment: str
+    vote: VoteRecord | None = None
+    log: list[SignedEntry] = field(default_factory=list)
+    """In the order in which they were written."""
+    known: dict[Digest, SignedEntry] = field(default_factory=dict)
+    blobs: set[Digest] = field(default_factory=set)
+    """Updates and contributions."""
+    snapshot: SnapshotLoaded | None = None
+    checkpoint: Checkpoint | None = None
+    tokens_at_death: int = 0
+    steps_at_death: int = 0
+
+    def write(self, signed: SignedEntry) -> None:
+        if signed.digest not in self.known:
+            self.known[signed.digest] = signed
+            self.log.append(signed)
+
+    def is_stored(self, signed: SignedEntry) -> bool:
+        """Record and update are here."""
+        entry = signed.entry
+        return signed.digest in self.known and (not isinstance(entry, Commit) or entry.update.digest in self.blobs)
+
+    def holds_up_to(self, digest: Digest) -> bool:
+        """Whether all that became durable since this disk's last snapshot (or a learner's checkpoint, which is of what
+        was durable, too) is on it, up to that entry."""
+        based = set() if self.snapshot is None else {self.snapshot.head_digest}
+        if self.checkpoint is not None:
+            based.add(self.checkpoint.accounts.resume_at.head_digest)
+        at: Digest | str = digest
+        while at and at not in based:
+            signed = self.known.get(Digest(at))
+            if signed is None or not self.is_stored(signed):
+                return False
+            at = signed.entry.header.prev
+        return True

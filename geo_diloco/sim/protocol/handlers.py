@@ -1,0 +1,506 @@
+"""A simulated shell's side of the chain: entries and updates to disk, the fold, fragments from elsewhere.
+
+A simulated learner's shell: orders to the training thread, its reports, encodings, uploads, checkpoints.
+
+A simulated shell's side of serving: seals, contributions that come in, merges, measurements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from geo_diloco.manifest import Digest, FragmentId, PeerId, Seq, Version
+from geo_diloco.protocol.effects import (
+    AcceptBlob,
+    Adopt,
+    Announce,
+    ApplyUpdate,
+    CheckContribution,
+    Effect,
+    Evaluate,
+    FetchEntries,
+    FetchFragment,
+    ForgetBlob,
+    KeepEntry,
+    Merge,
+    PersistAccounts,
+    Prune,
+    Reset,
+    Seal,
+    SendEntries,
+    StartTraining,
+    TakeSample,
+    Upload,
+)
+from geo_diloco.protocol.events import (
+    Applied,
+    ApplyFailed,
+    BlobArrived,
+    ContributionChecked,
+    DeltaEncoded,
+    EntryArrived,
+    EntryStored,
+    Evaluated,
+    Event,
+    FragmentReplaced,
+    Merged,
+    MergeFailed,
+    SampleTaken,
+    Saved,
+    Sealed,
+    SnapshotKept,
+    SnapshotLoaded,
+    UpdateLost,
+    UploadDone,
+    UploadFailed,
+    UploadSent,
+)
+from geo_diloco.protocol.messages import BlobRef, Commit, FragmentHead
+from geo_diloco.sim.protocol.disk import Checkpoint, SignedEntry, fake_cosine, fake_digest, momentum_after, theta_after
+from geo_diloco.sim.protocol.training import Training
+from geo_diloco.sim.protocol.uplinks import SharedLine
+from geo_diloco.sim.protocol.work import Replica, Work
+
+if TYPE_CHECKING:
+    from geo_diloco.sim.protocol.process import Process
+
+ENTRIES_PER_FETCH = 256
+
+
+@dataclass(slots=True)
+class State:
+    """The outer state of one fragment."""
+
+    version: Version
+    theta: Digest
+    momentum: Digest
+
+
+class ChainHands:
+    """What every peer's shell does."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self.outer: list[State] = []
+        self.signed: dict[Digest, SignedEntry] = {}
+        """Entries that this process has seen, as signed."""
+        self._wanted: dict[Digest, set[Digest]] = {}
+        """Updates that are being fetched, and the entries that name them."""
+        self._line_free_at = 0
+
+    def take_state(self, heads: Sequence[FragmentHead]) -> None:
+        self.outer = [State(head.version, head.state_digest, head.momentum_digest) for head in heads]
+
+    def do(self, effect: Effect) -> bool:
+        process = self._process
+        match effect:
+            case FetchEntries():
+                self._from_someone(lambda donor: self._take_entries(donor, effect.from_seq))
+            case KeepEntry():
+                signed = self.signed[effect.digest]
+                process.write(lambda: self._kept(signed, effect.update))
+            case SendEntries():
+                self._send_entries(effect)
+            case ApplyUpdate():
+                process.on_fold(lambda: self._apply(effect))
+            case Prune():
+                process.disk.blobs.difference_update(update.digest for update in effect.updates)
+            case FetchFragment():
+                ms = process.clock.between(process.world.plan.transfer_ms)
+                process.clock.after(ms, lambda: self._fetch_fragment(effect))
+            case _:
+                return False
+        return True
+
+    # -- entries --------------------------------------------------------------------------------------------------
+
+    def arrived(self, signed: SignedEntry) -> None:
+        """From a link, or from a donor."""
+        self.signed.setdefault(signed.digest, signed)
+        self._process.handle(EntryArrived(signed.entry, signed.digest, signed.signer))
+
+    def entries_from(self, seq: int) -> list[SignedEntry]:
+        """Of the chain that counts here."""
+        found: list[SignedEntry] = []
+        digest = self._process.core.election.digest_at(Seq(seq))
+        while digest is not None and digest in self.signed and len(found) < ENTRIES_PER_FETCH:
+            found.append(self.signed[digest])
+            digest = self._process.core.election.digest_at(Seq(seq + len(found)))
+        return found
+
+    def _from_someone(self, ask: Callable[[Process], bool]) -> None:
+        """Ask over HTTP until it works; `ask` answers whether it did."""
+        process = self._process
+
+        def attempt() -> None:
+            if not process.alive:
+                return
+            donors = [] if process.frozen else process.world.donors(process)
+            if not any(ask(donor) for donor in donors[:1]):
+                process.clock.after(process.clock.between((100, 800)), attempt)
+
+        process.clock.after(process.clock.between(process.world.plan.delay_ms), attempt)
+
+    def _take_entries(self, donor: Process, from_seq: int) -> bool:
+        while entries := donor.chain.entries_from(from_seq):
+            for signed in entries:
+                self.arrived(signed)
+            from_seq += len(entries)
+        return True
+
+    def _send_entries(self, effect: SendEntries) -> None:
+        """Records on the link, then updates one after the other."""
+        process = self._process
+        link = process.links.get(effect.to)
+        if link is None or not link.up:
+            return
+        receiver, after = link.other(process), 0
+        for digest in effect.digests:
+            signed = self.signed.get(digest)
+            if signed is None:
+                continue
+            link.deliver_entry(process, signed)
+            if effect.upload and isinstance(signed.entry, Commit) and signed.entry.update.digest in process.disk.blobs:
+                after += process.clock.between(process.world.plan.transfer_ms)
+                update = signed.entry.update
+                process.clock.after(after + 100, lambda update=update: self._push(receiver, update))  # type: ignore[misc]
+
+    def _push(self, receiver: Process, update: BlobRef) -> None:
+        here, world = self._process, self._process.world
+        if here.alive and not here.frozen and not receiver.frozen and world.network.can_dial(here.host, receiver.host):
+            receiver.chain.update_arrived(update.digest)
+
+    # -- updates --------------------------------------------------------------------------------------------------
+
+    def _kept(self, signed: SignedEntry, update: BlobRef | None) -> None:
+        process = self._process
+        process.disk.write(signed)
+        if update is None or update.digest in process.disk.blobs:
+            process.handle(EntryStored(signed.digest))
+            return
+        fetching = update.digest in self._wanted
+        self._wanted.setdefault(update.digest, set()).add(signed.digest)
+        if not fetching:
+            self._fetch_soon(update)
+
+    def _fetch_soon(self, update: BlobRef) -> None:
+        process = self._process
+        process.clock.after(self._transfer_ms(), lambda: self._fetch(update))
+
+    def _transfer_ms(self) -> int:
+        """Until an update that is asked for now is here."""
+        process = self._process
+        plan, now = process.host.plan, process.clock.now
+        if not plan.download_ms:
+            return process.clock.between(process.world.plan.transfer_ms)
+        self._line_free_at = max(now + 2 * plan.delay_ms, self._line_free_at) + plan.download_ms
+        return self._line_free_at - now
+
+    def _fetch(self, update: BlobRef) -> None:
+        process, world = self._process, self._process.world
+        if not process.alive or update.digest not in self._wanted:
+            return
+        mirrors = [] if process.frozen else world.mirrors(process)
+        donors = [donor for donor in mirrors if update.digest in donor.disk.blobs]
+        if not donors and not any(mirror.core.serves for mirror in mirrors):
+            process.clock.after(process.clock.between((100, 800)), lambda: self._fetch(update))
+        elif not donors or world.mishap(world.plan.odds.update_lost):
+            for digest in sorted(self._wanted.pop(update.digest)):
+                process.handle(UpdateLost(digest, "not kept"))
+        else:
+            self.update_arrived(update.digest)
+
+    def update_arrived(self, update: Digest) -> None:
+        """Whole and verified; if nobody here waits for it, it is not taken."""
+        process = self._process
+        if process.alive and update in self._wanted:
+            process.write(lambda: self._update_stored(update))
+
+    def _update_stored(self, update: Digest) -> None:
+        self._process.disk.blobs.add(update)
+        for digest in sorted(self._wanted.pop(update, ())):
+            self._process.handle(EntryStored(digest))
+
+    # -- fold -----------------------------------------------------------------------------------------------------
+
+    def _apply(self, effect: ApplyUpdate) -> None:
+        process, state = self._process, self.outer[effect.fragment]
+        theta = theta_after(state.theta, effect.update.digest)
+        fits = state.version + 1 == effect.version and theta == effect.state_digest
+        odds = process.world.plan.odds
+        if not fits and not (odds.apply_failed or odds.update_lost):
+            raise AssertionError(f"host {process.host.index}: update {effect.version} does not fit {state.version}")
+        if not fits or process.world.mishap(odds.apply_failed):
+            process.handle(ApplyFailed(effect.fragment, effect.version, "digest differs"))
+            return
+        assert effect.update.digest in process.disk.blobs, "an update that is not here"
+        self.reach(effect.fragment, effect.version, theta, momentum_after(state.momentum, effect.update.digest))
+        process.handle(Applied(effect.fragment, effect.version, theta))
+
+    def _fetch_fragment(self, effect: FetchFragment) -> None:
+        """From this disk, if it has all that it takes; else from somebody's snapshot."""
+        process = self._process
+        if not (process.alive and process.disk.holds_up_to(process.core.ledger.head_digest) and self._replace(effect)):
+            self._from_someone(lambda donor: self._replace(effect))
+
+    def _replace(self, effect: FetchFragment) -> bool:
+        process = self._process
+        ledger = process.core.ledger
+        if ledger.heads[effect.fragment].version < effect.version:
+            return False
+
+        def replaced() -> None:
+            head = process.core.ledger.heads[effect.fragment]
+            self.outer[effect.fragment].version = Version(-1)  # from wherever it was
+            self.reach(effect.fragment, head.version, head.state_digest, head.momentum_digest)
+            process.handle(FragmentReplaced(effect.fragment, head.version, head.state_digest))
+
+        process.on_fold(replaced)
+        return True
+
+    def reach(self, fragment: int, version: Version, theta: Digest, momentum: Digest, *, own: bool = False) -> None:
+        """`own`: as syncer we made it; it need not be durable."""
+        state = self.outer[fragment]
+        assert version > state.version, f"fragment {fragment} went from {state.version} to {version}"
+        state.version, state.theta, state.momentum = version, theta, momentum
+        if not own:
+            self._process.world.state(self._process, fragment, version, theta)
+
+
+if TYPE_CHECKING:
+    from geo_diloco.sim.protocol.process import Process
+
+UPLOAD_TRIES = 8
+DELTA_BYTES = 10_000
+
+
+class LearnHands:
+    """What a learner's shell does beyond any other's."""
+
+    def __init__(self, process: Process, step_ms: int) -> None:
+        self._process = process
+        self.training = Training(process, step_ms)
+        self._replicas: dict[int, Replica] = {}
+        self._cancelled: set[BlobRef] = set()
+        self._line = SharedLine(process.clock, process.host.plan.ahead_ms)
+        self._over_at = 0
+        """When the last upload over a line was confirmed."""
+
+    def resume(self, checkpoint: Checkpoint) -> None:
+        self.training.resume(checkpoint)
+
+    def do(self, effect: Effect) -> bool:
+        process, training = self._process, self.training
+        match effect:
+            case StartTraining():
+                training.start(effect)
+            case TakeSample():
+                training.order(effect)
+            case Adopt() | Reset():
+                process.on_fold(lambda: training.order(effect))
+            case Upload() if process.host.plan.uplink_ms:
+                self._upload_by_line(effect.blob)
+            case Upload():
+                self._upload(effect.blob, 0)
+            case ForgetBlob():
+                if process.world.plan.forgets_uploads:
+                    self._cancelled.add(effect.blob)
+            case PersistAccounts():
+                checkpoint = Checkpoint(effect, self._replicas.pop(effect.save))
+                process.clock.after(process.clock.between((5, 400)), lambda: self._saved(checkpoint))
+            case _:
+                return False
+        return True
+
+    def report(self, event: Event, *, delta: Work | None = None, replica: Replica | None = None) -> None:
+        """From the training thread, in order; the thread hop takes a moment."""
+        self._process.clock.after(2, lambda: self._take_report(event, delta, replica))
+
+    def _take_report(self, event: Event, delta: Work | None, replica: Replica | None) -> None:
+        process = self._process
+        if not process.alive:
+            return
+        if isinstance(event, Saved) and replica is not None:
+            self._replicas[event.save] = replica
+        process.handle(event)
+        if isinstance(event, SampleTaken) and delta is not None and not process.host.plan.is_mute:
+            process.on_fold(lambda: self._encode(event, delta))
+
+    def _encode(self, event: SampleTaken, delta: Work) -> None:
+        process, world = self._process, self._process.world
+        blob = BlobRef(fake_digest("delta", process.boot, event, sorted(delta.items())), DELTA_BYTES)
+        world.contents[blob.digest] = delta
+        if world.mishap(world.plan.odds.bad_frame):
+            world.bad_blobs.add(blob.digest)
+        process.handle(DeltaEncoded(event.fragment, event.round, blob, 1.0))
+
+    # -- uploads --------------------------------------------------------------------------------------------------
+
+    def _upload(self, blob: BlobRef, tries: int, takes_ms: int = 0) -> None:
+        clock, own_ms = self._process.clock, self._process.host.plan.upload_ms
+        usual_ms = (own_ms - own_ms // 20, own_ms + own_ms // 20) if own_ms else self._process.world.plan.transfer_ms
+        ms = clock.between(usual_ms) if tries == 0 else min(1_000, 20 << tries)
+        takes_ms = takes_ms or ms
+        clock.after(ms, lambda: self._upload_sent(blob))
+        clock.after(ms, lambda: self._upload_ends(blob, tries, takes_ms))
+
+    def _upload_by_line(self, blob: BlobRef) -> None:
+        clock, began_at = self._process.clock, self._process.clock.now
+        sent_at = began_at
+
+        def sent() -> None:
+            nonlocal sent_at
+            sent_at = clock.now
+            if blob not in self._cancelled:
+                self._process.handle(UploadSent(blob))
+
+        def arrived() -> None:
+            """The rate that comes of it is that of `transfer.upload_bytes_per_s`."""
+            over_at, self._over_at = self._over_at, clock.now
+            took_ms = max(clock.now - max(began_at, over_at), sent_at - began_at, 1)
+            self._upload_ends(blob, 0, took_ms)
+
+        own_ms = self._process.host.plan.upload_ms
+        self._line.begin(self._process.host.plan.uplink_ms, sent=sent, done=lambda: clock.after(own_ms, arrived))
+
+    def _upload_sent(self, blob: BlobRef) -> None:
+        """Said again at every try, late, or not at all."""
+        clock, delay_ms = self._process.clock, self._process.world.plan.delay_ms
+        if blob not in self._cancelled and clock.between((0, 9)):
+            self._process.handle_after(clock.between((0, 2 * delay_ms[1])), UploadSent(blob))
+
+    def _upload_ends(self, blob: BlobRef, tries: int, takes_ms: int) -> None:
+        process, world = self._process, self._process.world
+        if not process.alive or blob in self._cancelled:
+            return
+        syncer = world.collector(process)
+        if syncer is None or process.frozen:
+            process.clock.after(500, lambda: self._upload_ends(blob, tries, takes_ms))
+        elif world.mishap(world.plan.odds.upload_failed):
+            process.handle(UploadFailed(blob, "refused for good"))
+        elif syncer.serve.upload_ended(blob):
+            done = UploadDone(blob, 1000 * blob.size // takes_ms)
+            process.handle_after(process.clock.between(world.plan.delay_ms), done)
+        elif tries >= UPLOAD_TRIES:
+            process.handle(UploadFailed(blob, "not announced"))
+        else:
+            self._upload(blob, tries + 1, takes_ms)
+
+    # -- checkpoints ----------------------------------------------------------------------------------------------
+
+    def _saved(self, checkpoint: Checkpoint) -> None:
+        if not self._process.alive:
+            return
+        self._process.disk.checkpoint = checkpoint
+        self._process.world.saved(self._process, checkpoint.accounts.save)
+        self._process.handle(SnapshotKept(checkpoint.accounts.resume_at.seq))
+
+
+if TYPE_CHECKING:
+    from geo_diloco.sim.protocol.process import Process
+
+
+class ServeHands:
+    """What a syncer's shell does."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self.accepted: dict[BlobRef, PeerId] = {}
+        self.arrived: set[BlobRef] = set()
+        self._merge_free_at = 0
+        self._sealed: dict[int, SignedEntry] = {}
+        self._snapshot: SnapshotLoaded | None = None
+
+    def do(self, effect: Effect) -> bool:
+        process = self._process
+        clock = process.clock
+        match effect:
+            case Seal():
+                signed = SignedEntry(effect.entry, fake_digest(process.boot, effect.entry), process.peer)
+                process.write(lambda: self._on_disk(signed))
+            case Announce():
+                signed = self._sealed[effect.seq]
+                for peer in sorted(process.links):
+                    process.links[peer].deliver_entry(process, signed)
+            case AcceptBlob():
+                self.accepted[effect.blob] = effect.peer
+                if effect.blob in self.arrived:
+                    process.handle_after(0, BlobArrived(effect.blob))
+            case ForgetBlob():
+                if effect.blob in self.accepted or effect.blob in self.arrived:
+                    self.accepted.pop(effect.blob, None)
+                    self.arrived.discard(effect.blob)
+                elif process.learn is not None:
+                    return False
+            case CheckContribution():
+                ok = effect.blob.digest not in process.world.bad_blobs
+                checked = ContributionChecked(effect.id, ok, "" if ok else "NaN scale", 1.0 if ok else 0.0)
+                process.handle_after(clock.between(process.world.plan.times.check), checked)
+            case Merge():
+                self._merge_free_at = max(clock.now, self._merge_free_at) + clock.between(
+                    process.world.plan.times.merge
+                )
+                clock.at(self._merge_free_at, lambda: self._merge(effect) if process.alive else None)
+            case Evaluate():
+                loss = None if clock.random.random() < 0.1 else 1.0 + clock.random.random()
+                process.handle_after(clock.between((50, 1_500)), Evaluated(effect.seq, loss))
+            case _:
+                return False
+        return True
+
+    def _on_disk(self, signed: SignedEntry) -> None:
+        """A process that dies now has the entry on disk and told nobody."""
+        process, entry = self._process, signed.entry
+        process.disk.write(signed)
+        process.chain.signed[signed.digest] = signed
+        self._sealed[entry.header.seq] = signed
+        process.world.sealed(process, signed)
+        if isinstance(entry, Commit):
+            process.chain.reach(entry.fragment, entry.version, entry.state_digest, entry.momentum_digest, own=True)
+        process.handle_after(process.clock.between((0, 5)), Sealed(entry.header.term, entry.header.seq, signed.digest))
+
+    def _merge(self, effect: Merge) -> None:
+        process, world = self._process, self._process.world
+        state = process.chain.outer[effect.fragment]
+        assert effect.inputs and list(effect.inputs) == sorted(effect.inputs, key=lambda each: each.peer)
+        if not process.core.serves:
+            return
+        assert effect.version == state.version + 1, "a merge that nobody can commit"
+        assert all(each.blob in self.arrived for each in effect.inputs), "bytes that are not here"
+        if world.mishap(world.plan.odds.merge_failed):
+            culprit = process.clock.random.choice([None, effect.inputs[0].peer])
+            process.handle(MergeFailed(effect.fragment, effect.round, effect.attempt, "disk full", culprit))
+            return
+        update = fake_digest("update", state.theta, effect.inputs, effect.eta, effect.mu)
+        process.disk.blobs.add(update)
+        merged = Merged(
+            fragment=FragmentId(effect.fragment),
+            round=effect.round,
+            attempt=effect.attempt,
+            update=BlobRef(update, 1_000),
+            state_digest=theta_after(state.theta, update),
+            momentum_digest=momentum_after(state.momentum, update),
+            rbar=1.0,
+            rho=None if effect.version == 1 else fake_cosine(update),
+        )
+        process.handle(merged)
+
+    # -- what others reach over HTTP ------------------------------------------------------------------------------
+
+    def upload_ended(self, blob: BlobRef) -> bool:
+        """Every piece is here; false if the blob isn't announced."""
+        if blob not in self.accepted:
+            return False
+        self.arrived.add(blob)
+        self._process.handle_after(0, BlobArrived(blob))
+        return True
+
+    def snapshot_now(self) -> SnapshotLoaded | None:
+        """A durable one: of now if the outer state stands still, else the last one that was asked for."""
+        process = self._process
+        ledger = process.core.state_ledger()
+        if ledger is not None and 1 <= ledger.seq <= process.core.ledger.seq:
+            self._snapshot = process.snapshot_from(ledger)
+        return self._snapshot

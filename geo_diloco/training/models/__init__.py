@@ -1,0 +1,1 @@
+"""Model construction, hub access and export."""

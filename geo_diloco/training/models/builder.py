@@ -1,0 +1,253 @@
+"""From the manifest's `ModelSpec` to a `torch.nn.Module`, without ever running code that came over the network.
+
+Three ways: a Hugging Face config (a dict, built by `AutoModelForCausalLM.from_config`), a factory (`module:function`
+that is installed on this machine), or a pretrained model. Only the founder reads a pretrained model; other peers build
+it from the config in the manifest and the run's assets.
+
+A manifest comes from somebody else, and a factory in it names a function to be called here with arguments of their
+choosing. So only functions whose author marked them with `@model_factory` are ever called; `os:system` is refused.
+
+Only Theta_0 on the founder depends on the seed: everyone else takes its weights from the run. Buffers that training
+changes (BatchNorm's running statistics) are not parameters and are not synchronised.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import json
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+from safetensors import safe_open
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from geo_diloco.errors import ModelError
+from geo_diloco.manifest import ModelSpec, RunManifest, keys_naming_code
+from geo_diloco.numerics.fragments import Layout, layout_from_module, named_trainable
+from geo_diloco.training.models.hub import load_pretrained, one_line
+from geo_diloco.training.models.hub import with_config as with_config
+
+FIXED_TENSORS = "model/fixed.safetensors"
+GENERATION_CONFIG = "model/generation_config.json"
+_LARGE_TENSOR = 1 << 18
+_RANDOM_FILLS = frozenset({"normal_", "uniform_", "kaiming_uniform_", "trunc_normal_"})
+
+Factory = TypeVar("Factory", bound=Callable[..., nn.Module])
+_MARK = "__geo_diloco_model_factory__"
+
+
+def model_factory(function: Factory) -> Factory:
+    """Mark a function that returns a `torch.nn.Module` as safe to be named by a manifest (`module:function`).
+
+    It will be called with the manifest's `factory_arguments` on every peer, so it must trust none of them: no paths,
+    no shell, no sizes beyond what the machine can bear.
+    """
+    setattr(function, _MARK, True)
+    return function
+
+
+def build_model(spec: ModelSpec, *, with_weights: bool = False, assets: Path | None = None) -> nn.Module:
+    """The model in float32 on the CPU, in training mode, seeded by `spec.seed`; the caller's random state is untouched.
+
+    `with_weights`: the run's initial weights, read from the pretrained model if there is one. `assets`: the run's
+    assets, for a peer that takes its weights from the run. Large weights may then be zero, and no path or hub that the
+    spec names is read. Raises ModelError, naming the key, for anything that can't be built or has nothing to train.
+    """
+    if assets is None or with_weights:
+        model = _build_initialized(spec, with_weights=with_weights)
+    else:
+        model = build_skeleton(spec, allocate=True)
+        needs_seed = not (assets / FIXED_TENSORS).exists() and fixed_tensors(model).keys() & model.state_dict().keys()
+        if needs_seed and spec.factory is None:  # a run without assets derives its frozen tensors from the seed
+            del model
+            model = _build_initialized(spec, with_weights=False)
+    if assets is not None:
+        load_assets(model, assets)
+    return model
+
+
+def build_skeleton(spec: ModelSpec, *, allocate: bool = False) -> nn.Module:
+    """Build the model without initialising large weights. A factory's model is always built in full.
+
+    Without `allocate`, parameters have their shapes but take no memory, and the model can't be run.
+    """
+    if spec.factory is not None:
+        return _build_initialized(spec, with_weights=False)
+    if spec.config is None:
+        raise ModelError("the run's manifest has neither model.config nor model.factory; found the run again")
+    with _seeded(spec.seed):
+        model = _from_config(spec.config, _SkipRandomFill() if allocate else torch.device("meta"))
+    for parameter in model.parameters():
+        if parameter.is_meta:
+            placeholder = torch.zeros((), dtype=parameter.dtype, device="cpu").expand(parameter.shape)
+            torch.utils.swap_tensors(parameter, nn.Parameter(placeholder, parameter.requires_grad))  # type: ignore[no-untyped-call]
+    return _for_training(model, spec)
+
+
+def run_layout(manifest: RunManifest, assets: Path | None = None) -> Layout:
+    """Return the run's layout, which does not depend on the assets. Only a factory's weights are allocated."""
+    return layout_from_module(build_skeleton(manifest.model), num_fragments=manifest.sync.num_fragments)
+
+
+def fixed_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return the dense buffers and frozen parameters."""
+    frozen = [(name, tensor) for name, tensor in model.named_parameters() if not tensor.requires_grad]
+    return {name: tensor for name, tensor in (*frozen, *model.named_buffers()) if tensor.layout == torch.strided}
+
+
+def load_assets(model: Any, assets: Path) -> None:
+    """Give the model the run's buffers, frozen parameters and generation config."""
+    targets = fixed_tensors(model)
+    try:
+        if (assets / FIXED_TENSORS).exists():
+            with safe_open(assets / FIXED_TENSORS, "pt") as file:
+                for name in file.offset_keys():
+                    tensor = file.get_tensor(name)
+                    if tensor.shape != targets[name].shape:
+                        raise ValueError(f"{name} has shape {tuple(tensor.shape)}")
+                    targets[name].data = tensor.to(targets[name], copy=True)
+        if (assets / GENERATION_CONFIG).exists():
+            from transformers import GenerationConfig
+
+            model.generation_config = GenerationConfig.from_dict(json.loads((assets / GENERATION_CONFIG).read_bytes()))
+    except Exception as error:  # another peer wrote these files
+        raise ModelError(
+            f"{assets / 'model'} does not fit the model built here ({one_line(error)}); install the founder's version "
+            "of transformers, or of the factory"
+        ) from error
+
+
+def vocabulary_of(spec: ModelSpec) -> int | None:
+    """How many tokens the model knows, if that can be told without building it."""
+    config = spec.config or {}
+    text = config.get("text_config")
+    size = (text if isinstance(text, Mapping) else config).get("vocab_size")
+    return size if isinstance(size, int) else None
+
+
+def set_balancing_loss(model: Any, *, enabled: bool) -> None:
+    """Choose whether a Hugging Face mixture of experts adds its load-balancing term to `loss`."""
+    if hasattr(getattr(model, "config", None), "get_text_config"):
+        config = model.config.get_text_config()
+        if hasattr(config, "output_router_logits"):
+            config.output_router_logits = enabled
+
+
+def make_config(config: Mapping[str, Any]) -> Any:
+    """Turn a manifest's `model.config` into a transformers config."""
+    from transformers import AutoConfig  # seconds to import
+
+    values = dict(config)
+    model_type = values.pop("model_type", None)
+    if not isinstance(model_type, str):
+        raise ModelError("model.config has no model_type; it is the name transformers knows the family by, as 'llama'")
+    for key in keys_naming_code(values):
+        raise ModelError(f"model.config.{key} is not allowed: nothing is downloaded and no foreign code is run")
+    with _config_errors(model_type):
+        return AutoConfig.for_model(model_type, **_decode_floats(values))
+
+
+class _SkipRandomFill(TorchFunctionMode):
+    """Fill large parameters with zeros instead of random numbers. Affects the current thread only."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if getattr(func, "__name__", "") in _RANDOM_FILLS:
+            tensor = args[0] if args else kwargs["tensor"]
+            if isinstance(tensor, nn.Parameter) and tensor.numel() >= _LARGE_TENSOR:
+                tensor.detach().zero_()
+                return tensor
+        return func(*args, **(kwargs or {}))
+
+
+@contextlib.contextmanager
+def _seeded(seed: int) -> Iterator[None]:
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(seed)  # `torch.manual_seed` would seed accelerators too
+        yield
+
+
+def _build_initialized(spec: ModelSpec, *, with_weights: bool) -> nn.Module:
+    loads_weights = spec.pretrained is not None and not spec.from_scratch and (with_weights or spec.config is None)
+    spec = with_config(spec)
+    with _seeded(spec.seed):
+        if spec.factory is not None:
+            model = _from_factory(spec.factory, spec.factory_arguments)
+        elif loads_weights:
+            model = load_pretrained(spec)
+        elif spec.config is not None:
+            model = _from_config(spec.config, contextlib.nullcontext())
+        else:
+            raise ModelError("the manifest names no model: set one of model.config, model.factory, model.pretrained")
+    _check_trainable(model)
+    return _for_training(model, spec)
+
+
+def _for_training(model: nn.Module, spec: ModelSpec) -> nn.Module:
+    # Published configs switch the balancing loss off, for inference. A user's own config may decide for itself.
+    if spec.pretrained is not None or "output_router_logits" not in (spec.config or {}):
+        set_balancing_loss(model, enabled=True)
+    return model.to(dtype=torch.float32).train()
+
+
+def _check_trainable(model: nn.Module) -> None:
+    if not any(parameter.requires_grad for parameter in model.parameters()):
+        raise ModelError("the model has no trainable parameters: all have requires_grad = False")
+    for name, tensor in named_trainable(model).items():
+        if not tensor.is_floating_point():
+            raise ModelError(f"parameter {name!r} is {tensor.dtype}; only floating point can be merged")
+        if not all(extreme.isfinite() for extreme in tensor.detach().aminmax()):
+            raise ModelError(f"parameter {name!r} begins with values that are NaN or infinite")
+
+
+def _from_config(config: Mapping[str, Any], mode: contextlib.AbstractContextManager[Any]) -> nn.Module:
+    from transformers import AutoModelForCausalLM
+
+    built = make_config(config)
+    with _config_errors(built.model_type), mode:
+        model: nn.Module = AutoModelForCausalLM.from_config(built, dtype=torch.float32, trust_remote_code=False)
+    return model
+
+
+@contextlib.contextmanager
+def _config_errors(model_type: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # a constructor may raise anything when given somebody else's arguments
+        raise ModelError(f"model.config (model_type {model_type!r}) can't be built: {one_line(error)}") from error
+
+
+def _decode_floats(value: Any) -> Any:
+    """Return a deep copy with tagged infinities decoded. Config classes modify the tables that they are given."""
+    if not isinstance(value, Mapping):
+        return [_decode_floats(item) for item in value] if isinstance(value, list) else value
+    if set(value) in ({"$float"}, {"__float__"}):
+        return float(*value.values())
+    return {key: _decode_floats(item) for key, item in value.items()}
+
+
+def _from_factory(name: str, arguments: Mapping[str, Any]) -> nn.Module:
+    module_name, colon, function_name = name.partition(":")
+    if not colon or not module_name or not function_name:
+        raise ModelError(f"model.factory = {name!r}: must read 'module:function'")
+    try:
+        module = importlib.import_module(module_name)
+    except (Exception, SystemExit) as error:  # a module is somebody's code, a script even
+        raise ModelError(
+            f"model.factory = {name!r}: {one_line(error)}; the module must be importable on every peer"
+        ) from error
+    function = getattr(module, function_name, None)
+    if function is None:
+        raise ModelError(f"model.factory = {name!r}: {module_name} has no {function_name}")
+    if getattr(function, _MARK, False) is not True:
+        raise ModelError(f"model.factory = {name!r}: not marked with @geo_diloco.model_factory, so it is not called")
+    try:
+        model = function(**arguments)
+    except Exception as error:
+        raise ModelError(f"model.factory = {name!r} failed: {one_line(error)}") from error
+    if not isinstance(model, nn.Module):
+        raise ModelError(f"model.factory = {name!r} returned {type(model).__name__}, not a torch.nn.Module")
+    return model

@@ -1,0 +1,228 @@
+"""Prepare a new run's model: complete the manifest, write the assets, and check that peers can rebuild it."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import os
+import shutil
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from geo_diloco.errors import ModelError
+from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
+from geo_diloco.numerics.fragments import named_trainable
+from geo_diloco.training.models.builder import (
+    FIXED_TENSORS,
+    GENERATION_CONFIG,
+    build_model,
+    build_skeleton,
+    fixed_tensors,
+    load_assets,
+    make_config,
+    vocabulary_of,
+)
+from geo_diloco.training.models.hub import generation_config_file, is_hub_name, one_line, with_config
+from geo_diloco.training.models.tokenizer_files import has_tokenizer, load_tokenizer, open_tokenizer, save_tokenizer
+
+__all__ = ["context_length", "load_tokenizer", "open_tokenizer", "prepare_model", "resolve_manifest"]
+
+Note = Callable[[str], None]
+
+BYTE_VOCABULARY_MAX = 512
+"""A vocabulary up to this size is taken to be bytes, special tokens and padding."""
+_UNDECLARED_KEYS = frozenset({"head_dim", "partial_rotary_factor", "tie_word_embeddings", "use_cache"})
+"""Models read these even where their config class does not declare them."""
+
+
+def prepare_model(manifest: RunManifest, assets: Path, note: Note) -> tuple[RunManifest, nn.Module]:
+    """Return the completed manifest and the initial model, and write `assets/model` and `assets/tokenizer`.
+
+    `note` receives warnings. At most two copies of the model are in memory. Raises ModelError, DataError, OSError.
+    """
+    manifest = resolve_manifest(manifest, note)
+    _write_tokenizer(manifest, assets, note)
+    spec = manifest.model
+    model = build_model(spec, with_weights=True)
+    if spec.pretrained is not None:
+        spec = _with_actual_tying(spec, model)
+        _write_generation_config(spec, model, assets / GENERATION_CONFIG)
+    if spec.factory is None or fixed_tensors(model):
+        _write_and_verify(spec, model, assets, note)
+    return _fit_fragments(replace(manifest, model=spec), model), model
+
+
+def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> RunManifest:
+    """Pin the model, copy its config and fit the defaults to it, without loading weights. May be applied twice."""
+    spec = with_config(manifest.model)
+    if spec.config is None:
+        return manifest
+    if spec.pretrained is None:
+        _report_unknown_keys(spec.config, make_config(spec.config), "model.config", note)
+    data = _fit_sequences(manifest.data, spec, note)
+    if spec.pretrained is not None:
+        data = replace(data, tokenizer=_choose_tokenizer(data.tokenizer, spec, note))
+    manifest = replace(manifest, model=spec, data=data)
+    return _fit_fragments(manifest, build_skeleton(spec))
+
+
+def context_length(spec: ModelSpec) -> int | None:
+    """Return the longest sequence that the model's config allows, if it has a limit."""
+    config = None if spec.config is None else make_config(spec.config).get_text_config()
+    length = getattr(config, "max_position_embeddings", None) or getattr(config, "max_seq_len", None)
+    return length if isinstance(length, int) and length > 0 else None
+
+
+def _fit_fragments(manifest: RunManifest, model: nn.Module) -> RunManifest:
+    if manifest.sync.num_fragments != SyncSpec.num_fragments:
+        return manifest
+    count = min(SyncSpec.num_fragments, len(named_trainable(model)))
+    return replace(manifest, sync=replace(manifest.sync, num_fragments=count))
+
+
+def _fit_sequences(data: DataSpec, spec: ModelSpec, note: Note) -> DataSpec:
+    limit = context_length(spec)
+    if limit is None or data.sequence_length <= limit:
+        return data
+    if data.sequence_length == DataSpec.sequence_length:
+        return replace(data, sequence_length=limit)
+    problem = f"data.sequence_length = {data.sequence_length} exceeds the model's context; set it to at most {limit}"
+    if spec.pretrained is not None:
+        raise ModelError(problem)
+    note(problem)  # the limit may be only a class default, which rotary embeddings do not enforce
+    return data
+
+
+def _report_unknown_keys(values: Mapping[str, Any], config: Any, prefix: str, note: Note) -> None:
+    try:
+        default = type(config)()
+    except Exception:  # some composite configs have no default
+        return
+    for key, value in values.items():
+        if key in config.sub_configs and isinstance(value, Mapping):
+            _report_unknown_keys(value, getattr(config, key), f"{prefix}.{key}", note)
+        elif key in vars(config) and not hasattr(default, key) and key not in _UNDECLARED_KEYS:
+            hint = "".join(f"; did you mean {each}?" for each in difflib.get_close_matches(key, vars(default), n=1))
+            note(f"{prefix}.{key} is not an option of {type(config).__name__} and probably has no effect{hint}")
+
+
+def _choose_tokenizer(name: str, spec: ModelSpec, note: Note) -> str:
+    size = vocabulary_of(spec) or 256
+    if name == spec.pretrained and not is_hub_name(name) and not has_tokenizer(Path(os.path.expanduser(name))):
+        if not 256 <= size <= BYTE_VOCABULARY_MAX:
+            raise ModelError(
+                f"model.pretrained = {name!r} has no tokenizer for its {size:,} tokens; save the tokenizer into that "
+                'folder, or set data.tokenizer to a hub name, a folder or "bytes"'
+            )
+        note(f"{name} has no tokenizer and a vocabulary of {size}, so text is read as bytes")
+        return "bytes"
+    if name == "bytes" and size < 256:
+        raise ModelError(f'data.tokenizer = "bytes" needs 256 tokens, and the model has {size}; name its tokenizer')
+    if name == "bytes" and size > BYTE_VOCABULARY_MAX:
+        note(
+            f'data.tokenizer = "bytes" feeds raw bytes to a model with {size:,} tokens; to use its own tokenizer, set '
+            f"data.tokenizer = {spec.pretrained!r}"
+        )
+    return name
+
+
+def _write_tokenizer(manifest: RunManifest, assets: Path, note: Note) -> None:
+    name, spec = manifest.data.tokenizer, manifest.model
+    if name == "bytes":
+        return
+    tokenizer = open_tokenizer(name, spec.revision if name == spec.pretrained else None)
+    config = None if spec.config is None else make_config(spec.config).get_text_config()
+    size, needed = getattr(config, "vocab_size", None), max(tokenizer.get_vocab().values()) + 1
+    if size is not None and needed > size:
+        problem = f"data.tokenizer = {name!r} has {needed:,} tokens, and the model has {size:,}"
+        if tokenizer.vocab_size > size or (tokenizer.eos_token_id or 0) >= size:
+            raise ModelError(f"{problem}; name the model's own tokenizer, or raise model.config.vocab_size")
+        note(f"{problem}; text that contains the extra added tokens can't be trained on")
+    save_tokenizer(tokenizer, assets / "tokenizer")
+
+
+def _with_actual_tying(spec: ModelSpec, model: Any) -> ModelSpec:
+    """transformers leaves embeddings untied, whatever the config says, if two different matrices are stored."""
+    head = model.get_output_embeddings()
+    if head is None or head.weight is model.get_input_embeddings().weight:
+        return spec
+    config = {**(spec.config or {}), "tie_word_embeddings": False}
+    if isinstance(config.get("text_config"), Mapping):
+        config["text_config"] = {**config["text_config"], "tie_word_embeddings": False}
+    return replace(spec, config=config)
+
+
+def _write_generation_config(spec: ModelSpec, model: Any, path: Path) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if (source := generation_config_file(spec)) is not None:
+        shutil.copyfile(source, path)
+    elif model.can_generate():  # older models keep these options in config.json
+        path.write_text(model.generation_config.to_json_string(), "utf-8")
+
+
+def _write_and_verify(spec: ModelSpec, model: nn.Module, assets: Path, note: Note) -> None:
+    """Build the model as a learner does, save the tensors that it lacks, and compare the two."""
+    # Another seed exposes random buffers, which the same seed does not reproduce on every CPU.
+    received = replace(spec, config=json.loads(json.dumps(spec.config, sort_keys=True)), seed=spec.seed ^ 1)
+    rebuilt = build_skeleton(received, allocate=True)
+    for name, parameter in rebuilt.named_parameters():
+        if not parameter.requires_grad:  # `from_pretrained` can unfreeze a parameter
+            model.get_parameter(name).requires_grad_(False)
+    _write_fixed_tensors(model, rebuilt, assets / FIXED_TENSORS)
+    load_assets(rebuilt, assets)
+    if spec.factory is not None:
+        return
+    ours, theirs = named_trainable(model), named_trainable(rebuilt)
+    for name in sorted(ours.keys() | theirs.keys()):
+        if name not in ours or name not in theirs or ours[name].shape != theirs[name].shape:
+            raise ModelError(f"learners can't rebuild this model from its config: {name!r} differs; use model.factory")
+        theirs[name].data = ours[name].data
+    _compare_logits(model, rebuilt, note)
+
+
+def _write_fixed_tensors(model: nn.Module, rebuilt: nn.Module, path: Path) -> None:
+    """Save frozen parameters, persistent buffers, and other buffers that building the model does not reproduce."""
+    persistent, theirs = model.state_dict().keys(), fixed_tensors(rebuilt)
+    tensors = {}
+    for name, tensor in fixed_tensors(model).items():
+        if name in theirs and (name in persistent or not torch.equal(tensor, theirs[name])):
+            # safetensors refuses views of shared memory. Each copy replaces the rebuilt tensor, to bound memory.
+            tensors[name] = theirs[name].data = tensor.detach().clone(memory_format=torch.contiguous_format)
+    if tensors:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            save_file(tensors, path)
+        except SafetensorError as error:
+            raise OSError(str(error)) from error
+
+
+def _compare_logits(model: nn.Module, rebuilt: nn.Module, note: Note) -> None:
+    expected, actual = _probe(model), _probe(rebuilt)
+    if not torch.allclose(expected, actual, rtol=1e-4, atol=1e-4):
+        raise ModelError(
+            "learners can't rebuild this model from its config: their logits would differ by "
+            f"{float((expected - actual).abs().max()):.3g}; use model.factory"
+        )
+    if not torch.allclose(expected[0, 0], expected[1, 0], rtol=1e-2, atol=1e-2):
+        note("this model attends to later tokens, so its next-token loss is meaningless; use a causal language model")
+
+
+def _probe(model: Any) -> Tensor:
+    """Return the logits of two short sequences that share their first token."""
+    config = model.config.get_text_config()
+    length = min(8, max(2, getattr(config, "max_position_embeddings", None) or 8))
+    try:
+        tokens = (torch.outer(torch.tensor([7, 11]), torch.arange(length)) + 5) % config.vocab_size
+        with torch.no_grad(), torch.random.fork_rng(devices=[]):
+            logits: Tensor = model.eval()(input_ids=tokens, use_cache=False).logits
+    except Exception as error:  # inconsistent sizes often pass the constructor
+        raise ModelError(f"the model fails in its forward pass: {one_line(error)}; check its config") from error
+    model.train()
+    return logits

@@ -1,0 +1,91 @@
+"""Open the user's tokenizer, save it as assets, and load it from assets that a stranger wrote."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from geo_diloco.errors import DataError
+from geo_diloco.training.models.hub import is_hub_name, one_line
+
+_PROBE = "The tide turned at 10:45, didn't it?\n\n    café = 数据  # end"
+_FILES = ("tokenizer*", "vocab.*", "*.model", "tekken.json")
+_SPECIAL_TOKENS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
+
+
+def has_tokenizer(folder: Path) -> bool:
+    return any(path.is_file() for pattern in _FILES for path in folder.glob(pattern))
+
+
+def open_tokenizer(name: str, revision: str | None = None) -> Any:
+    """Load a tokenizer by hub name or folder. Only for names that this machine's user chose or allowed."""
+    label, source = f"data.tokenizer = {name!r}", os.path.expanduser(name)
+    if not is_hub_name(name) and not os.path.isdir(source):
+        raise DataError(f"{label}: neither 'bytes' nor a folder with a tokenizer, nor a hub name")
+    from transformers import AutoTokenizer
+
+    try:
+        tokenizer = AutoTokenizer.from_pretrained(source, revision=revision, trust_remote_code=False)
+    except Exception as error:  # a damaged folder can raise anything
+        raise DataError(f"{label}: no tokenizer can be loaded from it: {one_line(error)}") from error
+    # Given only a model's config, transformers builds a tokenizer without a vocabulary.
+    if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1 and not has_tokenizer(Path(source)):
+        raise DataError(f"{label}: no tokenizer can be loaded from it: it has no vocabulary; name another")
+    return tokenizer
+
+
+def save_tokenizer(tokenizer: Any, folder: Path) -> None:
+    """Save the tokenizer and check that `load_tokenizer` gives the same tokens."""
+    tokenizer.save_pretrained(str(folder))
+    loaded = load_tokenizer(folder)
+    if (_encode_probe(loaded), loaded.eos_token_id) != (_encode_probe(tokenizer), tokenizer.eos_token_id):
+        raise DataError(
+            f"data.tokenizer: this {type(tokenizer).__name__} gives other tokens after it is saved and loaded; name "
+            "a tokenizer that is fully described by its tokenizer.json"
+        )
+
+
+def load_tokenizer(folder: Path) -> Any:
+    """Load a tokenizer that `save_tokenizer` wrote, for encoding. Runs no code and reads nothing outside `folder`.
+
+    `from_pretrained` is avoided: it passes `tokenizer_config.json` to a constructor, whose arguments can name files.
+    """
+    from transformers import PreTrainedTokenizerFast
+
+    try:
+        config = json.loads((folder / "tokenizer_config.json").read_text("utf-8"))
+        special = {key: config[key] for key in _SPECIAL_TOKENS if isinstance(config.get(key), str)}
+        if not (folder / "tokenizer.json").is_file():
+            return _load_python_tokenizer(folder, config, special)
+        return PreTrainedTokenizerFast(
+            tokenizer_file=str(folder / "tokenizer.json"),
+            split_special_tokens=config.get("split_special_tokens") is True,
+            **special,
+        )
+    except Exception as error:
+        raise DataError(f"{folder}: no tokenizer can be loaded from it: {one_line(error)}") from error
+
+
+def _load_python_tokenizer(folder: Path, config: Mapping[str, Any], special: Mapping[str, str]) -> Any:
+    """Build one of transformers' classes without a `tokenizer.json`, from numeric options and fixed file names."""
+    import transformers
+
+    kind = getattr(transformers, config["tokenizer_class"])
+    if not issubclass(kind, transformers.PreTrainedTokenizer):
+        raise FileNotFoundError("tokenizer.json is missing")
+    options: dict[str, Any] = {key: value for key, value in config.items() if isinstance(value, int | float)}
+    options.pop("trust_remote_code", None)
+    for key, name in kind.vocab_files_names.items():
+        options[key] = str(folder / name) if (folder / name).is_file() else None
+    added = {int(i): transformers.AddedToken(**token) for i, token in config.get("added_tokens_decoder", {}).items()}
+    return kind(**options, **special, added_tokens_decoder=added)
+
+
+def _encode_probe(tokenizer: Any) -> list[int]:
+    try:
+        return list(tokenizer(_PROBE, add_special_tokens=False, verbose=False)["input_ids"])
+    except Exception:  # a closed vocabulary, such as DNA's, raises a bare Exception for other text
+        return list(tokenizer(" ".join(sorted(tokenizer.get_vocab())[:32]), add_special_tokens=False)["input_ids"])

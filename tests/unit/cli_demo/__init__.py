@@ -1,1 +1,0 @@
-"""The demo command, piece by piece, without a run."""
