@@ -32,7 +32,7 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import Session, make_session, read_small
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk, Lanes
+from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.identity import Identity
@@ -71,7 +71,7 @@ async def serve(folder: Path, congestion: str, ref: BlobRef) -> None:
     """Until standard input ends; then what came is printed."""
     port = RememberingPort()
     port.announce(ref)
-    server = HttpServer(port, Identity.generate(), _store(folder, ref), lanes=Lanes(congestion=congestion))
+    server = HttpServer(port, Identity.generate(), _store(folder, ref), lanes=BandwidthLimits(congestion=congestion))
     print(await server.start("0.0.0.0", 0), flush=True)
     await asyncio.to_thread(sys.stdin.read)
     print(server.counters.bulk_in, flush=True)
@@ -80,10 +80,10 @@ async def serve(folder: Path, congestion: str, ref: BlobRef) -> None:
 
 async def dial(folder: Path, congestion: str, ref: BlobRef, url: str, direction: str) -> None:
     """Move the blob and print how it went: "up", "down", or with "idle" nothing but questions."""
-    lanes = Lanes(congestion=congestion)
+    lanes = BandwidthLimits(congestion=congestion)
     store = _store(folder, ref)
     async with make_session(congestion=lanes.controls) as session:
-        bulk = Bulk(session, lanes=lanes)
+        bulk = TransferContext(session, lanes=lanes)
         took_ms: list[float] = []
         asking = [asyncio.create_task(_ask(url, lanes.controls, took_ms)) for _ in range(ASKERS)]
         await asyncio.sleep(1.0)

@@ -89,7 +89,7 @@ class EventLog:
                 print(_printable(f"{record['topic']}: {record['text']}"), file=self._stream, flush=True)
 
 
-class Progress:
+class TaskProgress:
     """Logs the progress of a long task in megabytes: at its start, then every few seconds."""
 
     def __init__(self, log: EventLog, topic: str, what: str, total_bytes: int) -> None:

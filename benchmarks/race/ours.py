@@ -16,7 +16,7 @@ from benchmarks.race.figures import Hand, Merge, Turn, Usage, sweeps_of, within
 from benchmarks.race.meter import Meter
 from geo_diloco.bench.harness.processes import Children
 from geo_diloco.bench.star.plan import RigPlan, StarPlan, rig_plan
-from geo_diloco.bench.star.rig import SYNCER, Rig
+from geo_diloco.bench.star.rig import SYNCER, StarRig
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.manifest import CodecSpec
 from geo_diloco.protocol.events import Adopted, DeltaEncoded, SampleTaken, Sealed
@@ -108,7 +108,7 @@ def run_ours(ours: Ours, folder: Path) -> Turn:
     lines = {host: Line(delay_ms=delay_ms, mbit_per_s=rate * 8 / 1e6) for host, rate in rates.items()}
     with Namespaces(len(lines)) as namespaces, Children(folder) as children:
         links = NamespaceLinks(namespaces, hosts, lines)
-        rig = Rig(plan, folder, links, children)
+        rig = StarRig(plan, folder, links, children)
         rig.begin()
         chain = folder / SYNCER / "chain.jsonl"
         interval_s = ours.interval_steps * PACE_MS / 1000
@@ -123,7 +123,7 @@ def run_ours(ours: Ours, folder: Path) -> Turn:
     return _turn(ours, folder, usage, began_ms, ended_ms)
 
 
-def _wait_for(sweeps: int, rig: Rig, chain: Path, ours: Ours) -> None:
+def _wait_for(sweeps: int, rig: StarRig, chain: Path, ours: Ours) -> None:
     """Until so many more are committed, whole. Raises GeoDilocoError if that takes too long."""
     each_s = ours.interval_steps * PACE_MS / 1000
     deadline = time.monotonic() + PATIENCE * (1 + sweeps) * each_s

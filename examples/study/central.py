@@ -65,7 +65,7 @@ def run_trial(trial: Trial) -> dict[str, Any]:
     """In a process of its own: torch has one thread there."""
     from geo_diloco.sim.train.arms import arms_from, base_manifest
     from geo_diloco.sim.train.comparison import run_arm
-    from geo_diloco.sim.train.fleet import Fleet, Machine
+    from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 
     began = time.process_time()
     base = base_manifest(
@@ -76,11 +76,11 @@ def run_trial(trial: Trial) -> dict[str, Any]:
         seconds=trial.seconds or None,
     )
     (arm,) = arms_from([trial.whole_arm], base, num_learners=LEARNERS)
-    machines = (Machine(step_ms=160, up_mbit=10_000, down_mbit=10_000, delay_ms=1),) * LEARNERS
+    machines = (TrainingMachine(step_ms=160, up_mbit=10_000, down_mbit=10_000, delay_ms=1),) * LEARNERS
     models: list[nn.Module] = []
     with tempfile.TemporaryDirectory() as scratch:
         plan, plan_digest = drawn_plan(trial.seed, Path(scratch))
-        fleet = Fleet(machines=machines, plan=plan)
+        fleet = TrainingFleet(machines=machines, plan=plan)
         result = sound(run_arm(arm, fleet, trial.seed, num_points=NUM_POINTS, ended=models.append))
         finetuned = _finetuned(models[0], arm.seeded(trial.seed), Path(scratch), with_untrained=trial.arm == REFERENCE)
     return {

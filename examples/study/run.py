@@ -105,20 +105,24 @@ def run_one(cell: Cell, seed: int) -> dict[str, Any]:
     from geo_diloco.config import FaultPlan
     from geo_diloco.sim.train.arms import arms_from, base_manifest
     from geo_diloco.sim.train.comparison import run_arm
-    from geo_diloco.sim.train.fleet import Fleet, Machine
+    from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 
     fleet, began = cell.fleet, time.process_time()
     speeds = fleet.speeds * fleet.learners if len(fleet.speeds) == 1 else fleet.speeds
     batches = fleet.batch_sizes or (0,) * fleet.learners
     machines = tuple(
-        Machine(step_ms=round(160 / speed), up_mbit=100, down_mbit=100, delay_ms=fleet.delay_ms, batch_size=batch)
+        TrainingMachine(
+            step_ms=round(160 / speed), up_mbit=100, down_mbit=100, delay_ms=fleet.delay_ms, batch_size=batch
+        )
         for speed, batch in zip(speeds, batches, strict=True)
     )
     base = base_manifest(num_learners=fleet.learners, tokens=cell.tokens, lockstep=False, model=cell.model)
     (arm,) = arms_from([joined(cell.whole_arm, f"sequences={SEQUENCES}")], base, num_learners=fleet.learners)
     until_s = 3 * cell.tokens / base.rules().tokens_per_step / fleet.learners * 0.16 / min(fleet.speeds)
     faults = faults_of(fleet, seed, until_s=until_s)
-    result = sound(run_arm(arm, Fleet(machines=machines, plan=FaultPlan(faults=faults)), seed, num_points=NUM_POINTS))
+    result = sound(
+        run_arm(arm, TrainingFleet(machines=machines, plan=FaultPlan(faults=faults)), seed, num_points=NUM_POINTS)
+    )
     return {
         "key": key_of(cell, seed),
         "arm": written_out(cell.whole_arm),

@@ -38,7 +38,7 @@ from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.codecs.frame import CHUNK_ELEMENTS, Bytes, FrameHeader
 from geo_diloco.sim.train.arms import arms_from, base_manifest
 from geo_diloco.sim.train.comparison import run_arm
-from geo_diloco.sim.train.fleet import Fleet, Machine
+from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.sim.train.results import summarize
 
 Floats = NDArray[np.float32]
@@ -161,7 +161,9 @@ def bytes_and_error(given: argparse.Namespace) -> None:
 
 def losses(given: argparse.Namespace, seeds: list[int]) -> None:
     """JSON lines, a summary last."""
-    fleet = Fleet(machines=(Machine(step_ms=160, up_mbit=100.0, down_mbit=100.0, delay_ms=20),) * given.learners)
+    fleet = TrainingFleet(
+        machines=(TrainingMachine(step_ms=160, up_mbit=100.0, down_mbit=100.0, delay_ms=20),) * given.learners
+    )
     base = base_manifest(num_learners=given.learners, tokens=given.tokens, lockstep=True)
     legs = {"none": "codec_up=none,codec_down=none", "up": "codec_up=int8", "both": "codec_up=int8,codec_down=int8"}
     thin = [(kind, leg) for kind in given.codec or STEP_OF_RMS for leg in given.leg or ("up", "both")]

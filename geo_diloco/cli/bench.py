@@ -64,9 +64,9 @@ def memory(
     from geo_diloco.bench.harness.files import toml_from_manifest
     from geo_diloco.bench.harness.folder import kept_folder
     from geo_diloco.bench.harness.processes import Children
-    from geo_diloco.bench.memory.run import PROGRAM, Plan, measure_memory
+    from geo_diloco.bench.memory.run import PROGRAM, MemoryPlan, measure_memory
 
-    plan = Plan(
+    plan = MemoryPlan(
         size=size,
         commits=commits,
         learners=learners,
@@ -156,7 +156,7 @@ def transfer(
     as_json: AsJson = False,
 ) -> None:
     """How much of a link a large transfer uses, what cuts cost, and how long small messages take meanwhile."""
-    from geo_diloco.bench.cases.transfer import Link, measure_peer, measure_relayed
+    from geo_diloco.bench.cases.transfer import TransferCase, measure_peer, measure_relayed
 
     controls = congestion or ["bbr", "cubic"]
     if to and (cap is not None or len(congestion or ()) > 1):
@@ -164,7 +164,7 @@ def transfer(
     if to:
         result = measure_peer(to, congestion=controls[0], say=typer.echo)
     else:
-        link = Link.parse(relay, cap=cap)
+        link = TransferCase.parse(relay, cap=cap)
         result = measure_relayed(link, size=size_mb * 10**6, cuts=cuts, congestion=controls, say=typer.echo)
     _print(result, as_json=as_json)
 
@@ -266,9 +266,9 @@ def star_learner(
     spread: Annotated[float, typer.Option(min=0.0, max=0.5)] = 0.0,
 ) -> None:
     """A learner of `star` and `fleet`, in a process of its own."""
-    from geo_diloco.bench.star.learner import Pace, train_paced
+    from geo_diloco.bench.star.learner import StepPacer, train_paced
 
-    how = Pace(ms=pace, spread=spread)
+    how = StepPacer(ms=pace, spread=spread)
     train_paced(invite=invite, run_dir=run_dir, records=record, pace=how, congestion=congestion)
 
 

@@ -8,7 +8,7 @@ from geo_diloco.manifest import OPTIONAL, WIRE_VERSION, BootId, PeerId, RunRules
 from geo_diloco.protocol.ballots import PeerBoot, VoteRecord
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
 from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.state import ElectionRules, Myself
+from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -25,7 +25,7 @@ class HelloFacts:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Seat:
+class LocalPeer:
     """What this process brings to an election. By default it takes no part."""
 
     may_serve: bool = False
@@ -50,9 +50,9 @@ class Seat:
     the simulators and in tapes that were recorded without it."""
 
 
-def election_of(peer: PeerId, boot: BootId, rules: RunRules, seat: Seat, address: str) -> Election:
+def election_of(peer: PeerId, boot: BootId, rules: RunRules, seat: LocalPeer, address: str) -> Election:
     """The election machine of this process, by the run's rules."""
-    me = Myself(
+    me = ElectionIdentity(
         peer=PeerBoot(peer, boot),
         fresh_enrolment=seat.fresh_enrolment,
         host=seat.machine,

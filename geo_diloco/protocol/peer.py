@@ -17,7 +17,7 @@ from geo_diloco.protocol.ballots import Ballot, Refuse
 from geo_diloco.protocol.chain.fold import Step
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
-from geo_diloco.protocol.chain.retention import SPARE_VERSIONS, Pruning
+from geo_diloco.protocol.chain.retention import SPARE_VERSIONS, RetentionPolicy
 from geo_diloco.protocol.effects import Effect, Note, ReadyToLeave, RunFinished, Send
 from geo_diloco.protocol.election.events import Heard, SealOpen
 from geo_diloco.protocol.election.machine import Election
@@ -60,13 +60,13 @@ from geo_diloco.protocol.events import (
     UploadSent,
     VotePersisted,
 )
-from geo_diloco.protocol.identity import HelloFacts, Seat, election_of
-from geo_diloco.protocol.learner.machine import Learner
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer, election_of
+from geo_diloco.protocol.learner.machine import LearnerMachine
 from geo_diloco.protocol.messages import ContributionId, Entry, Hello
 from geo_diloco.protocol.session import Session
 from geo_diloco.protocol.status import FragmentTokens, PeerStatus
-from geo_diloco.protocol.syncer.lifecycle import Order, Serving
-from geo_diloco.protocol.syncer.machine import Syncer
+from geo_diloco.protocol.syncer.lifecycle import Order, SyncerLifecycle
+from geo_diloco.protocol.syncer.machine import SyncerMachine
 
 Role = Literal["learner", "follower"]
 
@@ -75,7 +75,7 @@ LEAVE_MS = 1000
 BALLOTS = typing.get_args(Ballot)
 
 
-class Peer:
+class PeerMachine:
     """The core of one process.
 
     The first event is `FoundRun` (a founder's first start), or `SnapshotLoaded`, the entries after it that lie on this
@@ -92,14 +92,16 @@ class Peer:
         run: RunId,
         layout_digest: Digest,
         hello: HelloFacts | None = None,
-        seat: Seat | None = None,
+        seat: LocalPeer | None = None,
     ) -> None:
         self.peer = peer
         self.boot = boot
         self.role: Role = role
-        seat, facts = seat or Seat(), hello or HelloFacts()
+        seat, facts = seat or LocalPeer(), hello or HelloFacts()
         election = election_of(peer, boot, rules, seat, facts.address)
-        pruning = Pruning(versions_kept=rules.sync.staleness_max + SPARE_VERSIONS, bytes_kept=seat.updates_bytes_kept)
+        pruning = RetentionPolicy(
+            versions_kept=rules.sync.staleness_max + SPARE_VERSIONS, bytes_kept=seat.updates_bytes_kept
+        )
         self._chain = Chain(
             election,
             self._on_folded,
@@ -110,10 +112,12 @@ class Peer:
             gain_max=rules.outer.gain_max,
         )
         self._learner = (
-            Learner(peer, rules, self.ledger, saves_allotment=seat.saves_allotment) if role == "learner" else None
+            LearnerMachine(peer, rules, self.ledger, saves_allotment=seat.saves_allotment)
+            if role == "learner"
+            else None
         )
         self._session = Session(facts, layout_digest, self._chain, self._learner)
-        self._serving = Serving(
+        self._serving = SyncerLifecycle(
             peer,
             boot,
             run,
@@ -138,7 +142,7 @@ class Peer:
         return self._chain.election
 
     @property
-    def _syncer(self) -> Syncer | None:
+    def _syncer(self) -> SyncerMachine | None:
         return self._serving.syncer
 
     @property
@@ -413,7 +417,7 @@ class Peer:
             self._syncer.check_invariants()
 
 
-def _learner_event(learner: Learner, event: Event, now: MonoMs) -> list[Effect]:
+def _learner_event(learner: LearnerMachine, event: Event, now: MonoMs) -> list[Effect]:
     match event:
         case Resumed():
             return learner.resumed(event)

@@ -114,7 +114,7 @@ class InnerClock:
         return None if self.pace == 0 else -(-(micro_steps - self.micro_steps) // self.pace)
 
 
-class Turns:
+class FragmentSchedule:
     """The fragments without an open round, and when each is due by the inner clock, in micro-steps."""
 
     def __init__(self, sync: SyncSpec, versions: Sequence[int]) -> None:

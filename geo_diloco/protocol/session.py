@@ -12,7 +12,7 @@ from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
 from geo_diloco.protocol.effects import CloseConnection, Effect, Note, RefusedForGood, SeekSyncer, Send
 from geo_diloco.protocol.events import Received
 from geo_diloco.protocol.identity import HelloFacts
-from geo_diloco.protocol.learner.machine import Learner
+from geo_diloco.protocol.learner.machine import LearnerMachine
 from geo_diloco.protocol.messages import Decision, Durable, Goodbye, Hello, Message, RoundOpen, ShareGrant, Welcome
 
 HELLO_MS = 5_000
@@ -23,7 +23,7 @@ REFUSED_FOR_GOOD = frozenset({"layout", "wire", "token", "run"})
 class Session:
     """One peer's side of it. Nobody has one with itself."""
 
-    def __init__(self, facts: HelloFacts, layout_digest: Digest, chain: Chain, learner: Learner | None) -> None:
+    def __init__(self, facts: HelloFacts, layout_digest: Digest, chain: Chain, learner: LearnerMachine | None) -> None:
         self._facts = facts
         self._layout_digest = layout_digest
         self._chain = chain

@@ -34,7 +34,7 @@ from geo_diloco.manifest import MonoMs
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import Effect, Note
 from geo_diloco.protocol.events import Event, Tick
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.tape import TapeWriter
 
 P = ParamSpec("P")
@@ -102,7 +102,7 @@ class Driver:
 
     def __init__(
         self,
-        core: Peer,
+        core: PeerMachine,
         *,
         log: EventLog,
         tape: TapeWriter | None = None,

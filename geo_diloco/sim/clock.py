@@ -15,7 +15,7 @@ from itertools import count
 Action = Callable[[], None]
 
 
-class Clockwork:
+class EventQueue:
     """The one clock of a simulation."""
 
     def __init__(self, seed: int) -> None:

@@ -38,7 +38,7 @@ def occurrences(faults: Collection[Fault], repeat_s: float | None) -> Iterator[t
             yield offset + fault.from_ms, until, fault
 
 
-class Group:
+class OutageGroup:
     """Chips that train in step, followed in time. `learners`, counted from 0, are those in it; more may join."""
 
     def __init__(

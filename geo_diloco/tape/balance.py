@@ -21,7 +21,7 @@ from geo_diloco.protocol.chain.ledger import id_of
 from geo_diloco.protocol.effects import TokensDropped
 from geo_diloco.protocol.events import Resumed, Saved, StepDone
 from geo_diloco.protocol.messages import Commit, ContributionId, Entry
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.tape.record import TapeBoot, read_tape
 from geo_diloco.tape.replayer import replay_boot
 
@@ -44,7 +44,7 @@ class FragmentBalance:
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class MergedWork:
     """What a commit took."""
 
     version: Version
@@ -89,12 +89,12 @@ def summarize_boots(
 ) -> TokenSummary:
     """The same from tapes in memory: the boots of every learner, oldest first."""
     merged: Counter[tuple[PeerId, int]] = Counter()
-    consumed: dict[ContributionId, Taken] = {}
+    consumed: dict[ContributionId, MergedWork] = {}
     for entry in chain_entries:
         for participant in entry.participants if isinstance(entry, Commit) else ():
             assert isinstance(entry, Commit)
             merged[participant.peer, entry.fragment] += participant.tokens_unmerged
-            taken = Taken(entry.version, participant.tokens_unmerged)
+            taken = MergedWork(entry.version, participant.tokens_unmerged)
             consumed[id_of(participant, entry.fragment)] = taken
     learners = [
         learner
@@ -124,7 +124,7 @@ def _learner_balance(
     tape: Sequence[TapeBoot],
     num_fragments: int,
     merged: Counter[tuple[PeerId, int]],
-    consumed: Mapping[ContributionId, Taken],
+    consumed: Mapping[ContributionId, MergedWork],
 ) -> LearnerBalance | None:
     """None for a tape without a learner's boots."""
     boots = [part for part in tape if part.boot.role == "learner" and _has_trained(part)]
@@ -134,7 +134,7 @@ def _learner_balance(
     if any(part.boot.peer != peer for part in boots):
         raise TapeError(f"the tape of {peer[:8]} has boots of another peer")
     fragments = tuple(FragmentBalance(merged=merged[peer, p]) for p in range(num_fragments))
-    core: Peer | None = None
+    core: PeerMachine | None = None
     for part, following in zip(boots, [*boots[1:], None], strict=True):
         core = _add_boot(part, following, fragments)
     assert core is not None
@@ -146,7 +146,7 @@ def _has_trained(part: TapeBoot) -> bool:
     return any(isinstance(record.event, StepDone | Resumed) for record in part.events)
 
 
-def _add_boot(part: TapeBoot, following: TapeBoot | None, fragments: tuple[FragmentBalance, ...]) -> Peer:
+def _add_boot(part: TapeBoot, following: TapeBoot | None, fragments: tuple[FragmentBalance, ...]) -> PeerMachine:
     """What one process trained, and those of its drops that stand; returns the core as it ended."""
     began = next((record.event.tokens for record in part.events if isinstance(record.event, Resumed)), 0)
     last = max((record.event.tokens for record in part.events if isinstance(record.event, StepDone)), default=began)
@@ -180,7 +180,9 @@ def _resumed_at(part: TapeBoot, following: TapeBoot | None) -> int:
     return saves[-1] if saves else -1
 
 
-def _add_end(core: Peer, fragments: tuple[FragmentBalance, ...], consumed: Mapping[ContributionId, Taken]) -> None:
+def _add_end(
+    core: PeerMachine, fragments: tuple[FragmentBalance, ...], consumed: Mapping[ContributionId, MergedWork]
+) -> None:
     """Books as the last process left them, and what it would book of commits that it did not live to adopt. What they
     took of its work in flight is merged; what was not credited of that is dropped. Where they took work of an earlier
     process, of which this one knows nothing, the fragment would begin anew: see `Account.restart`."""

@@ -14,8 +14,8 @@ from geo_diloco.errors import TapeError
 from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunId, RunRules
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.events import Event
-from geo_diloco.protocol.identity import HelloFacts, Seat
-from geo_diloco.protocol.peer import Peer, Role
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
+from geo_diloco.protocol.peer import PeerMachine, Role
 from geo_diloco.tape.serialization import build, effects_hash, from_json, plain, to_json
 
 TAPE_VERSION = 3
@@ -37,11 +37,11 @@ class Boot:
     layout_digest: Digest
     hello: HelloFacts
     rules: RunRules
-    seat: Seat = field(default_factory=Seat)
+    seat: LocalPeer = field(default_factory=LocalPeer)
     version: int = TAPE_VERSION
 
-    def fresh_core(self) -> Peer:
-        return Peer(
+    def fresh_core(self) -> PeerMachine:
+        return PeerMachine(
             peer=self.peer,
             boot=self.boot,
             role=self.role,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from geo_diloco.errors import TapeError
 from geo_diloco.protocol.effects import Effect
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.tape.record import TapeBoot, TapeEvent, read_tape
 from geo_diloco.tape.serialization import effects_hash
 
@@ -59,7 +59,7 @@ def _replayed(part: TapeBoot, path: Path) -> Iterator[tuple[TapeEvent, list[Effe
         raise TapeError(f"{path.name}:{exc}") from exc
 
 
-def replay_boot(part: TapeBoot, core: Peer | None = None) -> Iterator[tuple[TapeEvent, list[Effect]]]:
+def replay_boot(part: TapeBoot, core: PeerMachine | None = None) -> Iterator[tuple[TapeEvent, list[Effect]]]:
     """Each recorded event with the effects that a fresh core (the one given, if any) asks for.
 
     Raises TapeError, beginning with the line, for an event that no core was ever given.

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import geo_diloco
-from geo_diloco.bench.memory.run import Plan
+from geo_diloco.bench.memory.run import MemoryPlan
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import EvalSpec, SyncSpec
 from geo_diloco.node.api import founder
@@ -23,7 +23,7 @@ from geo_diloco.training.loop import train
 
 pytestmark = pytest.mark.integration
 
-PLAN = Plan(size="1M", commits=12, learners=1, sequence_length=16, simulated=False, all_roles=False, pace_ms=0)
+PLAN = MemoryPlan(size="1M", commits=12, learners=1, sequence_length=16, simulated=False, all_roles=False, pace_ms=0)
 MANIFEST = replace(
     PLAN.manifest(),
     sync=SyncSpec(interval_steps=2, num_fragments=2, overlap_steps=1),
@@ -53,7 +53,7 @@ def test_a_run_ends_while_both_hang_and_its_losses_follow(tmp_path: Path, monkey
         try:
             (initial,) = snapshots.snapshots_in(folder / "state")
             assert [head.version for head in initial.heads] == [0, 0]
-            block(snapshots.SnapshotShelf, "_put")
+            block(snapshots.SnapshotStore, "_put")
             with geo_diloco.join(run.invite, run_dir=tmp_path / "learner", threads=1) as peer:
                 assert "commits made" in train(peer).finish_reason
             assert sorted(calls) == ["_put", "measure"]

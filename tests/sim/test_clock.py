@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from geo_diloco.sim.clock import Clockwork
+from geo_diloco.sim.clock import EventQueue
 
 
 def test_actions_happen_in_time_and_ties_in_the_order_asked_for() -> None:
-    clock, seen = Clockwork(0), list[tuple[int, str]]()
+    clock, seen = EventQueue(0), list[tuple[int, str]]()
     for when, name in ((20, "c"), (10, "a"), (20, "d"), (10, "b")):
         clock.at(when, lambda name=name: seen.append((clock.now, name)))
     clock.run(100)
@@ -15,7 +15,7 @@ def test_actions_happen_in_time_and_ties_in_the_order_asked_for() -> None:
 
 
 def test_what_is_asked_for_in_the_past_happens_now_and_after_what_was_there() -> None:
-    clock, seen = Clockwork(0), list[str]()
+    clock, seen = EventQueue(0), list[str]()
     clock.at(10, lambda: clock.at(3, lambda: seen.append("late")))
     clock.at(10, lambda: seen.append("there"))
     clock.run(10)
@@ -23,7 +23,7 @@ def test_what_is_asked_for_in_the_past_happens_now_and_after_what_was_there() ->
 
 
 def test_a_run_ends_at_its_time_or_when_it_is_enough_and_can_go_on() -> None:
-    clock, seen = Clockwork(0), list[int]()
+    clock, seen = EventQueue(0), list[int]()
     for when in (10, 20, 30):
         clock.at(when, lambda: seen.append(clock.now))
     clock.run(20)
@@ -35,7 +35,7 @@ def test_a_run_ends_at_its_time_or_when_it_is_enough_and_can_go_on() -> None:
 
 def test_chance_comes_from_the_seed() -> None:
     def draws(seed: int) -> list[int]:
-        clock = Clockwork(seed)
+        clock = EventQueue(seed)
         return [clock.between((0, 9)) for _ in range(20)]
 
     assert draws(1) == draws(1) != draws(2)

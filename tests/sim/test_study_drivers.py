@@ -21,12 +21,12 @@ from torch import nn
 from geo_diloco.manifest import StopSpec
 from geo_diloco.sim.train.arms import arms_from, base_manifest
 from geo_diloco.sim.train.comparison import run_arm
-from geo_diloco.sim.train.fleet import Fleet, Machine
+from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.sim.train.timetable import Timetable
 from geo_diloco.training.models.builder import build_model
 
 NAMES = ("plan", "settings", "churn", "errands", "second", "run", "trials", "finetune", "central", "central_report")
-MACHINE = Machine(step_ms=160, up_mbit=10_000, down_mbit=10_000, delay_ms=1)
+MACHINE = TrainingMachine(step_ms=160, up_mbit=10_000, down_mbit=10_000, delay_ms=1)
 
 
 @pytest.fixture
@@ -238,7 +238,7 @@ def test_the_reference_trains_on_its_tokens_in_the_time_that_all_get(study: Any)
         base = base_manifest(num_learners=8, tokens=share.tokens, lockstep=False, model=model)
         assert base.stop == StopSpec(tokens=share.tokens), "whole steps"
         num_elements = sum(parameter.numel() for parameter in build_model(base.model).parameters())
-        table = Timetable(base, Fleet(machines=(MACHINE,) * 8), num_elements=num_elements)
+        table = Timetable(base, TrainingFleet(machines=(MACHINE,) * 8), num_elements=num_elements)
         *_, last = table.in_step(elastic=False)
         assert last.ended_at == round(1000 * share.seconds)
 
@@ -279,7 +279,7 @@ def test_what_is_exported_is_what_was_measured(study: Any, tmp_path: Path, model
     base = base_manifest(num_learners=2, tokens=16_384, lockstep=False, model=model)
     (asked,) = arms_from([arm], base, num_learners=2)
     models: list[nn.Module] = []
-    result = run_arm(asked, Fleet(machines=(MACHINE,) * 2), 0, num_points=1, ended=models.append)
+    result = run_arm(asked, TrainingFleet(machines=(MACHINE,) * 2), 0, num_points=1, ended=models.append)
     loaded = study.central.exported(models[0], asked.seeded(0), tmp_path / "export")()
     assert all(torch.equal(ours, theirs) for ours, theirs in zip(models[0].parameters(), loaded.parameters()))  # noqa: B905
     from geo_diloco.training.evaluate import Evaluator

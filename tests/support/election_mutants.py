@@ -24,7 +24,7 @@ from geo_diloco.protocol.election.forks import Forks
 from geo_diloco.protocol.election.machine import Election
 from geo_diloco.protocol.election.roster import RosterPlan, next_roster
 from geo_diloco.protocol.election.service import Service
-from geo_diloco.protocol.election.state import Books, ElectionRules
+from geo_diloco.protocol.election.state import ElectionRules, ElectionState
 from geo_diloco.protocol.election.tenure import Tenure
 from geo_diloco.protocol.election.voting import Verdict, may_vote
 from tests.support.election_plans import swarm_plan
@@ -41,13 +41,13 @@ def votes_twice_in_a_term(patch: Patch) -> None:
 
 
 def forgets_its_vote_on_restart(patch: Patch) -> None:
-    honest = Books.__init__
+    honest = ElectionState.__init__
 
     def start(self: Any, me: Any, rules: Any, record: Any, jitter: Any) -> None:
         forgetful = None if record is None else replace(record, voted_for=None, term=Term(0))
         honest(self, me, rules, forgetful, jitter)
 
-    patch.setattr(Books, "__init__", start)
+    patch.setattr(ElectionState, "__init__", start)
 
 
 def votes_for_a_peer_whatever_its_boot(patch: Patch) -> None:
@@ -169,7 +169,7 @@ def hears_lower_terms(patch: Patch) -> None:
             books.record = replace(books.record, term=max(term, books.record.term))
 
     patch.setattr(Election, "_heard", heard)
-    patch.setattr(Books, "_outlived", lambda self, effect: False)
+    patch.setattr(ElectionState, "_outlived", lambda self, effect: False)
 
 
 def _two_at_once(facts: Any) -> RosterPlan:
@@ -228,13 +228,13 @@ def breaks_its_promise(patch: Patch) -> None:
 
 
 def speaks_before_the_disk(patch: Patch) -> None:
-    honest = Books.flush
+    honest = ElectionState.flush
 
     def flush(self: Any) -> Any:
         self._written = 10**9
         return honest(self)
 
-    patch.setattr(Books, "flush", flush)
+    patch.setattr(ElectionState, "flush", flush)
 
 
 def promises_less_than_the_lease(patch: Patch) -> None:
@@ -245,7 +245,7 @@ def lets_held_sink(patch: Patch) -> None:
     def note_held(self: Any) -> None:
         self._change(replace(self.record, held=self.forks.best.rank))
 
-    patch.setattr(Books, "note_held", note_held)
+    patch.setattr(ElectionState, "note_held", note_held)
 
 
 def appends_after_the_hand_over(patch: Patch) -> None:

@@ -34,7 +34,7 @@ from geo_diloco.protocol.election.events import (
     Tell,
 )
 from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.state import ElectionRules, Myself
+from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules
 from geo_diloco.protocol.events import EntryStored, Tick, VotePersisted
 from tests.support.election_process import digest_of
 
@@ -133,7 +133,7 @@ class Bench:
         rules: ElectionRules = RULES,
         may_serve: bool = True,
     ) -> None:
-        me = Myself(
+        me = ElectionIdentity(
             peer=boot(peer, start),
             fresh_enrolment=f"disk {peer[0]}",
             host=f"host {peer[0]}",

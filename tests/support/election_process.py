@@ -43,7 +43,7 @@ from geo_diloco.protocol.election.events import (
     Tell,
 )
 from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.state import Myself
+from geo_diloco.protocol.election.state import ElectionIdentity
 from geo_diloco.protocol.events import EntryStored, Tick, VotePersisted
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class Process:
         self.peer = host.peer
         self.boot = BootId(digest_of(host.peer, host.starts)[:16])
         self.alive, self.paused = True, False
-        me = Myself(
+        me = ElectionIdentity(
             peer=PeerBoot(host.peer, self.boot),
             fresh_enrolment=host.disk.enrolment,
             host=f"host {host.index}",

@@ -20,7 +20,7 @@ from geo_diloco.protocol.effects import Note
 from geo_diloco.protocol.election.events import DurableReached, FoundingAsked, PollEffect, PollEvent, Started, Tell
 from geo_diloco.protocol.election.forks import Forks
 from geo_diloco.protocol.events import Sighted, Sighting
-from geo_diloco.sim.clock import Clockwork
+from geo_diloco.sim.clock import EventQueue
 from tests.support.election_catching_up import CatchingUp
 from tests.support.election_mishaps import Mishaps
 from tests.support.election_plans import ElectionPlan
@@ -85,7 +85,7 @@ class World:
 
     plan: ElectionPlan
     watchers: tuple[Watcher, ...] = ()
-    clockwork: Clockwork = field(init=False)
+    clockwork: EventQueue = field(init=False)
     hosts: list[Host] = field(default_factory=list)
     book: Book = field(default_factory=Book)
     cut: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -98,7 +98,7 @@ class World:
 
     def __post_init__(self) -> None:
         plan = self.plan
-        self.clockwork = Clockwork(plan.seed)
+        self.clockwork = EventQueue(plan.seed)
         chance = self.clockwork.random
         for index, dialable in enumerate(plan.dialable):
             peer = PeerId(digest_of("peer", index))

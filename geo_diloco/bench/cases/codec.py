@@ -54,7 +54,7 @@ def measure_codecs(
     contenders: dict[str, _Contender] = {_name(spec): _Ours(spec, deltas.layout.digest) for spec in CODECS}
     contenders |= {f"hivemind {name}": HivemindCodec(name) for name in HIVEMINDS}
 
-    async def rounds() -> tuple[list[float], dict[str, Seen]]:
+    async def rounds() -> tuple[list[float], dict[str, CodecMeasurement]]:
         async with wire(bytes_per_s=bytes_per_s, round_trip_s=round_trip_s) as made:
             return await _rounds(contenders, deltas.delta_N, made, num_rounds, say)
 
@@ -71,7 +71,7 @@ def measure_codecs(
 
 
 @dataclass
-class Seen:
+class CodecMeasurement:
     """Seconds, by round."""
 
     encode: list[float] = field(default_factory=list)
@@ -86,10 +86,10 @@ class Seen:
 
 async def _rounds(
     contenders: dict[str, _Contender], delta_N: Tensor, made: Wire, num_rounds: int, say: Callable[[str], None]
-) -> tuple[list[float], dict[str, Seen]]:
+) -> tuple[list[float], dict[str, CodecMeasurement]]:
     """Nothing of it runs beside anything else: the link rests while a codec works."""
     copy_s: list[float] = []
-    seen = {name: Seen() for name in contenders}
+    seen = {name: CodecMeasurement() for name in contenders}
     source, target = memoryview(bytearray(COPY_BYTES)), memoryview(bytearray(COPY_BYTES))
     _copy(source, target)
     for number in range(num_rounds):
@@ -131,7 +131,9 @@ class _Ours:
         )
 
 
-def row_of(name: str, contender: _Contender, deltas: TrainedDeltas, seen: Seen, copy: float) -> dict[str, Any]:
+def row_of(
+    name: str, contender: _Contender, deltas: TrainedDeltas, seen: CodecMeasurement, copy: float
+) -> dict[str, Any]:
     """`copy`: bytes per second of a memcpy."""
     delta_N = deltas.delta_N
     frame = contender.encode(delta_N)

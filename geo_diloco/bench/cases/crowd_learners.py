@@ -1,6 +1,6 @@
 """The learners of `bench syncer`, many in one process: each with its own key, core, control connection and uploads.
 
-All that is said is said by production code: the learner's core decides, `Links` and `ControlLink` talk, `Donors` and
+All that is said is said by production code: the learner's core decides, `Links` and `ControlLink` talk, `SourcePool` and
 `transfer` move blobs. What a learner does by itself is not there: no model, no training thread, no disk for the chain.
 An inner step is a wait, a delta is noise in a real frame, and a new version is believed. An entry is the same for all
 of them, so it is parsed and verified once for each process.
@@ -56,7 +56,7 @@ from geo_diloco.protocol.events import (
     UploadDone,
     UploadFailed,
 )
-from geo_diloco.protocol.identity import HelloFacts, Seat
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import Entry, Message, Welcome
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.net.client import (
@@ -71,8 +71,8 @@ from geo_diloco.runtime.net.client import (
 from geo_diloco.runtime.net.control import connect_control
 from geo_diloco.runtime.storage.snapshots import loaded_from
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk
-from geo_diloco.runtime.transfer.sources import Donors
+from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, check_snapshot, read_proof
 from geo_diloco.runtime.wire.signed import Signed, open_entry, open_snapshot
@@ -121,13 +121,13 @@ class CrowdLearner:
             run=crowd.run,
             layout_digest=crowd.begin.layout_digest,
             hello=HelloFacts(host=f"crowd {number}", software="bench"),
-            seat=Seat(),
+            seat=LocalPeer(),
             rules=crowd.manifest.rules(),
         )
         self.driver = Driver(boot.fresh_core(), log=crowd.log)
-        bulk = Bulk(crowd.session, counters=crowd.counters)
+        bulk = TransferContext(crowd.session, counters=crowd.counters)
         self._store = BlobStore(crowd.folder / str(number))
-        self._donors = Donors(bulk, self._store, own=self._identity.peer_id)
+        self._donors = SourcePool(bulk, self._store, own=self._identity.peer_id)
         self._links = Links(
             self.driver,
             Sealer(self._identity, run=crowd.run, boot=boot.boot),

@@ -103,7 +103,7 @@ def fetch_for_ever(url: str, rate: str) -> None:
 
 async def _fetch(url: str, rate: str) -> None:
     from geo_diloco.config.quantities import bytes_per_s
-    from geo_diloco.node.startup.download import Gathering, blobs_of
+    from geo_diloco.node.startup.download import SnapshotDownload, blobs_of
     from geo_diloco.observability import EventLog
     from geo_diloco.runtime.net.client import fetch_snapshot
     from geo_diloco.runtime.storage.store import BlobStore
@@ -116,7 +116,7 @@ async def _fetch(url: str, rate: str) -> None:
             signed = await fetch_snapshot(bulk.session, url)
             if signed is not None:
                 blobs = blobs_of(open_snapshot(signed), with_momentum=True)
-                gathering = Gathering(bulk, BlobStore(Path(folder)), syncer=url, others=(), log=EventLog())
+                gathering = SnapshotDownload(bulk, BlobStore(Path(folder)), syncer=url, others=(), log=EventLog())
                 await gathering.fetch(blobs)
                 continue
         await asyncio.sleep(RETRY_S)

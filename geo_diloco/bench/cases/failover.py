@@ -44,7 +44,7 @@ def measure_failover(*, num_kills: int, num_handovers: int, keep: Path | None, s
     with kept_folder(keep, prefix="geo-diloco-bench-") as folder:
         (folder / "run.toml").write_text(toml_from_manifest(bench_run()), encoding="utf-8")
         with Children(folder) as children:
-            rig = Rig(folder, children)
+            rig = FailoverRig(folder, children)
             rig.begin()
             kills = []
             for number in range(num_kills):
@@ -70,7 +70,7 @@ def bench_run() -> RunManifest:
     return replace(demo_manifest(), stop=StopSpec(minutes=600.0), election=ElectionSpec(one_machine=True))
 
 
-class Rig:
+class FailoverRig:
     """The processes of one benchmark, and what their status pages say."""
 
     def __init__(self, folder: Path, children: Children) -> None:

@@ -103,7 +103,7 @@ CommitFacts = tuple[int, int, str]
 
 
 @dataclass
-class Seen:
+class FailoverObservations:
     """All tapes together."""
 
     sealed: dict[tuple[int, int], int]
@@ -114,9 +114,9 @@ class Seen:
     """Commits that somebody folded into its Theta, so took for durable."""
 
 
-def read_seen(folder: Path, *, reachable: Sequence[str], learners: Sequence[str]) -> Seen:
+def read_seen(folder: Path, *, reachable: Sequence[str], learners: Sequence[str]) -> FailoverObservations:
     """Of the peers whose folders have these names. Raises TapeError."""
-    seen = Seen({}, [], set())
+    seen = FailoverObservations({}, [], set())
     for name in (*reachable, *learners):
         for boot in read_tape(folder / name / "tape.jsonl"):
             for record in boot.events:

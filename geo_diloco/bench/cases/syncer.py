@@ -1,7 +1,7 @@
 """What a syncer costs by itself, and how that grows with the learners: its production core in simulated runs.
 
 The learners and the world around them are simulated in the same process; only what is spent inside the syncer's
-`Peer.handle` counts. What is seen over the wire is what the core asks to be sent, as the real shell would sign and pack
+`PeerMachine.handle` counts. What is seen over the wire is what the core asks to be sent, as the real shell would sign and pack
 it; the bytes of deltas and updates are not in it, and no time for signing, sockets or merging: those are in
 `bench_crowd.py`.
 """
@@ -21,7 +21,7 @@ from geo_diloco.manifest import BranchId, MonoMs, PeerId, StopSpec, SyncSpec, Te
 from geo_diloco.protocol.effects import Announce, Effect, Seal, Send
 from geo_diloco.protocol.events import Event, Received
 from geo_diloco.protocol.messages import Entry, Envelope, Hello, Message
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import pack_line, seal_entry, seal_envelope
 from geo_diloco.sim.protocol.disk import RUN
@@ -96,7 +96,7 @@ def _measure(num_learners: int, seconds: float) -> dict[str, Any]:
     }
 
 
-class MeteredPeer(Peer):
+class MeteredPeer(PeerMachine):
     """Knows what it has spent."""
 
     spent_ns = 0

@@ -29,7 +29,7 @@ from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.net.sockets import congestion_granted
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.store import BlobStore, blob_ref
-from geo_diloco.runtime.transfer.context import CONTROLS, Bulk, Lanes
+from geo_diloco.runtime.transfer.context import CONTROLS, BandwidthLimits, TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.runtime.transfer.upload import upload_blob
@@ -42,7 +42,7 @@ Say = Callable[[str], None]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Link:
+class TransferCase:
     """What the relay is to be like."""
 
     bytes_per_s: float
@@ -51,7 +51,7 @@ class Link:
     """What the sending side holds its bulk below, in bytes per second; 0 for no limit."""
 
     @classmethod
-    def parse(cls, text: str, *, cap: str | None = None) -> Link:
+    def parse(cls, text: str, *, cap: str | None = None) -> TransferCase:
         """`RATE,RTT`, such as `100mbit,100ms`. Raises ConfigError."""
         try:
             held_below = 0 if cap is None else bytes_per_s(cap)
@@ -123,7 +123,7 @@ class _Port:
         """Nothing is kept."""
 
 
-def measure_relayed(link: Link, *, size: int, cuts: int, congestion: list[str], say: Say) -> dict[str, Any]:
+def measure_relayed(link: TransferCase, *, size: int, cuts: int, congestion: list[str], say: Say) -> dict[str, Any]:
     """Rows for both directions under each congestion control. Raises ConfigError."""
     _check_known(congestion)
     check_memory(f"--size-mb {size // 10**6}", size)
@@ -147,7 +147,7 @@ def _check_known(congestion: list[str]) -> None:
             raise ConfigError(f"--congestion {name!r}; allowed are {', '.join(CONTROLS)}")
 
 
-async def _row(link: Link, *, size: int, cuts: int, congestion: str, direction: str) -> dict[str, Any]:
+async def _row(link: TransferCase, *, size: int, cuts: int, congestion: str, direction: str) -> dict[str, Any]:
     async with _ends(link, congestion, size, direction) as ends:
         idle_ms = await ends.asked_meanwhile(asyncio.sleep(1.0))
         began_at = time.monotonic()
@@ -181,7 +181,7 @@ class _Ends:
     url: str
     relay: Relay
     server: HttpServer
-    bulk: Bulk
+    bulk: TransferContext
     asking: Session
     store: BlobStore
     ref: BlobRef
@@ -227,8 +227,8 @@ async def _asked_meanwhile(session: Session, url: str, errand: Awaitable[None]) 
 
 
 @asynccontextmanager
-async def _ends(link: Link, congestion: str, size: int, direction: str) -> AsyncIterator[_Ends]:
-    lanes = Lanes(up=Shaper(link.cap), congestion=congestion)
+async def _ends(link: TransferCase, congestion: str, size: int, direction: str) -> AsyncIterator[_Ends]:
+    lanes = BandwidthLimits(up=Shaper(link.cap), congestion=congestion)
     with tempfile.TemporaryDirectory(prefix="geo_diloco-bench-") as folder:
         mine, theirs = BlobStore(Path(folder) / "mine"), BlobStore(Path(folder) / "theirs")
         data = os.urandom(size)
@@ -236,7 +236,9 @@ async def _ends(link: Link, congestion: str, size: int, direction: str) -> Async
         ref = blob_ref(data)
         port.announced[ref.digest] = ref
         (mine if direction == "up" else theirs).put(data)
-        server = HttpServer(port, Identity.generate(), theirs, lanes=Lanes(up=Shaper(link.cap), congestion=congestion))
+        server = HttpServer(
+            port, Identity.generate(), theirs, lanes=BandwidthLimits(up=Shaper(link.cap), congestion=congestion)
+        )
         number = await server.start("127.0.0.1", 0)
         relay = Relay(number, bytes_per_s=link.bytes_per_s, round_trip_s=link.round_trip_s)
         try:
@@ -245,7 +247,7 @@ async def _ends(link: Link, congestion: str, size: int, direction: str) -> Async
                 make_session(congestion=lanes.controls) as session,
                 make_session(congestion=lanes.controls) as asking,
             ):
-                yield _Ends(url, relay, server, Bulk(session, lanes=lanes), asking, mine, ref, direction)
+                yield _Ends(url, relay, server, TransferContext(session, lanes=lanes), asking, mine, ref, direction)
         finally:
             await server.stop()
 
@@ -262,7 +264,7 @@ def measure_peer(address: str, *, congestion: str, say: Say) -> dict[str, Any]:
 
 
 async def _peer_row(url: str, congestion: str) -> dict[str, Any]:
-    lanes = Lanes(congestion=congestion)
+    lanes = BandwidthLimits(congestion=congestion)
     with tempfile.TemporaryDirectory(prefix="geo_diloco-bench-") as folder:
         store = BlobStore(Path(folder))
         async with make_session(congestion=lanes.controls) as session, make_session() as asking:
@@ -270,7 +272,7 @@ async def _peer_row(url: str, congestion: str) -> dict[str, Any]:
             if signed is None:
                 raise TransferError("it has no snapshot to fetch")
             snapshot = open_snapshot(signed)
-            bulk = Bulk(session, lanes=lanes)
+            bulk = TransferContext(session, lanes=lanes)
 
             async def fetch() -> None:
                 for blob in (*snapshot.theta, *snapshot.momentum):

@@ -44,7 +44,7 @@ _LOOK_S = 0.1
 _STALL_S = 1800.0
 
 
-class Process(Protocol):
+class MeasuredProcess(Protocol):
     """A child process."""
 
     @property
@@ -57,12 +57,12 @@ class Process(Protocol):
 class Launcher(Protocol):
     """Starts `PROGRAM` with arguments, and raises from `check` if a child has failed."""
 
-    def start(self, name: str, *arguments: str, ends_by_itself: bool = False) -> Process: ...
+    def start(self, name: str, *arguments: str, ends_by_itself: bool = False) -> MeasuredProcess: ...
     def check(self) -> None: ...
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class MemoryPlan:
     """The command's options."""
 
     size: str
@@ -120,12 +120,12 @@ class _Monitor:
 
     def __init__(self, launcher: Launcher, chain: Path, say: Callable[[str], None]) -> None:
         self._launcher, self._chain, self._say = launcher, chain, say
-        self._processes: dict[str, Process] = {}
+        self._processes: dict[str, MeasuredProcess] = {}
         self._offset = 0
         self.usage: dict[str, Usage] = {}
         self.commits = 0
 
-    def start(self, name: str, *arguments: object) -> Process:
+    def start(self, name: str, *arguments: object) -> MeasuredProcess:
         self._say(f"starting {name}")
         self._processes[name] = self._launcher.start(name, *map(str, arguments), ends_by_itself=True)
         self.usage[name] = Usage()
@@ -147,7 +147,7 @@ class _Monitor:
             time.sleep(_LOOK_S)
         self._launcher.check()
 
-    def wait_ended(self, processes: Sequence[Process], what: str) -> None:
+    def wait_ended(self, processes: Sequence[MeasuredProcess], what: str) -> None:
         self.wait(lambda: all(each.status is not None for each in processes), what)
 
     def _read_commits(self) -> bool:
@@ -164,7 +164,7 @@ class _Monitor:
         return self.commits > before
 
 
-def measure_memory(plan: Plan, manifest: Path, launcher: Launcher, say: Callable[[str], None]) -> dict[str, Any]:
+def measure_memory(plan: MemoryPlan, manifest: Path, launcher: Launcher, say: Callable[[str], None]) -> dict[str, Any]:
     """Found, join, train and export the run in `manifest`, then run the bare loop. Files go beside the manifest."""
     plan.check_fits()
     folder = manifest.parent
@@ -172,7 +172,7 @@ def measure_memory(plan: Plan, manifest: Path, launcher: Launcher, say: Callable
     monitor = _Monitor(launcher, founder.chain, say)
     compute = ["--simulated"] if plan.simulated else []
 
-    def start(name: str, *arguments: object) -> Process:
+    def start(name: str, *arguments: object) -> MeasuredProcess:
         return monitor.start(name, "geo_diloco", *arguments, "--device", "cpu", "--run-dir", folder / name)
 
     peers = [syncer := start("syncer", "start", manifest, "--port", 0, "--json")]
@@ -220,7 +220,7 @@ def _figures(monitor: _Monitor, bare: dict[str, Any], learners: list[dict[str, A
     return figures
 
 
-def _report(process: Process) -> dict[str, Any]:
+def _report(process: MeasuredProcess) -> dict[str, Any]:
     """The last JSON object that a process has printed; empty if there is none."""
     lines = [line for line in process.output().split(b"\n")[:-1] if line.startswith(b'{"')]
     return dict(json.loads(lines[-1])) if lines else {}

@@ -40,7 +40,7 @@ class Moment:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Round:
+class ObservedRound:
     """One commit."""
 
     at_ms: int
@@ -108,11 +108,11 @@ class LearnerSeen:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Seen:
+class StarObservations:
     """All that is known of a run."""
 
     learners: Sequence[LearnerSeen]
-    rounds: Sequence[Round]
+    rounds: Sequence[ObservedRound]
     """In the chain's order, from the first on."""
     num_elements: Sequence[int]
     first: Reading
@@ -134,10 +134,10 @@ def read_moments(record: Path) -> list[Moment]:
     return [Moment(*json.loads(line)) for line in whole if line.endswith("\n")]
 
 
-def rounds_of(commits: Iterable[Commit], sealed_ms: Mapping[tuple[int, int], int]) -> list[Round]:
+def rounds_of(commits: Iterable[Commit], sealed_ms: Mapping[tuple[int, int], int]) -> list[ObservedRound]:
     """Of those whose sealing is on the syncer's tape, by (term, seq)."""
     return [
-        Round(
+        ObservedRound(
             at_ms=sealed_ms[commit.header.term, commit.header.seq],
             fragment=commit.fragment,
             open_ms=commit.quorum_wait_ms + commit.grace_ms,
@@ -153,7 +153,7 @@ def rounds_of(commits: Iterable[Commit], sealed_ms: Mapping[tuple[int, int], int
     ]
 
 
-def star_figures(seen: Seen) -> dict[str, Any]:
+def star_figures(seen: StarObservations) -> dict[str, Any]:
     """The keys of `bench star --json`, but for those that compare two runs."""
     inside = [each for each in seen.rounds if seen.first.at_ms < each.at_ms <= seen.last.at_ms]
     merged = {digest for each in seen.rounds for digest, _ in each.contributions}
@@ -179,7 +179,9 @@ def star_figures(seen: Seen) -> dict[str, Any]:
     }
 
 
-def _row(learner: LearnerSeen, seen: Seen, rounds: Sequence[Round], merged: Collection[str]) -> dict[str, Any]:
+def _row(
+    learner: LearnerSeen, seen: StarObservations, rounds: Sequence[ObservedRound], merged: Collection[str]
+) -> dict[str, Any]:
     took_part = sum(learner.peer in each.participants for each in rounds)
     fresh = sum(learner.peer in each.fresh for each in rounds)
     decided, admitted, undecided = admissions(learner.samples, merged, seen.first.at_ms, seen.last.at_ms)
@@ -246,7 +248,7 @@ def _at(moments: Sequence[Moment], at_ms: int) -> tuple[float, float, float]:
 
 
 def merge_gaps(
-    rounds: Sequence[Round], num_fragments: int, from_ms: int, until_ms: int
+    rounds: Sequence[ObservedRound], num_fragments: int, from_ms: int, until_ms: int
 ) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
     """(from, until) between two merges of one fragment, the second within the time; and those that were still open when
     it ended, which last longer than they look."""
@@ -259,7 +261,7 @@ def merge_gaps(
     return closed, still_open
 
 
-def _pace_of_merges(seen: Seen, bytes_per_s: float) -> dict[str, Any]:
+def _pace_of_merges(seen: StarObservations, bytes_per_s: float) -> dict[str, Any]:
     """How often fragments are merged, in inner steps of the fastest learner and as often as the link's rate would let
     a learner hand in all of them once (a sweep)."""
     num_fragments = len(seen.num_elements)
@@ -282,7 +284,7 @@ def _steps_max(learners: Sequence[LearnerSeen], gap: tuple[int, int]) -> float:
     return max(progress_between(learner.moments, *gap)[0] for learner in learners)
 
 
-def sweep_bytes(rounds: Sequence[Round], num_fragments: int) -> float:
+def sweep_bytes(rounds: Sequence[ObservedRound], num_fragments: int) -> float:
     """Of one contribution for each fragment, as large as they were on average."""
     sizes: dict[int, list[int]] = {fragment: [] for fragment in range(num_fragments)}
     for each in rounds:
@@ -290,7 +292,7 @@ def sweep_bytes(rounds: Sequence[Round], num_fragments: int) -> float:
     return sum(_mean(each) for each in sizes.values())
 
 
-def _bytes(seen: Seen, rounds: Sequence[Round]) -> dict[str, Any]:
+def _bytes(seen: StarObservations, rounds: Sequence[ObservedRound]) -> dict[str, Any]:
     """What the syncer takes in and gives out, and what mirrors give out for it. Copies: times all updates."""
     learners = len(seen.learners)
     updates = sum(each.update_size for each in rounds)
@@ -307,7 +309,7 @@ def _bytes(seen: Seen, rounds: Sequence[Round]) -> dict[str, Any]:
     }
 
 
-def _through(seen: Seen, dialed: Collection[str], way: int) -> int:
+def _through(seen: StarObservations, dialed: Collection[str], way: int) -> int:
     return sum(
         both[way] - seen.first.passed.get(names, (0, 0))[way]
         for names, both in seen.last.passed.items()
@@ -315,7 +317,7 @@ def _through(seen: Seen, dialed: Collection[str], way: int) -> int:
     )
 
 
-def _moved(seen: Seen, dialer: str, way: int) -> int:
+def _moved(seen: StarObservations, dialer: str, way: int) -> int:
     return sum(
         both[way] - seen.first.passed.get(names, (0, 0))[way]
         for names, both in seen.last.passed.items()
@@ -323,7 +325,7 @@ def _moved(seen: Seen, dialer: str, way: int) -> int:
     )
 
 
-def _limits(seen: Seen) -> dict[str, Any]:
+def _limits(seen: StarObservations) -> dict[str, Any]:
     """What the run had to do with: processors and links."""
     cores = {name: (cpu_s - seen.first.cpu_s.get(name, 0.0)) / seen.seconds for name, cpu_s in seen.last.cpu_s.items()}
     busy = (seen.last.machine_busy_s - seen.first.machine_busy_s) / seen.seconds

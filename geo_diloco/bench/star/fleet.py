@@ -23,7 +23,7 @@ from geo_diloco.config import load_fleet
 from geo_diloco.errors import ConfigError, TapeError
 from geo_diloco.manifest import CodecSpec, SyncSpec
 from geo_diloco.sim.goodput.fleet import Fleet, Timing
-from geo_diloco.sim.goodput.replay import PHASES, Phase, Relived, relive
+from geo_diloco.sim.goodput.replay import PHASES, Phase, ReplayedRounds, relive
 from geo_diloco.sim.goodput.tapes import fleet_from_tape, read_syncer
 from geo_diloco.sim.goodput.timing import time_rounds
 
@@ -106,12 +106,12 @@ def rig_plan_from_fleet(path: Path, fleet: Fleet, *, warm_up_s: float, seconds: 
     )
 
 
-def lived_on(tape: Path) -> Relived:
+def lived_on(tape: Path) -> ReplayedRounds:
     """Empty if nothing was merged."""
     try:
         return relive(read_syncer(tape))
     except TapeError:
-        return Relived()
+        return ReplayedRounds()
 
 
 def held_out(tape: Path) -> dict[str, Any]:

@@ -66,7 +66,7 @@ class Walk:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pace:
+class StepPacer:
     """How long an inner step lasts: `ms`, give or take up to `spread`, a share of it, each step anew."""
 
     ms: int
@@ -81,7 +81,7 @@ class Pace:
         return max(0.0, self.ms / 1000 * (1.0 + self.spread * random.uniform(-1.0, 1.0)) - passed_s)
 
 
-def train_paced(*, invite: str, run_dir: Path, records: Path, pace: Pace, congestion: str) -> None:
+def train_paced(*, invite: str, run_dir: Path, records: Path, pace: StepPacer, congestion: str) -> None:
     """Take part until told to leave; a line in `records` for each `RECORD_EVERY_S`, the first at the first step."""
     import geo_diloco
     from geo_diloco.runtime.driver import now_ms

@@ -3,7 +3,7 @@ own, and mirrors.
 
 It stands apart because two benchmarks have it: `bench star` asks what thin links do to a run, `bench fleet` whether
 `simulate goodput --fleet` is right. Learners do everything but compute (`bench_star_learner.py`); the links are made by
-whatever has `Links`.
+whatever has `RigLinks`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _LEAVE_S = 30.0
 _LOOK_S = 0.2
 
 
-class Links(Protocol):
+class RigLinks(Protocol):
     """What joins the processes: `star_links.Star`, or namespaces in tests."""
 
     def open_door(self, name: str) -> tuple[str, ...]:
@@ -52,10 +52,10 @@ class Links(Protocol):
         """By how much they were late at most since this was asked last; 0 if that is not known."""
 
 
-class Rig:
+class StarRig:
     """The processes of one run."""
 
-    def __init__(self, plan: RigPlan, folder: Path, links: Links, children: Children) -> None:
+    def __init__(self, plan: RigPlan, folder: Path, links: RigLinks, children: Children) -> None:
         self._plan = plan
         self._folder = folder
         self._links = links

@@ -20,7 +20,7 @@ from geo_diloco.bench.star.figures import (
     LearnerSeen,
     Reading,
     Sample,
-    Seen,
+    StarObservations,
     read_moments,
     rounds_of,
     star_figures,
@@ -36,7 +36,7 @@ from geo_diloco.bench.star.plan import (
     rig_plan,
     star_run,
 )
-from geo_diloco.bench.star.rig import SYNCER, Links, Rig
+from geo_diloco.bench.star.rig import SYNCER, RigLinks, StarRig
 from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.events import DeltaEncoded, Received, Sealed
 from geo_diloco.protocol.learner.uplink import codec_text
@@ -72,19 +72,19 @@ def measure_star(plan: StarPlan, *, keep: Path | None = None, say: Say) -> dict[
     return figures
 
 
-def measure_run(plan: RigPlan, folder: Path, links: Links, say: Say) -> dict[str, Any]:
+def measure_run(plan: RigPlan, folder: Path, links: RigLinks, say: Say) -> dict[str, Any]:
     """`watch_run`, as the keys of `star_figures`."""
     return star_figures(watch_run(plan, folder, links, say))
 
 
-def watch_run(plan: RigPlan, folder: Path, links: Links, say: Say) -> Seen:
+def watch_run(plan: RigPlan, folder: Path, links: RigLinks, say: Say) -> StarObservations:
     """One run, its files in a new folder.
 
     Raises GeoDilocoError if a process dies by itself or learners don't get to work.
     """
     folder.mkdir()
     with Children(folder) as children:
-        rig = Rig(plan, folder, links, children)
+        rig = StarRig(plan, folder, links, children)
         rig.begin()
         say(f"{len(plan.sites)} learners are at work; {plan.warm_up_s:.0f} s until the watch begins")
         rig.wait(plan.warm_up_s)
@@ -114,7 +114,7 @@ def _head(plan: StarPlan) -> dict[str, Any]:
 # ---- what they left on disk
 
 
-def _seen(plan: RigPlan, folder: Path, first: Reading, last: Reading) -> Seen:
+def _seen(plan: RigPlan, folder: Path, first: Reading, last: Reading) -> StarObservations:
     """Raises RunDirError or TapeError if it can't be read."""
     from geo_diloco.runtime.storage.chain import read_entries
 
@@ -129,7 +129,7 @@ def _seen(plan: RigPlan, folder: Path, first: Reading, last: Reading) -> Seen:
             sealed[event.term, event.seq] = record.at
         elif isinstance(event, Received) and isinstance(event.message, Progress) and record.at <= last.at_ms:
             told[event.sender] = event.message
-    return Seen(
+    return StarObservations(
         learners=[learner_seen(plan, folder, number, told) for number in range(1, len(plan.sites) + 1)],
         rounds=rounds_of([entry for entry in entries if isinstance(entry, Commit)], sealed),
         num_elements=found.num_elements,

@@ -14,7 +14,7 @@ from geo_diloco.bench.harness.files import DemoFiles, demo_run, toml_from_manife
 from geo_diloco.bench.harness.processes import Child, ChildFailed, Children
 from geo_diloco.cli.demo.command import DemoOptions, Interruption
 from geo_diloco.cli.demo.status import RunStatus, StatusPoller
-from geo_diloco.cli.demo.view import DemoView, Moment
+from geo_diloco.cli.demo.view import DemoFrame, DemoView
 
 _FRAME_S = 0.25
 _LEAVE_S = 45.0
@@ -113,7 +113,7 @@ class Director:
         if poller is not None and poller.latest is not None:
             self.last_status = poller.latest
         self._view.show(
-            Moment(
+            DemoFrame(
                 phase=phase,
                 elapsed_s=self.elapsed_s,
                 minutes=self._options.minutes,

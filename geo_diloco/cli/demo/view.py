@@ -1,6 +1,6 @@
 """How a demo looks while it runs: a live view for a terminal, a line every few seconds for everything else.
 
-Both show the same `Moment` and know nothing of processes; what they draw comes from the founder's status alone.
+Both show the same `DemoFrame` and know nothing of processes; what they draw comes from the founder's status alone.
 Text from peers goes through `rich.text.Text`, so it can't carry markup.
 """
 
@@ -27,7 +27,7 @@ _LEARNERS_SHOWN = 12
 
 
 @dataclass(frozen=True, kw_only=True)
-class Moment:
+class DemoFrame:
     """One frame."""
 
     phase: str
@@ -50,7 +50,7 @@ class DemoView(Protocol):
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None: ...
 
-    def show(self, moment: Moment) -> None: ...
+    def show(self, moment: DemoFrame) -> None: ...
 
     def say(self, text: str) -> None:
         """A line that stays."""
@@ -72,7 +72,7 @@ class LiveView:
     ) -> None:
         self._live.stop()
 
-    def show(self, moment: Moment) -> None:
+    def show(self, moment: DemoFrame) -> None:
         self._live.update(frame(moment, ascii_only=self._console.options.ascii_only), refresh=True)
 
     def say(self, text: str) -> None:
@@ -99,7 +99,7 @@ class PlainView:
     ) -> None:
         return None
 
-    def show(self, moment: Moment) -> None:
+    def show(self, moment: DemoFrame) -> None:
         now = self._clock()
         due = self._last_at is None or now - self._last_at >= self._interval_s
         if not due and moment.phase == self._phase:
@@ -111,7 +111,7 @@ class PlainView:
         self._console.print(Text(text), soft_wrap=True)
 
 
-def plain_line(moment: Moment) -> str:
+def plain_line(moment: DemoFrame) -> str:
     """The moment in one line."""
     start = f"{moment.elapsed_s:5.0f} s  {moment.phase}"
     status = moment.status
@@ -133,7 +133,7 @@ def plain_line(moment: Moment) -> str:
     return line
 
 
-def frame(moment: Moment, *, ascii_only: bool = False) -> RenderableType:
+def frame(moment: DemoFrame, *, ascii_only: bool = False) -> RenderableType:
     """The whole live view."""
     share = min(1.0, moment.status.progress) if moment.status else 0.0
     facts = f"  {moment.phase}  {moment.elapsed_s:.0f} s  {share:.0%} of {moment.minutes:g} min"

@@ -19,7 +19,7 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.sim.goodput.model import PLAN_SCALE
 
 if TYPE_CHECKING:
-    from geo_diloco.sim.goodput.model import System, World
+    from geo_diloco.sim.goodput.model import FailureModel, System
 
 CHIPS_MAX = 10**9
 LEARNERS_MAX = 1024
@@ -156,7 +156,7 @@ def _check_flags(context: typer.Context, question: str, plot: Path | None) -> No
 
 
 def _write_plan(
-    path: Path, systems: list[System], world: World, scale_and_seconds: tuple[float, float], *, as_json: bool
+    path: Path, systems: list[System], world: FailureModel, scale_and_seconds: tuple[float, float], *, as_json: bool
 ) -> None:
     from geo_diloco.cli.simulate.goodput_plan import write_plan
 
@@ -176,7 +176,7 @@ def _question(given: dict[str, bool], *, with_systems: bool) -> str:
     return asked[0] if asked else ""
 
 
-def _fleet(file: Path | None, tape: Path | None, hold_out: float, world: World, *, as_json: bool) -> None:
+def _fleet(file: Path | None, tape: Path | None, hold_out: float, world: FailureModel, *, as_json: bool) -> None:
     from geo_diloco.cli.simulate.goodput_fleet import report_fleet, report_tape
 
     check_number("--hold-out", hold_out, 0.0, 0.9)
@@ -188,7 +188,7 @@ def _fleet(file: Path | None, tape: Path | None, hold_out: float, world: World, 
     answer(json.dumps(report.to_json()) if as_json else report.text())
 
 
-def _paper(world: World, plot: Path | None, *, as_json: bool) -> None:
+def _paper(world: FailureModel, plot: Path | None, *, as_json: bool) -> None:
     from geo_diloco.cli.simulate.goodput_report import paper_json, paper_text
     from geo_diloco.sim.goodput.paper import goodput_cells
 
@@ -212,7 +212,7 @@ def _published_rows() -> list[list[System]]:
     return [systems for systems, _ in rows()]
 
 
-def _calibrate(world: World, *, as_json: bool) -> None:
+def _calibrate(world: FailureModel, *, as_json: bool) -> None:
     from geo_diloco.cli.simulate.goodput_report import calibration_json, calibration_text
     from geo_diloco.sim.goodput.calibration import fit_scavenging, fit_times
 
@@ -235,7 +235,7 @@ def _scavenge(plot: Path | None, *, as_json: bool) -> None:
 
 def _bandwidth(params: str, codec: str, line: dict[str, float], *, as_json: bool) -> None:
     from geo_diloco.cli.simulate.goodput_report import bandwidth_json, bandwidth_text
-    from geo_diloco.sim.goodput.bandwidth import BITS, Line
+    from geo_diloco.sim.goodput.bandwidth import BITS, BandwidthCase
     from geo_diloco.sim.goodput.paper import bandwidth_pairs
 
     if codec not in BITS:
@@ -245,7 +245,7 @@ def _bandwidth(params: str, codec: str, line: dict[str, float], *, as_json: bool
     check_number("--interval", line["interval_steps"], 1, 10**6)
     check_number("--utilisation", line["utilisation"], 0.01, 1.0)
     lines = [
-        Line(
+        BandwidthCase(
             params=size,
             codec=codec,
             step_s=line["step_s"],
@@ -259,7 +259,7 @@ def _bandwidth(params: str, codec: str, line: dict[str, float], *, as_json: bool
     answer(json.dumps(bandwidth_json(lines, pairs)) if as_json else bandwidth_text(lines, pairs))
 
 
-def _table(systems: list[System], world: World, plot: Path | None, *, as_json: bool) -> None:
+def _table(systems: list[System], world: FailureModel, plot: Path | None, *, as_json: bool) -> None:
     from geo_diloco.cli.simulate.goodput_report import table_json, table_text
     from geo_diloco.sim.goodput.systems import simulate
 
@@ -272,7 +272,7 @@ def _table(systems: list[System], world: World, plot: Path | None, *, as_json: b
         plot_goodput(outcomes, plot)
 
 
-def _systems(chips: str | None, learners: str | None, world: World) -> list[System]:
+def _systems(chips: str | None, learners: str | None, world: FailureModel) -> list[System]:
     from geo_diloco.sim.goodput.model import System
     from geo_diloco.sim.goodput.published import CHIPS
 
@@ -290,7 +290,7 @@ def _systems(chips: str | None, learners: str | None, world: World) -> list[Syst
     return systems + [System(kind="decoupled", chips=n, learners=m) for m in groups for n in numbers]
 
 
-def _check_cost(systems: list[System], world: World) -> None:
+def _check_cost(systems: list[System], world: FailureModel) -> None:
     """Refuse what would run for hours: many failures in a lane, because slices stay away for days, or very many
     groups."""
     from geo_diloco.sim.goodput.lanes import cost_s
@@ -310,8 +310,8 @@ def _check_cost(systems: list[System], world: World) -> None:
 def _world(
     *, seeds: tuple[int, int], times: dict[str, float | None], days: float, mtbi_days: float, slice_chips: int,
     step_spread: float, quorum: int, grace: bool,
-) -> World:  # fmt: skip
-    from geo_diloco.sim.goodput.model import DAY_S, FITTED, World
+) -> FailureModel:  # fmt: skip
+    from geo_diloco.sim.goodput.model import DAY_S, FITTED, FailureModel
 
     number, first = seeds
     check_number("--seeds", number, 1, SEEDS_MAX)
@@ -324,7 +324,7 @@ def _world(
     given = {name: value for name, value in times.items() if value is not None}
     for name, value in given.items():
         check_number(f"--{name.replace('_', '-')}", value, 0, 1e8)
-    return World(
+    return FailureModel(
         mtbi_s=mtbi_days * DAY_S,
         slice_chips=slice_chips,
         times=replace(FITTED, **given),

@@ -27,7 +27,7 @@ from geo_diloco.sim.goodput.tapes import Actual, fleet_from_tape
 from geo_diloco.sim.goodput.timing import time_rounds, time_shifts
 
 if TYPE_CHECKING:
-    from geo_diloco.sim.goodput.model import World
+    from geo_diloco.sim.goodput.model import FailureModel
 
 SUGGESTED, UNKNOWN = "as suggested", "?"
 GUESSED = "there is too much between two merges to follow; taken from speeds and lines, as if nobody were ever late"
@@ -122,7 +122,7 @@ _LABELS: dict[str, Callable[[FleetOutcome], str]] = {
 }
 
 
-def report_fleet(path: Path, world: World) -> FleetReport:
+def report_fleet(path: Path, world: FailureModel) -> FleetReport:
     """Of a fleet file; with volunteers if it has any."""
     file = load_fleet(path)
     fleet = fleet_from_file(file)
@@ -133,7 +133,7 @@ def report_fleet(path: Path, world: World) -> FleetReport:
     return _report(columns, world)
 
 
-def _report(columns: list[tuple[str, Fleet]], world: World, *, actual: Actual | None = None) -> FleetReport:
+def _report(columns: list[tuple[str, Fleet]], world: FailureModel, *, actual: Actual | None = None) -> FleetReport:
     """The first column is the fleet without volunteers."""
     say(
         "following the rounds of these machines, which takes half a minute, or a few minutes with many machines",
@@ -152,7 +152,7 @@ def _report(columns: list[tuple[str, Fleet]], world: World, *, actual: Actual | 
     )
 
 
-def _foretell(fleet: Fleet, world: World) -> tuple[FleetOutcome, tuple[Presence, ...]]:
+def _foretell(fleet: Fleet, world: FailureModel) -> tuple[FleetOutcome, tuple[Presence, ...]]:
     timing = time_rounds(fleet)
     outcome = predict(fleet, timing, days=world.days, seeds=world.seeds, by_shift=time_shifts(fleet))
     return outcome, _presence(fleet, timing)
@@ -183,7 +183,7 @@ def fleet_from_file(file: FleetFile) -> Fleet:
     )
 
 
-def report_tape(path: Path, world: World, *, hold_out: float = 0.0) -> FleetReport:
+def report_tape(path: Path, world: FailureModel, *, hold_out: float = 0.0) -> FleetReport:
     """Of the machines that a run had, beside what it came to; with `hold_out` beside what that share of it, the end,
     came to, of which the prediction knows nothing."""
     fleet, actual = fleet_from_tape(path, hold_out=hold_out)
@@ -191,7 +191,7 @@ def report_tape(path: Path, world: World, *, hold_out: float = 0.0) -> FleetRepo
     return _report([("predicted", fleet)], world, actual=actual)
 
 
-def _affordable(fleet: Fleet, world: World) -> None:
+def _affordable(fleet: Fleet, world: FailureModel) -> None:
     """Raises ConfigError for what would take many minutes, or more memory than there is."""
     number = len(fleet.machines)
     minutes = world.days * DAY_MINUTES * len(world.seeds)

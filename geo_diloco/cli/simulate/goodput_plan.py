@@ -15,13 +15,15 @@ from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.sim.goodput.plans import draw_plan, goodput_by_plan
 
 if TYPE_CHECKING:
-    from geo_diloco.sim.goodput.model import System, World
+    from geo_diloco.sim.goodput.model import FailureModel, System
 
 FAULTS_MAX = 10_000
 """Of a plan: about what fits into a file that `--faults` reads."""
 
 
-def write_plan(path: Path, systems: list[System], world: World, *, scale: float, seconds: float, as_json: bool) -> None:
+def write_plan(
+    path: Path, systems: list[System], world: FailureModel, *, scale: float, seconds: float, as_json: bool
+) -> None:
     """Raises ConfigError if there is more than one Decoupled system to write a plan for, or the file can't be
     written."""
     decoupled = [system for system in systems if system.kind == "decoupled"]
@@ -59,7 +61,7 @@ def write_plan(path: Path, systems: list[System], world: World, *, scale: float,
     answer(json.dumps(facts | {"system": asdict(system)}) if as_json else text)
 
 
-def _check_plan(path: Path, system: System, world: World, *, scale: float, seconds: float) -> None:
+def _check_plan(path: Path, system: System, world: FailureModel, *, scale: float, seconds: float) -> None:
     """Raises ConfigError for what `--faults` would not take."""
     slices = system.group(world).slices
     if slices > SLICES_MAX:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from geo_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
-    from geo_diloco.sim.goodput.model import Outcome, System
+    from geo_diloco.sim.goodput.model import GoodputOutcome, System
     from geo_diloco.sim.goodput.paper import ScavengeCell
 
 SUFFIXES = (".png", ".svg", ".pdf")
@@ -39,7 +39,9 @@ def check_plot(path: Path) -> None:
         raise ConfigError(f"--plot {path}: {exc.strerror}; choose another file") from exc
 
 
-def plot_goodput(outcomes: Sequence[Outcome], path: Path, *, published: Mapping[System, float] | None = None) -> None:
+def plot_goodput(
+    outcomes: Sequence[GoodputOutcome], path: Path, *, published: Mapping[System, float] | None = None
+) -> None:
     """Goodput over chips, a line for each system; published figures as crosses of the same colour."""
     figure, axes = _axes("chips", "goodput (%)")
     for name in dict.fromkeys(each.system.name for each in outcomes):

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Any
 
 from geo_diloco import __version__
 from geo_diloco.cli.tables import drawn
-from geo_diloco.sim.goodput.bandwidth import Line, Needs, needs
+from geo_diloco.sim.goodput.bandwidth import BandwidthCase, BandwidthNeeds, needs
 from geo_diloco.sim.goodput.paper import differences, mean_difference
 from geo_diloco.sim.goodput.published import SOURCE
 
 if TYPE_CHECKING:
     from geo_diloco.sim.goodput.calibration import Fit
-    from geo_diloco.sim.goodput.model import Outcome, World
+    from geo_diloco.sim.goodput.model import FailureModel, GoodputOutcome
     from geo_diloco.sim.goodput.paper import Cell, ScavengeCell
     from geo_diloco.sim.goodput.published import Bandwidth
 
 
-def paper_text(cells: Sequence[Cell], world: World) -> str:
+def paper_text(cells: Sequence[Cell], world: FailureModel) -> str:
     """Ours, published and the difference; uptime and the spread of seeds below."""
     return "\n".join(
         [
@@ -40,7 +40,7 @@ def paper_text(cells: Sequence[Cell], world: World) -> str:
     )
 
 
-def _times_text(world: World) -> str:
+def _times_text(world: FailureModel) -> str:
     times = world.times
     return (
         f"downscale {times.downscale_s:g} s, upscale {times.upscale_s:g} s, return {times.return_s:g} s "
@@ -55,7 +55,7 @@ def _by_chips(cells: Sequence[Cell], said: Any) -> str:
     return drawn(["system", *(short(number) for number in chips)], rows)
 
 
-def paper_json(cells: Sequence[Cell], world: World) -> dict[str, Any]:
+def paper_json(cells: Sequence[Cell], world: FailureModel) -> dict[str, Any]:
     return {
         "cells": [
             outcome_json(cell.outcome) | {"published": cell.published, "difference": round(cell.difference, 3)}
@@ -69,7 +69,7 @@ def paper_json(cells: Sequence[Cell], world: World) -> dict[str, Any]:
     }
 
 
-def table_text(outcomes: Sequence[Outcome], world: World) -> str:
+def table_text(outcomes: Sequence[GoodputOutcome], world: FailureModel) -> str:
     rows = [
         [
             each.system.name,
@@ -86,11 +86,11 @@ def table_text(outcomes: Sequence[Outcome], world: World) -> str:
     return "\n".join([drawn(headings, rows), _times_text(world)])
 
 
-def table_json(outcomes: Sequence[Outcome], world: World) -> dict[str, Any]:
+def table_json(outcomes: Sequence[GoodputOutcome], world: FailureModel) -> dict[str, Any]:
     return {"cells": [outcome_json(each) for each in outcomes], **world_json(world)}
 
 
-def outcome_json(outcome: Outcome) -> dict[str, Any]:
+def outcome_json(outcome: GoodputOutcome) -> dict[str, Any]:
     """Percent, but for counts."""
     return {
         "system": outcome.system.name,
@@ -106,7 +106,7 @@ def outcome_json(outcome: Outcome) -> dict[str, Any]:
     }
 
 
-def world_json(world: World) -> dict[str, Any]:
+def world_json(world: FailureModel) -> dict[str, Any]:
     return {"world": asdict(world) | {"seeds": list(world.seeds)}, "version": __version__}
 
 
@@ -180,7 +180,7 @@ def scavenge_json(cells: Sequence[ScavengeCell]) -> dict[str, Any]:
     }
 
 
-def bandwidth_text(lines: Sequence[Line], pairs: Sequence[tuple[Bandwidth, Needs]]) -> str:
+def bandwidth_text(lines: Sequence[BandwidthCase], pairs: Sequence[tuple[Bandwidth, BandwidthNeeds]]) -> str:
     first = lines[0]
     rows = [[short(line.params), *_needs_row(needs(line))] for line in lines]
     beside = [
@@ -204,7 +204,7 @@ def bandwidth_text(lines: Sequence[Line], pairs: Sequence[tuple[Bandwidth, Needs
     )
 
 
-def _needs_row(need: Needs) -> list[str]:
+def _needs_row(need: BandwidthNeeds) -> list[str]:
     return [f"{need.data_parallel:.3g}", f"{need.decoupled:.3g}", f"{need.ratio:.0f}", f"{need.syncer:.3g}"]
 
 
@@ -212,7 +212,7 @@ def _beside(ours: float, published: float) -> str:
     return f"{ours:.3g} / {published:g} / {ours / published - 1:+.0%}"
 
 
-def bandwidth_json(lines: Sequence[Line], pairs: Sequence[tuple[Bandwidth, Needs]]) -> dict[str, Any]:
+def bandwidth_json(lines: Sequence[BandwidthCase], pairs: Sequence[tuple[Bandwidth, BandwidthNeeds]]) -> dict[str, Any]:
     return {
         "lines": [asdict(line) | asdict(needs(line)) for line in lines],
         "published": [

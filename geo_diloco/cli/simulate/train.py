@@ -17,7 +17,7 @@ from geo_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
     from geo_diloco.sim.train.arms import Arm
-    from geo_diloco.sim.train.fleet import Fleet
+    from geo_diloco.sim.train.fleet import TrainingFleet
     from geo_diloco.sim.train.results import ArmResult
     from geo_diloco.training.presets import ModelName
 
@@ -137,15 +137,15 @@ def train(
 
 
 def _compared(
-    arms: tuple[Arm, ...], fleet: Fleet, seeds: list[int], *, out: Path | None, as_json: bool
+    arms: tuple[Arm, ...], fleet: TrainingFleet, seeds: list[int], *, out: Path | None, as_json: bool
 ) -> tuple[list[ArmResult], list[ConfigError]]:
     """All results, and what went wrong; `out` keeps them."""
-    from geo_diloco.cli.simulate.train_progress import Teller
+    from geo_diloco.cli.simulate.train_progress import ProgressDisplay
     from geo_diloco.sim.train.comparison import compare
-    from geo_diloco.sim.train.result_store import Kept
+    from geo_diloco.sim.train.result_store import ResultStore
 
-    kept = None if out is None else Kept(out, lambda line: say(line, err=True), version=__version__)
-    with Teller(len(arms) * len(seeds), as_json=as_json) as teller:
+    kept = None if out is None else ResultStore(out, lambda line: say(line, err=True), version=__version__)
+    with ProgressDisplay(len(arms) * len(seeds), as_json=as_json) as teller:
         return compare(arms, fleet, seeds, teller, kept=kept)
 
 
@@ -229,9 +229,9 @@ def _seeds(given: list[int] | None, number: int | None) -> list[int]:
 def _fleet(
     num_founders: int, joins: tuple[int, ...], *, speeds: str, step_ms: int, links: tuple[str, str, str],
     faults: Path | None,
-) -> Fleet:  # fmt: skip
+) -> TrainingFleet:  # fmt: skip
     from geo_diloco.config import load_fault_plan
-    from geo_diloco.sim.train.fleet import NO_FAULTS, Fleet, Machine
+    from geo_diloco.sim.train.fleet import NO_FAULTS, TrainingFleet, TrainingMachine
 
     check_number("--step-ms", step_ms, 1, STEP_MS_MAX)
     num_learners = num_founders + len(joins)
@@ -244,11 +244,11 @@ def _fleet(
         strict=True,
     )
     machines = tuple(
-        Machine(step_ms=max(1, round(step_ms / speed)), up_mbit=up, down_mbit=down, delay_ms=round(delay_ms))
+        TrainingMachine(step_ms=max(1, round(step_ms / speed)), up_mbit=up, down_mbit=down, delay_ms=round(delay_ms))
         for speed, up, down, delay_ms in columns
     )
     plan = NO_FAULTS if faults is None else load_fault_plan(faults, num_learners=num_learners)
-    return Fleet(machines=machines, joins=joins, plan=plan)
+    return TrainingFleet(machines=machines, joins=joins, plan=plan)
 
 
 def _numbers(flag: str, text: str, num_learners: int, low: float, high: float) -> list[float]:

@@ -22,7 +22,7 @@ def on_terminal() -> bool:
     return sys.stderr.isatty()
 
 
-class Teller:
+class ProgressDisplay:
     """A `comparing.Audience`: bar and lines go to standard error, JSON lines to standard output as results come."""
 
     def __init__(self, number: int, *, as_json: bool) -> None:
@@ -32,7 +32,7 @@ class Teller:
         self._as_json = as_json
         self._bar: Progress | None = None
 
-    def __enter__(self) -> Teller:
+    def __enter__(self) -> ProgressDisplay:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -18,7 +18,7 @@ from geo_diloco.config import changed_manifest
 from geo_diloco.config.validation import named as printable
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, RunManifest
-from geo_diloco.node.admin.locate import FIND_S, LOOK_S, Finder, Found, Owned, finding, owned, wait_syncer
+from geo_diloco.node.admin.locate import FIND_S, LOOK_S, LocatedPeer, OwnedRun, PeerFinder, finding, owned, wait_syncer
 from geo_diloco.protocol.amendments import (
     AMENDABLE,
     CODECS,
@@ -53,7 +53,7 @@ def amend(
     return asyncio.run(_amend(owned(where, key, contacts), settings, wait=wait, limit_s=limit_s))
 
 
-async def _amend(run: Owned, settings: Sequence[str], *, wait: bool, limit_s: float) -> dict[str, Any]:
+async def _amend(run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s: float) -> dict[str, Any]:
     wanted = _wanted(settings)
     async with finding(run) as finder:
         syncer = await wait_syncer(finder, limit_s=limit_s)
@@ -150,7 +150,7 @@ def _codec(text: str, usual: str) -> CodecSpec:
     return CodecSpec(name=name, block=int(block or usual.partition(":")[2]))  # type: ignore[arg-type]
 
 
-def _order(run: Owned, status: Mapping[str, Any], changes: Changes) -> AmendmentOrder:
+def _order(run: OwnedRun, status: Mapping[str, Any], changes: Changes) -> AmendmentOrder:
     amended = status.get("amended") or [{"number": 0}]
     return AmendmentOrder(
         run=run.run, branch=BranchId(status["branch"]), number=int(amended[-1]["number"]) + 1, changes=changes
@@ -173,14 +173,14 @@ def _warnings(changes: Changes, status: Mapping[str, Any]) -> list[str]:
 # ---- until it is in force ----------------------------------------------------------------------------------------
 
 
-async def _give(session: Session, to: Found, run: Owned, signed: str) -> None:
+async def _give(session: Session, to: LocatedPeer, run: OwnedRun, signed: str) -> None:
     def order(nonce: str) -> str:
         return seal_order(Order(run=run.run, nonce=nonce, wish="amend", signed=signed), run.identity)
 
     await give_order(session, to.url, order)
 
 
-async def _wait_durable(finder: Finder, run: Owned, order: AmendmentOrder, signed: str) -> Mapping[str, Any]:
+async def _wait_durable(finder: PeerFinder, run: OwnedRun, order: AmendmentOrder, signed: str) -> Mapping[str, Any]:
     """What is in force then. Whoever serves next is given the order again, if it does not know it."""
     deadline = time.monotonic() + DURABLE_S
     while time.monotonic() < deadline:

@@ -17,7 +17,7 @@ from geo_diloco.node.admin.weights import Chain, StoredWeights, check_layout, fr
 from geo_diloco.node.host.memory import available_memory
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup.contacts import first_answer
-from geo_diloco.node.startup.download import Gathering
+from geo_diloco.node.startup.download import SnapshotDownload
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Finished, Snapshot
 from geo_diloco.runtime.discovery.records import by_claim
@@ -72,7 +72,7 @@ async def download(invite: Invite, contacts: Sequence[str], folder: RunDir, log:
                 snapshot, tail = await _newest_state(bulk.session, syncer, log)
                 blobs = [*snapshot.theta, *assets.values(), *(e.update for _, e in tail if isinstance(e, Commit))]
                 store.sweep({store.put(b"").digest, *(blob.digest for blob in blobs)})  # an empty file is not fetched
-                await Gathering(bulk, store, syncer=syncer.url, others=(), log=log).fetch(blobs)
+                await SnapshotDownload(bulk, store, syncer=syncer.url, others=(), log=log).fetch(blobs)
             except (TransferError, RemoteProtocolError) as error:
                 problem = f"the download failed: {error}"
                 log.note("export", problem, level="warning")

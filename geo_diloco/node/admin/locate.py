@@ -172,7 +172,7 @@ DIRECTORY_S = 2.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Owned:
+class OwnedRun:
     """A run, and the key of its owner."""
 
     invite: Invite
@@ -187,7 +187,7 @@ class Owned:
         return self.invite.run
 
 
-def owned(where: str, key: Path | None, contacts: Sequence[str] = ()) -> Owned:
+def owned(where: str, key: Path | None, contacts: Sequence[str] = ()) -> OwnedRun:
     """From a run directory or an invite, and `HOST:PORT` of peers where no bootstrap answers.
 
     Raises ConfigError, InviteError or RunDirError.
@@ -202,7 +202,7 @@ def owned(where: str, key: Path | None, contacts: Sequence[str] = ()) -> Owned:
     if not key.is_file():
         raise ConfigError(f"{key} is no file: give --key with the founder's key.pem")
     known = known_contacts(invite.run, checked_contacts(contacts))
-    return Owned(invite=invite, identity=Identity.load_or_create(key), local_url=url, known=known)
+    return OwnedRun(invite=invite, identity=Identity.load_or_create(key), local_url=url, known=known)
 
 
 def _invite_in(folder: RunDir) -> Invite:
@@ -216,7 +216,7 @@ def _invite_in(folder: RunDir) -> Invite:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Found:
+class LocatedPeer:
     """A peer of the run that answers."""
 
     url: str
@@ -227,11 +227,11 @@ Doubt = RemoteProtocolError | RefusedError | TransferError
 """Why a claim is not believed: what its peer shows contradicts it, or (TransferError) it shows nothing."""
 
 
-class Finder:
+class PeerFinder:
     """Asks the peers of a run how they are. Their answers are what they say, nothing more; but whoever serves shows
     it."""
 
-    def __init__(self, owned: Owned, session: Session) -> None:
+    def __init__(self, owned: OwnedRun, session: Session) -> None:
         self._owned = owned
         self.session = session
         self._known: list[str] = [owned.local_url] if owned.local_url else likely_urls(owned.invite, owned.known)
@@ -256,7 +256,7 @@ class Finder:
         if url not in self._known:
             self._known.append(url)
 
-    async def ask(self, url: str) -> Found | None:
+    async def ask(self, url: str) -> LocatedPeer | None:
         """None if it does not answer, or serves another run."""
         if time.monotonic() < self._silent_until.get(url, 0.0):
             return None
@@ -277,11 +277,11 @@ class Finder:
             return None
         for address in named_in(status):
             self.learn(address)
-        return Found(url=url, status=status)
+        return LocatedPeer(url=url, status=status)
 
-    async def answers(self) -> list[Found]:
+    async def answers(self) -> list[LocatedPeer]:
         """Everybody whose address is known, and whom they name."""
-        found: list[Found | None] = []
+        found: list[LocatedPeer | None] = []
         asked: list[str] = []
         while new := [url for url in self._known if url not in asked]:
             asked += new
@@ -290,7 +290,7 @@ class Finder:
             found += [task.result() for task in tasks]
         return [each for each in found if each is not None]
 
-    async def syncer(self) -> Found | None:
+    async def syncer(self) -> LocatedPeer | None:
         """Whoever serves and shows it, of the highest term: a liar must not keep the owner from him. If nobody shows
         that he is the one whom the chain names, one of those who say so: strangers may have taken all his doors."""
         claims = [each for each in await self.answers() if each.status.get("role") == "syncer"]
@@ -301,7 +301,7 @@ class Finder:
         named = [each for each, doubt in doubts if isinstance(doubt, KeyNotShown)]
         return max(shown or named, key=lambda each: int(each.status.get("term", 0)), default=None)
 
-    async def doubt(self, found: Found) -> Doubt | None:
+    async def doubt(self, found: LocatedPeer) -> Doubt | None:
         """Why it is not to be believed that this peer serves; none if it has shown that it does."""
         assert self.manifest is not None
         status = found.status
@@ -388,10 +388,10 @@ def _is_election(election: object) -> bool:
 
 
 @asynccontextmanager
-async def finding(owned: Owned) -> AsyncIterator[Finder]:
+async def finding(owned: OwnedRun) -> AsyncIterator[PeerFinder]:
     """Also by the directory, as soon as it takes long."""
     session = make_session()
-    finder = Finder(owned, session)
+    finder = PeerFinder(owned, session)
     looking = asyncio.create_task(_look(owned, finder))
     try:
         yield finder
@@ -401,7 +401,7 @@ async def finding(owned: Owned) -> AsyncIterator[Finder]:
         await session.close()
 
 
-async def _look(owned: Owned, finder: Finder) -> None:
+async def _look(owned: OwnedRun, finder: PeerFinder) -> None:
     """Learn addresses: those that are known from an earlier time, then from the directory, again and again."""
     await asyncio.sleep(DIRECTORY_S)
     for address in owned.known.addresses:
@@ -416,7 +416,7 @@ async def _look(owned: Owned, finder: Finder) -> None:
             await asyncio.sleep(1.0)
 
 
-async def wait_syncer(finder: Finder, *, limit_s: float = FIND_S) -> Found:
+async def wait_syncer(finder: PeerFinder, *, limit_s: float = FIND_S) -> LocatedPeer:
     """Raises DirectoryError if nobody serves now."""
     deadline = time.monotonic() + limit_s
     while True:

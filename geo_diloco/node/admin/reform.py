@@ -24,9 +24,9 @@ from geo_diloco.node.admin.locate import (
     FIND_S,
     LOOK_S,
     SHOW_S,
-    Finder,
     KeyNotShown,
-    Owned,
+    OwnedRun,
+    PeerFinder,
     check_head,
     finding,
     owned,
@@ -54,7 +54,7 @@ Offers = dict[str, tuple[float, Any]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Present:
+class LiveElector:
     """A peer that is here, as an elector to be."""
 
     elector: Elector
@@ -67,12 +67,12 @@ class Present:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Intended:
+class ReformPlan:
     """A reform before it is signed."""
 
     parent: tuple[Rank, Digest]
     lineage: int
-    roster: tuple[Present, ...]
+    roster: tuple[LiveElector, ...]
     gone: tuple[str, ...]
     """Electors that are not here."""
     num_old: int
@@ -116,7 +116,7 @@ def reform(
 
 
 async def _reform(
-    run: Owned, electors: Sequence[str], *, dry_run: bool, force: bool, confirm: Callable[[str], bool]
+    run: OwnedRun, electors: Sequence[str], *, dry_run: bool, force: bool, confirm: Callable[[str], bool]
 ) -> str:
     async with finding(run) as finder:
         offers: Offers = {}
@@ -147,12 +147,12 @@ async def _reform(
         return await _wait_served(finder, run, intended, signed)
 
 
-async def _served(finder: Finder, statuses: Mapping[str, Mapping[str, Any]]) -> str:
+async def _served(finder: PeerFinder, statuses: Mapping[str, Mapping[str, Any]]) -> str:
     """How the run is served, if it is: then it needs no reform. Empty if it is not."""
     for url, status in statuses.items():
         if not (text := _claim(status)):
             continue
-        doubt = await finder.doubt(locate.Found(url=url, status=dict(status)))
+        doubt = await finder.doubt(locate.LocatedPeer(url=url, status=dict(status)))
         if doubt is None:
             return text
         if isinstance(doubt, TransferError):  # the network's fault, perhaps: it may serve all the same
@@ -178,7 +178,9 @@ def _told_here(status: Mapping[str, Any]) -> set[str]:
 # ---- who is here -------------------------------------------------------------------------------------------------
 
 
-async def _look_around(finder: Finder, offers: Offers, *, for_s: float = LOOK_AROUND_S) -> dict[str, dict[str, Any]]:
+async def _look_around(
+    finder: PeerFinder, offers: Offers, *, for_s: float = LOOK_AROUND_S
+) -> dict[str, dict[str, Any]]:
     """Status by URL of everybody who answers; what they have been offered is noted in `offers`. Raises DirectoryError
     if nobody does."""
     begun = time.monotonic()
@@ -194,18 +196,18 @@ async def _look_around(finder: Finder, offers: Offers, *, for_s: float = LOOK_AR
         await asyncio.sleep(LOOK_S)
 
 
-def _present(statuses: Mapping[str, Mapping[str, Any]], offers: Mapping[str, Any]) -> dict[PeerId, Present]:
+def _present(statuses: Mapping[str, Mapping[str, Any]], offers: Mapping[str, Any]) -> dict[PeerId, LiveElector]:
     """Everybody, those who can be reached first."""
-    found: dict[PeerId, Present] = {}
+    found: dict[PeerId, LiveElector] = {}
     for url, status in sorted(statuses.items()):
         election = status["election"]
         elector, best = _elector(election["seat"]), election["best"]
         head = (Rank(best[0], Term(best[1]), Seq(best[2])), Digest(best[3]))
-        found[elector.peer] = Present(elector=elector, held=_rank(election["held"]), url=url, head=head)
+        found[elector.peer] = LiveElector(elector=elector, held=_rank(election["held"]), url=url, head=head)
     for _, offer in sorted(offers.items()):
         elector = _elector(offer)
         if elector.peer not in found:
-            found[elector.peer] = Present(elector=elector, held=_rank(offer["held"]), url="")
+            found[elector.peer] = LiveElector(elector=elector, held=_rank(offer["held"]), url="")
     return found
 
 
@@ -218,7 +220,7 @@ def _rank(said: Sequence[int]) -> Rank:
 
 
 async def _believed(
-    finder: Finder, run: Owned, statuses: Mapping[str, Mapping[str, Any]]
+    finder: PeerFinder, run: OwnedRun, statuses: Mapping[str, Mapping[str, Any]]
 ) -> dict[str, Mapping[str, Any]]:
     """Without those who show something else than they say: what they say of electors would count, too."""
     async with asyncio.TaskGroup() as group:
@@ -234,7 +236,7 @@ async def _believed(
 
 
 async def _shown(
-    finder: Finder, run: Owned, url: str, status: Mapping[str, Any]
+    finder: PeerFinder, run: OwnedRun, url: str, status: Mapping[str, Any]
 ) -> Mapping[str, Any] | RemoteProtocolError | RefusedError:
     """Its status, with the roster that its chain shows; or what contradicts it. Asked twice, because a chain may move
     on between two questions. What can't be told it is believed."""
@@ -242,7 +244,7 @@ async def _shown(
         await asyncio.sleep(pause_s)
         try:
             if _claim(status):
-                doubt = await finder.doubt(locate.Found(url=url, status=dict(status)))
+                doubt = await finder.doubt(locate.LocatedPeer(url=url, status=dict(status)))
                 if isinstance(doubt, RemoteProtocolError | RefusedError):
                     raise doubt
             roster = await _roster_shown(finder, run, url, status["election"]["best"])
@@ -254,7 +256,7 @@ async def _shown(
     return lie
 
 
-async def _roster_shown(finder: Finder, run: Owned, url: str, best: Sequence[Any]) -> dict[str, str] | None:
+async def _roster_shown(finder: PeerFinder, run: OwnedRun, url: str, best: Sequence[Any]) -> dict[str, str] | None:
     """Electors and their disks, in force at the head that it claims; none if it shows another head by now, or nothing.
     Raises RemoteProtocolError if that head is none of this run, or not of that rank: the highest is gone on with."""
     try:
@@ -272,7 +274,7 @@ async def _roster_shown(finder: Finder, run: Owned, url: str, best: Sequence[Any
 # ---- what is intended --------------------------------------------------------------------------------------------
 
 
-async def _caught_up(finder: Finder, run: Owned, electors: Sequence[str], offers: Offers) -> Intended:
+async def _caught_up(finder: PeerFinder, run: OwnedRun, electors: Sequence[str], offers: Offers) -> ReformPlan:
     """As soon as no new elector's disk goes further than the best that can be served, or time is up."""
     assert finder.manifest is not None
     one_machine = finder.manifest.election.one_machine
@@ -289,11 +291,11 @@ async def _caught_up(finder: Finder, run: Owned, electors: Sequence[str], offers
 
 def _intended(
     statuses: Mapping[str, Mapping[str, Any]],
-    present: Mapping[PeerId, Present],
+    present: Mapping[PeerId, LiveElector],
     electors: Sequence[str],
     *,
     one_machine: bool,
-) -> Intended:
+) -> ReformPlan:
     roster = _all_live(present, one_machine=one_machine) if list(electors) == [ALL_LIVE] else _named(electors, present)
     heads = [each.head for each in roster if each.head is not None]
     if not heads:
@@ -306,7 +308,7 @@ def _intended(
     told_here = {peer for status in statuses.values() for peer in _told_here(status)}
     disks = newest["election"].get("enrolments", {})
     missing = [peer for peer in old if not _has_its_seat(present.get(PeerId(peer)), disks.get(peer))]
-    return Intended(
+    return ReformPlan(
         parent=parent,
         lineage=1 + max([number, *lineages]),
         roster=tuple(roster),
@@ -316,14 +318,14 @@ def _intended(
     )
 
 
-def _has_its_seat(present: Present | None, enrolment: str | None) -> bool:
+def _has_its_seat(present: LiveElector | None, enrolment: str | None) -> bool:
     """A seat is a disk's: whoever is back with a new one, or without its vote.json, is another elector."""
     return present is not None and enrolment in (None, present.elector.enrolment)
 
 
-def _all_live(present: Mapping[PeerId, Present], *, one_machine: bool) -> list[Present]:
+def _all_live(present: Mapping[PeerId, LiveElector], *, one_machine: bool) -> list[LiveElector]:
     """Those who can be reached first; one of a machine; an odd number."""
-    chosen: list[Present] = []
+    chosen: list[LiveElector] = []
     for each in present.values():
         if one_machine or all(each.elector.host != other.elector.host for other in chosen):
             chosen.append(each)
@@ -331,9 +333,9 @@ def _all_live(present: Mapping[PeerId, Present], *, one_machine: bool) -> list[P
     return chosen if len(chosen) % 2 else chosen[:-1]
 
 
-def _named(electors: Sequence[str], present: Mapping[PeerId, Present]) -> list[Present]:
+def _named(electors: Sequence[str], present: Mapping[PeerId, LiveElector]) -> list[LiveElector]:
     here = ", ".join(peer[:8] for peer in present)
-    chosen: dict[PeerId, Present] = {}
+    chosen: dict[PeerId, LiveElector] = {}
     for name in electors:
         found = [each for peer, each in present.items() if name and peer.startswith(name)]
         if len(found) != 1:
@@ -347,7 +349,7 @@ def _named(electors: Sequence[str], present: Mapping[PeerId, Present]) -> list[P
 # ---- signed and given --------------------------------------------------------------------------------------------
 
 
-async def _signed(finder: Finder, run: Owned, intended: Intended) -> Signed:
+async def _signed(finder: PeerFinder, run: OwnedRun, intended: ReformPlan) -> Signed:
     """On the parent itself, read from whoever holds it, not on what anybody says of it."""
     rank, digest = intended.parent
     for each in intended.roster:
@@ -372,7 +374,7 @@ async def _signed(finder: Finder, run: Owned, intended: Intended) -> Signed:
     )
 
 
-async def _entry_at(finder: Finder, url: str, seq: int) -> Signed | None:
+async def _entry_at(finder: PeerFinder, url: str, seq: int) -> Signed | None:
     if not url:
         return None
     try:
@@ -383,7 +385,7 @@ async def _entry_at(finder: Finder, url: str, seq: int) -> Signed | None:
     return found[0] if found else None
 
 
-async def _give(finder: Finder, run: Owned, intended: Intended, signed: Signed) -> None:
+async def _give(finder: PeerFinder, run: OwnedRun, intended: ReformPlan, signed: Signed) -> None:
     """To those who hold its parent: others would not know what it follows, and hear of it from these."""
 
     def order(nonce: str) -> str:
@@ -397,7 +399,7 @@ async def _give(finder: Finder, run: Owned, intended: Intended, signed: Signed) 
                 await give_order(finder.session, each.url, order)
 
 
-async def _wait_served(finder: Finder, run: Owned, intended: Intended, signed: Signed) -> str:
+async def _wait_served(finder: PeerFinder, run: OwnedRun, intended: ReformPlan, signed: Signed) -> str:
     """Until somebody serves the new branch, and that is durable."""
     deadline = time.monotonic() + SERVES_S
     while time.monotonic() < deadline:

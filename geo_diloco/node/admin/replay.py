@@ -48,7 +48,7 @@ class _Beginning:
     load: Callable[[], None]
 
 
-class Refold:
+class UpdateReplay:
     """Any fragment at any version that counts, as far as the states and updates in a folder go."""
 
     def __init__(self, folder: RunDir, manifest: RunManifest) -> None:
@@ -164,10 +164,10 @@ class Refold:
         return all(commit is not None and self.store.has(commit.update) for commit in commits)
 
 
-class MergeRedo:
+class MergeReplay:
     """Follows a tape and does every merge again that became a commit: same order, same state, same bits."""
 
-    def __init__(self, refold: Refold, manifest: RunManifest) -> None:
+    def __init__(self, refold: UpdateReplay, manifest: RunManifest) -> None:
         self._refold = refold
         self._manifest = manifest
         self.num_redone = 0
@@ -307,8 +307,8 @@ def replay(tape: Path) -> ReplayResult:
     if not (folder.manifest.exists() and folder.chain.exists()):
         return replay_tape(tape)
     manifest = read_manifest(folder)
-    refold = Refold(folder, manifest)
-    redo = MergeRedo(refold, manifest)
+    refold = UpdateReplay(folder, manifest)
+    redo = MergeReplay(refold, manifest)
     result = replay_tape(tape, watch=redo.watch if refold.holds_momentum else None)
     result.merges_redone, result.merges_missing = redo.num_redone, redo.num_missing
     if result.divergence is None:

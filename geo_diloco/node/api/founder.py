@@ -15,11 +15,11 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.host.rundir import disk_failures
 from geo_diloco.node.host.settings import as_before
-from geo_diloco.node.roles.listening import ReachableNode
+from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.startup.found import FounderInfo, NodeParts, discard_if_never_founded, prepare_founder
 from geo_diloco.runtime.discovery.dht import load_library
 
-__all__ = ["Founder", "FounderInfo", "Reachable"]
+__all__ = ["Founder", "FounderInfo", "ListeningPeer"]
 
 
 LEAVE_S = 30.0
@@ -27,10 +27,10 @@ LEAVE_S = 30.0
 SLOW_DISK_BYTES_PER_S = 5e6
 
 
-class Reachable:
+class ListeningPeer:
     """A founder or a standby, on its way up, on the air or gone; a context manager."""
 
-    _node: ReachableNode
+    _node: ListeningNode
 
     def __init__(self, thread: NodeThread) -> None:
         self._thread = thread
@@ -99,7 +99,7 @@ class Reachable:
         """Of the folder."""
 
 
-class Founder(Reachable):
+class Founder(ListeningPeer):
     """A run founded (or resumed) by this process. Safe from the caller's thread."""
 
     def __init__(
@@ -158,5 +158,5 @@ def _stall_check(parts: NodeParts) -> Callable[[], None]:
     return check
 
 
-async def _make(parts: NodeParts, config: PeerConfig) -> ReachableNode:
-    return ReachableNode(parts, config)
+async def _make(parts: NodeParts, config: PeerConfig) -> ListeningNode:
+    return ListeningNode(parts, config)

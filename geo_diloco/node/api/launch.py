@@ -23,7 +23,7 @@ import torch
 from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.api.founder import Founder, Reachable
+from geo_diloco.node.api.founder import Founder, ListeningPeer
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.standby import Standby
@@ -38,10 +38,10 @@ def spare_collector() -> None:
     """Call once, when all is imported. For the rest of this process."""
     gc.collect()
     gc.freeze()
-    gc.callbacks.append(Sparing())
+    gc.callbacks.append(CollectorPolicy())
 
 
-class Sparing:
+class CollectorPolicy:
     """A callback of the collector."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -134,7 +134,7 @@ def run_standby(invite: str | Invite, config: PeerConfig) -> int:
     return 0
 
 
-def _stay(peer: Reachable, signals: StopSignals) -> None:
+def _stay(peer: ListeningPeer, signals: StopSignals) -> None:
     """Until told to leave, or the run is finished and nobody needs this peer any more."""
     idle_since: float | None = None
     while not signals.told.is_set():

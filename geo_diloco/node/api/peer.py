@@ -18,17 +18,17 @@ from torch import Tensor, nn
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import LayoutError, ModelError, UserError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.api.sidecar import Companion, learners_own
+from geo_diloco.node.api.sidecar import Sidecar, learners_own
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.handlers.batches import LeasedBatches
 from geo_diloco.node.host.hardware import pick_device, pick_dtype
 from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.host.rundir import RunDir, disk_failure, disk_failures, hold_slot
-from geo_diloco.node.roles.outbound import Begun, Member
+from geo_diloco.node.roles.outbound import InitialState, OutboundNode
 from geo_diloco.node.startup.consent import record_learner
 from geo_diloco.node.startup.data import PeerData
-from geo_diloco.node.startup.join import Lobby, enter
+from geo_diloco.node.startup.join import JoinContext, enter
 from geo_diloco.numerics.fragments import Layout, layout_from_module
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.protocol.effects import StartTraining
@@ -60,14 +60,14 @@ class Peer:
         self._signals = StopSignals(self._on_signal)
         self._is_closed = False
         self._layout: Layout | None = None
-        self._companion: Companion | None = None
+        self._companion: Sidecar | None = None
         self._learner: Learner | None = None
         self._stream: TokenStream | None = None
         self._stream_of: StartTraining | None = None
         self._source: DataSource | None = None
         self._batches: LeasedBatches | None = None
         self._is_checked = False
-        self._member: Member | None = None
+        self._member: OutboundNode | None = None
         self._run_dir: RunDir = hold_slot(invite.run, config.run_dir)
         self._log = _open_log(self._run_dir, config)
         self._thread = NodeThread("geo_diloco peer")
@@ -103,7 +103,7 @@ class Peer:
     # ---- facts
 
     @property
-    def _joined(self) -> Member:
+    def _joined(self) -> OutboundNode:
         if self._member is None or self._is_closed:
             raise UserError("this peer has left the run; join it again for another one")
         return self._member
@@ -176,7 +176,7 @@ class Peer:
         if self._config.announce and not self.finished:
             with disk_failures(self._run_dir.root):
                 folder = self._run_dir.root / "standby"
-                self._companion = Companion(self._invite, folder, self._config, self._log)
+                self._companion = Sidecar(self._invite, folder, self._config, self._log)
         learning = member.learning
         assert learning is not None
         if self.finished or learning.allotment is None:
@@ -223,7 +223,7 @@ class Peer:
         if self._member is not None and self._member.learning is not None:
             self._member.learning.mailbox.finish(reason)
 
-    def _begin(self, layout: Layout) -> Begun:
+    def _begin(self, layout: Layout) -> InitialState:
         member = self._joined
         with disk_failures(self._run_dir.root):
             begun = self._thread.wait(member.follow(layout, trains=True), check=self._check)
@@ -355,7 +355,7 @@ class Peer:
             self._run_dir.release()
             self._signals.give_back()
 
-    def _save_last(self, member: Member) -> int | None:
+    def _save_last(self, member: OutboundNode) -> int | None:
         learner = self._learner
         if learner is None or member.learning is None or member.failure is not None:
             return None
@@ -368,7 +368,7 @@ class Peer:
         return member.learning.mailbox.last_save
 
 
-def _counts(begun: Begun) -> tuple[int, int]:
+def _counts(begun: InitialState) -> tuple[int, int]:
     return (0, 0) if begun.checkpoint is None else (begun.checkpoint.step, begun.checkpoint.tokens)
 
 
@@ -380,5 +380,5 @@ def _open_log(run_dir: RunDir, config: PeerConfig) -> EventLog:
         raise disk_failure(run_dir.root, exc) from exc
 
 
-async def _make(lobby: Lobby, config: PeerConfig) -> Member:
-    return Member(lobby, config)
+async def _make(lobby: JoinContext, config: PeerConfig) -> OutboundNode:
+    return OutboundNode(lobby, config)

@@ -80,7 +80,7 @@ def _text(name: str, value: object) -> str:
     return ",".join(value) if isinstance(value, tuple) else str(value)
 
 
-class Companion:
+class Sidecar:
     """A running standby. For the thread that made it, which must live as long; `tell_to_leave` is for signals, too."""
 
     def __init__(self, invite: Invite, folder: Path, config: PeerConfig, log: EventLog) -> None:

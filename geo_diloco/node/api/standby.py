@@ -11,23 +11,23 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.node.api.founder import Reachable
+from geo_diloco.node.api.founder import ListeningPeer
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold_slot
 from geo_diloco.node.host.settings import as_before
-from geo_diloco.node.roles.listening import ReachableNode
+from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.node.startup.data import PeerData
 from geo_diloco.node.startup.found import FounderInfo, NodeParts, restore_state
-from geo_diloco.node.startup.join import Lobby, catch_up, chain_of, enter, joined_blobs
+from geo_diloco.node.startup.join import JoinContext, catch_up, chain_of, enter, joined_blobs
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.driver import Worker
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
-from geo_diloco.runtime.storage.snapshots import SnapshotShelf
+from geo_diloco.runtime.storage.snapshots import SnapshotStore
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
@@ -36,7 +36,7 @@ from geo_diloco.training.models.builder import run_layout
 REPAIR_S = 60.0
 
 
-class Standby(Reachable):
+class Standby(ListeningPeer):
     """A context manager. Safe from the caller's thread."""
 
     def __init__(
@@ -73,7 +73,7 @@ class Standby(Reachable):
         self._held.release()
 
 
-async def _make(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog) -> ReachableNode:
+async def _make(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog) -> ListeningNode:
     identity = Identity.load_or_create(run_dir.identity_key)
     run_dir.appear_as(identity.peer_id)
     lobby = await enter(invite, run_dir, identity, config, log)
@@ -83,10 +83,10 @@ async def _make(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventL
         await lobby.close()
         raise
     await lobby.bulk.close()
-    return ReachableNode(parts, config, directory=lobby.directory, first=place)
+    return ListeningNode(parts, config, directory=lobby.directory, first=place)
 
 
-async def _copy_corpus(lobby: Lobby, assets: AssetStore, config: PeerConfig) -> None:
+async def _copy_corpus(lobby: JoinContext, assets: AssetStore, config: PeerConfig) -> None:
     """Download a served corpus before this standby counts as ready, so that the data outlives the founder."""
     refs = await asyncio.to_thread(served_blobs, lobby.manifest, assets.root, mirror=config.mirror)
     try:
@@ -97,7 +97,7 @@ async def _copy_corpus(lobby: Lobby, assets: AssetStore, config: PeerConfig) -> 
         lobby.log.note("join", "this copy of the corpus is incomplete; the next start fetches more", level="warning")
 
 
-async def _prepare(lobby: Lobby, config: PeerConfig) -> tuple[NodeParts, Place]:
+async def _prepare(lobby: JoinContext, config: PeerConfig) -> tuple[NodeParts, Place]:
     """The state it goes on from, and where to look for the syncer. Raises LayoutError, RunDirError."""
     run_dir, manifest, run = lobby.run_dir, lobby.manifest, lobby.invite.run
     layout = await asyncio.to_thread(run_layout, manifest, run_dir.assets)
@@ -120,7 +120,7 @@ async def _prepare(lobby: Lobby, config: PeerConfig) -> tuple[NodeParts, Place]:
         outer=outer,
         store=store,
         chain=await asyncio.to_thread(chain_of, run_dir, run),
-        snapshots=SnapshotShelf(run_dir.state, run=run, outer=outer, store=store, identity=lobby.identity),
+        snapshots=SnapshotStore(run_dir.state, run=run, outer=outer, store=store, identity=lobby.identity),
         log=lobby.log,
     )
     place: Place = (None, lobby.url)

@@ -26,7 +26,7 @@ from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.sources import Donors
+from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, pack_line
 from geo_diloco.tape import build, plain
 
@@ -65,7 +65,7 @@ def _digest_of(fields: bytes) -> bytes:
     return hashlib.sha256(fields).hexdigest().encode()
 
 
-class Electing:
+class ElectorHandler:
     """Interprets what the election asks for. For the event loop's thread."""
 
     def __init__(
@@ -76,7 +76,7 @@ class Electing:
         links: Links,
         chain: ChainCopy,
         store: BlobStore,
-        donors: Donors,
+        donors: SourcePool,
         log: EventLog,
         write: Callable[[Path, bytes], None] = atomic_write,
     ) -> None:

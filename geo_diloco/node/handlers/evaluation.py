@@ -46,7 +46,7 @@ class _Interrupted(Exception):
     """Raised inside a forward pass to abandon it."""
 
 
-class Evaluation:
+class EvaluationHandler:
     """Handles `Evaluate`. For the event loop's thread."""
 
     _model: nn.Module

@@ -67,7 +67,7 @@ class Donor(Protocol):
         """Have it in the store. Raises TransferRefused if the donor has the chain and no such blob."""
 
 
-class Replacing(Protocol):
+class FragmentSource(Protocol):
     """Brings a fragment to a version by other means than the next update (`replacing.py`)."""
 
     async def replace(self, fragment: FragmentId, version: Version) -> FragmentReplaced: ...
@@ -83,13 +83,13 @@ class FollowingParts:
     chain: ChainCopy
     store: BlobStore
     donor: Donor
-    replacing: Replacing
+    replacing: FragmentSource
     log: EventLog
     is_elector: bool = False
     """Entries are synced before they count as stored."""
 
 
-class Following:
+class FollowerHandler:
     """Interprets what the core asks of everybody who keeps the chain."""
 
     def __init__(self, parts: FollowingParts) -> None:

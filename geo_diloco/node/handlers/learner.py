@@ -22,7 +22,7 @@ from torch import Tensor
 
 from geo_diloco.errors import BlobError, ModelError, NonFiniteFrame, RefusedError, RunDirError, TransferError
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, RunManifest
-from geo_diloco.node.handlers.follower import Backoff, Following
+from geo_diloco.node.handlers.follower import Backoff, FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.merge import l2_norm
@@ -52,7 +52,7 @@ from geo_diloco.runtime.driver import Driver, Interpreter, Worker
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.sources import Donors
+from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.tape import to_json
 from geo_diloco.training.checkpoint import KEPT
 from geo_diloco.training.learner import AdoptOrder, CatchUpOrder, ResetOrder, SampleOrder
@@ -70,8 +70,8 @@ class LearningParts:
     worker: Worker
     outer: OuterState
     store: BlobStore
-    donor: Donors
-    following: Following
+    donor: SourcePool
+    following: FollowerHandler
     manifest: RunManifest
     checkpoints: Path
     log: EventLog
@@ -95,7 +95,7 @@ class _CachedMerge:
             return self._merge
 
 
-class Learning:
+class LearnerHandler:
     """Interprets a learner's effects and receives its training thread's reports. For the loop's thread."""
 
     def __init__(self, parts: LearningParts) -> None:

@@ -21,7 +21,7 @@ from geo_diloco.node.handlers.links import NONCE, Links
 from geo_diloco.observability import EventLog, Level
 from geo_diloco.protocol.effects import SeekSyncer
 from geo_diloco.runtime.driver import Driver, Interpreter
-from geo_diloco.runtime.transfer.sources import Donors
+from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.signed import url_from_address
 
 Place = tuple[PeerId | None, str]
@@ -50,14 +50,14 @@ class _Dial:
     """Another one was faster."""
 
 
-class Seeker:
+class Reconnector:
     """For the event loop's thread."""
 
     def __init__(
         self,
         driver: Driver,
         links: Links,
-        donors: Donors,
+        donors: SourcePool,
         *,
         own: PeerId,
         look_up: Callable[[], Awaitable[Sequence[tuple[PeerId | None, str]]]],

@@ -28,7 +28,7 @@ from geo_diloco.protocol.messages import BlobRef, Commit, Snapshot
 from geo_diloco.runtime.driver import Driver, Worker
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.storage.snapshots import SnapshotShelf, load_snapshot
+from geo_diloco.runtime.storage.snapshots import SnapshotStore, load_snapshot
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
 
@@ -50,13 +50,13 @@ class ReplacingParts:
     outer: OuterState
     store: BlobStore
     chain: ChainCopy
-    shelf: SnapshotShelf | None
+    shelf: SnapshotStore | None
     """None where no snapshots are kept."""
     donor: SnapshotDonor
     log: EventLog
 
 
-class FragmentReplacing:
+class ResyncHandler:
     """For the event loop's thread."""
 
     def __init__(self, parts: ReplacingParts) -> None:

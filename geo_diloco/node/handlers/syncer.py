@@ -37,7 +37,7 @@ from geo_diloco.protocol.messages import BlobRef, Commit, Entry
 from geo_diloco.runtime.driver import Driver, Interpreter, Worker
 from geo_diloco.runtime.outer_state import MergeError, OuterState
 from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.storage.snapshots import SnapshotShelf
+from geo_diloco.runtime.storage.snapshots import SnapshotStore
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, pack_line, seal_entry
@@ -70,7 +70,7 @@ class ServingParts:
     outer: OuterState
     chain: ChainCopy
     store: BlobStore
-    snapshots: SnapshotShelf
+    snapshots: SnapshotStore
     identity: Identity
     manifest: RunManifest
     links: Broadcast
@@ -79,7 +79,7 @@ class ServingParts:
     keep_contributions: bool = False
 
 
-class Serving:
+class SyncerHandler:
     """Interprets a syncer's effects."""
 
     def __init__(self, parts: ServingParts, *, on_sealed: Callable[[Entry], None] = _nothing) -> None:

@@ -18,7 +18,7 @@ from geo_diloco.node.host.memory import available_memory
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 
-__all__ = ["Needs", "Role", "available_memory", "check_resources", "estimate"]
+__all__ = ["ResourceEstimate", "Role", "available_memory", "check_resources", "estimate"]
 
 Role = Literal["learner", "follower", "syncer"]
 
@@ -31,7 +31,7 @@ _STATE_DISK_BYTES = {"learner": 3 * 16 + 4, "follower": 4 * 4, "syncer": 4 * 8 +
 
 
 @dataclass(frozen=True)
-class Needs:
+class ResourceEstimate:
     """Estimated peak use of one process."""
 
     memory_bytes: int
@@ -40,7 +40,7 @@ class Needs:
     """The part of `memory_bytes` that moves to the accelerator, if one is used."""
 
 
-def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig | None = None) -> Needs:
+def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig | None = None) -> ResourceEstimate:
     """Estimate a role's needs on the CPU. A founder and a standby have the role "syncer"."""
     count, largest, sync = sum(layout.num_elements), max(layout.num_elements), manifest.sync
     frames = int(count * _FRAME_BYTES[manifest.codec_down.name])
@@ -53,7 +53,7 @@ def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConf
         recent = max(1, sync.staleness_max) if sync.late_form == "paper" else 1
         host += 8 * count + recent * frames + 8 * largest + frozen
     disk = _STATE_DISK_BYTES[role] * count + (sync.staleness_max + SPARE_VERSIONS) * frames
-    return Needs(LIBRARY_BYTES + host + device, disk + sum(asset.size for asset in manifest.assets), device)
+    return ResourceEstimate(LIBRARY_BYTES + host + device, disk + sum(asset.size for asset in manifest.assets), device)
 
 
 def _activation_bytes(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:

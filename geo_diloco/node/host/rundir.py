@@ -40,7 +40,7 @@ _CREDENTIALS = struct.Struct("3i")
 _taken: set[socket.socket] = set()
 
 
-class Presence:
+class IdentityLock:
     """This process is that peer, until `end` or its own end."""
 
     def __init__(self, peer: PeerId, root: Path) -> None:
@@ -111,7 +111,7 @@ class RunDir:
 
     root: Path
     _lock_fd: int = field(default=-1, repr=False)
-    _presence: Presence | None = field(default=None, repr=False)
+    _presence: IdentityLock | None = field(default=None, repr=False)
 
     @property
     def manifest(self) -> Path:
@@ -239,7 +239,7 @@ class RunDir:
         """Before it goes on the air: this process, and no other one here, is that peer until `release`. Raises
         RunDirError if another is it, which has a copy of this folder, or the original."""
         if self._presence is None:
-            self._presence = Presence(peer, self.root)
+            self._presence = IdentityLock(peer, self.root)
 
     def release(self) -> None:
         if self._presence is not None:

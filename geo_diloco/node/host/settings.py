@@ -16,7 +16,7 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.runtime.discovery.records import maddr_of, tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.transfer.context import Bulk, make_bulk
+from geo_diloco.runtime.transfer.context import TransferContext, make_bulk
 
 _ANY = ("0.0.0.0", "::", "")
 
@@ -119,7 +119,7 @@ def limits_text(config: PeerConfig) -> str:
     return " and ".join(f"at most {8 * rate / 1e6:g} Mbit/s {way}" for way, rate in rates if rate)
 
 
-def bulk_of(config: PeerConfig, run_dir: RunDir) -> Bulk:
+def bulk_of(config: PeerConfig, run_dir: RunDir) -> TransferContext:
     """To be made in the event loop."""
     return make_bulk(
         max_up=config.max_up,

@@ -20,15 +20,15 @@ from typing import Any
 
 from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, RunDirError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BootId, PeerId, RunId, RunManifest, Term
-from geo_diloco.node.handlers.elector import Electing, read_vote_record
-from geo_diloco.node.handlers.follower import Following, FollowingParts
+from geo_diloco.node.handlers.elector import ElectorHandler, read_vote_record
+from geo_diloco.node.handlers.follower import FollowerHandler, FollowingParts
 from geo_diloco.node.handlers.links import Links, Sealer
-from geo_diloco.node.handlers.reconnect import Place, Seeker
-from geo_diloco.node.handlers.resync import FragmentReplacing, ReplacingParts
+from geo_diloco.node.handlers.reconnect import Place, Reconnector
+from geo_diloco.node.handlers.resync import ReplacingParts, ResyncHandler
 from geo_diloco.node.host.hardware import machine_name
 from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.roles.progress import Telling
-from geo_diloco.node.startup.contacts import ContactBook, Remembering
+from geo_diloco.node.roles.progress import ProgressLogger
+from geo_diloco.node.startup.contacts import ContactBook, ContactUpdater
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
@@ -45,7 +45,7 @@ from geo_diloco.protocol.events import (
     SnapshotLoaded,
     StopRequested,
 )
-from geo_diloco.protocol.identity import HelloFacts, Seat
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, Commit, Hello, Message, Welcome
 from geo_diloco.protocol.peer import Role
 from geo_diloco.runtime.discovery.contacts import Contacts
@@ -56,10 +56,10 @@ from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.net.control import ControlLink, connect_control
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.storage.snapshots import SnapshotShelf
+from geo_diloco.runtime.storage.snapshots import SnapshotStore
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk
-from geo_diloco.runtime.transfer.sources import Donors
+from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import url_from_address
 from geo_diloco.tape import Boot, TapeWriter
@@ -71,7 +71,7 @@ STRANDED_S = 60.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class StationParts:
+class NodeOptions:
     """What a peer goes on the air with."""
 
     run_dir: RunDir
@@ -81,13 +81,13 @@ class StationParts:
     token: str
     log: EventLog
     directory: Directory
-    bulk: Bulk
+    bulk: TransferContext
     book: ContactBook
     worker: Worker
     outer: OuterState
     store: BlobStore
     chain: ChainCopy
-    shelf: SnapshotShelf | None
+    shelf: SnapshotStore | None
     """None where no snapshots are kept."""
     role: Role
     hello: HelloFacts
@@ -99,10 +99,10 @@ class StationParts:
     """What updates may take on the disk beyond those that are needed; none: all of them stay."""
 
 
-class Station:
+class Node:
     """One peer's process on the air."""
 
-    def __init__(self, parts: StationParts, *, on_failure: Callable[[BaseException], None]) -> None:
+    def __init__(self, parts: NodeOptions, *, on_failure: Callable[[BaseException], None]) -> None:
         p = self._p = parts
         self._on_failure = on_failure
         self.boot = BootId(secrets.token_hex(8))
@@ -121,8 +121,8 @@ class Station:
         )
         self.driver = Driver(boot.fresh_core(), log=p.log, tape=TapeWriter(p.run_dir.tape, boot))
         self.core = self.driver.core
-        self.whereabouts = Whereabouts(p, self.driver, self.boot)
-        self.donors = Donors(p.bulk, p.store, own=p.identity.peer_id, is_mirror=p.may_serve)
+        self.whereabouts = PeerLocator(p, self.driver, self.boot)
+        self.donors = SourcePool(p.bulk, p.store, own=p.identity.peer_id, is_mirror=p.may_serve)
         self.donors.roster_addresses = self.whereabouts.by_chain
         self.donors.directory_addresses = self.whereabouts.by_directory
         self.donors.no_mirrors = self.whereabouts.no_mirrors
@@ -136,7 +136,7 @@ class Station:
             heard=self._heard,
             log=p.log,
         )
-        self.electing = Electing(
+        self.electing = ElectorHandler(
             self.driver,
             p.run_dir.vote,
             links=self.links,
@@ -145,7 +145,7 @@ class Station:
             donors=self.donors,
             log=p.log,
         )
-        self.seeker = Seeker(
+        self.seeker = Reconnector(
             self.driver,
             self.links,
             self.donors,
@@ -157,7 +157,7 @@ class Station:
         )
         for hands in (self.following, self.links, self.electing, self.seeker):
             self.driver.interpret(hands.interpreters())
-        self.telling = Telling(
+        self.telling = ProgressLogger(
             self.driver,
             p.log,
             folder=p.run_dir.root,
@@ -168,7 +168,7 @@ class Station:
         self.driver.interpret({TokensMerged: self.telling.merged})
         p.store.on_damaged = self._blob_damaged
 
-    def _build_following(self) -> Following:
+    def _build_following(self) -> FollowerHandler:
         p = self._p
         replacing = ReplacingParts(
             driver=self.driver,
@@ -181,7 +181,7 @@ class Station:
             donor=self.donors,
             log=p.log,
         )
-        return Following(
+        return FollowerHandler(
             FollowingParts(
                 driver=self.driver,
                 worker=p.worker,
@@ -189,7 +189,7 @@ class Station:
                 chain=p.chain,
                 store=p.store,
                 donor=self.donors,
-                replacing=FragmentReplacing(replacing),
+                replacing=ResyncHandler(replacing),
                 log=p.log,
                 is_elector=p.may_elect,
             )
@@ -312,9 +312,9 @@ def directory_status(directory: Directory) -> dict[str, Any]:
     return {"bootstraps": {"count": directory.num_bootstraps, "silent_since": directory.silent_since}}
 
 
-def _seat(p: StationParts) -> Seat:
+def _seat(p: NodeOptions) -> LocalPeer:
     record = read_vote_record(p.run_dir.vote) if p.may_elect or p.may_serve else None
-    return Seat(
+    return LocalPeer(
         may_serve=p.may_serve,
         may_elect=p.may_elect,
         record=record,
@@ -346,10 +346,10 @@ LOOK_S = 5.0
 SIGHTINGS_MAX = 16
 
 
-class Whereabouts:
+class PeerLocator:
     """For the node thread's loop. `look_around` and `publish` go on until they are cancelled."""
 
-    def __init__(self, parts: StationParts, driver: Driver, boot: BootId) -> None:
+    def __init__(self, parts: NodeOptions, driver: Driver, boot: BootId) -> None:
         self._p = parts
         self._driver = driver
         self._core = driver.core
@@ -434,9 +434,9 @@ class Whereabouts:
         """Where it can be reached."""
         return Contacts((self._p.hello.address,), tuple(self._p.directory.visible_maddrs))
 
-    def remembering(self) -> Remembering:
+    def remembering(self) -> ContactUpdater:
         directory = self._p.directory
-        return Remembering(
+        return ContactUpdater(
             self._p.book, self._p.bulk.session, own=self.own_contacts, named=self.named, learn=directory.learn
         )
 

@@ -18,30 +18,30 @@ from typing import Any
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq
-from geo_diloco.node.handlers.syncer import Serving
+from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.settings import http_address
-from geo_diloco.node.roles.base import Station, directory_status
+from geo_diloco.node.roles.base import Node, directory_status
 from geo_diloco.node.roles.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.found import NodeParts
 from geo_diloco.observability import Counters, EventLog, status_json
 from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
 from geo_diloco.protocol.messages import BlobRef, Envelope, Record, Reform
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.driver import LagProbe
 from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import proof_is_valid
 from geo_diloco.runtime.wire.proof import is_of_proof
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 
 
-class Obedience:
-    def __init__(self, station: Station, chain: ChainCopy, log: EventLog, *, owner: PeerId) -> None:
+class AdminHandler:
+    def __init__(self, station: Node, chain: ChainCopy, log: EventLog, *, owner: PeerId) -> None:
         self._station = station
         self._chain = chain
         self._log = log
@@ -81,11 +81,11 @@ class Obedience:
         return f"amendment {number} is being appended"
 
 
-class ProofShelf:
+class ProofCache:
     """Of the chain that counts, as far as it is durable. A reform counts before anything on top of it is durable: the
     owner who reforms once more asks for a proof of it."""
 
-    def __init__(self, core: Peer, chain: ChainCopy) -> None:
+    def __init__(self, core: PeerMachine, chain: ChainCopy) -> None:
         self._core = core
         self._chain = chain
         self._entries: list[Signed] = []
@@ -114,21 +114,21 @@ class ProofShelf:
 
 
 @dataclass(frozen=True, kw_only=True)
-class OnAir:
+class EndpointBackends:
     """Whom the answers come from."""
 
-    station: Station
-    serving: Serving
+    station: Node
+    serving: SyncerHandler
     keeper: SnapshotKeeper
-    proof: ProofShelf
-    obedience: Obedience
+    proof: ProofCache
+    obedience: AdminHandler
     directory: Directory
 
 
-class Answering:
+class Endpoints:
     """An `http.ServerPort`, and the server that asks it. Belongs to the node thread's loop."""
 
-    def __init__(self, parts: NodeParts, config: PeerConfig, bulk: Bulk, book: ContactBook) -> None:
+    def __init__(self, parts: NodeParts, config: PeerConfig, bulk: TransferContext, book: ContactBook) -> None:
         self.run = parts.run
         self.manifest = parts.manifest.canonical_bytes()
         self.layout = parts.layout.to_json().encode()
@@ -145,7 +145,7 @@ class Answering:
         self._book = book
         self._heldout_at: dict[int, float] = {}
         self._server = HttpServer(self, parts.identity, parts.store, lanes=bulk.lanes, assets=parts.assets.blobs)
-        self._on_air: OnAir | None = None
+        self._on_air: EndpointBackends | None = None
 
     async def listen(self, port: int) -> int:
         """At the port asked for; one of an earlier process may be taken by now, then any. Returns which."""
@@ -159,7 +159,7 @@ class Answering:
         self.address = http_address(self._config, bound)
         return bound
 
-    def begin(self, on_air: OnAir) -> None:
+    def begin(self, on_air: EndpointBackends) -> None:
         self._on_air = on_air
 
     @property

@@ -18,15 +18,15 @@ from typing import Any
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BlobError, DirectoryError, RefusedError, RunDirError
 from geo_diloco.manifest import FragmentId
-from geo_diloco.node.handlers.evaluation import Evaluation
+from geo_diloco.node.handlers.evaluation import EvaluationHandler
 from geo_diloco.node.handlers.reconnect import Place
-from geo_diloco.node.handlers.syncer import Serving, ServingParts
+from geo_diloco.node.handlers.syncer import ServingParts, SyncerHandler
 from geo_diloco.node.host.hardware import hello_facts
 from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.node.host.rundir import disk_failure
 from geo_diloco.node.host.settings import bulk_of, directory_addresses, read_ports, write_ports
-from geo_diloco.node.roles.base import UPDATES_BYTES_KEPT, Station, StationParts
-from geo_diloco.node.roles.endpoints import Answering, Obedience, OnAir, ProofShelf
+from geo_diloco.node.roles.base import UPDATES_BYTES_KEPT, Node, NodeOptions
+from geo_diloco.node.roles.endpoints import AdminHandler, EndpointBackends, Endpoints, ProofCache
 from geo_diloco.node.roles.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.found import FounderInfo, NodeParts, info_of, state_digests
@@ -47,7 +47,7 @@ FIND_S = 3.0
 """So long a peer that comes back waits to hear who serves, to tell whoever started it."""
 
 
-class ReachableNode:
+class ListeningNode:
     """Everything here belongs to the node thread's loop."""
 
     def __init__(
@@ -68,10 +68,10 @@ class ReachableNode:
         self._worker = Worker("fold")
         self._bulk = bulk_of(config, parts.run_dir)
         self._book = ContactBook(parts.run, parts.log, own=parts.run_dir.contacts, given=config.contacts)
-        self._answers = Answering(parts, config, self._bulk, self._book)
-        self._station: Station | None = None
+        self._answers = Endpoints(parts, config, self._bulk, self._book)
+        self._station: Node | None = None
         self._keeper: SnapshotKeeper | None = None
-        self._evaluation = Evaluation(parts, config, self._worker)
+        self._evaluation = EvaluationHandler(parts, config, self._worker)
         self._directory = directory
         self._first = first
 
@@ -84,7 +84,7 @@ class ReachableNode:
         return self.station.driver
 
     @property
-    def station(self) -> Station:
+    def station(self) -> Node:
         assert self._station is not None
         return self._station
 
@@ -141,7 +141,7 @@ class ReachableNode:
             return {"finished": finished}
         return {"served_by": opened.syncer, "served_at": opened.address, "finished": finished}
 
-    async def _look_after(self, proof: ProofShelf) -> None:
+    async def _look_after(self, proof: ProofCache) -> None:
         """What would take long when somebody asks."""
         while True:
             proof.collect()
@@ -181,10 +181,10 @@ class ReachableNode:
             raise
         return directory
 
-    def _build(self, directory: Directory) -> OnAir:
+    def _build(self, directory: Directory) -> EndpointBackends:
         p = self._p
-        station = self._station = Station(
-            StationParts(
+        station = self._station = Node(
+            NodeOptions(
                 run_dir=p.run_dir,
                 run=p.run,
                 manifest=p.manifest,
@@ -222,7 +222,7 @@ class ReachableNode:
             log=p.log,
             keep_contributions=self._config.keep_contributions,
         )
-        serving = Serving(parts, on_sealed=self._answers.sealed)
+        serving = SyncerHandler(parts, on_sealed=self._answers.sealed)
         station.driver.interpret(serving.interpreters())
         station.driver.interpret(self._evaluation.interpreters(station.driver))
         station.driver.interpret(
@@ -232,12 +232,12 @@ class ReachableNode:
                 RefusedForGood: lambda effect: self._fail(RefusedError(effect.reason)),
             }
         )
-        return OnAir(
+        return EndpointBackends(
             station=station,
             serving=serving,
             keeper=SnapshotKeeper(station.driver, self._worker, p.snapshots, log=p.log),
-            proof=ProofShelf(station.core, p.chain),
-            obedience=Obedience(station, p.chain, p.log, owner=p.manifest.founder),
+            proof=ProofCache(station.core, p.chain),
+            obedience=AdminHandler(station, p.chain, p.log, owner=p.manifest.founder),
             directory=directory,
         )
 

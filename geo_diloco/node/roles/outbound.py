@@ -18,14 +18,14 @@ from torch import Tensor
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DigestMismatch, RefusedError, RunDirError, TapeError
 from geo_diloco.manifest import FragmentId, PeerId, Seq
-from geo_diloco.node.handlers.learner import Learning, LearningParts, blobs_to_keep
+from geo_diloco.node.handlers.learner import LearnerHandler, LearningParts, blobs_to_keep
 from geo_diloco.node.host.hardware import hello_facts
 from geo_diloco.node.host.rundir import disk_failure
 from geo_diloco.node.host.settings import limits_text
-from geo_diloco.node.roles.base import UPDATES_BYTES_KEPT, Station, StationParts, directory_status
+from geo_diloco.node.roles.base import UPDATES_BYTES_KEPT, Node, NodeOptions, directory_status
 from geo_diloco.node.roles.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.join import (
-    Lobby,
+    JoinContext,
     Position,
     blobs_at_hand,
     catch_up,
@@ -41,7 +41,7 @@ from geo_diloco.runtime.driver import Worker
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.storage.snapshots import SnapshotShelf, loaded_from, snapshots_in
+from geo_diloco.runtime.storage.snapshots import SnapshotStore, loaded_from, snapshots_in
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.tape import from_json, tokens_lost_after
 from geo_diloco.training.checkpoint import LearnerCheckpoint, load_learner
@@ -52,7 +52,7 @@ SAVE_NOTE_S = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Begun:
+class InitialState:
     """What the training thread begins with."""
 
     theta: list[Tensor]
@@ -60,27 +60,27 @@ class Begun:
     checkpoint: LearnerCheckpoint | None
 
 
-class Member:
+class OutboundNode:
     """Everything here belongs to the node thread's loop, except where said."""
 
-    def __init__(self, lobby: Lobby, config: PeerConfig) -> None:
+    def __init__(self, lobby: JoinContext, config: PeerConfig) -> None:
         self.lobby = lobby
         self._config = config
         self._store = BlobStore(lobby.run_dir.blobs)
         self._worker = Worker("fold")
         self._chain: ChainCopy | None = None
         self._outer: OuterState | None = None
-        self._shelf: SnapshotShelf | None = None
+        self._shelf: SnapshotStore | None = None
         """Of a peer that does not train; a learner has checkpoints."""
-        self._station: Station | None = None
-        self.learning: Learning | None = None
+        self._station: Node | None = None
+        self.learning: LearnerHandler | None = None
         self.finished = asyncio.Event()
         self.ready_to_leave = asyncio.Event()
         self.failure: BaseException | None = None
 
     # ---- start
 
-    async def follow(self, layout: Layout, *, trains: bool) -> Begun:
+    async def follow(self, layout: Layout, *, trains: bool) -> InitialState:
         """Get the state and go on the air. Raises RefusedError, RunDirError or LayoutError."""
         lobby = self.lobby
         chain = self._chain = self._chain or chain_of(lobby.run_dir, lobby.invite.run)
@@ -111,7 +111,7 @@ class Member:
             station.run(keeper.run(), name="snapshots")
         if saved is not None:
             saved = replace(saved, anchors=theta)
-        return Begun(theta=theta, checkpoint=saved)
+        return InitialState(theta=theta, checkpoint=saved)
 
     def _sweep(self, chain: ChainCopy, accounts: PersistAccounts | None, kept: Sequence[Snapshot]) -> None:
         """What came before the state that it goes on from is kept for a replay, and for others, while it is little."""
@@ -120,10 +120,10 @@ class Member:
         updates = chain.newest_updates(UPDATES_BYTES_KEPT, after=min(after, default=Seq(2**62)))
         self._store.sweep(blobs_to_keep(updates | joined_blobs(run_dir) | blobs_at_hand(run_dir), accounts))
 
-    def _make_shelf(self, outer: OuterState) -> SnapshotShelf:
+    def _make_shelf(self, outer: OuterState) -> SnapshotStore:
         lobby = self.lobby
         lobby.run_dir.state.mkdir(exist_ok=True)
-        return SnapshotShelf(
+        return SnapshotStore(
             lobby.run_dir.state,
             run=lobby.invite.run,
             outer=outer,
@@ -173,9 +173,9 @@ class Member:
         )
         return Resumed(steps, tokens, accounts.accounts, lost_steps, lost_tokens, accounts.holds, accounts.shares)
 
-    def _build(self, position: Position, chain: ChainCopy, *, trains: bool) -> Station:
+    def _build(self, position: Position, chain: ChainCopy, *, trains: bool) -> Node:
         lobby = self.lobby
-        parts = StationParts(
+        parts = NodeOptions(
             run_dir=lobby.run_dir,
             run=lobby.invite.run,
             manifest=lobby.manifest,
@@ -195,7 +195,7 @@ class Member:
             may_serve=False,
             may_elect=self._config.elector,
         )
-        station = self._station = Station(parts, on_failure=self._fail)
+        station = self._station = Node(parts, on_failure=self._fail)
         if not trains:
             station.driver.interpret(
                 {
@@ -205,7 +205,7 @@ class Member:
                 }
             )
             return station
-        self.learning = Learning(
+        self.learning = LearnerHandler(
             LearningParts(
                 driver=station.driver,
                 worker=self._worker,

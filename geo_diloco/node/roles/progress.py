@@ -23,7 +23,7 @@ NAMED_MAX = 4
 """Learners that come or go at once and are named one by one."""
 
 
-class Telling:
+class ProgressLogger:
     """Of one process, to its log. For the event loop's thread."""
 
     def __init__(

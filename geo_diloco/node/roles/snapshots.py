@@ -17,7 +17,7 @@ from geo_diloco.observability import EventLog
 from geo_diloco.protocol.events import SnapshotKept
 from geo_diloco.protocol.messages import Snapshot
 from geo_diloco.runtime.driver import Driver, Worker
-from geo_diloco.runtime.storage.snapshots import Kept, SnapshotShelf, Standing, standing_of
+from geo_diloco.runtime.storage.snapshots import ChainPosition, SnapshotStore, StoredSnapshot, standing_of
 from geo_diloco.runtime.wire.signed import Signed
 
 AGE_S_MAX = 5.0
@@ -32,7 +32,7 @@ REST_FACTOR = 4
 class SnapshotKeeper:
     """For the event loop's thread."""
 
-    def __init__(self, driver: Driver, worker: Worker, shelf: SnapshotShelf, *, log: EventLog) -> None:
+    def __init__(self, driver: Driver, worker: Worker, shelf: SnapshotStore, *, log: EventLog) -> None:
         self._driver = driver
         self._worker = worker
         self._shelf = shelf
@@ -101,7 +101,7 @@ class SnapshotKeeper:
         except (BlobError, OSError) as exc:
             self._log.note("leave", f"no last snapshot, the next start redoes more: {exc}", level="warning")
 
-    def _standing(self) -> Standing | None:
+    def _standing(self) -> ChainPosition | None:
         """Where the outer state stands exactly, if it does."""
         core = self._driver.core
         ledger = core.state_ledger()
@@ -111,12 +111,12 @@ class SnapshotKeeper:
         ledger = self._driver.core.ledger
         return ledger.opened is not None and self._shelf.is_due(ledger.num_commits)
 
-    def _young(self) -> Kept | None:
+    def _young(self) -> StoredSnapshot | None:
         standing = self._standing()
         young = None if standing is None else self._shelf.young(standing, age_s_max=AGE_S_MAX + self._rest_s)
         return young if young is not None and self._is_durable(young.snapshot) else None
 
-    async def _make(self) -> Kept | None:
+    async def _make(self) -> StoredSnapshot | None:
         """None if its moment came to be of a chain that does not count."""
         while (standing := self._standing()) is None:
             await self._driver.wait_until(lambda: self._standing() is not None)
@@ -127,7 +127,7 @@ class SnapshotKeeper:
         await self._worker.call_writer(self._shelf.drop, kept)
         return None
 
-    async def _store(self, standing: Standing) -> Kept:
+    async def _store(self, standing: ChainPosition) -> StoredSnapshot:
         capture = await self._worker.call(self._shelf.capture, standing)
         began = time.monotonic()
         try:
@@ -141,6 +141,6 @@ class SnapshotKeeper:
         core = self._driver.core
         return core.ledger.seq >= snapshot.seq and core.election.digest_at(snapshot.seq) == snapshot.head_digest
 
-    def _may_become_durable(self, standing: Standing) -> bool:
+    def _may_become_durable(self, standing: ChainPosition) -> bool:
         election = self._driver.core.election
         return election.role == "syncer" and election.digest_at(standing.seq) == standing.head_digest

@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from geo_diloco.errors import ResourceError, TransferError
 from geo_diloco.manifest import Asset
 from geo_diloco.node.handlers.follower import Backoff
-from geo_diloco.observability import EventLog, Progress
+from geo_diloco.observability import EventLog, TaskProgress
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 
 PARALLEL_DOWNLOADS = 8
@@ -27,7 +27,9 @@ MIRRORS_REFRESH_S = 60.0
 class Downloader:
     """For the event loop's thread."""
 
-    def __init__(self, bulk: Bulk, log: EventLog, first: str, find_mirrors: Callable[[], Awaitable[list[str]]]) -> None:
+    def __init__(
+        self, bulk: TransferContext, log: EventLog, first: str, find_mirrors: Callable[[], Awaitable[list[str]]]
+    ) -> None:
         """`first` and the results of `find_mirrors` are base URLs."""
         self._bulk, self._log, self._find_mirrors = bulk, log, find_mirrors
         self._mirrors = [first]
@@ -49,7 +51,7 @@ class Downloader:
             )
         if not queue:
             return
-        progress = Progress(self._log, "join", f"downloading {what}", total)
+        progress = TaskProgress(self._log, "join", f"downloading {what}", total)
 
         async def work() -> None:
             while queue:

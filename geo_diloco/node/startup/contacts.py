@@ -170,7 +170,7 @@ async def _contacts_at(session: Session, url: str) -> Contacts:
 # ---- remembering -------------------------------------------------------------------------------------------------
 
 
-class Remembering:
+class ContactUpdater:
     """The errand of a peer on the air: who of those that are named answers, and how the DHT is entered there."""
 
     def __init__(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, Digest, RunManifest
-from geo_diloco.observability import EventLog, Progress
+from geo_diloco.observability import EventLog, TaskProgress
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.training.data.chunks import compress
@@ -84,7 +84,7 @@ def _write_index(manifest: RunManifest, source: str, store: AssetStore, log: Eve
     builder = IndexBuilder(files, spec, vocabulary=vocabulary, publish=publish if spec.serve else None)
     scan = spec.serve or not is_remote(source) or builder.corpus_bytes <= REMOTE_SCAN_BYTES_MAX
     with closing(builder.reader) as reader:
-        progress = Progress(log, "data", f"checking {source}", reader.train.size)
+        progress = TaskProgress(log, "data", f"checking {source}", reader.train.size)
         index = builder.build(manifest.evaluation.sequences, scan=scan, progress=progress.update)
         empty = sum(order.num_empty for order in {reader.train, reader.heldout})
         _check_tokens(spec, files, index, reader, load_encoder(spec, store.root, vocabulary), log)

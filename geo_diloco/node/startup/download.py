@@ -22,7 +22,7 @@ from geo_diloco.runtime.net.client import fetch_snapshot
 from geo_diloco.runtime.storage.pieces import piece_size
 from geo_diloco.runtime.storage.snapshots import SAVE_EVERY_COMMITS
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.sources import MIRRORS_AT_ONCE
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
@@ -39,10 +39,12 @@ BEHIND_MAX = SAVE_EVERY_COMMITS
 """Entries after a snapshot for which everybody still has the updates."""
 
 
-class Gathering:
+class SnapshotDownload:
     """For the event loop's thread."""
 
-    def __init__(self, bulk: Bulk, store: BlobStore, *, syncer: str, others: Sequence[str], log: EventLog) -> None:
+    def __init__(
+        self, bulk: TransferContext, store: BlobStore, *, syncer: str, others: Sequence[str], log: EventLog
+    ) -> None:
         """`syncer` and `others`: base URLs."""
         self._bulk = bulk
         self._store = store

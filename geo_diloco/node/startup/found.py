@@ -37,7 +37,7 @@ from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.storage.snapshots import SnapshotShelf, load_snapshot, loaded_from
+from geo_diloco.runtime.storage.snapshots import SnapshotStore, load_snapshot, loaded_from
 from geo_diloco.runtime.storage.store import BlobStore, ChainStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
@@ -65,7 +65,7 @@ class NodeParts:
     outer: OuterState
     store: BlobStore
     chain: ChainCopy
-    snapshots: SnapshotShelf
+    snapshots: SnapshotStore
     log: EventLog
     snapshot: SnapshotLoaded | None = None
     """Where `outer` stands; none while the run is not founded."""
@@ -305,7 +305,7 @@ def _parts(run_dir: RunDir, manifest: RunManifest, layout: Layout, config: PeerC
         outer=outer,
         store=store,
         chain=ChainCopy(ChainStore(run_dir.chain, repair=f"{_REPAIR}; {_OR_ASK_OTHERS}"), run=run),
-        snapshots=SnapshotShelf(run_dir.state, run=run, outer=outer, store=store, identity=identity),
+        snapshots=SnapshotStore(run_dir.state, run=run, outer=outer, store=store, identity=identity),
         log=log,
     )
 

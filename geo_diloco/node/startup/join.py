@@ -36,7 +36,7 @@ from geo_diloco.node.host.rundir import RunDir, joined_snapshot
 from geo_diloco.node.host.settings import bulk_of, directory_addresses
 from geo_diloco.node.startup.assets import Downloader
 from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_answer, first_introduction
-from geo_diloco.node.startup.download import Gathering, begun_snapshot, blobs_of, goes_on_with
+from geo_diloco.node.startup.download import SnapshotDownload, begun_snapshot, blobs_of, goes_on_with
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.events import SnapshotLoaded
@@ -59,7 +59,7 @@ from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from, snapshots_in
 from geo_diloco.runtime.storage.store import BlobStore, ChainStore
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, check_snapshot, read_proof
@@ -74,7 +74,7 @@ REASONS_MAX = 3
 
 
 @dataclass
-class Lobby:
+class JoinContext:
     """A peer that has found its run and knows the manifest, and nothing of the state yet."""
 
     invite: Invite
@@ -82,7 +82,7 @@ class Lobby:
     identity: Identity
     log: EventLog
     directory: Directory
-    bulk: Bulk
+    bulk: TransferContext
     book: ContactBook
     manifest: RunManifest = field(default_factory=RunManifest)
     url: str = ""
@@ -118,7 +118,7 @@ class Lobby:
             group.create_task(self.directory.close())
 
 
-async def enter(invite: Invite, run_dir: RunDir, identity: Identity, config: PeerConfig, log: EventLog) -> Lobby:
+async def enter(invite: Invite, run_dir: RunDir, identity: Identity, config: PeerConfig, log: EventLog) -> JoinContext:
     """Find somebody of the run and fetch the manifest and its assets; waits for ever, with the reason told.
 
     Raises RefusedError if the run can't be understood here, DirectoryError if p2pd can't be started, RunOverError if
@@ -134,7 +134,7 @@ async def enter(invite: Invite, run_dir: RunDir, identity: Identity, config: Pee
         on_status=lambda status: log.note("directory", status),
     )
     book = ContactBook(invite.run, log, own=run_dir.contacts, given=config.contacts)
-    lobby = Lobby(invite, run_dir, identity, log, directory, bulk_of(config, run_dir), book)
+    lobby = JoinContext(invite, run_dir, identity, log, directory, bulk_of(config, run_dir), book)
     try:
         await _find_run_or_its_end(lobby)
         await lobby.downloader().fetch_assets(lobby.manifest.assets, AssetStore(run_dir.assets))
@@ -144,7 +144,7 @@ async def enter(invite: Invite, run_dir: RunDir, identity: Identity, config: Pee
     return lobby
 
 
-async def _find_run_or_its_end(lobby: Lobby) -> None:
+async def _find_run_or_its_end(lobby: JoinContext) -> None:
     run = lobby.invite.run
     ended = await asyncio.to_thread(ended_status, run, [lobby.run_dir, *folders_of(run)])
     if ended is None or not ended["end_is_durable"]:
@@ -156,7 +156,7 @@ async def _find_run_or_its_end(lobby: Lobby) -> None:
         raise RunOverError(over_text(ended)) from exc
 
 
-async def _find_run(lobby: Lobby) -> None:
+async def _find_run(lobby: JoinContext) -> None:
     """By the directory or by a contact, whichever is first."""
     ways = [asyncio.ensure_future(way(lobby)) for way in (_by_directory, _by_contacts)]
     try:
@@ -168,7 +168,7 @@ async def _find_run(lobby: Lobby) -> None:
         await asyncio.gather(*ways, return_exceptions=True)
 
 
-async def _by_contacts(lobby: Lobby) -> tuple[bytes, str]:
+async def _by_contacts(lobby: JoinContext) -> tuple[bytes, str]:
     """From whichever contact shows the run and who serves it. The directory is joined by what it knows, meanwhile."""
     directory, backoff = lobby.directory, Backoff()
     with suppress(TimeoutError):
@@ -200,7 +200,7 @@ def _why_no_way(problems: dict[str, str]) -> str:
     return f"{waiting}: none that is known from before, or by --contact, answers ({len(problems)} asked): {reasons}"
 
 
-async def _by_directory(lobby: Lobby) -> tuple[bytes, str]:
+async def _by_directory(lobby: JoinContext) -> tuple[bytes, str]:
     """From whichever claimed syncer serves bytes that hash to the run id: until the manifest is here nobody knows who
     the founder is, and anyone can claim to be syncer. All are asked at once, so that none of them can hold us up."""
     backoff = Backoff()
@@ -213,7 +213,7 @@ async def _by_directory(lobby: Lobby) -> tuple[bytes, str]:
         await backoff.wait()
 
 
-async def _manifest_from(lobby: Lobby, record: PeerRecord) -> tuple[bytes, str] | None:
+async def _manifest_from(lobby: JoinContext, record: PeerRecord) -> tuple[bytes, str] | None:
     """(canonical bytes, base URL), or none with the reason told."""
     try:
         url = url_from_address(record.address, peer=record.peer)
@@ -223,7 +223,7 @@ async def _manifest_from(lobby: Lobby, record: PeerRecord) -> tuple[bytes, str] 
         return None
 
 
-def _take_manifest(lobby: Lobby, canonical: bytes, url: str) -> None:
+def _take_manifest(lobby: JoinContext, canonical: bytes, url: str) -> None:
     try:
         lobby.manifest = manifest_from_bytes(canonical)
     except ManifestError as exc:
@@ -233,7 +233,7 @@ def _take_manifest(lobby: Lobby, canonical: bytes, url: str) -> None:
     lobby.log.note("join", f"found run {lobby.invite.run[:12]} ({lobby.manifest.name}) at {url.partition('//')[2]}")
 
 
-async def claimed_syncers(lobby: Lobby) -> list[PeerRecord]:
+async def claimed_syncers(lobby: JoinContext) -> list[PeerRecord]:
     """Whoever claims to be syncer, highest term first, then the standbys, who know the way. Claims are free: what they
     serve is checked."""
     try:
@@ -259,7 +259,9 @@ class Position:
     """Where it came from; the first place to look for the syncer."""
 
 
-async def catch_up(lobby: Lobby, outer: OuterState, store: BlobStore, worker: Worker, *, whole_chain: bool) -> Position:
+async def catch_up(
+    lobby: JoinContext, outer: OuterState, store: BlobStore, worker: Worker, *, whole_chain: bool
+) -> Position:
     """A snapshot's state, from whoever is proven to serve. Raises LayoutError on another layout."""
     backoff = Backoff()
     urls = [lobby.url]
@@ -279,7 +281,7 @@ async def catch_up(lobby: Lobby, outer: OuterState, store: BlobStore, worker: Wo
 
 
 async def _catch_up_from(
-    lobby: Lobby,
+    lobby: JoinContext,
     url: str,
     outer: OuterState,
     store: BlobStore,
@@ -304,7 +306,7 @@ async def _catch_up_from(
     _check_sizes(snapshot, outer.layout)
     serves = snapshot.opened.syncer
     others = await _donors(lobby, snapshot)
-    gathering = Gathering(lobby.bulk, store, syncer=url, others=others, log=lobby.log)
+    gathering = SnapshotDownload(lobby.bulk, store, syncer=url, others=others, log=lobby.log)
     signed, snapshot = await _gather(lobby, gathering, (signed, snapshot), authority, outer, store)
     await worker.call(load_snapshot, snapshot, outer, store.get)
     atomic_write(lobby.run_dir.joined, signed.to_line().encode())
@@ -313,8 +315,8 @@ async def _catch_up_from(
 
 
 async def _gather(
-    lobby: Lobby,
-    gathering: Gathering,
+    lobby: JoinContext,
+    gathering: SnapshotDownload,
     newest: tuple[Signed, Snapshot],
     authority: Authority,
     outer: OuterState,
@@ -349,7 +351,7 @@ def _begun(file: Path, authority: Authority, layout: Layout) -> tuple[Signed, Sn
     return signed, snapshot
 
 
-async def _donors(lobby: Lobby, snapshot: Snapshot) -> list[str]:
+async def _donors(lobby: JoinContext, snapshot: Snapshot) -> list[str]:
     """Where its blobs may be beside the syncer: at whom the directory names, or the roster."""
     records: list[PeerRecord] = []
     with suppress(DirectoryError, TimeoutError):
@@ -367,7 +369,7 @@ async def _donors(lobby: Lobby, snapshot: Snapshot) -> list[str]:
 
 
 async def check_same_layout(
-    lobby: Lobby, url: str, digest: Digest, num_elements: tuple[int, ...], layout: Layout
+    lobby: JoinContext, url: str, digest: Digest, num_elements: tuple[int, ...], layout: Layout
 ) -> None:
     """Raises LayoutError if this peer's model is not cut like the run's; with the first difference, which the peer at
     `url` is asked for."""

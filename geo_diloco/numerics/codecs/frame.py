@@ -86,7 +86,7 @@ class FrameHeader:
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _Section:
     data: memoryview
     wanted: int
     """Decompressed length."""
@@ -175,7 +175,7 @@ class _Opened:
     """A frame of what is wanted, with all that can be checked before its chunks are decoded."""
 
     header: FrameHeader
-    parts: list[_Part]
+    parts: list[_Section]
     scales: Floats | None
     """Of all chunks. They are small, and most lies show there."""
 
@@ -226,14 +226,14 @@ def _planes(values: Floats, spec: CodecSpec) -> Iterator[tuple[NDArray[Any], zst
             yield low, _zstd.repeats_only
 
 
-def _scales(parts: Sequence[_Part], qmax: int) -> Floats:
+def _scales(parts: Sequence[_Section], qmax: int) -> Floats:
     """Of all chunks, one after the other."""
     halves = [_decompress(part).reshape(2, -1) for part in parts]
     high, low = (np.concatenate([each[half] for each in halves]) for half in (0, 1))
     return quantize.scales_from_planes(high, low, qmax)
 
 
-def _codes(planes: Sequence[_Part], size: int) -> Codes:
+def _codes(planes: Sequence[_Section], size: int) -> Codes:
     """Of a chunk, from what follows its scales: one plane for int4, two for int8."""
     first, *rest = map(_decompress, planes)
     if rest:
@@ -318,9 +318,9 @@ def _check_wanted(
             )
 
 
-def _checked_parts(view: memoryview, header: FrameHeader) -> list[_Part]:
+def _checked_parts(view: memoryview, header: FrameHeader) -> list[_Section]:
     """The parts, each of which says that it holds exactly what the layout wants (zstd frame headers; no contents)."""
-    parts: list[_Part] = []
+    parts: list[_Section] = []
     offset = _HEADER.size + 4 * len(header.part_bytes)
     for size, wanted in zip(header.part_bytes, _raw_sizes(header), strict=True):
         part = view[offset : offset + size]
@@ -340,7 +340,7 @@ def _checked_parts(view: memoryview, header: FrameHeader) -> list[_Part]:
             raise FrameLengthError(f"a part that would decompress to {declared} bytes: {wanted} are wanted")
         if parameters.window_size > max(wanted, _WINDOW_BYTES_MIN) or parameters.dict_id:
             raise OversizedFrame(f"a part that needs a window of {parameters.window_size} bytes or a dictionary")
-        parts.append(_Part(part, wanted))
+        parts.append(_Section(part, wanted))
     return parts
 
 
@@ -388,7 +388,7 @@ _zstd: Final = _Zstd()
 _scratch: Final = quantize.Scratch()
 
 
-def _decompress(part: _Part) -> Octets:
+def _decompress(part: _Section) -> Octets:
     """The part was checked to declare `part.wanted` bytes, so that this allocates no more than a chunk."""
     try:
         data = _zstd.decompressor.decompress(part.data, max_output_size=part.wanted, allow_extra_data=False)

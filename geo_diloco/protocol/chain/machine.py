@@ -20,7 +20,7 @@ from geo_diloco.protocol.amendments import newest_number
 from geo_diloco.protocol.ballots import Head, Rank, Root
 from geo_diloco.protocol.chain.fold import Fold, Step
 from geo_diloco.protocol.chain.ledger import NO_SEQ, Ledger, facts_of
-from geo_diloco.protocol.chain.retention import ENTRIES_KEPT, History, Pruning
+from geo_diloco.protocol.chain.retention import ENTRIES_KEPT, History, RetentionPolicy
 from geo_diloco.protocol.chain.tail import Tail
 from geo_diloco.protocol.effects import Effect, FetchEntries, KeepEntry, Note, PersistVote, Prune, Send, SendEntries
 from geo_diloco.protocol.election.events import (
@@ -78,7 +78,7 @@ class Chain:
         election: Election,
         on_folded: Callable[[Entry], None],
         on_rewound: Callable[[Seq], list[Effect]],
-        pruning: Pruning,
+        pruning: RetentionPolicy,
         *,
         entries_kept: int = ENTRIES_KEPT,
         remembers: PeerId | None = None,

@@ -88,7 +88,7 @@ class _Update:
     blob: BlobRef
 
 
-class Pruning:
+class RetentionPolicy:
     """The updates of the ledger's commits, and how many of them are needed here."""
 
     def __init__(self, *, versions_kept: int, bytes_kept: int | None) -> None:

@@ -20,7 +20,7 @@ from geo_diloco.protocol.ballots import (
     Vote,
     majority,
 )
-from geo_diloco.protocol.election.state import Books, Deadline
+from geo_diloco.protocol.election.state import ElectionState, ElectionTimer
 from geo_diloco.protocol.election.voting import Verdict, text
 from geo_diloco.protocol.status import SeatStatus
 
@@ -56,7 +56,7 @@ class Asking:
 class Candidacy:
     """Offers, the wait before asking, and the attempt itself."""
 
-    def __init__(self, books: Books) -> None:
+    def __init__(self, books: ElectionState) -> None:
         self.asking: Asking | None = None
         self.reason = "nothing heard yet"
         self._books = books
@@ -244,9 +244,9 @@ class Candidacy:
         self._backoff = 1
         self.reason = reason
 
-    def deadline(self, now: MonoMs) -> Deadline:
+    def deadline(self, now: MonoMs) -> ElectionTimer:
         if self.asking is not None:
-            return Deadline().or_by(self.asking.until).or_by(self.asking.again_at)
+            return ElectionTimer().or_by(self.asking.until).or_by(self.asking.again_at)
         ages_at = [each.at + OFFER_FRESH_MS for each in self._offers.values() if self._fresh(each, now)]
         deferred = self._deferred_until if now < self._deferred_until else None
-        return Deadline().or_by(self._ask_at).or_by(deferred).or_by(min(ages_at) if ages_at else None)
+        return ElectionTimer().or_by(self._ask_at).or_by(deferred).or_by(min(ages_at) if ages_at else None)

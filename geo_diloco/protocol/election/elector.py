@@ -8,7 +8,7 @@ from __future__ import annotations
 from geo_diloco.manifest import MonoMs, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import Ack, Append, Ask, Head, Need, Offer, PeerBoot, Rank, Refuse, Vote
 from geo_diloco.protocol.effects import SendEntries
-from geo_diloco.protocol.election.state import Books, Deadline
+from geo_diloco.protocol.election.state import ElectionState, ElectionTimer
 from geo_diloco.protocol.election.voting import Promise, binds, may_vote, text
 from geo_diloco.protocol.events import Sighting
 
@@ -28,7 +28,7 @@ QUIET_HEARTBEATS = 2
 class ElectorDuty:
     """Promise, votes, acks and offers of this disk."""
 
-    def __init__(self, books: Books) -> None:
+    def __init__(self, books: ElectionState) -> None:
         self.promise: Promise | None = None
         self.vote_reason = "not asked yet"
         self._books = books
@@ -231,8 +231,8 @@ class ElectorDuty:
             chosen.append(rest[books.jitter.below(len(rest))])
         return chosen
 
-    def deadline(self, now: MonoMs) -> Deadline:
-        deadline = Deadline(self._offers_at(now)) if self._books.me.may_elect else Deadline()
+    def deadline(self, now: MonoMs) -> ElectionTimer:
+        deadline = ElectionTimer(self._offers_at(now)) if self._books.me.may_elect else ElectionTimer()
         return deadline.or_by(self.promise.until if self.promise is not None and now < self.promise.until else None)
 
 

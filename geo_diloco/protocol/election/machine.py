@@ -41,7 +41,7 @@ from geo_diloco.protocol.election.events import (
     Started,
     TakeEntries,
 )
-from geo_diloco.protocol.election.state import Books, Deadline, ElectionRules, Myself
+from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules, ElectionState, ElectionTimer
 from geo_diloco.protocol.election.tenure import Tenure
 from geo_diloco.protocol.events import EntryLost, EntryStored, HandoverAsked, Sighted, Tick, VotePersisted
 from geo_diloco.protocol.status import ElectionRole, ElectionStatus
@@ -54,8 +54,8 @@ the wire, and whoever could raise ours to the highest at once would end all elec
 class Election:
     """The election of one process. The first event is `Started`."""
 
-    def __init__(self, me: Myself, rules: ElectionRules, record: VoteRecord | None, *, jitter: int) -> None:
-        self._books = Books(me, rules, record, jitter)
+    def __init__(self, me: ElectionIdentity, rules: ElectionRules, record: VoteRecord | None, *, jitter: int) -> None:
+        self._books = ElectionState(me, rules, record, jitter)
         self._elector = ElectorDuty(self._books)
         self._candidacy = Candidacy(self._books)
         self._tenure = Tenure(self._books, self._elector, self._candidacy)
@@ -246,7 +246,7 @@ class Election:
         if self._tenure.service is not None:
             return self._tenure.service.deadline(now).at
         deadline = self._elector.deadline(now).or_by(self._tenure.deadline().at)
-        candidacy = self._candidacy.deadline(now) if self._elector.bound(now) is None else Deadline()
+        candidacy = self._candidacy.deadline(now) if self._elector.bound(now) is None else ElectionTimer()
         return deadline.or_by(candidacy.at).at
 
     # -- start ----------------------------------------------------------------------------------------------------

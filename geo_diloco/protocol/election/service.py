@@ -14,7 +14,7 @@ from geo_diloco.protocol.election import lease
 from geo_diloco.protocol.election.events import DurableReached, SealRoster, ServiceBegan
 from geo_diloco.protocol.election.lease import Acker
 from geo_diloco.protocol.election.roster import RosterFacts, next_roster
-from geo_diloco.protocol.election.state import Books, Deadline
+from geo_diloco.protocol.election.state import ElectionState, ElectionTimer
 from geo_diloco.protocol.election.voting import seconds
 from geo_diloco.protocol.events import HandoverAsked
 from geo_diloco.protocol.status import SeatStatus
@@ -31,7 +31,7 @@ ROSTER_MS = 1_000
 class Service:
     """This process as syncer of `term`."""
 
-    def __init__(self, books: Books, term: Term, now: MonoMs) -> None:
+    def __init__(self, books: ElectionState, term: Term, now: MonoMs) -> None:
         self.term = term
         self.opened_at: Seq | None = None
         self.durable_seq = Seq(-1)
@@ -202,10 +202,10 @@ class Service:
             self._handover_until = None
             self._books.note("handover", "given up: it took too long")
 
-    def deadline(self, now: MonoMs) -> Deadline:
+    def deadline(self, now: MonoMs) -> ElectionTimer:
         until = self.lease_until(now)
         since = self._began_at if until is None else max(self._began_at, until)
-        deadline = Deadline().or_by(since + self._books.rules.lease_ms).or_by(self._handover_until)
+        deadline = ElectionTimer().or_by(since + self._books.rules.lease_ms).or_by(self._handover_until)
         if self._resigns_at is not None and now < self._resigns_at:
             deadline = deadline.or_by(self._resigns_at)
         return deadline if self.opened_at is None else deadline.or_by(self._heartbeat_at).or_by(self._roster_at)

@@ -53,7 +53,7 @@ class ElectionRules:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Myself:
+class ElectionIdentity:
     """This process, as the election needs it."""
 
     peer: PeerBoot
@@ -80,10 +80,10 @@ class Jitter:
         return (self._state >> 33) % max(1, bound)
 
 
-class Books:
+class ElectionState:
     """Shared state of one election machine, and its outbox."""
 
-    def __init__(self, me: Myself, rules: ElectionRules, record: VoteRecord | None, jitter: int) -> None:
+    def __init__(self, me: ElectionIdentity, rules: ElectionRules, record: VoteRecord | None, jitter: int) -> None:
         self.me = me
         self.rules = rules
         self.forks = Forks(rules.owner)
@@ -200,12 +200,12 @@ class Books:
 
 
 @dataclass(frozen=True, slots=True)
-class Deadline:
+class ElectionTimer:
     """The earliest of some points in time."""
 
     at: MonoMs | None = None
 
-    def or_by(self, at: int | None) -> Deadline:
+    def or_by(self, at: int | None) -> ElectionTimer:
         if at is None or (self.at is not None and self.at <= at):
             return self
-        return Deadline(MonoMs(at))
+        return ElectionTimer(MonoMs(at))

@@ -14,7 +14,7 @@ from geo_diloco.protocol.election.candidacy import Candidacy
 from geo_diloco.protocol.election.elector import ElectorDuty
 from geo_diloco.protocol.election.events import SealFound, SealOpen, ServiceEnded
 from geo_diloco.protocol.election.service import Service
-from geo_diloco.protocol.election.state import Books, Deadline
+from geo_diloco.protocol.election.state import ElectionState, ElectionTimer
 
 PARTED_MS = 5_000
 """How long we look for the entries between ours and a later reform."""
@@ -37,7 +37,7 @@ class _Handed:
 class Tenure:
     """The service of this process, if it has one."""
 
-    def __init__(self, books: Books, elector: ElectorDuty, candidacy: Candidacy) -> None:
+    def __init__(self, books: ElectionState, elector: ElectorDuty, candidacy: Candidacy) -> None:
         self.service: Service | None = None
         self.stranded: str | None = None
         self._parted_since: MonoMs | None = None
@@ -160,8 +160,8 @@ class Tenure:
         handed.service.release(handed.to, now)
         handed.left, handed.again_at = handed.left - 1, MonoMs(now + RELEASE_AGAIN_MS)
 
-    def deadline(self) -> Deadline:
-        return Deadline(None if self._handed is None else self._handed.again_at)
+    def deadline(self) -> ElectionTimer:
+        return ElectionTimer(None if self._handed is None else self._handed.again_at)
 
     # -- what begins it -------------------------------------------------------------------------------------------
 

@@ -41,7 +41,7 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.learner.accounts import Account
 from geo_diloco.protocol.learner.adoption import Adoptions, ResumePoint
 from geo_diloco.protocol.learner.downlink import Downlink
-from geo_diloco.protocol.learner.uplink import Uplink, Uploads
+from geo_diloco.protocol.learner.uplink import Uplink, UploadQueue
 from geo_diloco.protocol.messages import (
     Allotment,
     BlobRef,
@@ -63,7 +63,7 @@ from geo_diloco.protocol.status import FragmentTokens, TrainingStatus
 
 
 @dataclass(frozen=True, slots=True)
-class _Draft:
+class _PendingSample:
     """A sample that is being encoded."""
 
     contribution: Contribution
@@ -71,7 +71,7 @@ class _Draft:
     codec: CodecSpec
 
 
-class Learner:
+class LearnerMachine:
     """The learner's part of a peer. Methods return effects; `peer.Peer` routes events here."""
 
     def __init__(self, peer: PeerId, rules: RunRules, ledger: Ledger, *, saves_allotment: bool = False) -> None:
@@ -107,8 +107,8 @@ class Learner:
         """After a refusal: the inner step from which the fragment may be sampled again."""
         self._collect_at: dict[FragmentId, str] = {}
         self._sampling: dict[FragmentId, RoundOpen] = {}
-        self._encoding: dict[FragmentId, _Draft] = {}
-        self._uploads = Uploads()
+        self._encoding: dict[FragmentId, _PendingSample] = {}
+        self._uploads = UploadQueue()
         self._uplink = Uplink(rules, ledger)
         self.downlink = Downlink()
         self._adoptions = Adoptions(peer, ledger)
@@ -302,7 +302,7 @@ class Learner:
             blob=BlobRef(base, 0),
         )
         codec = self._uplink.take_codec(rules_at(self._rules, self._ledger.amended))
-        self._encoding[event.fragment] = _Draft(draft, codec)
+        self._encoding[event.fragment] = _PendingSample(draft, codec)
         return self._tell(Sampled(round=asked.round, fragment=event.fragment, attempt=asked.attempt))
 
     def codec_for(self, fragment: FragmentId) -> CodecSpec | None:

@@ -50,7 +50,7 @@ has not used yet; of deltas of a small transformer (`bench codec`)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class LinkEstimate:
     """What is known of the way up when a sample is taken."""
 
     bytes_per_s: int
@@ -84,7 +84,7 @@ class Choice:
     streak: int = 0
 
 
-def choose(before: Choice | None, first: CodecSpec, choices: Sequence[CodecSpec], link: Link) -> Choice:
+def choose(before: Choice | None, first: CodecSpec, choices: Sequence[CodecSpec], link: LinkEstimate) -> Choice:
     """The codec of the next sample. `first`: of a learner that has measured nothing yet; `choices`: what the run allows
     besides. A choice that the run does not allow any more begins anew."""
     allowed = by_loss([first, *choices])
@@ -130,7 +130,7 @@ def codec_text(codec: CodecSpec) -> str:
     return f"{codec.name}:{codec.block}"
 
 
-def _why(codec: CodecSpec, allowed: Sequence[CodecSpec], link: Link) -> str:
+def _why(codec: CodecSpec, allowed: Sequence[CodecSpec], link: LinkEstimate) -> str:
     """The next less lossy one is what a reader asks about; there is none for the least lossy."""
     place = allowed.index(codec)
     other = allowed[place - 1] if place else codec
@@ -139,7 +139,7 @@ def _why(codec: CodecSpec, allowed: Sequence[CodecSpec], link: Link) -> str:
     return f"{codec_text(codec)}: {takes} {_times(link.upload_ms(other), link)} a round at {rate}"
 
 
-def _times(upload_ms: int, link: Link) -> str:
+def _times(upload_ms: int, link: LinkEstimate) -> str:
     return f"{upload_ms / 1000:.3g} s of {link.interval_ms / 1000:.3g} s"
 
 
@@ -207,7 +207,7 @@ class Uplink:
         self._choice = choose(self._choice, rules.codec_up, choices, self._link())
         return self._choice.codec
 
-    def has_room(self, uploads: Uploads, *, being_encoded: int) -> bool:
+    def has_room(self, uploads: UploadQueue, *, being_encoded: int) -> bool:
         """Whether a fragment may be sampled at the next boundary. Where uploads keep up with the schedule, always.
         Where they don't, when all that came before is sent by the time that the sample is encoded: whoever samples
         earlier hands in older work, and no more of it, because uploads go one after another. Until a rate is measured
@@ -224,7 +224,7 @@ class Uplink:
         left_ms += self._left_ms(uploads.under_way, link)
         return left_ms <= max(STEPS_AHEAD * self._step_time_us // 1000, min(self._ahead_ms, upload_ms))
 
-    def _left_ms(self, under_way: BlobRef | None, link: Link) -> int:
+    def _left_ms(self, under_way: BlobRef | None, link: LinkEstimate) -> int:
         if under_way is None:
             return 0
         return max(0, 1000 * under_way.size // link.bytes_per_s - (self._now - self._began_at))
@@ -247,10 +247,10 @@ class Uplink:
         reason = "" if self._choice is None else self._choice.reason
         return "; ".join(filter(None, (reason, participation(*self._times()))))
 
-    def _link(self) -> Link:
+    def _link(self) -> LinkEstimate:
         num_fragments = max(1, len(self._ledger.num_elements))
         interval_us = self._sync.interval_steps * (self._step_time_us or 0) // num_fragments
-        return Link(
+        return LinkEstimate(
             bytes_per_s=self.bytes_per_s,
             interval_ms=interval_us // 1000,
             num_elements=sum(self._ledger.num_elements) // num_fragments,
@@ -265,7 +265,7 @@ class Uplink:
         return link.upload_ms(self._choice.codec), link.interval_ms
 
 
-class Uploads:
+class UploadQueue:
     """A learner's queue of contributions, the one that is under way, and those that only lack the syncer's word."""
 
     def __init__(self) -> None:

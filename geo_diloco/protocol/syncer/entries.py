@@ -44,7 +44,7 @@ def always() -> None:
     return None
 
 
-class Sealing:
+class EntryQueue:
     """The drafts of one term and the one entry that the shell is signing now. `ledger` is the syncer's own."""
 
     def __init__(self, run: RunId, term: Term, ledger: Ledger) -> None:
@@ -105,7 +105,7 @@ class Sealing:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Office:
+class TermInfo:
     """A syncer's, for one term."""
 
     peer: PeerId
@@ -144,7 +144,7 @@ class Office:
         return make
 
 
-class Amending:
+class AmendmentQueue:
     """Of one term. `rules` are in force at the newest entry of its ledger."""
 
     def __init__(self, run: RunId, rules: RunRules, ledger: Ledger, stop: StopRule) -> None:

@@ -8,7 +8,7 @@ PATIENCE_MS = 120_000
 """A measurement that takes longer is given up."""
 
 
-class Measuring:
+class EvaluationSchedule:
     """One measurement at a time. Counts commits to know whether Theta changed."""
 
     def __init__(self, spec: EvalSpec) -> None:

@@ -89,7 +89,7 @@ def _why_malformed(contribution: Contribution, sender: PeerId, ledger: Ledger) -
 
 
 @dataclass(slots=True, eq=False)
-class Held:
+class InboxItem:
     """An undecided contribution at the syncer."""
 
     contribution: Contribution
@@ -101,14 +101,14 @@ class Held:
     """A merge that is under way takes it."""
 
 
-class Holdings:
+class Inbox:
     """All of them, per fragment and peer; iterated in sorted order."""
 
     def __init__(self, ledger: Ledger, sync: SyncSpec) -> None:
         self._ledger = ledger
         self._sync = sync
-        self._held: dict[FragmentId, dict[PeerId, Held]] = {}
-        self._by_blob: dict[BlobRef, list[Held]] = {}
+        self._held: dict[FragmentId, dict[PeerId, InboxItem]] = {}
+        self._by_blob: dict[BlobRef, list[InboxItem]] = {}
         """The same; several learners may have sent the same bytes."""
         self._changed: dict[tuple[FragmentId, PeerId], None] = {}
 
@@ -116,10 +116,10 @@ class Holdings:
         """The ledger is loaded."""
         self._held = {FragmentId(p): {} for p in range(len(self._ledger.heads))}
 
-    def of_fragment(self, fragment: FragmentId) -> dict[PeerId, Held]:
+    def of_fragment(self, fragment: FragmentId) -> dict[PeerId, InboxItem]:
         return self._held[fragment]
 
-    def of_peer(self, peer: PeerId) -> list[Held]:
+    def of_peer(self, peer: PeerId) -> list[InboxItem]:
         return [self._held[fragment][peer] for fragment in sorted(self._held) if peer in self._held[fragment]]
 
     def uploading(self, peer: PeerId) -> FragmentId | None:
@@ -156,7 +156,7 @@ class Holdings:
         return given_up + self._admit(sender, contribution, items, item)
 
     def _admit(
-        self, sender: PeerId, contribution: Contribution, items: dict[PeerId, Held], item: Held | None
+        self, sender: PeerId, contribution: Contribution, items: dict[PeerId, InboxItem], item: InboxItem | None
     ) -> list[Effect]:
         held = None if item is None else item.contribution
         admission = admit(contribution, sender, ledger=self._ledger, held=held, sync=self._sync)
@@ -168,7 +168,7 @@ class Holdings:
             if item.ready:
                 return [self._decide(contribution.id, sender, "held", "held already")]
             return [] if item.arrived else [AcceptBlob(sender, contribution.blob)]
-        items[sender] = Held(contribution, told_late=admission.verdict == "late")
+        items[sender] = InboxItem(contribution, told_late=admission.verdict == "late")
         self._by_blob.setdefault(contribution.blob, []).append(items[sender])
         self._changed[contribution.id.fragment, sender] = None
         return [AcceptBlob(sender, contribution.blob)]
@@ -182,7 +182,7 @@ class Holdings:
                 effects.append(CheckContribution(item.contribution.id, event.blob))
         return effects
 
-    def checked(self, event: ContributionChecked) -> tuple[Held | None, list[Effect]]:
+    def checked(self, event: ContributionChecked) -> tuple[InboxItem | None, list[Effect]]:
         """Returns what became ready by it."""
         item = self._held.get(event.id.fragment, {}).get(event.id.peer)
         if item is None or item.contribution.id != event.id or not item.arrived or item.ready:
@@ -218,7 +218,7 @@ class Holdings:
         unfinished = [item for item in self.of_peer(peer) if not item.arrived]
         return [effect for item in unfinished for effect in self.let_go(item)]
 
-    def refuse(self, item: Held, reason: str) -> list[Effect]:
+    def refuse(self, item: InboxItem, reason: str) -> list[Effect]:
         claim = item.contribution.id
         return [*self.let_go(item), self._decide(claim, claim.peer, "refused", reason)]
 
@@ -227,7 +227,7 @@ class Holdings:
         items = [self._held[fragment][peer] for fragment in sorted(self._held) for peer in sorted(self._held[fragment])]
         return [effect for item in items for effect in self.let_go(item)]
 
-    def let_go(self, item: Held) -> list[Effect]:
+    def let_go(self, item: InboxItem) -> list[Effect]:
         claim, blob = item.contribution.id, item.contribution.blob
         del self._held[claim.fragment][claim.peer]
         self._changed[claim.fragment, claim.peer] = None

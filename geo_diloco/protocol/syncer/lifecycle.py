@@ -1,6 +1,6 @@
 """This peer as syncer: from the election's orders to entries on disk, term by term, and how it hands over.
 
-The election says when a term may begin and is over, and what may be sealed; a `Syncer` decides what is in it. Here are
+The election says when a term may begin and is over, and what may be sealed; a `SyncerMachine` decides what is in it. Here are
 the things between them that outlive a term: the one entry that the disk is writing, and a hand-over that is asked for.
 """
 
@@ -24,14 +24,14 @@ from geo_diloco.protocol.election.events import (
 )
 from geo_diloco.protocol.events import AmendmentAsked, FoundRun, HandoverAsked, Received, Sealed
 from geo_diloco.protocol.messages import Commit, Durable, Entry, Hello
-from geo_diloco.protocol.syncer.entries import Office
-from geo_diloco.protocol.syncer.machine import Syncer
+from geo_diloco.protocol.syncer.entries import TermInfo
+from geo_diloco.protocol.syncer.machine import SyncerMachine
 
 Order: TypeAlias = SealFound | SealOpen | SealRoster | ServiceBegan | ServiceEnded | DurableReached
 """What the election tells whoever serves."""
 
 
-class Serving:
+class SyncerLifecycle:
     """The terms of one process. `syncer` is there from the votes (or the founding) to the end of the term."""
 
     def __init__(
@@ -50,7 +50,7 @@ class Serving:
         self._chain = chain
         self._checks_claims = checks_claims
         self._address, self._wire_version = address, wire_version
-        self.syncer: Syncer | None = None
+        self.syncer: SyncerMachine | None = None
         self.founding: FoundRun | None = None
         self.leaves = False
         """The process ends: a hand-over that nobody takes is not followed by more service."""
@@ -95,9 +95,9 @@ class Serving:
                 return self._end(order)
         return []
 
-    def _new_syncer(self, order: SealFound | SealOpen, ledger: Ledger) -> Syncer:
+    def _new_syncer(self, order: SealFound | SealOpen, ledger: Ledger) -> SyncerMachine:
         term = order.term
-        office = Office(
+        office = TermInfo(
             peer=self._peer,
             boot=self._boot,
             run=self._run,
@@ -107,7 +107,7 @@ class Serving:
             checks_claims=self._checks_claims,
             gate=lambda roster: self._chain.election.begin_append(term, self._now, roster=roster),
         )
-        return Syncer(office, rules_at(self._rules, ledger.amended), ledger)
+        return SyncerMachine(office, rules_at(self._rules, ledger.amended), ledger)
 
     def _open(self, order: SealOpen) -> list[Effect]:
         """Elected: the term's own ledger goes up to the head that the votes are for."""
@@ -135,7 +135,7 @@ class Serving:
 
     # -- messages -------------------------------------------------------------------------------------------------
 
-    def received(self, syncer: Syncer, event: Received, now: MonoMs) -> list[Effect]:
+    def received(self, syncer: SyncerMachine, event: Received, now: MonoMs) -> list[Effect]:
         """Hello waits for the term to be open. Whoever says it so early is often one of those whose acks open it: a
         refusal would send it away, over whose connection they come."""
         if isinstance(event.message, Hello) and not syncer.serving:
@@ -143,7 +143,7 @@ class Serving:
             return []
         return syncer.received(event, now)
 
-    def disconnected(self, syncer: Syncer, peer: PeerId, now: MonoMs) -> list[Effect]:
+    def disconnected(self, syncer: SyncerMachine, peer: PeerId, now: MonoMs) -> list[Effect]:
         self._early.pop(peer, None)
         return syncer.disconnected(peer, now)
 
@@ -179,7 +179,7 @@ class Serving:
             outcome += sealing
         return outcome
 
-    def _begin_if_ready(self, syncer: Syncer, now: MonoMs) -> list[Effect]:
+    def _begin_if_ready(self, syncer: SyncerMachine, now: MonoMs) -> list[Effect]:
         if not (self._may_begin and self._chain.fold.is_level and self._chain.ledger.seq >= syncer.opened_seq):
             return []
         self._may_begin = False
@@ -214,7 +214,7 @@ class Serving:
         self.syncer.stop()
         return []
 
-    def _hand_over(self, syncer: Syncer, now: MonoMs) -> Outcome:
+    def _hand_over(self, syncer: SyncerMachine, now: MonoMs) -> Outcome:
         if self._handover is None:
             return []
         if not self._is_handing_over:
@@ -229,7 +229,7 @@ class Serving:
             syncer.resume()
         return []
 
-    def _resign_if_lonely(self, syncer: Syncer, now: MonoMs) -> Outcome:
+    def _resign_if_lonely(self, syncer: SyncerMachine, now: MonoMs) -> Outcome:
         if self._handover is not None or not syncer.is_lonely(now) or not self._chain.election.has_successor(now):
             return []
         note = Note("handover", "learners do not get through to this peer any more")

@@ -51,20 +51,20 @@ from geo_diloco.protocol.messages import (
 )
 from geo_diloco.protocol.shares.allocator import ShareAllocator
 from geo_diloco.protocol.status import LearnerStatus, RoundStatus, Waiting
-from geo_diloco.protocol.syncer.entries import Amending, Make, Office, Sealing, always
-from geo_diloco.protocol.syncer.evaluation import Measuring
-from geo_diloco.protocol.syncer.inbox import Holdings
+from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryQueue, Make, TermInfo, always
+from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
+from geo_diloco.protocol.syncer.inbox import Inbox
 from geo_diloco.protocol.syncer.membership import Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
 from geo_diloco.protocol.syncer.rounds import Round, commit_of, participants_of
 from geo_diloco.protocol.syncer.stop_rule import StopRule
-from geo_diloco.protocol.syncer.weights import Crediting
+from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 
-class Syncer:
+class SyncerMachine:
     """The syncer's part of a peer, for one term."""
 
-    def __init__(self, office: Office, rules: RunRules, ledger: Ledger) -> None:
+    def __init__(self, office: TermInfo, rules: RunRules, ledger: Ledger) -> None:
         """`rules`: in force at that ledger."""
         self._office, self._rules = office, rules
         self._sync = rules.sync
@@ -72,18 +72,18 @@ class Syncer:
         self._membership = Membership(rules.num_shares, checks_claims=office.checks_claims)
         self._now = MonoMs(0)
         self._shares = ShareAllocator(rules.leased_shares, ledger.leases)
-        self._holdings = Holdings(ledger, rules.sync)
-        self._crediting = Crediting(rules, ledger, self._membership)
+        self._holdings = Inbox(ledger, rules.sync)
+        self._crediting = WeightPolicy(rules, ledger, self._membership)
         self._rounds = OpenRounds(rules, ledger, self._membership, self._holdings, self._crediting)
-        self._sealing = Sealing(office.run, office.term, ledger)
+        self._sealing = EntryQueue(office.run, office.term, ledger)
         self._serving = False
         self._opened_seq = Seq(2**62)
         self._durable: Durable | None = None
         self._lonely_since: MonoMs | None = None
         self._draining = False
         self._stop = StopRule(rules, stretch_of(ledger.amended))
-        self.amending = Amending(office.run, rules, ledger, self._stop)
-        self._measuring = Measuring(rules.evaluation)
+        self.amending = AmendmentQueue(office.run, rules, ledger, self._stop)
+        self._measuring = EvaluationSchedule(rules.evaluation)
         self.deadline: MonoMs | None = None
 
     # -- start and end ----------------------------------------------------------------------------------------

@@ -16,14 +16,14 @@ from geo_diloco.protocol.chain.momentum import guarded
 from geo_diloco.protocol.effects import Effect, Merge, Note, Send
 from geo_diloco.protocol.events import Merged, MergeFailed
 from geo_diloco.protocol.messages import Commit, RoundOpen, Sampled
-from geo_diloco.protocol.schedule import MICRO, InnerClock, Turns, progress_every_ms
+from geo_diloco.protocol.schedule import MICRO, FragmentSchedule, InnerClock, progress_every_ms
 from geo_diloco.protocol.status import RoundStatus, Waiting
-from geo_diloco.protocol.syncer.inbox import Holdings
+from geo_diloco.protocol.syncer.inbox import Inbox
 from geo_diloco.protocol.syncer.membership import Membership, moving_average
 from geo_diloco.protocol.syncer.quorum import decide
 from geo_diloco.protocol.syncer.rounds import Closing, Round, close_round, merge_inputs
-from geo_diloco.protocol.syncer.tally import Estimates, Outlook, Patience, standing_of
-from geo_diloco.protocol.syncer.weights import Crediting
+from geo_diloco.protocol.syncer.tally import Estimates, Outlook, StragglerTracker, standing_of
+from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 MERGE_RETRY_MS = 1000
 ROUNDS_REMEMBERED = 12
@@ -33,7 +33,7 @@ class OpenRounds:
     """Of one term. At most one for each fragment."""
 
     def __init__(
-        self, rules: RunRules, ledger: Ledger, membership: Membership, holdings: Holdings, crediting: Crediting
+        self, rules: RunRules, ledger: Ledger, membership: Membership, holdings: Inbox, crediting: WeightPolicy
     ) -> None:
         self.rules = rules
         self._ledger, self._membership = ledger, membership
@@ -41,8 +41,8 @@ class OpenRounds:
         self._rounds: dict[FragmentId, Round] = {}
         self._number = 0
         self._clock = InnerClock()
-        self._turns = Turns(rules.sync, ())
-        self._patience = Patience(rules.sync.interval_steps)
+        self._turns = FragmentSchedule(rules.sync, ())
+        self._patience = StragglerTracker(rules.sync.interval_steps)
         self._estimates = Estimates()
         self._outlook: Outlook | None = None
         self._remembered: deque[RoundStatus] = deque(maxlen=ROUNDS_REMEMBERED)
@@ -50,7 +50,7 @@ class OpenRounds:
     def begin(self, now: MonoMs) -> None:
         """The ledger is loaded, and this term serves."""
         self._clock = InnerClock(at=now)
-        self._turns = Turns(self.rules.sync, [head.version for head in self._ledger.heads])
+        self._turns = FragmentSchedule(self.rules.sync, [head.version for head in self._ledger.heads])
 
     def amend(self, rules: RunRules) -> None:
         """The rules are others from here on: every round is looked at anew, but those that have closed."""

@@ -45,7 +45,7 @@ class RoundFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class QuorumDecision:
     """`until`: look again then, even if nothing happens."""
 
     close: bool
@@ -53,14 +53,14 @@ class Decision:
     until: MonoMs | None = None
 
 
-def decide(facts: RoundFacts, sync: SyncSpec) -> Decision:
+def decide(facts: RoundFacts, sync: SyncSpec) -> QuorumDecision:
     """Close the round now, or wait, and why."""
     if facts.fresh < sync.quorum or facts.quorum_at is None:
         return _below_quorum(facts, sync)
     if facts.missing == 0:
-        return Decision(True, f"all {facts.fresh + facts.late} who could deliver have")
+        return QuorumDecision(True, f"all {facts.fresh + facts.late} who could deliver have")
     if sync.lockstep or not sync.grace:
-        return Decision(True, f"quorum of {sync.quorum}, no grace")
+        return QuorumDecision(True, f"quorum of {sync.quorum}, no grace")
     if facts.slack_ms is None:
         return _window(facts, facts.quorum_at + facts.cap_ms, f"grace {facts.cap_ms} ms, no estimates yet")
     if facts.slack_ms > 0:
@@ -69,21 +69,21 @@ def decide(facts: RoundFacts, sync: SyncSpec) -> Decision:
     return _slow_links(facts, facts.quorum_at, sync)
 
 
-def _below_quorum(facts: RoundFacts, sync: SyncSpec) -> Decision:
-    waiting = Decision(False, f"quorum: {facts.fresh} of {sync.quorum} fresh, {facts.live} live")
+def _below_quorum(facts: RoundFacts, sync: SyncSpec) -> QuorumDecision:
+    waiting = QuorumDecision(False, f"quorum: {facts.fresh} of {sync.quorum} fresh, {facts.live} live")
     only_late_left = facts.live > 0 and facts.missing == facts.given_up and facts.late > 0
     if not only_late_left or facts.fresh + facts.late < sync.quorum or facts.due_again_at is None:
         return waiting
     until = MonoMs(facts.opened_at + int(sync.grace_gamma * max(0, facts.due_again_at - facts.opened_at)))
     if facts.now >= until:
         never = f", {facts.given_up} never deliver" if facts.given_up else ""
-        return Decision(True, f"only late work: {facts.late} contributions{never}")
-    return Decision(False, f"only late work so far: {facts.late} contributions", until)
+        return QuorumDecision(True, f"only late work: {facts.late} contributions{never}")
+    return QuorumDecision(False, f"only late work so far: {facts.late} contributions", until)
 
 
-def _slow_links(facts: RoundFacts, quorum_at: MonoMs, sync: SyncSpec) -> Decision:
+def _slow_links(facts: RoundFacts, quorum_at: MonoMs, sync: SyncSpec) -> QuorumDecision:
     if facts.expected_missing == 0:
-        return Decision(True, "everyone expected has delivered")
+        return QuorumDecision(True, "everyone expected has delivered")
     latest_ms = window_ms(facts.opened_at, quorum_at, facts.due_again_at, sync, was_due=facts.was_due)
     until = quorum_at if latest_ms is None else facts.opened_at + latest_ms
     return _window(facts, until, f"{facts.expected_missing} expected are on their way")
@@ -106,7 +106,7 @@ def window_ms(
     return quorum_ms + int(sync.grace_gamma * left_ms)
 
 
-def _window(facts: RoundFacts, until: int, why: str) -> Decision:
+def _window(facts: RoundFacts, until: int, why: str) -> QuorumDecision:
     if facts.now >= until:
-        return Decision(True, f"window over: {why}")
-    return Decision(False, why, MonoMs(until))
+        return QuorumDecision(True, f"window over: {why}")
+    return QuorumDecision(False, why, MonoMs(until))

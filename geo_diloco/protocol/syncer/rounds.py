@@ -9,7 +9,7 @@ from geo_diloco.protocol.chain.plausibility import Counted
 from geo_diloco.protocol.effects import MergeInput
 from geo_diloco.protocol.events import Merged
 from geo_diloco.protocol.messages import Commit, EntryHeader, LeftOut, Participant
-from geo_diloco.protocol.syncer.inbox import Held
+from geo_diloco.protocol.syncer.inbox import InboxItem
 from geo_diloco.protocol.syncer.membership import Member
 from geo_diloco.protocol.syncer.quorum import RoundFacts
 from geo_diloco.protocol.syncer.tally import Outlook, Tally
@@ -23,7 +23,7 @@ class Closing:
     """What was known when a round closed; goes into its commit."""
 
     at: MonoMs
-    taken: tuple[Held, ...]
+    taken: tuple[InboxItem, ...]
     """Sorted by peer id."""
     left_out: tuple[LeftOut, ...]
     quorum_wait_ms: int
@@ -71,7 +71,7 @@ class Round:
     def __post_init__(self) -> None:
         self.tally = Tally(self.base)
 
-    def is_fresh(self, held: Held) -> bool:
+    def is_fresh(self, held: InboxItem) -> bool:
         return held.contribution.id.base == self.base
 
     def facts(self, now: MonoMs, outlook: Outlook, due_again_ms: int | None, sync: SyncSpec) -> RoundFacts:
@@ -93,7 +93,7 @@ class Round:
 
 def close_round(
     round_: Round,
-    held: dict[PeerId, Held],
+    held: dict[PeerId, InboxItem],
     live: list[Member],
     *,
     now: MonoMs,
@@ -121,7 +121,7 @@ def close_round(
     )
 
 
-def _why_left_out(member: Member, round_: Round, held: dict[PeerId, Held]) -> str:
+def _why_left_out(member: Member, round_: Round, held: dict[PeerId, InboxItem]) -> str:
     if member.peer in held:
         return "uploading"
     return "encoding" if member.peer in round_.sampled else "not sampled yet"

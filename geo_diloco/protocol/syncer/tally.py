@@ -19,7 +19,7 @@ from typing import Literal
 
 from geo_diloco.manifest import Digest, MonoMs, PeerId, SyncSpec
 from geo_diloco.protocol.schedule import MICRO
-from geo_diloco.protocol.syncer.inbox import Held
+from geo_diloco.protocol.syncer.inbox import InboxItem
 from geo_diloco.protocol.syncer.membership import Member
 from geo_diloco.protocol.syncer.quorum import RoundFacts, window_ms
 
@@ -27,7 +27,7 @@ INTERVALS = 8
 """So many times a fragment came due while somebody was awaited: H inner steps of the median learner each."""
 
 
-class Patience:
+class StragglerTracker:
     """Of one term, with all learners; times are readings of the inner clock, in micro-steps."""
 
     def __init__(self, interval_steps: int) -> None:
@@ -80,7 +80,7 @@ older work keeps from sampling is none of them: it neither has delivered nor cou
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class DeliveryState:
     """One peer's place in a round."""
 
     kind: Kind
@@ -98,21 +98,25 @@ class Standing:
         return self.kind not in ("fresh", "late")
 
 
-def standing_of(live: Member | None, item: Held | None, *, base: Digest, sampled_ms: int | None) -> Standing | None:
+def standing_of(
+    live: Member | None, item: InboxItem | None, *, base: Digest, sampled_ms: int | None
+) -> DeliveryState | None:
     """`live`: the member, if it is a live learner; `item`: its undecided contribution for the fragment; `sampled_ms`:
     how long after opening it said that it sampled, if it did."""
     fresh = item is not None and item.contribution.id.base == base
     if item is not None and item.ready:
         if not fresh:
-            return Standing("late")
-        return Standing("fresh", live.step_time_us, not live.keeps_up) if live is not None else Standing("fresh")
+            return DeliveryState("late")
+        return (
+            DeliveryState("fresh", live.step_time_us, not live.keeps_up) if live is not None else DeliveryState("fresh")
+        )
     if live is None or (item is not None and not fresh):
         return None
     if sampled_ms is not None and live.takes_ms is not None:
-        return Standing("coming", sampled_ms + live.takes_ms)
+        return DeliveryState("coming", sampled_ms + live.takes_ms)
     if item is not None or sampled_ms is not None:
-        return Standing("coming", NO_HABIT_MS)
-    return Standing(
+        return DeliveryState("coming", NO_HABIT_MS)
+    return DeliveryState(
         "unheard" if live.keeps_up else "resting", NO_HABIT_MS if live.delivery_ms is None else live.delivery_ms
     )
 
@@ -146,7 +150,7 @@ class Tally:
 
     base: Digest
     """What a fresh contribution is based on."""
-    _standings: dict[PeerId, Standing] = field(default_factory=dict)
+    _standings: dict[PeerId, DeliveryState] = field(default_factory=dict)
     _late: int = 0
     _fresh_us: list[int] = field(default_factory=list)
     """Step times of those who delivered fresh work, sorted."""
@@ -165,7 +169,7 @@ class Tally:
         """How many have delivered fresh work."""
         return len(self._fresh_us)
 
-    def look(self, peer: PeerId, standing: Standing | None) -> bool:
+    def look(self, peer: PeerId, standing: DeliveryState | None) -> bool:
         """Count that peer by where it stands now. False if nothing changed."""
         before = self._standings.get(peer)
         if before == standing:
@@ -178,7 +182,7 @@ class Tally:
             self._standings[peer] = standing
         return True
 
-    def _count(self, standing: Standing, one: Literal[1, -1]) -> None:
+    def _count(self, standing: DeliveryState, one: Literal[1, -1]) -> None:
         self._given_up += one if standing.is_given_up else 0
         match standing.kind:
             case "late":

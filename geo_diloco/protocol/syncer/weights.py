@@ -40,7 +40,7 @@ from geo_diloco.protocol.chain.plausibility import (
     lower_median,
     tokens_per_second,
 )
-from geo_diloco.protocol.syncer.inbox import Held
+from geo_diloco.protocol.syncer.inbox import InboxItem
 from geo_diloco.protocol.syncer.membership import Membership
 
 
@@ -88,7 +88,7 @@ STRANGERS_MAX = 4096
 """More peers met than that, and those who are gone are forgotten."""
 
 
-class Crediting:
+class WeightPolicy:
     """What of the contributions in a merge counts."""
 
     def __init__(self, rules: RunRules, ledger: Ledger, membership: Membership) -> None:
@@ -121,7 +121,7 @@ class Crediting:
             self._met_at = {each: at for each, at in self._met_at.items() if each in here}
             self._credited = {key: tokens for key, tokens in self._credited.items() if key[0] in here}
 
-    def count(self, taken: Sequence[Held], fragment: FragmentId, now: MonoMs) -> tuple[Counted, ...]:
+    def count(self, taken: Sequence[InboxItem], fragment: FragmentId, now: MonoMs) -> tuple[Counted, ...]:
         self._advance(now)
         credits = [self._credit(item.contribution.id.peer, fragment) for item in taken]
         claims = [(item.contribution, item.norm) for item in taken]
@@ -157,7 +157,7 @@ class Crediting:
         member = self._membership.get(peer)
         return Pace(0, 0, 0) if member is None else Pace(member.step, member.tokens, member.step_time_us)
 
-    def merged(self, fragment: FragmentId, taken: Sequence[Held], counted: Sequence[Counted]) -> None:
+    def merged(self, fragment: FragmentId, taken: Sequence[InboxItem], counted: Sequence[Counted]) -> None:
         """A commit says so."""
         for item, each in zip(taken, counted, strict=True):
             key = item.contribution.id.peer, fragment

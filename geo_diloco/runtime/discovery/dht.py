@@ -25,7 +25,7 @@ from typing import Any
 
 from geo_diloco.errors import DirectoryError
 from geo_diloco.runtime.discovery import records
-from geo_diloco.runtime.discovery.directory import DirectoryRules, Found, Greeting, OnStatus
+from geo_diloco.runtime.discovery.directory import DirectoryRules, Greeting, LookupResult, OnStatus
 from geo_diloco.runtime.discovery.p2pd import Daemon, DaemonOptions, StateFolder, unusable
 from geo_diloco.runtime.discovery.records import PeerRecord, by_claim, maddr_of
 from geo_diloco.runtime.wire.identity import Identity, verify
@@ -207,13 +207,13 @@ class HivemindOverlay:
         async with _translated():
             return bool(await self._node.store(key, body, expiration, subkey=subkey))
 
-    async def get(self, key: str) -> list[Found]:
+    async def get(self, key: str) -> list[LookupResult]:
         async with _translated():
             found = await self._node.get(key, latest=True)
         if found is None or not isinstance(found.value, dict):
             return []
         return [
-            Found(subkey=subkey, body=item.value, expiration=item.expiration_time)
+            LookupResult(subkey=subkey, body=item.value, expiration=item.expiration_time)
             for subkey, item in found.value.items()
         ]
 

@@ -60,7 +60,7 @@ class Greeting:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Found:
+class LookupResult:
     """One record as the DHT returned it, its signature checked and taken off."""
 
     subkey: str
@@ -102,7 +102,7 @@ class Overlay(Protocol):
         """Learns its neighbours from its contacts."""
 
     async def store(self, key: str, body: bytes, expiration: float, *, subkey: str) -> bool: ...
-    async def get(self, key: str) -> list[Found]: ...
+    async def get(self, key: str) -> list[LookupResult]: ...
     async def wait_ended(self) -> None: ...
     async def close(self) -> None:
         """Ends it and gives back what it holds. May be called again."""
@@ -411,7 +411,7 @@ def silence_text(since: float) -> str:
     return f"no bootstrap answers since {at}; the run goes on, new peers need a contact (--contact HOST:PORT)"
 
 
-def believed(found: Sequence[Found], *, run: RunId, now: float) -> list[PeerRecord]:
+def believed(found: Sequence[LookupResult], *, run: RunId, now: float) -> list[PeerRecord]:
     """Reads what the DHT returned, newest first; what is malformed, over, too good to be true or a tombstone is out."""
     dated = []
     for item in found:

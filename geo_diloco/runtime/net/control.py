@@ -27,7 +27,7 @@ from geo_diloco.manifest import WIRE_VERSION, BootId, PeerId, RunId
 from geo_diloco.protocol.ballots import Vote
 from geo_diloco.protocol.messages import Envelope
 from geo_diloco.runtime.net.client import CONNECT_S, ByteCounters, Session, asking
-from geo_diloco.runtime.net.limits import Allowance, Turns
+from geo_diloco.runtime.net.limits import RateLimit, RequestQueue
 from geo_diloco.runtime.wire.identity import Identity, is_peer_id
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, MESSAGE_LINE_BYTES_MAX, Signed, open_envelope, unpack_line
 
@@ -74,8 +74,8 @@ class ControlLink:
         peer: PeerId | None,
         nonce: str,
         counters: ByteCounters,
-        allowance: Allowance | None = None,
-        turns: Turns | None = None,
+        allowance: RateLimit | None = None,
+        turns: RequestQueue | None = None,
     ) -> None:
         """`allowance`: how fast the other end may talk; `turns` are shared with other connections."""
         self.nonce = nonce

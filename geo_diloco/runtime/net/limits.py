@@ -58,7 +58,7 @@ def connections_max() -> int:
     return max(CONNECTIONS_MIN, min(CONNECTIONS_MAX, allow_files(2 * CONNECTIONS_MAX) // 2))
 
 
-class Doorkeeper:
+class ConnectionLimiter:
     """Counts who is in. One address takes at most half of all connections.
 
     Who left is noticed only when it seems full, and then at most once a second: letting someone in costs no look at
@@ -90,13 +90,13 @@ class Doorkeeper:
 
     def door(self) -> asyncio.Protocol:
         """For one new connection."""
-        return _Door(self, self._handlers)
+        return _LimitedProtocol(self, self._handlers)
 
 
-class _Door(asyncio.Protocol):
+class _LimitedProtocol(asyncio.Protocol):
     """Hands a new connection to its handler, or ends it at once."""
 
-    def __init__(self, keeper: Doorkeeper, handlers: Handlers) -> None:
+    def __init__(self, keeper: ConnectionLimiter, handlers: Handlers) -> None:
         self._keeper = keeper
         self._handlers = handlers
 
@@ -115,7 +115,7 @@ def address_of(transport: asyncio.BaseTransport | None) -> str:
     return str(peer[0]) if isinstance(peer, tuple) and peer else ""
 
 
-class Allowance:
+class RateLimit:
     """So many messages and bytes a second, and a burst of each; whoever takes more waits.
 
     An honest learner says two messages a fragment and interval, and one a second beside them. Everything that is said
@@ -151,7 +151,7 @@ class Allowance:
             await asyncio.sleep(wait_s)
 
 
-class Occasions:
+class NonceRegistry:
     """Nonces for an owner's orders, each good once and for a while. One of ours is recognised, not remembered, so
     whoever asks for many takes away nobody's."""
 
@@ -184,7 +184,7 @@ class Occasions:
 AT_ONCE = 8
 
 
-class Turns:
+class RequestQueue:
     """Shared by connections of one loop, and for its thread."""
 
     def __init__(self, at_once: int = AT_ONCE) -> None:

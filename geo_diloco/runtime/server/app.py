@@ -32,12 +32,19 @@ from geo_diloco.runtime.net.control import (
     is_nonce_half,
     new_nonce_half,
 )
-from geo_diloco.runtime.net.limits import Allowance, Doorkeeper, Occasions, Turns, address_of, connections_max
+from geo_diloco.runtime.net.limits import (
+    ConnectionLimiter,
+    NonceRegistry,
+    RateLimit,
+    RequestQueue,
+    address_of,
+    connections_max,
+)
 from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
-from geo_diloco.runtime.server.blobs import BlobDoor
+from geo_diloco.runtime.server.blobs import BlobRoutes
 from geo_diloco.runtime.server.responses import Refusal, number, read_body, refusals, write_answer
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Lanes
+from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
 
@@ -117,13 +124,13 @@ class HttpServer:
         identity: Identity,
         store: BlobStore,
         *,
-        lanes: Lanes | None = None,
+        lanes: BandwidthLimits | None = None,
         assets: BlobStore | None = None,
     ) -> None:
         self.counters = ByteCounters()
-        self._lanes = lanes or Lanes()
-        self._turns = Turns()
-        self._blobs = BlobDoor(
+        self._lanes = lanes or BandwidthLimits()
+        self._turns = RequestQueue()
+        self._blobs = BlobRoutes(
             [store] if assets is None else [store, assets],
             accepts=lambda digest: self._port.accepts(digest),
             must_last=lambda digest: self._port.must_last(digest),
@@ -142,7 +149,7 @@ class HttpServer:
         self._listener: asyncio.Server | None = None
         self._status_at: float | None = None
         self._status_body = b""
-        self._occasions = Occasions()
+        self._occasions = NonceRegistry()
 
     async def start(self, host: str, port: int) -> int:
         """Listen; returns the port, which the system chose if 0 was given. Raises ConfigError if it is not free."""
@@ -173,7 +180,7 @@ class HttpServer:
         await runner.setup()
         handlers = runner.server
         assert handlers is not None
-        keeper = Doorkeeper(handlers, most=connections_max())
+        keeper = ConnectionLimiter(handlers, most=connections_max())
         try:
             loop = asyncio.get_running_loop()
             listener = await loop.create_server(keeper.door, host, port, backlog=128)
@@ -298,7 +305,7 @@ class HttpServer:
             peer=None,
             nonce=nonce,
             counters=self.counters,
-            allowance=Allowance(),
+            allowance=RateLimit(),
             turns=self._turns,
         )
         self._all_links[link] = address

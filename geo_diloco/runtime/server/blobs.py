@@ -17,7 +17,7 @@ from geo_diloco.errors import BlobError, RemoteProtocolError
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import ByteCounters, Deadline
-from geo_diloco.runtime.net.limits import Turns, address_of
+from geo_diloco.runtime.net.limits import RequestQueue, address_of
 from geo_diloco.runtime.server.responses import WRITE_BYTES, Refusal, check_length, number, read_body, write_answer
 from geo_diloco.runtime.storage.disk import DiskError, StoreFullError
 from geo_diloco.runtime.storage.pieces import (
@@ -37,7 +37,7 @@ from geo_diloco.runtime.storage.pieces import (
     piece_range,
 )
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Lanes
+from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.transfer.spans import Span
 
 SPAN_PIECES_MAX = 64
@@ -49,7 +49,7 @@ _RANGE = re.compile(r"bytes=([0-9]{1,8})-([0-9]{0,8})")
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-class BlobDoor:
+class BlobRoutes:
     """The handlers of `/v1/blobs/`."""
 
     def __init__(
@@ -61,8 +61,8 @@ class BlobDoor:
         arrived: Callable[[BlobRef], None],
         why_not: Callable[[], str],
         counters: ByteCounters,
-        lanes: Lanes,
-        turns: Turns,
+        lanes: BandwidthLimits,
+        turns: RequestQueue,
     ) -> None:
         """`accepts`: the announced blob of a digest, if its bytes may come now; `must_last`: whether it has to outlive
         a crash of the machine; `arrived` is told of a complete one; `why_not`: why blobs are not given to others now,

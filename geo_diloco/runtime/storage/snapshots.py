@@ -1,7 +1,7 @@
 """Snapshots of the outer state: one blob per fragment, raw float32, named and signed as of a seq.
 
 A snapshot must be of one moment. The facts are taken from the core on the loop's thread while the outer state stands
-exactly there (`Standing`), and the worker thread, which does one thing after another, is asked for the tensors in the
+exactly there (`ChainPosition`), and the worker thread, which does one thing after another, is asked for the tensors in the
 same breath. Fragments that did not change keep their blob. A syncer's state may be ahead of what is durable: such a
 snapshot is neither written down nor handed out before it is. One is put on disk every so many commits, so that a
 restart is "the newest snapshot and the entries after it"; blobs that only older snapshots name are deleted once nobody
@@ -46,7 +46,7 @@ _NAME = re.compile(r"snapshot-(\d{12})\.json")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Standing:
+class ChainPosition:
     """Where the outer state stands: the facts of a ledger at one moment."""
 
     branch: BranchId
@@ -66,12 +66,12 @@ class Standing:
     num_commits: int
 
 
-def standing_of(ledger: Ledger, digest_at: Callable[[Seq], Digest | None]) -> Standing | None:
+def standing_of(ledger: Ledger, digest_at: Callable[[Seq], Digest | None]) -> ChainPosition | None:
     """None before the first term is open. No snapshot goes beyond the last commit of a run: that it is finished is for
     whoever loads one to hear from the chain."""
     if ledger.opened is None or not ledger.heads:
         return None
-    standing = Standing(
+    standing = ChainPosition(
         branch=ledger.branch,
         term=ledger.term,
         seq=ledger.seq,
@@ -95,7 +95,7 @@ def standing_of(ledger: Ledger, digest_at: Callable[[Seq], Digest | None]) -> St
 
 
 @dataclass(eq=False)
-class Kept:
+class StoredSnapshot:
     """A snapshot whose blobs are in the store."""
 
     snapshot: Snapshot
@@ -114,12 +114,12 @@ class Kept:
 class Capture:
     """References to the outer state's tensors at one moment. Each fragment is released once it is stored."""
 
-    standing: Standing
+    standing: ChainPosition
     pending: dict[FragmentId, tuple[Tensor, Tensor | None]]
     is_cancelled: bool = False
 
 
-class SnapshotShelf:
+class SnapshotStore:
     """Makes, keeps and finds the snapshots of one peer.
 
     `capture` and `restore` run on the worker thread; `store`, `write`, `drop` and `prune` on the writer thread.
@@ -143,7 +143,7 @@ class SnapshotShelf:
         self._clock = clock
         self._made: dict[FragmentId, tuple[Digest, BlobRef, BlobRef]] = {}
         """By the entry that made the version: after a fork a version number may stand for other bits."""
-        self._kept: list[Kept] = []
+        self._kept: list[StoredSnapshot] = []
         self._commits_written = -1
         """Commits that the newest one on disk contains; -1 if there is none."""
         self.named: set[Digest] = set()
@@ -165,7 +165,7 @@ class SnapshotShelf:
         """Something that a restart may need is gone from here: with a snapshot of now it doesn't. For any thread."""
         self._commits_written = -1
 
-    def young(self, standing: Standing, *, age_s_max: float) -> Kept | None:
+    def young(self, standing: ChainPosition, *, age_s_max: float) -> StoredSnapshot | None:
         """The newest one, if it is of this term and branch, whole, and made lately or of this very moment."""
         newest = self._kept[-1] if self._kept else None
         if newest is None or not self._is_whole(newest.snapshot):
@@ -177,7 +177,7 @@ class SnapshotShelf:
             return None
         return newest
 
-    def hand_out(self, is_usable: Callable[[Snapshot], bool]) -> Kept | None:
+    def hand_out(self, is_usable: Callable[[Snapshot], bool]) -> StoredSnapshot | None:
         """Reserve the newest usable snapshot for a download. If downloads fill all slots, it shares one of theirs."""
         with self._lock:
             usable = [each for each in self._kept if is_usable(each.snapshot) and self._is_whole(each.snapshot)]
@@ -188,7 +188,7 @@ class SnapshotShelf:
             chosen.at = self._clock()
             return chosen
 
-    def _is_downloading(self, kept: Kept) -> bool:
+    def _is_downloading(self, kept: StoredSnapshot) -> bool:
         return self._clock() - kept.read_at < DOWNLOAD_IDLE_S
 
     def _renew(self, blob: BlobRef) -> None:
@@ -199,18 +199,18 @@ class SnapshotShelf:
         for each in [each for each in holders if self._clock() - each.at < DOWNLOAD_IDLE_S] or holders:
             each.at = each.read_at = self._clock()
 
-    def make(self, standing: Standing) -> Kept:
+    def make(self, standing: ChainPosition) -> StoredSnapshot:
         """`capture` and `store` on one thread."""
         return self.store(self.capture(standing))
 
-    def capture(self, standing: Standing) -> Capture:
+    def capture(self, standing: ChainPosition) -> Capture:
         """Take references to the outer state, which must be at `standing`. Copies nothing."""
         for p, head in enumerate(standing.heads):
             if (version := self._outer.version(FragmentId(p))) != head.version:
                 raise LocalProtocolError(f"a snapshot of fragment {p} at {head.version}, the state is at {version}")
         return Capture(standing, {p: self._outer.share(p) for p in map(FragmentId, range(len(standing.heads)))})
 
-    def store(self, capture: Capture) -> Kept:
+    def store(self, capture: Capture) -> StoredSnapshot:
         """Store a capture's blobs and sign it; the same snapshot again while nothing has changed. Raises BlobError."""
         standing, pending = capture.standing, capture.pending
         young = self.young(standing, age_s_max=0.0)
@@ -229,7 +229,7 @@ class SnapshotShelf:
             self.prune()  # after a failure this frees the disk again
         return kept
 
-    def _sign(self, standing: Standing) -> Kept:
+    def _sign(self, standing: ChainPosition) -> StoredSnapshot:
         blobs = [self._made[FragmentId(p)][1:] for p in range(len(standing.heads))]
         snapshot = Snapshot(
             run=self._run,
@@ -250,18 +250,18 @@ class SnapshotShelf:
             amended=standing.amended,
             lineage=standing.lineage,
         )
-        return Kept(snapshot, seal_snapshot(snapshot, self._identity), -math.inf, self._clock())
+        return StoredSnapshot(snapshot, seal_snapshot(snapshot, self._identity), -math.inf, self._clock())
 
     def _is_whole(self, snapshot: Snapshot) -> bool:
         """A blob that was found damaged on disk is dropped; then its snapshot is made again."""
         return all(self._store.has(blob) for blob in (*snapshot.theta, *snapshot.momentum))
 
-    def drop(self, kept: Kept) -> None:
+    def drop(self, kept: StoredSnapshot) -> None:
         """It turned out to be of a chain that does not count."""
         self._kept = [each for each in self._kept if each is not kept]
         self.prune()
 
-    def write(self, kept: Kept) -> None:
+    def write(self, kept: StoredSnapshot) -> None:
         """Have one that is durable on disk, as the newest. One with a later seq is of what a reform has left behind."""
         seq = kept.snapshot.seq
         for path in self._files():
@@ -320,7 +320,7 @@ class SnapshotShelf:
     def restore(self) -> Snapshot | None:
         """Load the newest snapshot on disk that can be used into the outer state. None if there is none. An older one
         that is whole stays, for the day on which this one turns out to be damaged."""
-        newest: Kept | None = None
+        newest: StoredSnapshot | None = None
         for path in reversed(self._files()):
             try:
                 signed = Signed.from_line(path.read_bytes())
@@ -331,7 +331,7 @@ class SnapshotShelf:
                     load_snapshot(snapshot, self._outer, self._store.get)
             except (OSError, RemoteProtocolError, BlobError, DigestMismatch):
                 continue
-            kept = Kept(snapshot, signed, self._clock(), -math.inf)
+            kept = StoredSnapshot(snapshot, signed, self._clock(), -math.inf)
             if newest is None:
                 newest = kept
             if snapshot.branch == newest.snapshot.branch and self._is_whole(snapshot):

@@ -18,9 +18,9 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import Deadline, Response, TransferRefused, asking, raise_for_status
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES, BlobStatus, piece_range, status_from_headers
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk, Direction, Line
+from geo_diloco.runtime.transfer.context import Direction, TransferContext, TransferProgress
 from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Route
-from geo_diloco.runtime.transfer.scheduler import Flow, NotYetError, Way
+from geo_diloco.runtime.transfer.scheduler import Channel, NotYetError, TransferScheduler
 from geo_diloco.runtime.transfer.spans import Missing, Span
 
 ROUNDS_MAX = 5
@@ -28,10 +28,10 @@ ROUNDS_MAX = 5
 
 
 @dataclass
-class Move:
+class Transfer:
     """What an upload and a fetch have in common."""
 
-    bulk: Bulk
+    bulk: TransferContext
     ref: BlobRef
     store: BlobStore
     stall_s: float
@@ -43,18 +43,24 @@ class Move:
     on_sent: Callable[[], None] = lambda: None
     sent_at: float = 0.0
 
-    async def run(self, ways: Sequence[tuple[Way, float]], direction: Direction, what: str) -> dict[str, TransferError]:
+    async def run(
+        self, ways: Sequence[tuple[Channel, float]], direction: Direction, what: str
+    ) -> dict[str, TransferError]:
         board = self.bulk.lanes.board
-        self.line: Line = board.begin(what or f"blob {self.ref.digest[:12]}", direction, self.ref.size, done=self.held)
+        self.line: TransferProgress = board.begin(
+            what or f"blob {self.ref.digest[:12]}", direction, self.ref.size, done=self.held
+        )
         lanes = self.bulk.lanes
         streams_max = lanes.fetching_streams_max if direction == "down" else STREAMS_MAX
-        self.flow = Flow(self.missing, routes=self.bulk.routes, streams_max=streams_max, on_sent=self._sent)
+        self.flow = TransferScheduler(
+            self.missing, routes=self.bulk.routes, streams_max=streams_max, on_sent=self._sent
+        )
         try:
             return await self.flow.run(ways)
         finally:
             board.end(self.line)
 
-    def moved(self, way: Way, size: int, span: Span | None = None) -> None:
+    def moved(self, way: Channel, size: int, span: Span | None = None) -> None:
         """So many bytes went over the wire, of a span or of an index."""
         self.num_moved += size
         if span is not None:

@@ -31,7 +31,7 @@ _LOOK_S = 1.0
 
 
 @dataclass
-class Line:
+class TransferProgress:
     """One transfer. Times are the board's clock."""
 
     what: str
@@ -80,34 +80,36 @@ class Line:
         }
 
 
-class Board:
+class TransferRegistry:
     """For the event loop's thread."""
 
     def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._lines: list[Line] = []
-        self._served: dict[tuple[Direction, str, str], Line] = {}
+        self._lines: list[TransferProgress] = []
+        self._served: dict[tuple[Direction, str, str], TransferProgress] = {}
         self._looked_at = -math.inf
 
-    def begin(self, what: str, direction: Direction, total: int, *, done: int = 0) -> Line:
+    def begin(self, what: str, direction: Direction, total: int, *, done: int = 0) -> TransferProgress:
         """A transfer of ours; `end` it. `done`: what an earlier one had moved."""
-        line = Line(what, direction, total, self._clock(), done=done, resumed=1 if done else 0)
+        line = TransferProgress(what, direction, total, self._clock(), done=done, resumed=1 if done else 0)
         self._lines.append(line)
         return line
 
-    def end(self, line: Line) -> None:
+    def end(self, line: TransferProgress) -> None:
         self._lines = [each for each in self._lines if each is not line]
 
-    def moved(self, line: Line, size: int, whom: str) -> None:
+    def moved(self, line: TransferProgress, size: int, whom: str) -> None:
         line.moved(size, whom, self._clock())
 
-    def served(self, what: str, direction: Direction, total: int, whom: str) -> Line:
+    def served(self, what: str, direction: Direction, total: int, whom: str) -> TransferProgress:
         """The line of what `whom` asks of us."""
         if self._clock() - self._looked_at >= _LOOK_S:
             self._forget_idle()
         line = self._served.get((direction, what, whom))
         if line is None or line.done >= line.total:
-            line = self._served[direction, what, whom] = Line(what, direction, total, self._clock(), {whom: None})
+            line = self._served[direction, what, whom] = TransferProgress(
+                what, direction, total, self._clock(), {whom: None}
+            )
         line.resumed += line.has_broken
         line.has_broken = False
         return line
@@ -141,13 +143,13 @@ CONTROLS = {"auto": ("bbr",), "bbr": ("bbr",), "cubic": ("cubic",), "system": ()
 
 
 @dataclass(frozen=True)
-class Lanes:
+class BandwidthLimits:
     """Both directions, of this machine's own transfers and of what it serves together."""
 
     up: Shaper = field(default_factory=Shaper)
     down: Shaper = field(default_factory=Shaper)
     quota: Quota = field(default_factory=lambda: Quota(None, 0))
-    board: Board = field(default_factory=Board)
+    board: TransferRegistry = field(default_factory=TransferRegistry)
     congestion: str = "system"
 
     @property
@@ -183,12 +185,12 @@ class Lanes:
 
 
 @dataclass(frozen=True)
-class Bulk:
+class TransferContext:
     """What transfers that we ask for work with."""
 
     session: Session
     counters: ByteCounters = field(default_factory=ByteCounters)
-    lanes: Lanes = field(default_factory=Lanes)
+    lanes: BandwidthLimits = field(default_factory=BandwidthLimits)
     routes: Routes = field(default_factory=Routes)
 
     async def close(self) -> None:
@@ -198,13 +200,13 @@ class Bulk:
 
 def make_bulk(
     *, max_up: int = 0, max_down: int = 0, quota: int = 0, quota_path: Path | None = None, congestion: str = "auto"
-) -> Bulk:
+) -> TransferContext:
     """Rates in bytes per second and the quota in bytes per day, 0 for no limit. To be made in the event loop."""
     spent = Quota(quota_path, quota)
-    lanes = Lanes(
+    lanes = BandwidthLimits(
         up=Shaper(max_up, spend=spent.spend),
         down=Shaper(max_down, spend=spent.spend),
         quota=spent,
         congestion=congestion,
     )
-    return Bulk(make_session(congestion=lanes.controls, receive_bytes=lanes.receive_bytes), lanes=lanes)
+    return TransferContext(make_session(congestion=lanes.controls, receive_bytes=lanes.receive_bytes), lanes=lanes)

@@ -33,10 +33,10 @@ from geo_diloco.runtime.storage.pieces import (
     status_from_headers,
 )
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.base import ROUNDS_MAX, Move, check, final
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.base import ROUNDS_MAX, Transfer, check, final
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.scheduler import NotYetError, OwnDiskError, UnaskedError
-from geo_diloco.runtime.transfer.spans import Missing, Report, Span
+from geo_diloco.runtime.transfer.spans import GapReport, Missing, Span
 
 
 class NobodyLeftError(TransferError):
@@ -66,7 +66,7 @@ class Source:
 
 
 async def fetch_blob(
-    bulk: Bulk,
+    bulk: TransferContext,
     sources: Sequence[Source],
     ref: BlobRef,
     store: BlobStore,
@@ -88,7 +88,7 @@ async def fetch_blob(
     if status.complete:
         return 0
     lacking = status.lacking(ref.size)
-    move = Move(bulk, ref, store, stall_s, Missing(ref.size, lacking))
+    move = Transfer(bulk, ref, store, stall_s, Missing(ref.size, lacking))
     move.held = ref.size - num_bytes(lacking)
     begun = {i for begin, end in status.unverified for i in Span(begin, end).pieces()}
     job = _FetchJob(move, has_index=status.has_index, begun=begun)
@@ -108,7 +108,7 @@ async def fetch_blob(
 class _FetchJob:
     """What all donors of one fetch share."""
 
-    def __init__(self, move: Move, *, has_index: bool, begun: Collection[int]) -> None:
+    def __init__(self, move: Transfer, *, has_index: bool, begun: Collection[int]) -> None:
         self.move = move
         self.has_index = has_index or num_pieces(move.ref.size) == 1
         self.keeping_index = asyncio.Lock()
@@ -133,11 +133,11 @@ class _FetchJob:
         self.move.missing.keep_whole(i)
         return False
 
-    async def look(self) -> Report:
+    async def look(self) -> GapReport:
         """What the store here lacks. Raises BlobError."""
         m, moved_before = self.move, self.move.missing.moved_so_far
         status = await asyncio.to_thread(m.store.status, m.ref)
-        return Report(status.lacking(m.ref.size), moved_before)
+        return GapReport(status.lacking(m.ref.size), moved_before)
 
 
 class _Fetch:
@@ -272,7 +272,7 @@ class _Fetch:
         if is_held:
             self._job.is_held(i)
 
-    async def left(self) -> Report | None:
+    async def left(self) -> GapReport | None:
         try:
             return await self._job.look()
         except BlobError:

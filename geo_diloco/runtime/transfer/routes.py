@@ -40,7 +40,7 @@ def window_s(round_trip_s: float) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class Climb:
+class StreamTuner:
     """Where the search stands. Begin with `Climb(first)`; `judged` gives the next after each window."""
 
     streams: int = STREAMS_FIRST
@@ -59,7 +59,7 @@ class Climb:
     down_next: bool = False
     """Which way the next trial goes."""
 
-    def judged(self, moved: int, elapsed_s: float, *, left: int) -> Climb:
+    def judged(self, moved: int, elapsed_s: float, *, left: int) -> StreamTuner:
         """After a window in which `moved` bytes went through, with all streams at work throughout. `left`: bytes that
         are still to be moved."""
         rate = moved / max(elapsed_s, 1e-6)
@@ -79,7 +79,7 @@ class Climb:
             return self._shrunk(rate)
         return self._back(f"{self.streams} streams carry {_times(rate, self.rate)}")
 
-    def _grown(self, at: int, rate: float) -> Climb:
+    def _grown(self, at: int, rate: float) -> StreamTuner:
         """The next trial upwards from `at`."""
         more = min(STREAMS_MAX, 2 * at)
         if more == at:
@@ -87,7 +87,7 @@ class Climb:
         reason = f"{at} carry {rate / 1e6:.2f} MB/s: do more carry more?"
         return replace(self, streams=more, settled=at, rate=rate, has_begun=False, reason=reason)
 
-    def _shrunk(self, rate: float) -> Climb:
+    def _shrunk(self, rate: float) -> StreamTuner:
         """Fewer are as good: try fewer still."""
         at = self.streams
         if at == 1:
@@ -95,7 +95,7 @@ class Climb:
         reason = f"{at} are as good as {self.settled}: are fewer?"
         return replace(self, streams=at // 2, settled=at, rate=rate, has_begun=False, reason=reason)
 
-    def _back(self, reason: str) -> Climb:
+    def _back(self, reason: str) -> StreamTuner:
         """The trial brought nothing."""
         return replace(
             self,
@@ -107,7 +107,7 @@ class Climb:
             reason=reason,
         )
 
-    def _rested(self, rate: float) -> Climb:
+    def _rested(self, rate: float) -> StreamTuner:
         if not CHANGED <= rate / max(self.rate, 1e-6) <= 1 / CHANGED:
             return replace(self._grown(self.streams, rate), pause=REST_WINDOWS)
         known = (self.rate + rate) / 2

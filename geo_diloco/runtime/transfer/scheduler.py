@@ -20,8 +20,8 @@ from typing import Any, Protocol
 
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.runtime.net.client import StallError, TransferRefused
-from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Climb, Route, Routes, window_s
-from geo_diloco.runtime.transfer.spans import Missing, Report, Span
+from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Route, Routes, StreamTuner, window_s
+from geo_diloco.runtime.transfer.spans import GapReport, Missing, Span
 
 
 class NotYetError(TransferError):
@@ -36,7 +36,7 @@ class UnaskedError(TransferError):
     """It was taken to have all of it, and has not: how things stand there has to be asked after all."""
 
 
-class Way(Protocol):
+class Channel(Protocol):
     """One address, as a transfer uses it. Every method raises TransferError, `NotYetError` or TransferRefused."""
 
     url: str
@@ -53,13 +53,13 @@ class Way(Protocol):
     async def move(self, span: Span) -> None:
         """All of it, when it returns."""
 
-    async def left(self) -> Report | None:
+    async def left(self) -> GapReport | None:
         """After something broke off: what is still missing, if that can be told without asking the other side. Raises
         nothing."""
 
 
 @dataclass(eq=False)
-class Run:
+class SpanRequest:
     """A span under way."""
 
     span: Span
@@ -82,13 +82,13 @@ class Run:
 
 
 @dataclass(eq=False)
-class Seat:
+class ChannelState:
     """A way, and how it does in this transfer."""
 
-    way: Way
+    way: Channel
     route: Route
     delay_s: float
-    climb: Climb
+    climb: StreamTuner
     having: Collection[int] | None = None
     must_open: bool = True
     failures: int = 0
@@ -97,7 +97,7 @@ class Seat:
     retry_at: float = 0.0
     waits_since: float | None = None
     polls: int = 0
-    runs: dict[asyncio.Task[None], Run] = field(default_factory=dict)
+    runs: dict[asyncio.Task[None], SpanRequest] = field(default_factory=dict)
     began_at: float = 0.0
     moved: int = 0
     window_at: float = 0.0
@@ -136,7 +136,7 @@ class _OverError(Exception):
     """The transfer ended while an answer was waited for."""
 
 
-class Flow:
+class TransferScheduler:
     """One transfer's. For the event loop's thread."""
 
     def __init__(
@@ -153,7 +153,7 @@ class Flow:
         self._missing = missing
         self._routes = routes
         self._streams_max = streams_max
-        self._seats: list[Seat] = []
+        self._seats: list[ChannelState] = []
         self._is_known = False
         """Somebody has said what there is to do."""
         self._pulse = asyncio.Event()
@@ -163,7 +163,7 @@ class Flow:
     def is_done(self) -> bool:
         return self._is_known and self._missing.is_over
 
-    def moved(self, way: Way, size: int, span: Span) -> None:
+    def moved(self, way: Channel, size: int, span: Span) -> None:
         """So many bytes of a span went over the wire. Towards its end the next one is begun, or the stream would stand
         idle for a round trip: what we send goes out as soon as all of this one has, what we ask for needs a while."""
         seat = next(each for each in self._seats if each.way is way)
@@ -184,24 +184,24 @@ class Flow:
     def _is_all_written(self) -> bool:
         return all(run.moved >= run.size for seat in self._seats for run in seat.runs.values())
 
-    def held_back(self, way: Way, span: Span) -> None:
+    def held_back(self, way: Channel, span: Span) -> None:
         """What came waits for its turn on this machine: that is no silence."""
         self._heard(next(each for each in self._seats if each.way is way), span)
 
-    def _heard(self, seat: Seat, span: Span) -> Run | None:
+    def _heard(self, seat: ChannelState, span: Span) -> SpanRequest | None:
         run = next((each for each in seat.runs.values() if each.span is span), None)
         if run is not None:
             run.heard_at = time.monotonic()
         return run
 
-    async def run(self, ways: Sequence[tuple[Way, float]]) -> dict[str, TransferError]:
+    async def run(self, ways: Sequence[tuple[Channel, float]]) -> dict[str, TransferError]:
         """Move all that is missing. A way with a delay is used when the others were of little use for so long.
 
         Returns the failures by address, none if everything is where it should be.
         """
         for way, delay_s in ways:
             route = self._routes.to(way.url)
-            self._seats.append(Seat(way, route, delay_s, Climb(min(route.streams, route.streams_max()))))
+            self._seats.append(ChannelState(way, route, delay_s, StreamTuner(min(route.streams, route.streams_max()))))
         tasks = [asyncio.create_task(self._use(seat), name=f"way {seat.way.url}") for seat in self._seats]
         try:
             await asyncio.gather(*tasks)
@@ -215,7 +215,7 @@ class Flow:
 
     # ---- one way
 
-    async def _use(self, seat: Seat) -> None:
+    async def _use(self, seat: ChannelState) -> None:
         await self._wait_turn(seat)
         seat.began_at = time.monotonic()
         seat.route.transfers += 1
@@ -242,7 +242,7 @@ class Flow:
             elapsed_s = time.monotonic() - seat.began_at
             self._routes.worked(seat.way.url, seat.moved, elapsed_s, streams=seat.climb.settled or seat.climb.streams)
 
-    async def _wait_turn(self, seat: Seat) -> None:
+    async def _wait_turn(self, seat: ChannelState) -> None:
         """Whoever has a delay is a reserve: not needed while the others are of use."""
         begin, moved = time.monotonic(), 0
         while not self.is_done and any(each is not seat and not each.is_out for each in self._seats):
@@ -255,13 +255,13 @@ class Flow:
                 return
             begin, moved = time.monotonic(), so_far
 
-    def _leave(self, seat: Seat, failure: TransferError) -> None:
+    def _leave(self, seat: ChannelState, failure: TransferError) -> None:
         seat.is_out, seat.failure = True, failure
         if not isinstance(failure, NotYetError | OwnDiskError):
             self._routes.failed(seat.way.url)
         self._tell()
 
-    async def _open(self, seat: Seat) -> bool:
+    async def _open(self, seat: ChannelState) -> bool:
         """Ask the other side how things stand. False if that has to be tried again."""
         now = time.monotonic()
         if now < seat.retry_at:
@@ -302,7 +302,7 @@ class Flow:
             task.cancel()
             await asyncio.wait({task})
 
-    def _wait_for_it(self, seat: Seat, exc: NotYetError) -> None:
+    def _wait_for_it(self, seat: ChannelState, exc: NotYetError) -> None:
         """Raises it when that has lasted too long."""
         now = time.monotonic()
         if seat.waits_since is None:
@@ -313,7 +313,7 @@ class Flow:
         seat.retry_at = now + min(POLL_S_MAX, BACKOFF_S * 2**seat.polls) * random.uniform(0.5, 1.5)
         seat.polls += 1
 
-    def _strike(self, seat: Seat, exc: TransferError) -> None:
+    def _strike(self, seat: ChannelState, exc: TransferError) -> None:
         """A try broke off. Several at the same time are one: a link that is cut breaks them all. Raises `exc` when
         that was one too many."""
         now = time.monotonic()
@@ -331,12 +331,12 @@ class Flow:
             raise exc
         seat.retry_at = now + BACKOFF_S * 2**seat.failures * random.uniform(0.5, 1.5)
 
-    def _has_others(self, seat: Seat) -> bool:
+    def _has_others(self, seat: ChannelState) -> bool:
         return any(each is not seat and not each.is_out and each.waits_since is None for each in self._seats)
 
     # ---- its streams
 
-    def _start_runs(self, seat: Seat) -> bool:
+    def _start_runs(self, seat: ChannelState) -> bool:
         """As many as are of use; whether there are any."""
         most = min(self._streams_max, seat.route.streams_max())
         streams = min(seat.climb.streams, most)
@@ -350,13 +350,13 @@ class Flow:
             if span is None:
                 break
             task = asyncio.create_task(seat.way.move(span), name=f"bytes {span.begin} to {span.end}")
-            seat.runs[task] = Run(span, span.num_bytes, now, now)
+            seat.runs[task] = SpanRequest(span, span.num_bytes, now, now)
         if at_work < streams:
             seat.is_window_full = False
             self._take_over(seat, rate)
         return bool(seat.runs)
 
-    async def _watch(self, seat: Seat, *, until: float | None = None) -> None:
+    async def _watch(self, seat: ChannelState, *, until: float | None = None) -> None:
         """Until one of its streams ends, a window does, or `until`."""
         now = time.monotonic()
         end = seat.window_at + window_s(seat.route.round_trip_s)
@@ -373,7 +373,7 @@ class Flow:
         for task in [task for task in seat.runs if task.done()]:
             await self._ended(seat, task)
 
-    def _judge(self, seat: Seat, now: float) -> None:
+    def _judge(self, seat: ChannelState, now: float) -> None:
         """How many streams the next window has."""
         if seat.is_window_full:
             moved = seat.moved - seat.window_moved
@@ -385,7 +385,7 @@ class Flow:
         under_way = sum(run.size - run.moved for each in self._seats for run in each.runs.values())
         return self._missing.num_bytes + under_way
 
-    async def _ended(self, seat: Seat, task: asyncio.Task[None]) -> None:
+    async def _ended(self, seat: ChannelState, task: asyncio.Task[None]) -> None:
         run = seat.runs.pop(task)
         failure = None if task.cancelled() else task.exception()
         if failure is None and not task.cancelled():
@@ -408,14 +408,14 @@ class Flow:
         else:
             raise failure
 
-    async def _give_back(self, seat: Seat, run: Run) -> None:
+    async def _give_back(self, seat: ChannelState, run: SpanRequest) -> None:
         report = await seat.way.left()
         self._missing.give_back(run.span)
         if report is not None:
             self._missing.know(report)
         self._tell()
 
-    async def _call_off(self, seat: Seat) -> None:
+    async def _call_off(self, seat: ChannelState) -> None:
         """What is still under way this way goes back to the others."""
         for task in seat.runs:
             task.cancel()
@@ -431,19 +431,19 @@ class Flow:
 
     # ---- with nothing to do
 
-    async def _idle(self, seat: Seat) -> None:
+    async def _idle(self, seat: ChannelState) -> None:
         """Others move the rest, or this way hasn't got what is missing: it may have it soon."""
         await self._wait(IDLE_S)
         if self._missing.num_bytes and not self._missing.has_any_of(seat.having):
             seat.must_open = True
 
-    def _take_over(self, seat: Seat, own_rate: float) -> None:
+    def _take_over(self, seat: ChannelState, own_rate: float) -> None:
         """Cut off a run that all would wait for, because it is silent or so slow: it goes on elsewhere from where it
         was. What was in flight there is lost, but that is little, just because it is slow."""
         now = time.monotonic()
         if self._missing.has_any_of(seat.having):
             return
-        slowest: tuple[float, asyncio.Task[None], Run] | None = None
+        slowest: tuple[float, asyncio.Task[None], SpanRequest] | None = None
         for other in self._seats:
             for task, run in other.runs.items():
                 if run.is_taken_over or not (seat.having is None or set(run.span.pieces()) <= set(seat.having)):

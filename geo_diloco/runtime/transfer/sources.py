@@ -20,7 +20,7 @@ from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import TransferRefused, fetch_entries, fetch_snapshot
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source, fetch_blob
 from geo_diloco.runtime.transfer.upload import There, upload_blob
 from geo_diloco.runtime.wire.signed import Signed, url_from_address
@@ -34,10 +34,10 @@ PATIENCE_S = 3.0
 """So long a mirror is asked again for what it hasn't got yet."""
 
 
-class Donors:
+class SourcePool:
     """For the event loop's thread."""
 
-    def __init__(self, bulk: Bulk, store: BlobStore, *, own: PeerId, is_mirror: bool = False) -> None:
+    def __init__(self, bulk: TransferContext, store: BlobStore, *, own: PeerId, is_mirror: bool = False) -> None:
         """`is_mirror`: others fetch from here what we fetched."""
         self._bulk = bulk
         self._store = store

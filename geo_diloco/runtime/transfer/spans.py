@@ -38,7 +38,7 @@ class Span:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class GapReport:
     """What the receiving side lacks, by its own word."""
 
     lacking: list[Range]
@@ -151,7 +151,7 @@ class Missing:
         others = [(each.begin, each.end) for each in self._taken]
         self._free = joined([*self._free, *without([(span.begin, span.end)], [*self._moved, *others])])
 
-    def know(self, report: Report) -> None:
+    def know(self, report: GapReport) -> None:
         """What nobody is moving is now what the receiving side says that it lacks."""
         meanwhile = without(self._moved, report.moved_before)
         taken = [(span.begin, span.end) for span in self._taken]

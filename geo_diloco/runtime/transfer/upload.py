@@ -27,9 +27,9 @@ from geo_diloco.runtime.storage.pieces import (
     status_from_headers,
 )
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.base import ROUNDS_MAX, Move, check, final
-from geo_diloco.runtime.transfer.context import Bulk
-from geo_diloco.runtime.transfer.spans import Missing, Report, Span
+from geo_diloco.runtime.transfer.base import ROUNDS_MAX, Transfer, check, final
+from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.transfer.spans import GapReport, Missing, Span
 
 ANNOUNCE_WAIT_S = 10.0
 """How long an upload waits for its announcement, sent on another connection, to be heard."""
@@ -38,7 +38,7 @@ There = Literal["none", "maybe", "likely"]
 
 
 async def upload_blob(
-    bulk: Bulk,
+    bulk: TransferContext,
     base_url: str,
     ref: BlobRef,
     store: BlobStore,
@@ -55,7 +55,7 @@ async def upload_blob(
 
     Returns the rate in bytes per second. Raises TransferRefused or TransferError.
     """
-    move = Move(bulk, ref, store, stall_s, Missing(ref.size, [(0, ref.size)]), on_sent=on_sent)
+    move = Transfer(bulk, ref, store, stall_s, Missing(ref.size, [(0, ref.size)]), on_sent=on_sent)
     way = _Upload(move, base_url, there)
     for _ in range(ROUNDS_MAX):
         failures = await move.run([(way, 0.0)], "up", what)
@@ -71,7 +71,7 @@ class _Upload:
 
     is_towards_us = False
 
-    def __init__(self, move: Move, base_url: str, there: There) -> None:
+    def __init__(self, move: Transfer, base_url: str, there: There) -> None:
         self.url = base_url
         self.confirmed = 0
         self.is_complete = False
@@ -98,7 +98,7 @@ class _Upload:
             status = await self._put_index()
         self.is_complete = self.is_complete or status.complete
         lacking = status.lacking(m.ref.size)
-        m.missing.know(Report(lacking, moved_before))
+        m.missing.know(GapReport(lacking, moved_before))
         self.confirmed = max(self.confirmed, m.ref.size - num_bytes(lacking))
         m.line.done = max(m.line.done, self.confirmed) if m.line.whom else self.confirmed
 
@@ -113,7 +113,7 @@ class _Upload:
         self.is_complete = self.is_complete or answer.get(COMPLETE_HEADER) == "1"
         self.confirmed += span.num_bytes
 
-    async def left(self) -> Report | None:
+    async def left(self) -> GapReport | None:
         """The other side knows, and is asked before anything is sent again."""
         return None
 

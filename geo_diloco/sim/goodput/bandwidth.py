@@ -19,7 +19,7 @@ GRADIENT_BITS = 16.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Line:
+class BandwidthCase:
     """A model and how it is trained over several sites."""
 
     params: float
@@ -31,7 +31,7 @@ class Line:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Needs:
+class BandwidthNeeds:
     """Gbit/s, each way."""
 
     data_parallel: float
@@ -45,10 +45,10 @@ class Needs:
         return self.data_parallel / self.decoupled
 
 
-def needs(line: Line) -> Needs:
+def needs(line: BandwidthCase) -> BandwidthNeeds:
     ring = 2.0 * (1.0 - 1.0 / line.sites)
     hidden_s = line.step_s * (BACKWARD_SHARE + 1.0 / line.utilisation - 1.0)
     each = line.params * BITS[line.codec] / (line.interval_steps * line.step_s) / 1e9
-    return Needs(
+    return BandwidthNeeds(
         data_parallel=ring * line.params * GRADIENT_BITS / hidden_s / 1e9, decoupled=each, syncer=each * line.sites
     )

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from geo_diloco.sim.goodput.model import System, Times, World
+from geo_diloco.sim.goodput.model import FailureModel, System, Times
 from geo_diloco.sim.goodput.published import EXTRA, SCAVENGED_DATA_PARALLEL, rows
 from geo_diloco.sim.goodput.scavenging import Scavenging, data_parallel_time
 from geo_diloco.sim.goodput.systems import simulate
@@ -44,7 +44,7 @@ def times_of(reshape_s: float, return_s: float) -> Times:
     return Times(downscale_s=reshape_s, upscale_s=reshape_s, return_s=return_s)
 
 
-def fit_times(world: World, told: Callable[[str], None] = lambda line: None) -> Fit:
+def fit_times(world: FailureModel, told: Callable[[str], None] = lambda line: None) -> Fit:
     """Reshape and return seconds: a pattern search, with the same seeds for every try."""
     world = replace(world, seeds=world.seeds[:SEEDS])
     baselines: list[tuple[System, int]] = [

@@ -70,7 +70,7 @@ class System:
     def name(self) -> str:
         return f"decoupled M={self.learners}" if self.kind == "decoupled" else self.kind
 
-    def group(self, world: World) -> Group:
+    def group(self, world: FailureModel) -> Group:
         """One of its groups; all are alike. A slice is as near to the wanted size as a whole number of them allows."""
         chips = self.chips / self.learners
         slices = max(1, round(chips / world.slice_chips))
@@ -78,7 +78,7 @@ class System:
 
 
 @dataclass(frozen=True, kw_only=True)
-class World:
+class FailureModel:
     """What is the same for all systems that are compared."""
 
     mtbi_s: float = YEAR_S
@@ -98,7 +98,7 @@ class World:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
+class GoodputOutcome:
     """What a system came to: shares from 0 to 1, means over seeds."""
 
     system: System

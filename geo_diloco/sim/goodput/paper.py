@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from statistics import fmean
 
-from geo_diloco.sim.goodput.bandwidth import Line, Needs, needs
-from geo_diloco.sim.goodput.model import Outcome, World
+from geo_diloco.sim.goodput.bandwidth import BandwidthCase, BandwidthNeeds, needs
+from geo_diloco.sim.goodput.model import FailureModel, GoodputOutcome
 from geo_diloco.sim.goodput.published import (
     BANDWIDTHS,
     EXTRA,
@@ -23,7 +23,7 @@ from geo_diloco.sim.goodput.systems import simulate
 class Cell:
     """One of the goodput table's."""
 
-    outcome: Outcome
+    outcome: GoodputOutcome
     published: int
     """Percent."""
 
@@ -38,7 +38,7 @@ class Cell:
         return self.goodput - self.published
 
 
-def goodput_cells(world: World) -> list[Cell]:
+def goodput_cells(world: FailureModel) -> list[Cell]:
     """Row by row, as the paper has them, where MTBI is a year. (K counts for uptime only.)"""
     return [
         Cell(outcome=simulate(system, world), published=figure)
@@ -79,10 +79,10 @@ def scavenge_cells(scavenging: Scavenging) -> list[ScavengeCell]:
     ]
 
 
-def bandwidth_pairs(utilisation: float) -> list[tuple[Bandwidth, Needs]]:
+def bandwidth_pairs(utilisation: float) -> list[tuple[Bandwidth, BandwidthNeeds]]:
     """The published pairs with what our formulas give for them."""
     found = []
     for pair in BANDWIDTHS:
-        line = Line(params=pair.params, step_s=pair.step_s, sites=pair.sites, codec=pair.codec)
+        line = BandwidthCase(params=pair.params, step_s=pair.step_s, sites=pair.sites, codec=pair.codec)
         found.append((pair, needs(replace(line, utilisation=utilisation))))
     return found

@@ -13,14 +13,14 @@ import math
 import numpy as np
 
 from geo_diloco.config import Fault, FaultPlan
-from geo_diloco.sim.goodput.model import System, World
-from geo_diloco.sim.outages import Group
+from geo_diloco.sim.goodput.model import FailureModel, System
+from geo_diloco.sim.outages import OutageGroup
 
 _NUMBER = 4
 """Part of the seed, beside those of the systems (`systems.KIND_NUMBERS`)."""
 
 
-def draw_plan(system: System, world: World, *, seconds: float, scale: float) -> FaultPlan:
+def draw_plan(system: System, world: FailureModel, *, seconds: float, scale: float) -> FaultPlan:
     """What befalls the learners of `system` in `seconds` of a run, after which the plan begins anew; no slice is away
     for longer than that. The first of `world.seeds` counts."""
     random = np.random.default_rng([world.seeds[0], _NUMBER, system.chips, system.learners])
@@ -55,15 +55,15 @@ def goodput_by_plan(plan: FaultPlan, learners: int, *, seconds: float) -> dict[s
     """What each way to train comes to in `seconds` of this very plan: shares of time in which it does not stand
     still."""
     everybody = range(learners)
-    alone = [_share(Group(plan, {learner}, elastic=True), seconds) for learner in everybody]
+    alone = [_share(OutageGroup(plan, {learner}, elastic=True), seconds) for learner in everybody]
     return {
-        "data-parallel": _share(Group(plan, everybody, elastic=False), seconds),
-        "elastic data-parallel": _share(Group(plan, everybody, elastic=True), seconds),
+        "data-parallel": _share(OutageGroup(plan, everybody, elastic=False), seconds),
+        "elastic data-parallel": _share(OutageGroup(plan, everybody, elastic=True), seconds),
         "decoupled": sum(alone) / learners,
     }
 
 
-def _share(group: Group, seconds: float) -> float:
+def _share(group: OutageGroup, seconds: float) -> float:
     until = round(1000 * seconds)
     lost = sum((until if end is None else min(end, until)) - begin for begin, end in group.stops(until))
     return 1.0 - lost / until

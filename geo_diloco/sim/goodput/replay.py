@@ -36,7 +36,7 @@ to the closing, until it is merged, until the commit is on the disk, and until a
 
 
 @dataclass
-class Relived:
+class ReplayedRounds:
     """Times in milliseconds."""
 
     commits: Dated[Commit] = field(default_factory=list)
@@ -45,13 +45,13 @@ class Relived:
     or, if it is an elector, that it heard the heartbeat, for which it may have to fetch something."""
     phases: dict[Phase, Dated[int]] = field(default_factory=lambda: {phase: [] for phase in PHASES})
 
-    def between(self, begin: float, end: float) -> Relived:
+    def between(self, begin: float, end: float) -> ReplayedRounds:
         """Both included."""
 
         def inside(dated: Dated[T]) -> Dated[T]:
             return [each for each in dated if begin <= each[0] <= end]
 
-        return Relived(
+        return ReplayedRounds(
             commits=inside(self.commits),
             waits=inside(self.waits),
             phases={phase: inside(dated) for phase, dated in self.phases.items()},
@@ -89,22 +89,22 @@ def _most(dated: Dated[int], usual: tuple[int, int]) -> tuple[int, int]:
     return round(tenths[0]), round(tenths[-1])
 
 
-def relive(boot: TapeBoot) -> Relived:
+def relive(boot: TapeBoot) -> ReplayedRounds:
     """Empty if this version's core can't have been given that."""
-    watching = Watching()
+    watching = RoundObserver()
     try:
         for record, effects in replay_boot(boot):
             watching.look(record.event, effects, record.at)
     except TapeError:
-        return Relived()
+        return ReplayedRounds()
     return watching.seen
 
 
-class Watching:
+class RoundObserver:
     """A syncer's core, event by event: of a tape, or in a simulation."""
 
     def __init__(self) -> None:
-        self.seen = Relived()
+        self.seen = ReplayedRounds()
         self._since: dict[object, int] = {}
         """When what is answered later was asked for."""
 

@@ -13,7 +13,7 @@ from statistics import NormalDist
 import numpy as np
 from numpy.typing import NDArray
 
-from geo_diloco.sim.goodput.model import World
+from geo_diloco.sim.goodput.model import FailureModel
 
 Floats = NDArray[np.float64]
 
@@ -29,7 +29,7 @@ class Rounds:
     """Share of the work of those who train that is merged in its own round."""
 
 
-def slowest_step(world: World, *, groups: int, slices: int, random: np.random.Generator) -> Floats:
+def slowest_step(world: FailureModel, *, groups: int, slices: int, random: np.random.Generator) -> Floats:
     """Each group's step time beside an average slice's: the longest of its slices', which are lognormal with mean 1."""
     if not world.step_spread:
         return np.ones(groups)
@@ -39,7 +39,7 @@ def slowest_step(world: World, *, groups: int, slices: int, random: np.random.Ge
     return np.asarray(np.exp(sigma * largest - sigma**2 / 2), dtype=np.float64)
 
 
-def draw_rounds(world: World, *, training: Floats, steps: Floats, random: np.random.Generator) -> Rounds:
+def draw_rounds(world: FailureModel, *, training: Floats, steps: Floats, random: np.random.Generator) -> Rounds:
     """`training`: each learner's share of the time in which it trains; `steps`: its step time."""
     learners = len(training)
     here = random.random((ROUNDS, learners)) < training

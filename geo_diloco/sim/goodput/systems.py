@@ -13,17 +13,17 @@ from statistics import fmean
 import numpy as np
 
 from geo_diloco.sim.goodput.lanes import watch
-from geo_diloco.sim.goodput.model import DAY_S, HOUR_S, Outcome, System, World
+from geo_diloco.sim.goodput.model import DAY_S, HOUR_S, FailureModel, GoodputOutcome, System
 from geo_diloco.sim.goodput.rounds import draw_rounds, slowest_step
 
 KIND_NUMBERS = {"data-parallel": 1, "elastic data-parallel": 2, "decoupled": 3}
 """Part of the seed: two systems never see the same chance, so their differences are not by luck the same."""
 
 
-def simulate(system: System, world: World) -> Outcome:
+def simulate(system: System, world: FailureModel) -> GoodputOutcome:
     """The same system and world give the same outcome."""
     by_seed = [_one_seed(system, world, seed) for seed in world.seeds]
-    return Outcome(
+    return GoodputOutcome(
         system=system,
         goodput=fmean(each.goodput for each in by_seed),
         goodput_by_seed=tuple(each.goodput for each in by_seed),
@@ -34,14 +34,14 @@ def simulate(system: System, world: World) -> Outcome:
     )
 
 
-def _one_seed(system: System, world: World, seed: int) -> Outcome:
+def _one_seed(system: System, world: FailureModel, seed: int) -> GoodputOutcome:
     random = np.random.default_rng([seed, KIND_NUMBERS[system.kind], system.chips, system.learners])
     group = system.group(world)
     watched = watch(group, world.times, groups=system.learners, seconds=world.days * DAY_S, random=random)
     steps = slowest_step(world, groups=system.learners, slices=group.slices, random=random)
     goodput = float((watched.work / steps).mean())
     rounds = draw_rounds(world, training=watched.training, steps=steps, random=random)
-    return Outcome(
+    return GoodputOutcome(
         system=system,
         goodput=goodput,
         goodput_by_seed=(goodput,),

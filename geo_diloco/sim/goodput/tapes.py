@@ -18,7 +18,7 @@ from geo_diloco.manifest import Digest, PeerId, RunRules
 from geo_diloco.protocol.events import BlobArrived, Connected, Disconnected, FoundRun, Merged, Received
 from geo_diloco.protocol.messages import BlobRef, Contribution, Hello, Progress
 from geo_diloco.sim.goodput.fleet import BLOB_S, CODEC_BITS, START_S, Fleet, Machine
-from geo_diloco.sim.goodput.replay import Relived, relive
+from geo_diloco.sim.goodput.replay import ReplayedRounds, relive
 from geo_diloco.tape import TapeBoot, TapeEvent, read_tape
 
 NEVER_S = 1e9
@@ -45,7 +45,7 @@ class Actual:
 
 
 @dataclass
-class _Seen:
+class _PeerHistory:
     """One learner, as the syncer saw it."""
 
     host: str = ""
@@ -192,25 +192,25 @@ def read_syncer(path: Path) -> TapeBoot:
     return boots[numbers.index(max(numbers))]
 
 
-def _learners(records: Sequence[TapeEvent]) -> dict[PeerId, _Seen]:
+def _learners(records: Sequence[TapeEvent]) -> dict[PeerId, _PeerHistory]:
     """By peer, those that told a step time."""
-    seen: dict[PeerId, _Seen] = {}
+    seen: dict[PeerId, _PeerHistory] = {}
     whose: dict[Digest, PeerId] = {}
     for record in records:
         match record.event:
             case Connected(peer=peer):
-                seen.setdefault(peer, _Seen()).comes(record.at)
+                seen.setdefault(peer, _PeerHistory()).comes(record.at)
             case Disconnected(peer=peer):
-                seen.setdefault(peer, _Seen()).goes(record.at)
+                seen.setdefault(peer, _PeerHistory()).goes(record.at)
             case Received(sender=peer, message=Hello(host=host)):
-                seen.setdefault(peer, _Seen()).host = host
+                seen.setdefault(peer, _PeerHistory()).host = host
             case Received(sender=peer, message=Contribution(blob=blob)):
-                seen.setdefault(peer, _Seen()).announced[blob.digest] = record.at
+                seen.setdefault(peer, _PeerHistory()).announced[blob.digest] = record.at
                 whose[blob.digest] = peer
             case BlobArrived(blob=blob) if blob.digest in whose:
                 seen[whose.pop(blob.digest)].arrives(blob, record.at)
             case Received(sender=peer, message=Progress() as progress):
-                one = seen.setdefault(peer, _Seen())
+                one = seen.setdefault(peer, _PeerHistory())
                 one.said.append((record.at, progress.step, progress.tokens))
                 one.step_us += [progress.step_time_us] if progress.step_time_us else []
                 one.bytes_per_s += [progress.upload_bytes_per_s] if progress.upload_bytes_per_s else []
@@ -222,7 +222,7 @@ def _learners(records: Sequence[TapeEvent]) -> dict[PeerId, _Seen]:
     return {peer: each for peer, each in seen.items() if each.step_us}
 
 
-def _machine(peer: str, seen: _Seen, rtt_s: float | None, *, updates_mbit: float) -> Machine:
+def _machine(peer: str, seen: _PeerHistory, rtt_s: float | None, *, updates_mbit: float) -> Machine:
     rtt_s = Machine.rtt_s if rtt_s is None else rtt_s
     up_mbit = _up_mbit(seen, rtt_s)
     failed = len(seen.away_ms)
@@ -239,7 +239,7 @@ def _machine(peer: str, seen: _Seen, rtt_s: float | None, *, updates_mbit: float
     )
 
 
-def _up_mbit(seen: _Seen, rtt_s: float) -> float:
+def _up_mbit(seen: _PeerHistory, rtt_s: float) -> float:
     """Of its line alone. What a learner calls its rate has the round trip and both ends' disks in it, which count for
     more the smaller a delta is; it is taken where nothing was handed in."""
     if not seen.uploads:
@@ -267,13 +267,13 @@ def _params(boot: TapeBoot) -> float:
     return max(1.0, 8 * sum(sizes.values()) / CODEC_BITS[boot.boot.rules.codec_up.name])
 
 
-def _tokens_per_step(learners: dict[PeerId, _Seen]) -> int:
+def _tokens_per_step(learners: dict[PeerId, _PeerHistory]) -> int:
     steps = sum(each.said[-1][1] - each.said[0][1] for each in learners.values())
     tokens = sum(each.said[-1][2] - each.said[0][2] for each in learners.values())
     return max(1, round(tokens / steps)) if steps else 1
 
 
-def _actual(records: Sequence[TapeEvent], learners: dict[PeerId, _Seen], lived: Relived) -> Actual:
+def _actual(records: Sequence[TapeEvent], learners: dict[PeerId, _PeerHistory], lived: ReplayedRounds) -> Actual:
     merges = [record.at for record in records if isinstance(record.event, Merged)]
     hours = (merges[-1] - merges[0]) / 3.6e6
     taken = possible = tokens = 0.0

@@ -17,7 +17,7 @@ from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.events import Event
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.sim.goodput.fleet import BLOB_S, Fleet, Machine, Shift, Timing, by_rates, shifts_of
-from geo_diloco.sim.goodput.replay import Phase, Relived, Watching
+from geo_diloco.sim.goodput.replay import Phase, ReplayedRounds, RoundObserver
 from geo_diloco.sim.protocol.disk import SignedEntry
 from geo_diloco.sim.protocol.plans import HostPlan, Plan, ShellTimes
 from geo_diloco.sim.protocol.process import Process
@@ -86,7 +86,7 @@ def time_shifts(fleet: Fleet) -> dict[Shift, Timing]:
 
 
 def _phases(counts: Sequence[_Counts]) -> dict[Phase, float]:
-    all_seen = Relived()
+    all_seen = ReplayedRounds()
     for each in counts:
         for phase, dated in each.watching.seen.phases.items():
             all_seen.phases[phase] += dated
@@ -125,7 +125,7 @@ class _Counts(Watch):
     peers: list[PeerId]
     rounds: int = 0
     seconds: float = 0.0
-    watching: Watching = field(default_factory=Watching)
+    watching: RoundObserver = field(default_factory=RoundObserver)
 
     def __post_init__(self) -> None:
         self.joins = [0] * len(self.peers)

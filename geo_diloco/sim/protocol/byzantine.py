@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 LIAR = fake_peer("liar")
 
 
-class Liar:
+class ByzantinePeer:
     """Speaks with a key of its own. What it hears it ignores."""
 
     def __init__(self, world: World) -> None:

@@ -16,7 +16,7 @@ from geo_diloco.protocol.ballots import VoteRecord
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.protocol.messages import Commit, Entry
-from geo_diloco.sim.protocol.work import Replica
+from geo_diloco.sim.protocol.work import SymbolicReplica
 
 RUN = RunId("ab" * 20)
 LAYOUT = Digest("1a" * 32)
@@ -58,7 +58,7 @@ class Checkpoint:
     """What a learner's disk holds of one save."""
 
     accounts: PersistAccounts
-    replica: Replica
+    replica: SymbolicReplica
 
 
 @dataclass

@@ -60,8 +60,8 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.messages import BlobRef, Commit, FragmentHead
 from geo_diloco.sim.protocol.disk import Checkpoint, SignedEntry, fake_cosine, fake_digest, momentum_after, theta_after
 from geo_diloco.sim.protocol.training import Training
-from geo_diloco.sim.protocol.uplinks import SharedLine
-from geo_diloco.sim.protocol.work import Replica, Work
+from geo_diloco.sim.protocol.uplinks import SharedUplink
+from geo_diloco.sim.protocol.work import SymbolicReplica, Work
 
 if TYPE_CHECKING:
     from geo_diloco.sim.protocol.process import Process
@@ -78,7 +78,7 @@ class State:
     momentum: Digest
 
 
-class ChainHands:
+class SimChainHandler:
     """What every peer's shell does."""
 
     def __init__(self, process: Process) -> None:
@@ -276,15 +276,15 @@ UPLOAD_TRIES = 8
 DELTA_BYTES = 10_000
 
 
-class LearnHands:
+class SimLearnerHandler:
     """What a learner's shell does beyond any other's."""
 
     def __init__(self, process: Process, step_ms: int) -> None:
         self._process = process
         self.training = Training(process, step_ms)
-        self._replicas: dict[int, Replica] = {}
+        self._replicas: dict[int, SymbolicReplica] = {}
         self._cancelled: set[BlobRef] = set()
-        self._line = SharedLine(process.clock, process.host.plan.ahead_ms)
+        self._line = SharedUplink(process.clock, process.host.plan.ahead_ms)
         self._over_at = 0
         """When the last upload over a line was confirmed."""
 
@@ -314,11 +314,11 @@ class LearnHands:
                 return False
         return True
 
-    def report(self, event: Event, *, delta: Work | None = None, replica: Replica | None = None) -> None:
+    def report(self, event: Event, *, delta: Work | None = None, replica: SymbolicReplica | None = None) -> None:
         """From the training thread, in order; the thread hop takes a moment."""
         self._process.clock.after(2, lambda: self._take_report(event, delta, replica))
 
-    def _take_report(self, event: Event, delta: Work | None, replica: Replica | None) -> None:
+    def _take_report(self, event: Event, delta: Work | None, replica: SymbolicReplica | None) -> None:
         process = self._process
         if not process.alive:
             return
@@ -402,7 +402,7 @@ if TYPE_CHECKING:
     from geo_diloco.sim.protocol.process import Process
 
 
-class ServeHands:
+class SimSyncerHandler:
     """What a syncer's shell does."""
 
     def __init__(self, process: Process) -> None:

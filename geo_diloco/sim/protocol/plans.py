@@ -58,7 +58,7 @@ class HostPlan:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fault:
+class PlannedFault:
     """Something that befalls one host, or the links around some, for a while."""
 
     kind: FaultKind
@@ -130,7 +130,7 @@ class Plan:
     """Percent that an inner step takes longer than its host's."""
     tells_each_step: bool = False
     """Learners tell how long their last step took, as real ones do; else what their host's steps take."""
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[PlannedFault, ...] = ()
     odds: Odds = field(default_factory=Odds)
     faults_until_ms: int = 0
     """Small mishaps end then, as do the faults above."""
@@ -222,28 +222,28 @@ def _hosts(chance: random.Random, num_hosts: int) -> tuple[HostPlan, ...]:
     return tuple(hosts)
 
 
-def _faults(chance: random.Random, hosts: tuple[HostPlan, ...], until_ms: int) -> tuple[Fault, ...]:
+def _faults(chance: random.Random, hosts: tuple[HostPlan, ...], until_ms: int) -> tuple[PlannedFault, ...]:
     kinds: list[FaultKind] = ["crash", "crash", "freeze", "cut", "cut apart", "cut apart", "leave", "hand over"]
     kinds += ["slow disk", "unreachable"]
     pace_ms = chance.choice((1_500, 3_000, 6_000))
     at_ms = chance.choice((1_500, SETTLED_MS, SETTLED_MS))
-    faults: list[Fault] = []
+    faults: list[PlannedFault] = []
     while at_ms < until_ms - 500:
         for_ms = min(int(chance.choice((300, 1_000, 2_500, 7_000, 15_000)) * chance.uniform(1, 1.5)), until_ms - at_ms)
         side = chance.sample(range(len(hosts)), chance.randint(1, max(1, len(hosts) // 2)))
         if chance.random() < 0.4:
             side[0] = SYNCER
         host = SYNCER if chance.random() < 0.45 else chance.randrange(len(hosts))
-        faults.append(Fault(kind=chance.choice(kinds), at_ms=at_ms, for_ms=for_ms, host=host, side=tuple(side)))
+        faults.append(PlannedFault(kind=chance.choice(kinds), at_ms=at_ms, for_ms=for_ms, host=host, side=tuple(side)))
         at_ms += int(chance.expovariate(1 / pace_ms)) + 50
     if chance.random() < 0.15:
         learners = [index for index, host in enumerate(hosts) if host.step_ms and not host.elects]
         if len(learners) > 1:
-            faults.append(Fault(kind="crash", at_ms=until_ms // 2, for_ms=FOR_GOOD_MS, host=learners[-1]))
+            faults.append(PlannedFault(kind="crash", at_ms=until_ms // 2, for_ms=FOR_GOOD_MS, host=learners[-1]))
     return tuple(faults)
 
 
-def _amendments(seed: int, sync: SyncSpec, seconds: float, until_ms: int) -> tuple[Fault, ...]:
+def _amendments(seed: int, sync: SyncSpec, seconds: float, until_ms: int) -> tuple[PlannedFault, ...]:
     """In one run of three the owner changes his mind, once or more."""
     chance = random.Random(f"owner {seed}")
     if chance.random() > 0.33:
@@ -256,10 +256,10 @@ def _amendments(seed: int, sync: SyncSpec, seconds: float, until_ms: int) -> tup
         Changes(tokens=chance.choice((5_000, 50_000, 0)), minutes=seconds / 60),
     )
     times = sorted(chance.randrange(3_000, until_ms) for _ in range(chance.choice((1, 1, 2, 4))))
-    return tuple(Fault(kind="amend", at_ms=at_ms, for_ms=0, changes=chance.choice(wishes)) for at_ms in times)
+    return tuple(PlannedFault(kind="amend", at_ms=at_ms, for_ms=0, changes=chance.choice(wishes)) for at_ms in times)
 
 
-def _reforms(seed: int, hosts: tuple[HostPlan, ...], until_ms: int) -> tuple[Fault, ...]:
+def _reforms(seed: int, hosts: tuple[HostPlan, ...], until_ms: int) -> tuple[PlannedFault, ...]:
     """In one run of eight the founder and others are away, the owner reforms, and some time later they come back."""
     chance = random.Random(f"reform {seed}")
     able = [index for index, host in enumerate(hosts) if host.serves]
@@ -268,10 +268,10 @@ def _reforms(seed: int, hosts: tuple[HostPlan, ...], until_ms: int) -> tuple[Fau
     at_ms = chance.randrange(SETTLED_MS, until_ms // 2)
     away = [0, *chance.sample(able[1:], len(able) // 2 if len(able) > 2 else 0)]
     gone = [
-        Fault(kind="crash", at_ms=at_ms, for_ms=chance.randrange(until_ms // 8, until_ms // 3), host=index)
+        PlannedFault(kind="crash", at_ms=at_ms, for_ms=chance.randrange(until_ms // 8, until_ms // 3), host=index)
         for index in away
     ]
-    return (*gone, Fault(kind="reform", at_ms=at_ms + chance.randrange(500, 4_000), for_ms=0))
+    return (*gone, PlannedFault(kind="reform", at_ms=at_ms + chance.randrange(500, 4_000), for_ms=0))
 
 
 def _odds(chance: random.Random) -> Odds:

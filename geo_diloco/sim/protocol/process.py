@@ -44,10 +44,10 @@ from geo_diloco.protocol.events import (
     Tick,
     VotePersisted,
 )
-from geo_diloco.protocol.identity import HelloFacts, Seat
-from geo_diloco.sim.clock import Clockwork
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
+from geo_diloco.sim.clock import EventQueue
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, fake_digest
-from geo_diloco.sim.protocol.handlers import ChainHands, LearnHands, ServeHands
+from geo_diloco.sim.protocol.handlers import SimChainHandler, SimLearnerHandler, SimSyncerHandler
 from geo_diloco.sim.protocol.network import Link
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class Process:
             run=RUN,
             layout_digest=LAYOUT,
             hello=HelloFacts(host=f"host {host.index}, start {host.starts}", address=host.address),
-            seat=Seat(
+            seat=LocalPeer(
                 may_serve=plan.serves,
                 may_elect=plan.elects,
                 record=host.disk.vote,
@@ -97,9 +97,9 @@ class Process:
             ),
         )
         self.links: dict[PeerId, Link] = {}
-        self.chain = ChainHands(self)
-        self.serve = ServeHands(self)
-        self.learn = LearnHands(self, plan.step_ms) if plan.step_ms else None
+        self.chain = SimChainHandler(self)
+        self.serve = SimSyncerHandler(self)
+        self.learn = SimLearnerHandler(self, plan.step_ms) if plan.step_ms else None
         self._backlog: deque[Event] = deque(maxlen=BACKLOG_MAX)
         self._tick_at: int | None = None
         self._written_at = 0
@@ -113,7 +113,7 @@ class Process:
         self._is_stranded = False
 
     @property
-    def clock(self) -> Clockwork:
+    def clock(self) -> EventQueue:
         return self.world.clock
 
     @property

@@ -11,7 +11,7 @@ from typing import Any
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
-from geo_diloco.sim.protocol.plans import FOR_GOOD_MS, FOUNDER, SYNCER, Fault, HostPlan, Odds, Plan
+from geo_diloco.sim.protocol.plans import FOR_GOOD_MS, FOUNDER, SYNCER, HostPlan, Odds, Plan, PlannedFault
 from geo_diloco.sim.protocol.run import Outcome, Run, Violation
 
 SYNC = SyncSpec(interval_steps=8, num_fragments=2, overlap_steps=2)
@@ -158,8 +158,8 @@ def _host(text: str) -> HostPlan:
             raise ValueError(f"no such host: {text}")
 
 
-def _fault(data: Mapping[str, Any]) -> Fault:
-    return Fault(
+def _fault(data: Mapping[str, Any]) -> PlannedFault:
+    return PlannedFault(
         kind=data["kind"],
         at_ms=int(data["at_s"] * 1000),
         for_ms=int(data["for_s"] * 1000) if "for_s" in data else FOR_GOOD_MS,

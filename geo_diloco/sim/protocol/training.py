@@ -9,7 +9,7 @@ from geo_diloco.manifest import FragmentId
 from geo_diloco.protocol.effects import Adopt, Reset, StartTraining, TakeSample
 from geo_diloco.protocol.events import Adopted, Event, SampleTaken, Saved, StepDone
 from geo_diloco.protocol.schedule import Duty, lockstep_duties
-from geo_diloco.sim.protocol.work import PPM, Replica, StepKey, Work
+from geo_diloco.sim.protocol.work import PPM, StepKey, SymbolicReplica, Work
 
 if TYPE_CHECKING:
     from geo_diloco.sim.protocol.disk import Checkpoint
@@ -27,7 +27,7 @@ class Training:
         self._sync = process.world.plan.sync
         least, most = process.world.plan.step_spread
         self._jitter_ms = (least * step_ms // 100, most * step_ms // 100)
-        self.replica = Replica(len(process.world.plan.num_elements))
+        self.replica = SymbolicReplica(len(process.world.plan.num_elements))
         self.step = self.tokens = self.cursor = 0
         self.num_orders_carried_out = 0
         self.adopted_versions: dict[int, int] = {}
@@ -153,6 +153,6 @@ class Training:
         self._saved_at = self._process.clock.now
         self._report(Saved(self._save, self.step, self.tokens), replica=self.replica.copy())
 
-    def _report(self, event: Event, *, delta: Work | None = None, replica: Replica | None = None) -> None:
+    def _report(self, event: Event, *, delta: Work | None = None, replica: SymbolicReplica | None = None) -> None:
         assert self._process.learn is not None
         self._process.learn.report(event, delta=delta, replica=replica)

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from geo_diloco.sim.clock import Action, Clockwork
+from geo_diloco.sim.clock import Action, EventQueue
 
 
 @dataclass
@@ -22,10 +22,10 @@ class _Flow:
     done: Callable[[], None]
 
 
-class SharedLine:
+class SharedUplink:
     """`ahead_ms`: what the line needs for as much as the kernel takes of an upload beyond what was carried."""
 
-    def __init__(self, clock: Clockwork, ahead_ms: int) -> None:
+    def __init__(self, clock: EventQueue, ahead_ms: int) -> None:
         self._clock = clock
         self._ahead_ms = ahead_ms
         self._flows: list[_Flow] = []

@@ -28,7 +28,7 @@ Work = dict[StepKey, float]
 
 
 @dataclass
-class Replica:
+class SymbolicReplica:
     """One learner's replica: per fragment, the work it holds beyond its anchor."""
 
     num_fragments: int
@@ -39,8 +39,8 @@ class Replica:
         self.carried = self.carried or [{} for _ in range(self.num_fragments)]
         self.undecided_scale = self.undecided_scale or [1.0] * self.num_fragments
 
-    def copy(self) -> Replica:
-        return Replica(self.num_fragments, [dict(work) for work in self.carried], list(self.undecided_scale))
+    def copy(self) -> SymbolicReplica:
+        return SymbolicReplica(self.num_fragments, [dict(work) for work in self.carried], list(self.undecided_scale))
 
     def train(self, key: StepKey) -> None:
         for work in self.carried:

@@ -15,13 +15,13 @@ from geo_diloco.manifest import BranchId, Digest, MonoMs, PeerId, RunRules, Seq,
 from geo_diloco.protocol.effects import Effect, Note
 from geo_diloco.protocol.events import Event, HandoverAsked, SnapshotLoaded
 from geo_diloco.protocol.messages import FragmentHead, Reform
-from geo_diloco.protocol.peer import Peer
-from geo_diloco.sim.clock import Clockwork
-from geo_diloco.sim.protocol.byzantine import LIAR, Liar
+from geo_diloco.protocol.peer import PeerMachine
+from geo_diloco.sim.clock import EventQueue
+from geo_diloco.sim.protocol.byzantine import LIAR, ByzantinePeer
 from geo_diloco.sim.protocol.disk import LAYOUT, Disk, SignedEntry, fake_digest, fake_peer
 from geo_diloco.sim.protocol.network import Network
 from geo_diloco.sim.protocol.owner import Amender, Reformer, reform_if_stuck
-from geo_diloco.sim.protocol.plans import SYNCER, Fault, HostPlan, Plan
+from geo_diloco.sim.protocol.plans import SYNCER, HostPlan, Plan, PlannedFault
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.work import Work
 
@@ -92,11 +92,11 @@ class Watch:
 class World:
     """Everything that the processes share."""
 
-    def __init__(self, plan: Plan, core: type[Peer] = Peer) -> None:
+    def __init__(self, plan: Plan, core: type[PeerMachine] = PeerMachine) -> None:
         self.plan = plan
         self.core = core
         """What every process runs."""
-        self.clock = Clockwork(plan.seed)
+        self.clock = EventQueue(plan.seed)
         self.network = Network(self)
         self.hosts = [self._host(index, each) for index, each in enumerate(plan.hosts)]
         self.able = [host for host in self.hosts if host.plan.serves]
@@ -223,7 +223,7 @@ class World:
         for host in self.hosts:
             self.start(host)
         if self.plan.has_liar:
-            Liar(self).start()
+            ByzantinePeer(self).start()
         for fault in self.plan.faults:
             self.clock.at(fault.at_ms, lambda fault=fault: self._befall(fault))  # type: ignore[misc]
 
@@ -238,7 +238,7 @@ class World:
         syncer = self.syncer()
         return self.hosts[0] if syncer is None else syncer.host
 
-    def _befall(self, fault: Fault) -> None:
+    def _befall(self, fault: PlannedFault) -> None:
         host, process = self._host_of(fault.host), self._host_of(fault.host).process
         self.film.append(f"{self.clock.now:>7} {fault.kind} {host.index} {fault.side or ''} for {fault.for_ms} ms")
         until = self.clock.now + fault.for_ms
@@ -275,7 +275,7 @@ class World:
             case "reform":
                 Reformer(self).go()
 
-    def _after(self, fault: Fault, host: Host, back: Callable[[], None]) -> None:
+    def _after(self, fault: PlannedFault, host: Host, back: Callable[[], None]) -> None:
         """When it is over; what lasts beyond the faults is for good."""
         if self.clock.now + fault.for_ms > self.plan.faults_until_ms:
             self.gone.add(host.index)

@@ -18,8 +18,8 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.sim.train.arms import Arm
 from geo_diloco.sim.train.budget import Budget
-from geo_diloco.sim.train.fleet import Fleet
-from geo_diloco.sim.train.result_store import Kept
+from geo_diloco.sim.train.fleet import TrainingFleet
+from geo_diloco.sim.train.result_store import ResultStore
 from geo_diloco.sim.train.results import ArmResult
 from geo_diloco.sim.train.run import CurvePoint, Gauge, Simulation
 from geo_diloco.sim.train.timetable import FLOAT32_BYTES, Timetable, Turn
@@ -40,7 +40,7 @@ Progress = Callable[[float], None]
 
 def run_arm(
     arm: Arm,
-    fleet: Fleet,
+    fleet: TrainingFleet,
     seed: int,
     progress: Progress = lambda share: None,
     *,
@@ -55,7 +55,9 @@ def run_arm(
         raise ConfigError(f"--arm {arm.text}, seed {seed}: {exc}") from exc
 
 
-def _decoupled(arm: Arm, fleet: Fleet, seed: int, progress: Progress, num_points: int, ended: Ended) -> ArmResult:
+def _decoupled(
+    arm: Arm, fleet: TrainingFleet, seed: int, progress: Progress, num_points: int, ended: Ended
+) -> ArmResult:
     simulation = Simulation(arm.seeded(seed), fleet, seed, num_points, progress)
     outcome = simulation.go()
     ended(simulation.trained_model())
@@ -80,7 +82,9 @@ def _decoupled(arm: Arm, fleet: Fleet, seed: int, progress: Progress, num_points
     )
 
 
-def _baseline(arm: Arm, fleet: Fleet, seed: int, progress: Progress, num_points: int, ended: Ended) -> ArmResult:
+def _baseline(
+    arm: Arm, fleet: TrainingFleet, seed: int, progress: Progress, num_points: int, ended: Ended
+) -> ArmResult:
     began = time.perf_counter()
     torch.set_num_threads(1)  # with more, sums depend on the machine
     manifest = arm.seeded(seed)
@@ -123,7 +127,7 @@ def _baseline(arm: Arm, fleet: Fleet, seed: int, progress: Progress, num_points:
     )
 
 
-def _train(arm: Arm, manifest: RunManifest, fleet: Fleet, turns: list[Turn], watch: Watch) -> BaselineResult:
+def _train(arm: Arm, manifest: RunManifest, fleet: TrainingFleet, turns: list[Turn], watch: Watch) -> BaselineResult:
     if arm.kind != "diloco":
         num_batches = sum(len(turn.learners) for turn in turns)
         return elastic_data_parallel(manifest, (turn.learners for turn in turns), num_batches, watch=watch)
@@ -171,7 +175,12 @@ class Audience(Protocol):
 
 
 def compare(
-    arms: tuple[Arm, ...], fleet: Fleet, seeds: list[int], audience: Audience, *, kept: Kept | None = None
+    arms: tuple[Arm, ...],
+    fleet: TrainingFleet,
+    seeds: list[int],
+    audience: Audience,
+    *,
+    kept: ResultStore | None = None,
 ) -> tuple[list[ArmResult], list[ConfigError]]:
     """Every arm with every seed, but for those whose results are kept; the others are kept as they come. Beside the
     results what went wrong: an arm that gets stuck costs no other what it came to, nor does a disk that is full."""

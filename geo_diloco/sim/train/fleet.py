@@ -15,7 +15,7 @@ NO_FAULTS = FaultPlan()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Machine:
+class TrainingMachine:
     """One learner's."""
 
     step_ms: int
@@ -37,10 +37,10 @@ class Machine:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fleet:
+class TrainingFleet:
     """All learners, and the fault plan."""
 
-    machines: tuple[Machine, ...]
+    machines: tuple[TrainingMachine, ...]
     joins: tuple[int, ...] = ()
     """Of the last machines, which come later: when all learners together have trained so many tokens, in order."""
     plan: FaultPlan = NO_FAULTS
@@ -54,7 +54,7 @@ class Fleet:
         """Who is there from the start."""
         return len(self.machines) - len(self.joins)
 
-    def with_links(self, factor: float) -> Fleet:
+    def with_links(self, factor: float) -> TrainingFleet:
         """Every link's rates times that."""
         machines = (
             replace(each, up_mbit=factor * each.up_mbit, down_mbit=factor * each.down_mbit) for each in self.machines
@@ -66,7 +66,7 @@ class Fleet:
         """Per learner, after how many tokens it comes."""
         return (0,) * self.num_founders + self.joins
 
-    def without_faults(self) -> Fleet:
+    def without_faults(self) -> TrainingFleet:
         return replace(self, plan=NO_FAULTS)
 
     def slowest_step_ms_of(self, learners: Collection[int]) -> int:

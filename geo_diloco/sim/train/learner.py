@@ -58,15 +58,15 @@ from geo_diloco.protocol.events import (
     UploadSent,
     VotePersisted,
 )
-from geo_diloco.protocol.identity import HelloFacts, Seat
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, FragmentHead
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.sim.train.disk import MemberDisk, Saving, checkpoint_from
-from geo_diloco.sim.train.fleet import Machine
+from geo_diloco.sim.train.fleet import TrainingMachine
 from geo_diloco.sim.train.syncer import SyncerProcess
-from geo_diloco.sim.train.training import Start, Training
-from geo_diloco.sim.train.world import CUT_NOTICED_MS, FSYNC_MS, WORK_MS, ControlLink, Process, World
+from geo_diloco.sim.train.training import Start, TrainingLoop
+from geo_diloco.sim.train.world import CUT_NOTICED_MS, FSYNC_MS, WORK_MS, SimControlLink, TrainingProcess, TrainingWorld
 from geo_diloco.training.checkpoint import LearnerCheckpoint
 from geo_diloco.training.learner import AdoptOrder, ResetOrder, SampleOrder
 from geo_diloco.training.reports import Report
@@ -85,24 +85,24 @@ class MemberParts:
     """What every process of one learner begins with."""
 
     peer: PeerId
-    machine: Machine
+    machine: TrainingMachine
     syncer: SyncerProcess
     model: nn.Module
     disk: MemberDisk
 
 
-class MemberProcess(Process):
+class MemberProcess(TrainingProcess):
     """One process start of a learner."""
 
-    def __init__(self, world: World, parts: MemberParts) -> None:
-        super().__init__(world, parts.peer, "learner", hello=HelloFacts(host="learner"), seat=Seat())
+    def __init__(self, world: TrainingWorld, parts: MemberParts) -> None:
+        super().__init__(world, parts.peer, "learner", hello=HelloFacts(host="learner"), seat=LocalPeer())
         self._parts = parts
         self._syncer = parts.syncer
         self.machine = parts.machine
         self._disk = parts.disk
-        self._link: ControlLink | None = None
+        self._link: SimControlLink | None = None
         self._outer = OuterState(world.layout, with_momentum=False, with_residual=False)
-        self._training: Training | None = None
+        self._training: TrainingLoop | None = None
         self._saves: dict[int, LearnerCheckpoint] = {}
         self._updates: dict[BlobRef, bytes] = {}
         """Fetched, not folded yet."""
@@ -157,7 +157,7 @@ class MemberProcess(Process):
             receive=self._receive,
             progress=lambda: self.core.ledger.progress,
         )
-        self._training = Training(self.world, start)
+        self._training = TrainingLoop(self.world, start)
         self.handle(snapshot)
         self.handle(ChainLoaded())
 
@@ -212,7 +212,7 @@ class MemberProcess(Process):
         if self._is_out_of_reach:
             self.clock.after(RETRY_MS, self._connect)
             return
-        self._link = ControlLink(self, self._syncer, self.machine.delay_ms)
+        self._link = SimControlLink(self, self._syncer, self.machine.delay_ms)
         self._syncer.links[self.peer] = self._link
         self._syncer.handle(Connected(self.peer))
         self.handle(Connected(self._syncer.peer, seeking=True))
@@ -221,7 +221,7 @@ class MemberProcess(Process):
         self._link = None
         self.clock.after(RETRY_MS, self._connect)
 
-    def lost(self, link: ControlLink) -> None:
+    def lost(self, link: SimControlLink) -> None:
         if self._link is link:
             self.handle(Disconnected(self._syncer.peer, "cut"))
             self._seek()

@@ -20,14 +20,14 @@ from typing import Any
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import stored_form
 from geo_diloco.sim.train.arms import Arm
-from geo_diloco.sim.train.fleet import Fleet
+from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.sim.train.results import ArmResult
 
 FILE_NAME = "results.jsonl"
 _NUMBER = (int, float)
 
 
-def key_of(arm: Arm, fleet: Fleet, seed: int, *, version: str) -> str:
+def key_of(arm: Arm, fleet: TrainingFleet, seed: int, *, version: str) -> str:
     """Of one result of this version of the package."""
     theirs = fleet if arm.under_faults else fleet.without_faults()
     plan = asdict(theirs.plan) | {"faults": [fault.model_dump() for fault in theirs.plan.faults]}
@@ -44,7 +44,7 @@ def key_of(arm: Arm, fleet: Fleet, seed: int, *, version: str) -> str:
     return hashlib.sha256(json.dumps(asked, sort_keys=True, default=repr).encode()).hexdigest()[:32]
 
 
-class Kept:
+class ResultStore:
     """The results of one folder. Several commands may add to it at once."""
 
     def __init__(self, folder: Path, warn: Callable[[str], None], *, version: str) -> None:
@@ -66,7 +66,7 @@ class Kept:
             elif line.strip():
                 warn(f"{self._path}, line {number}: no result that can be read; its arm is run again")
 
-    def key(self, arm: Arm, fleet: Fleet, seed: int) -> str:
+    def key(self, arm: Arm, fleet: TrainingFleet, seed: int) -> str:
         return key_of(arm, fleet, seed, version=self._version)
 
     def get(self, key: str, arm: Arm) -> ArmResult | None:

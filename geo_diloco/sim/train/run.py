@@ -20,14 +20,14 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ElectionSpec, FragmentId, RunManifest
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable, scatter_
 from geo_diloco.runtime.outer_state import OuterState
-from geo_diloco.sim.clock import Clockwork
-from geo_diloco.sim.outages import NEVER, Group, occurrences
+from geo_diloco.sim.clock import EventQueue
+from geo_diloco.sim.outages import NEVER, OutageGroup, occurrences
 from geo_diloco.sim.train.budget import Budget
 from geo_diloco.sim.train.disk import MemberDisk
-from geo_diloco.sim.train.fleet import Fleet
+from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.sim.train.learner import MemberParts, MemberProcess
 from geo_diloco.sim.train.syncer import SyncerProcess
-from geo_diloco.sim.train.world import World, peer_named
+from geo_diloco.sim.train.world import TrainingWorld, peer_named
 from geo_diloco.tape import TokenSummary, summarize_boots
 from geo_diloco.training.evaluate import Evaluator, heldout_accuracy
 from geo_diloco.training.models.builder import build_model
@@ -88,7 +88,7 @@ class Simulation:
     """One run of the manifest by a fleet. The same manifest, fleet and seed give the same run."""
 
     manifest: RunManifest
-    fleet: Fleet
+    fleet: TrainingFleet
     seed: int
     num_points: int = 20
     progress: Callable[[float], None] = lambda share: None
@@ -106,7 +106,7 @@ class Simulation:
         self._model = model
         self._measured = build_model(self.manifest.model)
         self._gauge = Gauge(self.manifest, num_points=self.num_points)
-        self.world = World(self.manifest, layout, self.fleet, Clockwork(self.seed), on_trained=self._look)
+        self.world = TrainingWorld(self.manifest, layout, self.fleet, EventQueue(self.seed), on_trained=self._look)
         self.syncer = SyncerProcess(self.world, theta_0, lambda outer: self._gauge.loss(self._with_theta(outer)))
         crashing = {fault.learner - 1 for fault in self.fleet.plan.faults if fault.kind == "crash"}
         self._disks = [MemberDisk(keeps_checkpoints=i in crashing) for i in range(self.fleet.num_learners)]
@@ -148,7 +148,7 @@ class Simulation:
         self._start_members()
         self._plan_next(occurrences(self.fleet.plan.of_learners, self.fleet.plan.repeat_s))
         for index in sorted({fault.learner - 1 for fault in self.fleet.plan.of_slices}):
-            self._follow(index, Group(self.fleet.plan, {index}, elastic=True, with_learners=False))
+            self._follow(index, OutageGroup(self.fleet.plan, {index}, elastic=True, with_learners=False))
         self._run_to_the_budget()
         trained_at = self.world.clock.now
         for member in self.members:
@@ -224,7 +224,7 @@ class Simulation:
         if ends_at != NEVER:
             clock.at(ends_at, lambda: self._ends(fault, index))
 
-    def _follow(self, index: int, group: Group) -> None:
+    def _follow(self, index: int, group: OutageGroup) -> None:
         """A learner that is a group of chips stands still, as a whole, while it is reshaped."""
         now = self.world.clock.now
         group.follow(now)

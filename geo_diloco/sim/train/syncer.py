@@ -40,11 +40,11 @@ from geo_diloco.protocol.events import (
     SnapshotLoaded,
     VotePersisted,
 )
-from geo_diloco.protocol.identity import HelloFacts, Seat
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry
 from geo_diloco.runtime.outer_state import MergeError, OuterState
 from geo_diloco.runtime.storage.pieces import blob_ref
-from geo_diloco.sim.train.world import FSYNC_MS, WORK_MS, ControlLink, Process, World, entry_digest
+from geo_diloco.sim.train.world import FSYNC_MS, WORK_MS, SimControlLink, TrainingProcess, TrainingWorld, entry_digest
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,12 +55,14 @@ class ChainLink:
     digest: Digest
 
 
-class SyncerProcess(Process):
+class SyncerProcess(TrainingProcess):
     """The founder. Never dies here: what a run does without it is for the simulator of the protocol to show."""
 
-    def __init__(self, world: World, theta_0: Sequence[Tensor], measure: Callable[[OuterState], float | None]) -> None:
+    def __init__(
+        self, world: TrainingWorld, theta_0: Sequence[Tensor], measure: Callable[[OuterState], float | None]
+    ) -> None:
         hello = HelloFacts(host="syncer", address="syncer:1")
-        seat = Seat(may_serve=True, may_elect=True, fresh_enrolment="the syncer's disk", machine="syncer")
+        seat = LocalPeer(may_serve=True, may_elect=True, fresh_enrolment="the syncer's disk", machine="syncer")
         super().__init__(world, world.manifest.founder, "follower", hello=hello, seat=seat)
         sync = world.manifest.sync
         kept = sync.staleness_max if sync.late_form == "paper" else 0
@@ -68,7 +70,7 @@ class SyncerProcess(Process):
         for p, theta_N in enumerate(theta_0):
             self.outer.start_fragment(FragmentId(p), theta_N)
         self.chain: list[ChainLink] = []
-        self.links: dict[PeerId, ControlLink] = {}
+        self.links: dict[PeerId, SimControlLink] = {}
         self.updates: dict[BlobRef, bytes] = {}
         self.last_commit_at = 0
         self._measure = measure
@@ -121,7 +123,7 @@ class SyncerProcess(Process):
             case _:
                 raise AssertionError(f"not for a syncer: {effect!r}")
 
-    def lost(self, link: ControlLink) -> None:
+    def lost(self, link: SimControlLink) -> None:
         peer = link.learner.peer
         if self.links.get(peer) is link:
             del self.links[peer]

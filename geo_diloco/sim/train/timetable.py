@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.sim.outages import Group
+from geo_diloco.sim.outages import OutageGroup
 from geo_diloco.sim.train.budget import Budget
-from geo_diloco.sim.train.fleet import Fleet
+from geo_diloco.sim.train.fleet import TrainingFleet
 
 FLOAT32_BYTES = 4
 
@@ -35,7 +35,7 @@ class Turn:
 class Timetable:
     """The turns of one baseline. May be gone through any number of times."""
 
-    def __init__(self, manifest: RunManifest, fleet: Fleet, *, num_elements: int) -> None:
+    def __init__(self, manifest: RunManifest, fleet: TrainingFleet, *, num_elements: int) -> None:
         self._fleet = fleet
         self._budget = Budget.of(manifest)
         self._tokens_per_step = manifest.rules().tokens_per_step
@@ -44,7 +44,7 @@ class Timetable:
 
     def in_step(self, *, elastic: bool) -> Iterator[Turn]:
         """One model, a step at a time. Raises ConfigError if it stands still for good before its tokens are trained."""
-        group = Group(self._fleet.plan, self._joined(0), elastic=elastic)
+        group = OutageGroup(self._fleet.plan, self._joined(0), elastic=elastic)
         joined, now, tokens, trained_at = self._joined(0), 0, 0, 0
         while not self._budget.is_spent(tokens, now):
             group.follow(now)
@@ -65,12 +65,12 @@ class Timetable:
 
     def in_rounds(self) -> Iterator[Turn]:
         """Synchronous DiLoCo: every learner its H steps, then an exchange. Who joins does so with a round."""
-        groups: dict[int, Group] = {}
+        groups: dict[int, OutageGroup] = {}
         now, tokens = 0, 0
         while not self._budget.is_spent(tokens, now):
             learners = self._joined(tokens)
             for learner in learners - set(groups):
-                groups[learner] = Group(self._fleet.plan, {learner}, elastic=True, starts_at_once=True)
+                groups[learner] = OutageGroup(self._fleet.plan, {learner}, elastic=True, starts_at_once=True)
             steps, ended = self._round(groups, now, tokens)
             if steps == 0:
                 return
@@ -78,7 +78,7 @@ class Timetable:
             tokens += steps * len(learners) * self._tokens_per_step
             yield Turn(tuple(sorted(learners)), steps, now)
 
-    def _round(self, groups: dict[int, Group], begin_ms: int, tokens: int) -> tuple[int, int]:
+    def _round(self, groups: dict[int, OutageGroup], begin_ms: int, tokens: int) -> tuple[int, int]:
         """(inner steps, when its exchange is over): H, or as many as the budget allows for."""
         exchange_ms = self._exchange_ms(frozenset(groups))
         wanted = self._interval_steps

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from torch import Tensor, nn
 
 from geo_diloco.protocol.effects import StartTraining
-from geo_diloco.sim.train.fleet import Machine
-from geo_diloco.sim.train.world import HOP_MS, World
+from geo_diloco.sim.train.fleet import TrainingMachine
+from geo_diloco.sim.train.world import HOP_MS, TrainingWorld
 from geo_diloco.training.checkpoint import LearnerCheckpoint
 from geo_diloco.training.data.tokens import Batches, batches_for
 from geo_diloco.training.learner import Accept, FinishOrder, Learner, LearnerSetup, Order
@@ -33,7 +33,7 @@ class Start:
     """Of the run's layout; copied."""
     theta: list[Tensor]
     checkpoint: LearnerCheckpoint | None
-    machine: Machine
+    machine: TrainingMachine
     save_every_s: float
     """0: none."""
     receive: Callable[[Report], None]
@@ -41,12 +41,12 @@ class Start:
     progress: Callable[[], float]
 
 
-class Training(Reporter):
+class TrainingLoop(Reporter):
     """A `training.learner.NodePort` and the loop above it. Stops for good when its process dies."""
 
     failed: BaseException | None = None
 
-    def __init__(self, world: World, start: Start) -> None:
+    def __init__(self, world: TrainingWorld, start: Start) -> None:
         self._world = world
         self._start = start
         self._orders: list[Order] = []

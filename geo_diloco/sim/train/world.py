@@ -15,11 +15,11 @@ from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunManifest
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.effects import Effect, Note, Send
 from geo_diloco.protocol.events import Event, Received, Tick
-from geo_diloco.protocol.identity import HelloFacts, Seat
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.peer import Role
-from geo_diloco.sim.clock import Clockwork
+from geo_diloco.sim.clock import EventQueue
 from geo_diloco.sim.train.budget import Budget
-from geo_diloco.sim.train.fleet import Fleet
+from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.tape import Boot, TapeBoot, TapeEvent, effects_hash
 
 HOP_MS = 1
@@ -38,14 +38,14 @@ def peer_named(name: str) -> PeerId:
 
 
 @dataclass
-class World:
+class TrainingWorld:
     """One simulated run's surroundings. `manifest.founder` is the syncer, and alone on the roster; `manifest.stop` is
     the budget, of tokens trained or of time: when it is spent nobody begins another inner step."""
 
     manifest: RunManifest
     layout: Layout
-    fleet: Fleet
-    clock: Clockwork
+    fleet: TrainingFleet
+    clock: EventQueue
     on_trained: Callable[[int], None] = lambda num_tokens: None
     """Told of all tokens trained so far, after each inner step."""
     cut: set[PeerId] = field(default_factory=set)
@@ -75,7 +75,7 @@ class World:
         self.num_tokens += tokens
         self.on_trained(self.num_tokens)
 
-    def record(self, process: Process, event: Event, effects: list[Effect]) -> None:
+    def record(self, process: TrainingProcess, event: Event, effects: list[Effect]) -> None:
         asked = effects_hash(effects) if effects else None
         events = self.tapes[process.peer][-1].events
         events.append(TapeEvent(len(events) + 2, process.now(), event, asked))
@@ -86,10 +86,10 @@ class World:
         return self._effects.hexdigest()
 
 
-class Process:
+class TrainingProcess:
     """One process start. Subclasses carry out effects in `do`."""
 
-    def __init__(self, world: World, peer: PeerId, role: Role, *, hello: HelloFacts, seat: Seat) -> None:
+    def __init__(self, world: TrainingWorld, peer: PeerId, role: Role, *, hello: HelloFacts, seat: LocalPeer) -> None:
         tape = world.tapes.setdefault(peer, [])
         boot = Boot(
             peer=peer,
@@ -112,7 +112,7 @@ class Process:
         self._tick_at: int | None = None
 
     @property
-    def clock(self) -> Clockwork:
+    def clock(self) -> EventQueue:
         return self.world.clock
 
     def now(self) -> MonoMs:
@@ -142,7 +142,7 @@ class Process:
         """Carry out one effect; what it is answered by must come through the clock."""
         raise NotImplementedError
 
-    def lost(self, link: ControlLink) -> None:
+    def lost(self, link: SimControlLink) -> None:
         """One of its links broke, and it has noticed."""
         raise NotImplementedError
 
@@ -171,18 +171,18 @@ class Process:
             self.handle(Tick())
 
 
-class ControlLink:
+class SimControlLink:
     """A control connection: in order each way, and what is under way is lost when it breaks."""
 
-    def __init__(self, learner: Process, syncer: Process, delay_ms: int) -> None:
+    def __init__(self, learner: TrainingProcess, syncer: TrainingProcess, delay_ms: int) -> None:
         self.learner, self.syncer = learner, syncer
         self._delay_ms = delay_ms
         self.is_up = True
 
-    def send(self, sender: Process, effect: Send) -> None:
+    def send(self, sender: TrainingProcess, effect: Send) -> None:
         self.deliver(sender, Received(sender.peer, effect.branch, effect.term, sender.boot, effect.message))
 
-    def deliver(self, sender: Process, event: Event) -> None:
+    def deliver(self, sender: TrainingProcess, event: Event) -> None:
         """The delay is the same for all, so the clock's counter keeps them in order."""
         receiver = self.syncer if sender is self.learner else self.learner
 

@@ -10,7 +10,7 @@ import zstandard
 from blake3 import blake3
 
 from geo_diloco.errors import DataError
-from geo_diloco.training.data.sources import Record
+from geo_diloco.training.data.sources import CorpusRecord
 
 DECODED_BYTES_MAX = 256 << 20
 """Limit on a chunk, and therefore on one row of a corpus, and on an index."""
@@ -18,7 +18,7 @@ _HEADER = struct.Struct("<??I")
 """Whether the record holds token ids, whether it ends a document, and its length in bytes."""
 
 
-def encode_chunk(records: Iterable[Record]) -> bytes:
+def encode_chunk(records: Iterable[CorpusRecord]) -> bytes:
     """Return the canonical bytes of the records. Encoded chunks can be concatenated."""
     parts = []
     for record in records:
@@ -28,14 +28,14 @@ def encode_chunk(records: Iterable[Record]) -> bytes:
     return b"".join(parts)
 
 
-def decode_chunk(data: bytes) -> Iterator[Record]:
+def decode_chunk(data: bytes) -> Iterator[CorpusRecord]:
     offset = 0
     try:
         while offset < len(data):
             is_tokens, ends, size = _HEADER.unpack_from(data, offset)
             offset += _HEADER.size + size
             body = data[offset - size : offset]
-            yield Record(np.frombuffer(body, "<u4") if is_tokens else body.decode(), ends)
+            yield CorpusRecord(np.frombuffer(body, "<u4") if is_tokens else body.decode(), ends)
     except (struct.error, ValueError) as error:
         raise DataError(f"a chunk of the run's corpus is malformed ({error}); tell the run's owner") from error
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from geo_diloco.training.data.sources import DataFile, Reader, Record
+from geo_diloco.training.data.sources import CorpusRecord, DataFile, Reader
 
 BLOCKS_MAX = 1 << 18
 """Blocks grow so that there are at most this many, plus one for each file."""
@@ -37,7 +37,7 @@ class CorpusOrder:
         self.num_empty = 0
         """Empty rows that `read` has skipped."""
 
-    def read(self, reader: Reader, start: int, stop: int) -> Iterator[tuple[DataFile, Record]]:
+    def read(self, reader: Reader, start: int, stop: int) -> Iterator[tuple[DataFile, CorpusRecord]]:
         """Yield the records between two offsets. Adjacent pieces of one document are joined."""
         for file, first, last in self._spans(start, stop):
             pieces: list[str] = []
@@ -47,12 +47,12 @@ class CorpusOrder:
                 elif record.ends and not pieces and not record.content:
                     self.num_empty += 1
                 elif record.ends:
-                    yield file, Record("".join([*pieces, record.content]), True)
+                    yield file, CorpusRecord("".join([*pieces, record.content]), True)
                     pieces = []
                 else:
                     pieces.append(record.content)
             if pieces:
-                yield file, Record("".join(pieces), False)
+                yield file, CorpusRecord("".join(pieces), False)
 
     def _spans(self, start: int, stop: int) -> Iterator[tuple[DataFile, int, int]]:
         for i in range(int(np.searchsorted(self._ends, start, side="right")), self.num_blocks):

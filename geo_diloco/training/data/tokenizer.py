@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
-from geo_diloco.training.data.sources import Record
+from geo_diloco.training.data.sources import CorpusRecord
 from geo_diloco.training.models.tokenizer_files import load_tokenizer, open_tokenizer
 
 BATCH_CHARACTERS = 1 << 16
@@ -31,7 +31,7 @@ class Encoder:
         self._end = [] if end is None else [end]
         self._narrowest = np.min_scalar_type(255 if tokenizer is None else max(len(tokenizer), 256))
 
-    def encode(self, records: Iterable[Record], *, narrow: bool = False) -> NDArray[Any]:
+    def encode(self, records: Iterable[CorpusRecord], *, narrow: bool = False) -> NDArray[Any]:
         """Return uint32 tokens or, with `narrow`, the smallest type that holds the tokenizer's."""
         dtype = self._narrowest if narrow else np.uint32
         end = np.array(self._end, dtype)
@@ -65,8 +65,8 @@ def load_encoder(spec: DataSpec, assets: Path | None = None, vocabulary: int | N
     return Encoder(tokenizer, vocabulary=vocabulary)
 
 
-def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
-    batch: list[Record] = []
+def _batches(records: Iterable[CorpusRecord]) -> Iterator[list[CorpusRecord]]:
+    batch: list[CorpusRecord] = []
     size = 0
     for record in records:
         for piece in _split(record):
@@ -78,12 +78,12 @@ def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
     yield batch
 
 
-def _split(record: Record) -> Iterator[Record]:
+def _split(record: CorpusRecord) -> Iterator[CorpusRecord]:
     """Split a long text before a space between two words, where tokenizers split anyway."""
     text, start = record.content, 0
     while isinstance(text, str) and len(text) - start > 2 * BATCH_CHARACTERS:
         gap = _WORD_GAP.search(text, start + BATCH_CHARACTERS, start + 2 * BATCH_CHARACTERS)
         stop = start + BATCH_CHARACTERS if gap is None else gap.start()
-        yield Record(text[start:stop], False)
+        yield CorpusRecord(text[start:stop], False)
         start = stop
-    yield Record(text[start:], record.ends)
+    yield CorpusRecord(text[start:], record.ends)

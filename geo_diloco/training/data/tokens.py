@@ -28,7 +28,7 @@ from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.index import FileList
 from geo_diloco.training.data.local import open_files, source_in, split_pattern
-from geo_diloco.training.data.sources import Location, Record, discover, is_training_file
+from geo_diloco.training.data.sources import CorpusRecord, Location, discover, is_training_file
 from geo_diloco.training.data.streaming import DataSource, windows
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
 
@@ -90,7 +90,7 @@ def share_of(name: str, spec: DataSpec) -> int | Literal["heldout"]:
 
 
 def encode_documents(chosen: Iterable[Document], encoder: Encoder) -> Tokens:
-    records = (Record(each.read().decode("utf-8", "surrogateescape"), True) for each in chosen)
+    records = (CorpusRecord(each.read().decode("utf-8", "surrogateescape"), True) for each in chosen)
     return encoder.encode(records, narrow=True)
 
 

@@ -12,7 +12,7 @@ import pytest
 from geo_diloco.errors import DirectoryError, LocalProtocolError
 from geo_diloco.manifest import BootId, PeerId, RunId, Seq, Term
 from geo_diloco.runtime.discovery import directory as rules
-from geo_diloco.runtime.discovery.directory import DirectoryRules, Found, Greeting, silence_text
+from geo_diloco.runtime.discovery.directory import DirectoryRules, Greeting, LookupResult, silence_text
 from geo_diloco.runtime.discovery.records import EXPIRES_S, PeerRecord
 
 RUN = RunId("ab" * 20)
@@ -98,8 +98,8 @@ class FakeOverlay:
         self.stored.append((expiration, body))
         return True
 
-    async def get(self, key: str) -> list[Found]:
-        return [Found(subkey=PEER, body=body, expiration=expiration) for expiration, body in self.stored[-1:]]
+    async def get(self, key: str) -> list[LookupResult]:
+        return [LookupResult(subkey=PEER, body=body, expiration=expiration) for expiration, body in self.stored[-1:]]
 
     async def wait_ended(self) -> None:
         await wait_until(lambda: not self.is_alive)

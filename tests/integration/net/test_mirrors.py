@@ -15,8 +15,8 @@ from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer import scheduler, sources
-from geo_diloco.runtime.transfer.context import Bulk, Lanes
-from geo_diloco.runtime.transfer.sources import HEAD_START_S, Donors
+from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
+from geo_diloco.runtime.transfer.sources import HEAD_START_S, SourcePool
 from geo_diloco.runtime.transfer.throttle import Shaper
 from tests.unit.runtime.samples import RememberingPort, Served, bytes_of, served
 
@@ -48,12 +48,12 @@ async def spread(tmp_path: Path, num_learners: int, size: int, *, updates: int, 
     async with AsyncExitStack() as stack:
 
         async def serve(label: str, port: RememberingPort) -> Served:
-            lanes = Lanes(up=Shaper(UPLINK))
+            lanes = BandwidthLimits(up=Shaper(UPLINK))
             return await stack.enter_async_context(served(BlobStore(tmp_path / label), port, lanes=lanes))
 
-        async def join(store: BlobStore, number: int, *, is_mirror: bool) -> Donors:
+        async def join(store: BlobStore, number: int, *, is_mirror: bool) -> SourcePool:
             session = await stack.enter_async_context(make_session())
-            donors = Donors(Bulk(session), store, own=name(number), is_mirror=is_mirror)
+            donors = SourcePool(TransferContext(session), store, own=name(number), is_mirror=is_mirror)
             donors.found_at(syncer.url)
             donors.roster_addresses = lambda: [(name(n), url.removeprefix("http://")) for n, url in enumerate(urls)]
             return donors

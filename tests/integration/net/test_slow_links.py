@@ -23,7 +23,7 @@ from geo_diloco.runtime.server import responses
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.store import BlobStore, blob_ref
 from geo_diloco.runtime.transfer import scheduler
-from geo_diloco.runtime.transfer.context import CONTROLS, Bulk, Lanes
+from geo_diloco.runtime.transfer.context import CONTROLS, BandwidthLimits, TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.identity import Identity
@@ -92,7 +92,7 @@ async def move(direction: str, tmp_path: Path, *, pause_s: float, stop_after: in
     number = await server.start("127.0.0.1", 0)
     try:
         async with make_session() as session, slow_relay(number, pause_s=pause_s, stop_after=stop_after) as url:
-            bulk = Bulk(session)
+            bulk = TransferContext(session)
             if direction == "up":
                 await upload_blob(bulk, url, REF, mine, stall_s=STALL_S)
             else:
@@ -163,7 +163,7 @@ def test_a_congestion_control_is_asked_for_at_both_ends_and_is_no_error_where_it
     async def run() -> None:
         theirs = BlobStore(tmp_path)
         theirs.put(DATA)
-        server = HttpServer(RememberingPort(), Identity.generate(), theirs, lanes=Lanes(congestion=wanted))
+        server = HttpServer(RememberingPort(), Identity.generate(), theirs, lanes=BandwidthLimits(congestion=wanted))
         number = await server.start("127.0.0.1", 0)
         with socket.socket() as plain:
             usual = congestion_in_use(plain)

@@ -15,13 +15,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from geo_diloco.sim.goodput.lanes import Watched, events_of_a_lane, watch
-from geo_diloco.sim.goodput.model import DAY_S, HOUR_S, Group, Outcome, System, Times, World
+from geo_diloco.sim.goodput.model import DAY_S, HOUR_S, FailureModel, GoodputOutcome, Group, System, Times
 from geo_diloco.sim.goodput.rounds import draw_rounds, slowest_step
 from geo_diloco.sim.goodput.systems import share_of_time_with, simulate
 
 NO_STOPS = Times(downscale_s=0.0, upscale_s=0.0, return_s=100.0)
 STOPS = Times(downscale_s=15.0, upscale_s=25.0, return_s=70.0)
-QUICK = World(days=3.0, seeds=(0,))
+QUICK = FailureModel(days=3.0, seeds=(0,))
 
 
 def watched(group: Group, times: Times, *, groups: int = 4, days: float = 20.0) -> Watched:
@@ -161,12 +161,12 @@ def test_uptime_is_the_chance_that_k_train_at_once() -> None:
 
 
 def test_the_slowest_slice_sets_the_pace() -> None:
-    world = World(step_spread=0.1)
+    world = FailureModel(step_spread=0.1)
     sigma = math.sqrt(math.log1p(0.01))
     drawn = np.random.default_rng(1).lognormal(-(sigma**2) / 2, sigma, (2000, 64)).max(axis=1)
     found = slowest_step(world, groups=20_000, slices=64, random=np.random.default_rng(2))
     assert found.mean() == pytest.approx(drawn.mean(), abs=0.005)
-    assert (slowest_step(World(), groups=3, slices=64, random=np.random.default_rng(2)) == 1.0).all()
+    assert (slowest_step(FailureModel(), groups=3, slices=64, random=np.random.default_rng(2)) == 1.0).all()
     spread, even = (
         simulate(System(kind="elastic data-parallel", chips=1280), replace(QUICK, step_spread=s)) for s in (0.1, 0.0)
     )
@@ -175,7 +175,7 @@ def test_the_slowest_slice_sets_the_pace() -> None:
 
 def rounds(training: list[float], steps: list[float], **rules: object) -> tuple[float, float]:
     found = draw_rounds(
-        replace(World(), **rules),  # type: ignore[arg-type]
+        replace(FailureModel(), **rules),  # type: ignore[arg-type]
         training=np.array(training),
         steps=np.array(steps),
         random=np.random.default_rng(3),
@@ -225,6 +225,6 @@ def test_a_lane_s_events_are_foreseen() -> None:
 
 def test_an_outcome_tells_the_spread_of_its_seeds() -> None:
     outcome = simulate(System(kind="data-parallel", chips=300_000), replace(QUICK, days=0.5, seeds=(0, 1, 2)))
-    assert isinstance(outcome, Outcome)
+    assert isinstance(outcome, GoodputOutcome)
     assert len(outcome.goodput_by_seed) == 3
     assert outcome.spread == max(outcome.goodput_by_seed) - min(outcome.goodput_by_seed) > 0

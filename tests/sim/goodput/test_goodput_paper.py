@@ -7,9 +7,9 @@ from itertools import pairwise
 
 import pytest
 
-from geo_diloco.sim.goodput.bandwidth import Line, needs
+from geo_diloco.sim.goodput.bandwidth import BandwidthCase, needs
 from geo_diloco.sim.goodput.calibration import fit_scavenging, fit_times
-from geo_diloco.sim.goodput.model import RESHAPE_S, RETURN_S, World
+from geo_diloco.sim.goodput.model import RESHAPE_S, RETURN_S, FailureModel
 from geo_diloco.sim.goodput.paper import (
     bandwidth_pairs,
     differences,
@@ -39,7 +39,7 @@ def test_the_published_table_is_whole_and_falls_from_left_to_right() -> None:
 def test_the_paper_s_table_is_met_and_stable_over_seeds() -> None:
     """A month for each of five seeds. The Decoupled rows are predicted, the other two were fitted."""
     began = time.process_time()
-    cells = goodput_cells(World())
+    cells = goodput_cells(FailureModel())
     assert time.process_time() - began < 6 * 5.0, "five seconds a row"
     assert len(cells) == 30
     assert mean_difference(cells) <= 2.5
@@ -52,7 +52,7 @@ def test_the_paper_s_table_is_met_and_stable_over_seeds() -> None:
 @pytest.mark.slow
 def test_the_constants_that_are_shipped_are_those_that_the_fit_finds() -> None:
     told: list[str] = []
-    fit = fit_times(World(), told.append)
+    fit = fit_times(FailureModel(), told.append)
     assert (fit.first, fit.second) == (RESHAPE_S, RETURN_S)
     assert len(fit.residuals) == 10 and fit.rms < 2.5
     assert len(told) > 10
@@ -77,12 +77,12 @@ def test_extra_compute_helps_by_its_share_where_nobody_waits_for_it() -> None:
 
 def test_bandwidth_by_hand() -> None:
     """5B parameters of 4 bits, once in 24 s; 16 bits of them twice over 7/8 of the ring in 2/3 + 1/9 of a second."""
-    need = needs(Line(params=5e9, step_s=1.0, sites=8, codec="int4", utilisation=0.9))
+    need = needs(BandwidthCase(params=5e9, step_s=1.0, sites=8, codec="int4", utilisation=0.9))
     assert need.decoupled == pytest.approx(20 / 24)
     assert need.syncer == pytest.approx(8 * 20 / 24)
     assert need.data_parallel == pytest.approx(1.75 * 80 / (2 / 3 + 1 / 9))
     assert need.ratio == pytest.approx(need.data_parallel / need.decoupled)
-    slower = needs(Line(params=5e9, step_s=2.0, sites=8, codec="bf16", interval_steps=48, utilisation=0.9))
+    slower = needs(BandwidthCase(params=5e9, step_s=2.0, sites=8, codec="bf16", interval_steps=48, utilisation=0.9))
     assert slower.decoupled == pytest.approx(need.decoupled)
 
 

@@ -13,9 +13,9 @@ from geo_diloco.manifest import MonoMs
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.events import Event, Received
 from geo_diloco.protocol.messages import Commit, Progress
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.goodput.fleet import BLOB_S, CODEC_BITS, SHELL, Fleet, Machine, Timing, by_rates, predict
-from geo_diloco.sim.goodput.replay import PHASES, Relived, relive
+from geo_diloco.sim.goodput.replay import PHASES, ReplayedRounds, relive
 from geo_diloco.sim.goodput.tapes import fleet_from_tape
 from geo_diloco.sim.goodput.timing import (
     AHEAD_BYTES,
@@ -195,7 +195,7 @@ def test_a_scale_keeps_the_length_of_phases() -> None:
 # ---- read off a tape again
 
 
-class Told(Peer):
+class Told(PeerMachine):
     """A core that knows what it was made of."""
 
     def __init__(self, **facts: Any) -> None:
@@ -247,7 +247,11 @@ def test_what_a_syncer_s_core_did_is_known_from_its_tape() -> None:
     assert SHELL.merge[0] <= shell.merge[0] <= shell.merge[1] <= SHELL.merge[1] + 10, "some had to wait for another"
     half = lived.between(lived.commits[0][0], lived.commits[len(lived.commits) // 2][0])
     assert half.commits == lived.commits[: len(half.commits)] and len(half.commits) < len(lived.commits)
-    assert (Relived().participants, Relived().shell(), Relived().rtt_s(boot.peer)) == (None, SHELL, None)
+    assert (ReplayedRounds().participants, ReplayedRounds().shell(), ReplayedRounds().rtt_s(boot.peer)) == (
+        None,
+        SHELL,
+        None,
+    )
 
 
 def test_phases_of_a_round_take_what_machines_and_shell_take() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from geo_diloco.config import FaultPlan
 from geo_diloco.manifest import CodecSpec, DataSpec, EvalSpec, InnerSpec, ModelSpec, OuterSpec, RunManifest, StopSpec
-from geo_diloco.sim.train.fleet import Fleet, Machine
+from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.training.presets import demo_manifest
 
 TOKENS_PER_STEP = 2 * 32
@@ -49,10 +49,10 @@ def lockstep_manifest(*, num_learners: int, num_steps: int, **sync: Any) -> RunM
     return replace(manifest, codec_up=CodecSpec(name="none"), codec_down=CodecSpec(name="none"))
 
 
-def fleet(*step_ms: int, **changes: Any) -> Fleet:
+def fleet(*step_ms: int, **changes: Any) -> TrainingFleet:
     """Learners of these step times on quick links."""
     link: dict[str, Any] = {"up_mbit": 100.0, "down_mbit": 100.0, "delay_ms": 5}
     plan, joins = FaultPlan(faults=changes.pop("faults", ())), changes.pop("joins", ())
     plan = changes.pop("plan", plan)
-    machines = tuple(Machine(step_ms=ms, **(link | changes)) for ms in step_ms)
-    return Fleet(machines=machines, plan=plan, joins=joins)
+    machines = tuple(TrainingMachine(step_ms=ms, **(link | changes)) for ms in step_ms)
+    return TrainingFleet(machines=machines, plan=plan, joins=joins)

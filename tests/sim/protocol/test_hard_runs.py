@@ -12,7 +12,7 @@ import pytest
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.messages import Finished
 from geo_diloco.sim.protocol.disk import SignedEntry
-from geo_diloco.sim.protocol.plans import FOUNDER, Fault, HostPlan, Plan, drawn_plan, learners
+from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, drawn_plan, learners
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.run import Run, simulate
 from geo_diloco.sim.protocol.world import Watch
@@ -100,8 +100,8 @@ def test_a_founder_that_dies_of_the_end_tells_everybody_when_it_is_back(after_ms
 
 def test_who_was_away_at_the_end_hears_of_it() -> None:
     faults = (
-        Fault(kind="cut", at_ms=12_000, for_ms=25_000, host=3),
-        Fault(kind="crash", at_ms=12_000, for_ms=25_000, host=4),
+        PlannedFault(kind="cut", at_ms=12_000, for_ms=25_000, host=3),
+        PlannedFault(kind="crash", at_ms=12_000, for_ms=25_000, host=4),
     )
     run = Run(replace(short_plan(STANDBY, STANDBY, electors=3), faults=faults, faults_until_ms=38_000))
     run.go()
@@ -111,7 +111,7 @@ def test_who_was_away_at_the_end_hears_of_it() -> None:
 @pytest.mark.parametrize("host", [2, 3], ids=["standby", "follower"])
 def test_who_joins_after_the_end_hears_of_it(host: int) -> None:
     """It has lost its disk, and begins with a snapshot of a run that is over."""
-    faults = (Fault(kind="lose disk", at_ms=12_000, for_ms=25_000, host=host),)
+    faults = (PlannedFault(kind="lose disk", at_ms=12_000, for_ms=25_000, host=host),)
     plan = short_plan(STANDBY, STANDBY, HostPlan(), electors=3)
     run = Run(replace(plan, faults=faults, faults_until_ms=38_000))
     run.go()

@@ -13,7 +13,7 @@ from geo_diloco.protocol.effects import Effect, ReadShares, StartTraining
 from geo_diloco.protocol.events import Event, SharesRead, StepDone
 from geo_diloco.protocol.messages import ShareCursor
 from geo_diloco.protocol.shares.table import END
-from geo_diloco.sim.protocol.plans import FOR_GOOD_MS, FOUNDER, Fault, Plan, drawn_plan, learners
+from geo_diloco.sim.protocol.plans import FOR_GOOD_MS, FOUNDER, Plan, PlannedFault, drawn_plan, learners
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch, World
@@ -62,7 +62,7 @@ class Loaders(Watch):
         return 1 - sum(number < self.num_shares for number, _ in self.reads) / (self.num_shares * self.length)
 
 
-def plan_with(*faults: Fault, seed: int = 0) -> Plan:
+def plan_with(*faults: PlannedFault, seed: int = 0) -> Plan:
     """Hosts 0 to 2 can serve, 3 to 7 train."""
     return Plan(
         seed=seed,
@@ -88,15 +88,15 @@ def test_churn_failover_and_a_full_restart(seed: int) -> None:
     leaver, crasher, lost, wiped, late = rng.sample(range(3, 8), 5)
     outage = rng.randrange(140_000, 150_000)
     faults = [
-        Fault(kind="leave", host=leaver, at_ms=rng.randrange(10_000, 60_000), for_ms=20_000),
-        Fault(kind="crash", host=crasher, at_ms=rng.randrange(10_000, 60_000), for_ms=10_000),
-        Fault(kind="cut", host=late, at_ms=rng.randrange(20_000, 40_000), for_ms=20_000),
-        Fault(kind="crash", at_ms=rng.randrange(80_000, 100_000), for_ms=30_000),
-        *(Fault(kind="crash", host=host, at_ms=outage, for_ms=5_000) for host in (0, 1, 2)),
-        *(Fault(kind="crash", host=host, at_ms=outage, for_ms=40_000) for host in (leaver, crasher)),
-        Fault(kind="lose disk", host=wiped, at_ms=outage, for_ms=5_000),
-        Fault(kind="crash", host=late, at_ms=outage, for_ms=120_000),
-        Fault(kind="crash", host=lost, at_ms=outage, for_ms=FOR_GOOD_MS),
+        PlannedFault(kind="leave", host=leaver, at_ms=rng.randrange(10_000, 60_000), for_ms=20_000),
+        PlannedFault(kind="crash", host=crasher, at_ms=rng.randrange(10_000, 60_000), for_ms=10_000),
+        PlannedFault(kind="cut", host=late, at_ms=rng.randrange(20_000, 40_000), for_ms=20_000),
+        PlannedFault(kind="crash", at_ms=rng.randrange(80_000, 100_000), for_ms=30_000),
+        *(PlannedFault(kind="crash", host=host, at_ms=outage, for_ms=5_000) for host in (0, 1, 2)),
+        *(PlannedFault(kind="crash", host=host, at_ms=outage, for_ms=40_000) for host in (leaver, crasher)),
+        PlannedFault(kind="lose disk", host=wiped, at_ms=outage, for_ms=5_000),
+        PlannedFault(kind="crash", host=late, at_ms=outage, for_ms=120_000),
+        PlannedFault(kind="crash", host=lost, at_ms=outage, for_ms=FOR_GOOD_MS),
     ]
     loaders = simulate(plan_with(*faults, seed=seed), seconds=0, num_shares=500)
     while loaders.skipped and loaders.world.clock.now < 1_200_000:
@@ -108,7 +108,9 @@ def test_churn_failover_and_a_full_restart(seed: int) -> None:
 
 @pytest.mark.parametrize("syncers_at_ms", [20_000, 24_000], ids=["syncers first", "learners first"])
 def test_an_orderly_full_restart_repeats_nothing(syncers_at_ms: int) -> None:
-    faults = [Fault(kind="leave", host=h, at_ms=syncers_at_ms if h < 3 else 22_000, for_ms=9_000) for h in range(8)]
+    faults = [
+        PlannedFault(kind="leave", host=h, at_ms=syncers_at_ms if h < 3 else 22_000, for_ms=9_000) for h in range(8)
+    ]
     loaders = simulate(plan_with(*faults), seconds=21, num_shares=50)
     for host in loaders.world.hosts[3:]:  # a real learner waits for its last checkpoint; a simulated one does not
         host.process.learn.training.stop_with_save()
@@ -123,7 +125,9 @@ def test_learners_of_unequal_speed_leave_an_epoch_together() -> None:
 
 
 def test_a_learner_that_returns_late_does_not_repeat_its_reassigned_shares() -> None:
-    loaders = simulate(plan_with(Fault(kind="crash", host=7, at_ms=15_000, for_ms=120_000)), seconds=134, num_shares=16)
+    loaders = simulate(
+        plan_with(PlannedFault(kind="crash", host=7, at_ms=15_000, for_ms=120_000)), seconds=134, num_shares=16
+    )
     assert loaders.skipped == 0
     repeats = loaders.reads.total() - len(loaders.reads)
     loaders.world.clock.run(160_000)

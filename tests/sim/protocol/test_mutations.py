@@ -16,24 +16,24 @@ from geo_diloco.protocol.chain import ledger as ledger_module
 from geo_diloco.protocol.chain.fold import Fold
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.machine import Chain
-from geo_diloco.protocol.chain.retention import Pruning
+from geo_diloco.protocol.chain.retention import RetentionPolicy
 from geo_diloco.protocol.effects import Adopt, Reset, SeekSyncer
 from geo_diloco.protocol.election import validity as validity_module
 from geo_diloco.protocol.learner.accounts import Account
 from geo_diloco.protocol.learner.adoption import Adoptions, ResumePoint
-from geo_diloco.protocol.learner.machine import Learner
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.learner.machine import LearnerMachine
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.protocol.syncer import entries as amending_module
 from geo_diloco.protocol.syncer import lifecycle as serving_module
 from geo_diloco.protocol.syncer import open_rounds as open_rounds_module
 from geo_diloco.protocol.syncer import rounds as rounds_module
-from geo_diloco.protocol.syncer.entries import Amending
-from geo_diloco.protocol.syncer.inbox import Holdings
-from geo_diloco.protocol.syncer.lifecycle import Serving
-from geo_diloco.protocol.syncer.machine import Syncer
+from geo_diloco.protocol.syncer.entries import AmendmentQueue
+from geo_diloco.protocol.syncer.inbox import Inbox
+from geo_diloco.protocol.syncer.lifecycle import SyncerLifecycle
+from geo_diloco.protocol.syncer.machine import SyncerMachine
 from geo_diloco.protocol.syncer.membership import Member
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
-from geo_diloco.protocol.syncer.quorum import Decision, decide
+from geo_diloco.protocol.syncer.quorum import QuorumDecision, decide
 from geo_diloco.sim.protocol.plans import drawn_plan
 from geo_diloco.sim.protocol.run import Violation, simulate
 from geo_diloco.sim.protocol.scenarios import play, scenarios
@@ -44,14 +44,14 @@ Mutation = Callable[[Patch], None]
 
 
 def closes_below_quorum(patch: Patch) -> None:
-    def hasty(facts: Any, sync: Any) -> Decision:
-        return Decision(True, "why wait") if facts.fresh + facts.late >= 1 else decide(facts, sync)
+    def hasty(facts: Any, sync: Any) -> QuorumDecision:
+        return QuorumDecision(True, "why wait") if facts.fresh + facts.late >= 1 else decide(facts, sync)
 
     patch.setattr(open_rounds_module, "decide", hasty)
 
 
 def counts_late_work_towards_the_quorum(patch: Patch) -> None:
-    def lenient(facts: Any, sync: Any) -> Decision:
+    def lenient(facts: Any, sync: Any) -> QuorumDecision:
         quorum_at = facts.now if facts.fresh + facts.late >= sync.quorum else None
         return decide(replace(facts, fresh=facts.fresh + facts.late, late=0, quorum_at=quorum_at), sync)
 
@@ -70,11 +70,11 @@ def merges_what_is_not_here_yet(patch: Patch) -> None:
 
 
 def keeps_late_work_for_ever(patch: Patch) -> None:
-    patch.setattr(Holdings, "keep_late", lambda self, entry: [])
+    patch.setattr(Inbox, "keep_late", lambda self, entry: [])
 
 
 def merges_again_what_a_commit_took(patch: Patch) -> None:
-    honest = Syncer._committed
+    honest = SyncerMachine._committed
 
     def forgetful(self: Any, entry: Any, now: Any) -> Any:
         taken = self._rounds.get(entry.fragment).closing.taken
@@ -85,11 +85,11 @@ def merges_again_what_a_commit_took(patch: Patch) -> None:
             self._holdings._by_blob.setdefault(item.contribution.blob, []).append(item)
         return effects
 
-    patch.setattr(Syncer, "_committed", forgetful)
+    patch.setattr(SyncerMachine, "_committed", forgetful)
 
 
 def carries_what_an_earlier_process_handed_in(patch: Patch) -> None:
-    honest = Learner.reached
+    honest = LearnerMachine.reached
 
     def careless(self: Any, step: Any) -> Any:
         return [
@@ -97,16 +97,16 @@ def carries_what_an_earlier_process_handed_in(patch: Patch) -> None:
             for each in honest(self, step)
         ]
 
-    patch.setattr(Learner, "reached", careless)
+    patch.setattr(LearnerMachine, "reached", careless)
 
 
 def carries_what_was_merged(patch: Patch) -> None:
-    honest = Learner.reached
+    honest = LearnerMachine.reached
 
     def careless(self: Any, step: Any) -> Any:
         return [replace(each, participant=None) if isinstance(each, Adopt) else each for each in honest(self, step)]
 
-    patch.setattr(Learner, "reached", careless)
+    patch.setattr(LearnerMachine, "reached", careless)
 
 
 def loses_refused_tokens(patch: Patch) -> None:
@@ -158,7 +158,7 @@ def applies_updates_as_they_come(patch: Patch) -> None:
 
 
 def keeps_an_upload_slot_for_a_dead_upload(patch: Patch) -> None:
-    honest = Learner.adopted
+    honest = LearnerMachine.adopted
 
     def adopted(self: Any, event: Any) -> Any:
         under_way = self._uploads.under_way
@@ -166,18 +166,18 @@ def keeps_an_upload_slot_for_a_dead_upload(patch: Patch) -> None:
         self._uploads.under_way = under_way
         return effects
 
-    patch.setattr(Learner, "adopted", adopted)
+    patch.setattr(LearnerMachine, "adopted", adopted)
 
 
 def never_samples_again_after_a_refusal(patch: Patch) -> None:
-    honest = Learner.decision
+    honest = LearnerMachine.decision
 
     def decision(self: Any, message: Any) -> Any:
         effects = honest(self, message)
         self._again_at = {fragment: 10**9 for fragment in self._again_at}
         return effects
 
-    patch.setattr(Learner, "decision", decision)
+    patch.setattr(LearnerMachine, "decision", decision)
 
 
 def does_not_ask_those_who_come_back(patch: Patch) -> None:
@@ -187,7 +187,7 @@ def does_not_ask_those_who_come_back(patch: Patch) -> None:
 def waits_for_all_who_were_ever_here(patch: Patch) -> None:
     patch.setattr(Member, "live", lambda self, now: self.trains)
     patch.setattr(
-        open_rounds_module, "decide", lambda facts, sync: Decision(facts.missing == 0 and facts.fresh > 0, "all")
+        open_rounds_module, "decide", lambda facts, sync: QuorumDecision(facts.missing == 0 and facts.fresh > 0, "all")
     )
 
 
@@ -237,7 +237,7 @@ def forgets_what_earlier_terms_merged(patch: Patch) -> None:
 
 
 def counts_a_seal_that_came_too_late(patch: Patch) -> None:
-    honest = Serving.sealed
+    honest = SyncerLifecycle.sealed
 
     def sealed(self: Any, event: Any, now: Any) -> Any:
         entry = self.being_sealed
@@ -245,16 +245,16 @@ def counts_a_seal_that_came_too_late(patch: Patch) -> None:
             self._chain.ledger.apply(entry, event.digest)
         return honest(self, event, now)
 
-    patch.setattr(Serving, "sealed", sealed)
+    patch.setattr(SyncerLifecycle, "sealed", sealed)
 
 
 def looks_for_no_other_syncer(patch: Patch) -> None:
-    honest = Peer.handle
+    honest = PeerMachine.handle
 
     def handle(self: Any, event: Any, now: Any) -> Any:
         return [each for each in honest(self, event, now) if not isinstance(each, SeekSyncer)]
 
-    patch.setattr(Peer, "handle", handle)
+    patch.setattr(PeerMachine, "handle", handle)
 
 
 def forgets_amendments_in_the_next_term(patch: Patch) -> None:
@@ -278,15 +278,17 @@ def counts_no_amendments(patch: Patch) -> None:
 
 
 def goes_on_by_the_rules_before_the_amendment(patch: Patch) -> None:
-    patch.setattr(Amending, "sealed", lambda self, entry: self.rules)
+    patch.setattr(AmendmentQueue, "sealed", lambda self, entry: self.rules)
 
 
 def prunes_what_no_snapshot_contains(patch: Patch) -> None:
-    patch.setattr(Pruning, "_may_go", lambda self, updates: bool(updates))
+    patch.setattr(RetentionPolicy, "_may_go", lambda self, updates: bool(updates))
 
 
 def prunes_what_those_a_little_behind_want(patch: Patch) -> None:
-    patch.setattr(Pruning, "_may_go", lambda self, updates: bool(updates) and (self.floor or -1) >= updates[0].seq)
+    patch.setattr(
+        RetentionPolicy, "_may_go", lambda self, updates: bool(updates) and (self.floor or -1) >= updates[0].seq
+    )
 
 
 def keeps_what_a_reform_left_behind(patch: Patch) -> None:

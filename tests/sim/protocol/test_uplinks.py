@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from geo_diloco.sim.clock import Clockwork
-from geo_diloco.sim.protocol.uplinks import SharedLine
+from geo_diloco.sim.clock import EventQueue
+from geo_diloco.sim.protocol.uplinks import SharedUplink
 
 
 def carried(*begins: tuple[int, int], ahead_ms: int) -> list[tuple[int, str]]:
     """`begins`: when an upload is begun, and how long the line needs for it alone. What was told, and when."""
-    clock = Clockwork(0)
-    line = SharedLine(clock, ahead_ms)
+    clock = EventQueue(0)
+    line = SharedUplink(clock, ahead_ms)
     told: list[tuple[int, str]] = []
 
     def begin(number: int, ms: int) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.sim.train.arms import Arm, arms_from, base_manifest
-from geo_diloco.sim.train.fleet import Fleet, Machine
+from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 
 STEP_OF_FOUR = 4 * 1024
 
@@ -71,9 +71,9 @@ def test_an_arm_may_have_thinner_links_and_the_same_manifest(kind: str) -> None:
     thin = arm(f"{kind}:links=0.01")
     assert (thin.links, thin.manifest) == (0.01, arm(kind).manifest)
     assert arm(kind).links == 1.0
-    machine = Machine(step_ms=100, up_mbit=10.0, down_mbit=50.0, delay_ms=20)
-    assert Fleet(machines=(machine,)).with_links(thin.links).machines == (
-        Machine(step_ms=100, up_mbit=0.1, down_mbit=0.5, delay_ms=20),
+    machine = TrainingMachine(step_ms=100, up_mbit=10.0, down_mbit=50.0, delay_ms=20)
+    assert TrainingFleet(machines=(machine,)).with_links(thin.links).machines == (
+        TrainingMachine(step_ms=100, up_mbit=0.1, down_mbit=0.5, delay_ms=20),
     )
 
 

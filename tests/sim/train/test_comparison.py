@@ -10,7 +10,7 @@ from geo_diloco.config import Fault
 from geo_diloco.errors import ConfigError
 from geo_diloco.sim.train.arms import Arm, ArmKind
 from geo_diloco.sim.train.comparison import run_arm
-from geo_diloco.sim.train.fleet import Fleet, Machine
+from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.sim.train.results import mean_loss
 from geo_diloco.training.models.builder import build_model
 from tests.sim.protocol.runs import TOKENS_PER_STEP, fleet, small_manifest
@@ -26,8 +26,8 @@ def arm(kind: ArmKind) -> Arm:
 
 @pytest.mark.parametrize(("kind", "num_exchanges"), [("diloco", 3), ("data-parallel", STEPS)])
 def test_a_baseline_waits_for_the_slowest_machine_and_link_at_every_exchange(kind: ArmKind, num_exchanges: int) -> None:
-    slow = Machine(step_ms=300, up_mbit=0.5, down_mbit=2.0, delay_ms=40)
-    two = Fleet(machines=(Machine(step_ms=100, up_mbit=10.0, down_mbit=10.0, delay_ms=5), slow))
+    slow = TrainingMachine(step_ms=300, up_mbit=0.5, down_mbit=2.0, delay_ms=40)
+    two = TrainingFleet(machines=(TrainingMachine(step_ms=100, up_mbit=10.0, down_mbit=10.0, delay_ms=5), slow))
     model_bytes = 4 * sum(each.numel() for each in build_model(arm(kind).manifest.model).parameters())
     exchange_ms = round(8 * model_bytes / 500) + round(8 * model_bytes / 2000) + 2 * 40
     result = run_arm(arm(kind), two, 1)

@@ -11,8 +11,8 @@ import pytest
 from geo_diloco.config import Fault, FaultPlan
 from geo_diloco.errors import ConfigError
 from geo_diloco.sim.train.arms import Arm, arms_from, base_manifest
-from geo_diloco.sim.train.fleet import Fleet
-from geo_diloco.sim.train.result_store import FILE_NAME, Kept, key_of
+from geo_diloco.sim.train.fleet import TrainingFleet
+from geo_diloco.sim.train.result_store import FILE_NAME, ResultStore, key_of
 from geo_diloco.sim.train.results import ArmResult
 from tests.sim.protocol.runs import fleet
 
@@ -34,9 +34,9 @@ def result(text: str = "decoupled", seed: int = 0, accuracy: float | None = None
     )  # fmt: skip
 
 
-def opened(folder: Path) -> tuple[Kept, list[str]]:
+def opened(folder: Path) -> tuple[ResultStore, list[str]]:
     warned: list[str] = []
-    return Kept(folder, warned.append, version="1"), warned
+    return ResultStore(folder, warned.append, version="1"), warned
 
 
 def test_a_result_comes_back_as_it_was_under_the_name_it_is_asked_by(tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ def test_a_key_is_of_what_is_asked_for_and_not_of_how_it_is_typed() -> None:
     key = key_of(arm("decoupled"), two, 0, version="1")
     assert key == key_of(arm("decoupled:K=1"), fleet(100, 100, plan=PLAN), 0, version="1")
     assert key != key_of(arm("decoupled"), two, 0, version="2")
-    others: list[tuple[Arm, Fleet, int]] = [
+    others: list[tuple[Arm, TrainingFleet, int]] = [
         (arm("decoupled"), two, 1),
         (arm("decoupled:K=2"), two, 0),
         (arm("diloco"), two, 0),

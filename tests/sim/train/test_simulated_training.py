@@ -20,7 +20,7 @@ from geo_diloco.manifest import CodecSpec, OuterSpec, RunManifest
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable
 from geo_diloco.protocol.events import FragmentReplaced
 from geo_diloco.protocol.messages import Commit
-from geo_diloco.sim.train.fleet import Fleet
+from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.sim.train.run import RunOutcome, Simulation
 from geo_diloco.tape.figures import chain_figures
 from geo_diloco.training.baselines import synchronous_diloco
@@ -64,7 +64,9 @@ def test_a_limit_on_momentum_keeps_a_run_with_much_of_it_and_a_short_interval_fr
 def test_a_learner_may_have_batches_of_its_own() -> None:
     machines = fleet(*SPEEDS_MS[:2]).machines
     small = replace(machines[1], batch_size=1)
-    simulation = Simulation(small_manifest(tokens=64 * TOKENS_PER_STEP), Fleet(machines=(machines[0], small)), seed=3)
+    simulation = Simulation(
+        small_manifest(tokens=64 * TOKENS_PER_STEP), TrainingFleet(machines=(machines[0], small)), seed=3
+    )
     outcome = simulation.go()
     assert outcome.tokens.balances
     steps = [member.num_steps for member in simulation.members]

@@ -10,7 +10,7 @@ import pytest
 from geo_diloco.config import Fault, FaultPlan
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunManifest, StopSpec
-from geo_diloco.sim.train.fleet import Fleet
+from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.sim.train.timetable import Timetable, Turn
 from tests.sim.protocol.runs import TOKENS_PER_STEP, fleet, small_manifest
 
@@ -26,7 +26,7 @@ def seconds(number: float) -> RunManifest:
     return replace(tokens(1), stop=StopSpec(minutes=number / 60))
 
 
-def in_step(manifest: RunManifest, machines: Fleet, *, elastic: bool) -> list[Turn]:
+def in_step(manifest: RunManifest, machines: TrainingFleet, *, elastic: bool) -> list[Turn]:
     return list(Timetable(manifest, machines, num_elements=0).in_step(elastic=elastic))
 
 

@@ -11,11 +11,11 @@ from geo_diloco.manifest import FragmentId, MonoMs, PeerId, SyncSpec
 from geo_diloco.protocol.chain import plausibility
 from geo_diloco.protocol.chain.plausibility import Pace, lower_median
 from geo_diloco.protocol.schedule import LIVE_MS, LIVE_STEPS, MICRO
-from geo_diloco.protocol.syncer.inbox import Held
-from geo_diloco.protocol.syncer.machine import Syncer
+from geo_diloco.protocol.syncer.inbox import InboxItem
+from geo_diloco.protocol.syncer.machine import SyncerMachine
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
-from geo_diloco.protocol.syncer.quorum import Decision, RoundFacts, decide
+from geo_diloco.protocol.syncer.quorum import QuorumDecision, RoundFacts, decide
 from geo_diloco.protocol.syncer.rounds import Round
 from geo_diloco.protocol.syncer.tally import INTERVALS, Estimates, Tally, standing_of
 
@@ -51,12 +51,12 @@ def tokens_per_second(live: list[Member], tokens_per_step: int) -> int:
 class Naive:
     """Beside one syncer: to be asked after every event."""
 
-    syncer: Syncer
+    syncer: SyncerMachine
     quorum_at: dict[int, MonoMs | None] = field(default_factory=dict)
     """By number of round."""
     awaited: dict[PeerId, int] = field(default_factory=dict)
     """Since which reading of the inner clock, without a delivery."""
-    delivered: list[Held] = field(default_factory=list)
+    delivered: list[InboxItem] = field(default_factory=list)
     """All that was valid after some event, in this term."""
 
     @property
@@ -88,7 +88,7 @@ class Naive:
                 if _could_deliver(member, round_, self._held()[round_.fragment]):
                     self.awaited.setdefault(member.peer, self._rounds._clock.micro_steps)
 
-    def _held(self) -> dict[FragmentId, dict[PeerId, Held]]:
+    def _held(self) -> dict[FragmentId, dict[PeerId, InboxItem]]:
         fragments = [FragmentId(p) for p in range(len(self.syncer.ledger.heads))]
         return {fragment: self.syncer._holdings.of_fragment(fragment) for fragment in fragments}
 
@@ -154,7 +154,7 @@ class Naive:
         """For contributions, or for time to pass; not for its merge."""
         return round_.closing is None and (round_.retry_at is None or now >= round_.retry_at)
 
-    def decision(self, round_: Round, now: MonoMs) -> Decision:
+    def decision(self, round_: Round, now: MonoMs) -> QuorumDecision:
         return decide(self.facts(round_, now), self._sync)
 
     def deadline(self, now: MonoMs) -> int | None:
@@ -174,13 +174,18 @@ class Naive:
         return min((wait for wait in waits if wait is not None and wait > now), default=None)
 
 
-def _could_deliver(member: Member, round_: Round, held: dict[PeerId, Held]) -> bool:
+def _could_deliver(member: Member, round_: Round, held: dict[PeerId, InboxItem]) -> bool:
     item = held.get(member.peer)
     return item is None or (not item.ready and item.contribution.id.base == round_.base)
 
 
 def _expected(
-    member: Member, round_: Round, held: dict[PeerId, Held], due_again_at: MonoMs | None, sync: SyncSpec, quorum_ms: int
+    member: Member,
+    round_: Round,
+    held: dict[PeerId, InboxItem],
+    due_again_at: MonoMs | None,
+    sync: SyncSpec,
+    quorum_ms: int,
 ) -> bool:
     if member.peer in round_.sampled and member.takes_ms is not None:
         habit_ms: int | None = round_.sampled[member.peer] + member.takes_ms

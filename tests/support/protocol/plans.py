@@ -10,7 +10,7 @@ import random
 from dataclasses import replace
 
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
-from geo_diloco.sim.protocol.plans import FOR_GOOD_MS, FOUNDER, Fault, FaultKind, HostPlan, Odds, Plan, learners
+from geo_diloco.sim.protocol.plans import FOR_GOOD_MS, FOUNDER, FaultKind, HostPlan, Odds, Plan, PlannedFault, learners
 
 FOUNDER_ALONE = ElectionSpec(electors=1, lease_seconds=3.0)
 KINDS: tuple[FaultKind, ...] = ("crash", "crash", "freeze", "cut", "leave")
@@ -60,10 +60,10 @@ def stormy_plan(seed: int, **changes: object) -> Plan:
             at_ms = chance.randrange(1_000, 22_000)
             longest_ms = 20_000 if kind == "freeze" and chance.random() < 0.3 else 7_000
             for_ms = chance.randrange(longest_ms // 70, longest_ms)
-            faults.append(Fault(kind=kind, at_ms=at_ms, for_ms=for_ms, host=learner))
+            faults.append(PlannedFault(kind=kind, at_ms=at_ms, for_ms=for_ms, host=learner))
     for _ in range(chance.choice((0, 0, 1, 2))):
         at_ms, for_ms = chance.randrange(1_000, 25_000), chance.randrange(5_000)
-        faults.append(Fault(kind="crash", at_ms=at_ms, for_ms=for_ms, host=0))
+        faults.append(PlannedFault(kind="crash", at_ms=at_ms, for_ms=for_ms, host=0))
     odds = Odds(
         update_lost=chance.choice((0.0, 0.05)),
         apply_failed=chance.choice((0.0, 0.02)),
@@ -97,7 +97,7 @@ def loss_plan(seed: int = 0) -> Plan:
         sync=sync,
         stop=StopSpec(minutes=1.0),
         election=FOUNDER_ALONE,
-        faults=(Fault(kind="crash", at_ms=5_000, for_ms=FOR_GOOD_MS, host=2),),
+        faults=(PlannedFault(kind="crash", at_ms=5_000, for_ms=FOR_GOOD_MS, host=2),),
         faults_until_ms=5_001,
     )
 
@@ -131,8 +131,8 @@ def fickle_plan(seed: int) -> Plan:
     faults = []
     for at_ms in range(15_000, 100_000, 14_000):
         cut_at = at_ms + chance.randrange(1_500)
-        faults.append(Fault(kind="cut", at_ms=cut_at, for_ms=7_000))
-        faults.append(Fault(kind="hand over", at_ms=cut_at + chance.randrange(7_500, 9_500), for_ms=0))
+        faults.append(PlannedFault(kind="cut", at_ms=cut_at, for_ms=7_000))
+        faults.append(PlannedFault(kind="hand over", at_ms=cut_at + chance.randrange(7_500, 9_500), for_ms=0))
     standby = HostPlan(serves=True, elects=True)
     return Plan(
         seed=seed,

@@ -53,7 +53,7 @@ from geo_diloco.protocol.events import (
     UploadDone,
     VotePersisted,
 )
-from geo_diloco.protocol.identity import HelloFacts, Seat
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import (
     Allotment,
     BlobRef,
@@ -66,7 +66,7 @@ from geo_diloco.protocol.messages import (
     RoundOpen,
     Welcome,
 )
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, fake_digest
 from tests.support.protocol.chains import ANN, FOUNDER, FOUNDER_BOOT, FOUNDER_SEAT, SYNC, ChainBuilder, participant
 
@@ -106,7 +106,7 @@ def hello(**changes: object) -> Hello:
 class Single:
     """A core and a shell that has a vote on disk at once, and carries out at once whatever `answer` knows."""
 
-    core: Peer
+    core: PeerMachine
     now = 0
     slow: frozenset[type] = frozenset()
     """Effects of these kinds are not answered."""
@@ -189,14 +189,14 @@ class Syncing(Single):
             tokens_per_step=tokens_per_step,
             founder=FOUNDER,
         )
-        seat = Seat(
+        seat = LocalPeer(
             may_serve=True,
             may_elect=True,
             record=record,
             fresh_enrolment=FOUNDER_SEAT.enrolment,
             machine=FOUNDER_SEAT.host,
         )
-        self.core = Peer(
+        self.core = PeerMachine(
             peer=FOUNDER,
             boot=BOOT if record else FOUNDER_BOOT,
             role="follower",
@@ -285,7 +285,7 @@ class Learning(Single):
 
     def __init__(self, snapshot: SnapshotLoaded, sync: SyncSpec = SYNC, peer: PeerId = ANN) -> None:
         rules = RunRules(sync=sync, num_shares=4, founder=FOUNDER)
-        self.core = Peer(peer=peer, boot=BOOT, role="learner", rules=rules, run=RUN, layout_digest=LAYOUT)
+        self.core = PeerMachine(peer=peer, boot=BOOT, role="learner", rules=rules, run=RUN, layout_digest=LAYOUT)
         self.step = self.tokens = 0
         self.load(snapshot, [])
 

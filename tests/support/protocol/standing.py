@@ -16,8 +16,8 @@ from geo_diloco.protocol.ballots import (
 )
 from geo_diloco.protocol.effects import ApplyUpdate, Effect, Evaluate, KeepEntry, Merge, Seal
 from geo_diloco.protocol.events import Applied, EntryStored, Evaluated, Event, Sealed
-from geo_diloco.protocol.identity import HelloFacts, Seat
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, fake_digest
 from tests.support.protocol.chains import BEN, CYD, FOUNDER, FOUNDER_SEAT, SYNC, ChainBuilder, seat
 from tests.support.protocol.single import BOOT, Single, merged, said
@@ -56,7 +56,7 @@ class Standing(Single):
             held=rank,
             enrolment=BEN_SEAT.enrolment,
         )
-        self.core = Peer(
+        self.core = PeerMachine(
             peer=BEN,
             boot=BOOT,
             role="follower",
@@ -64,7 +64,7 @@ class Standing(Single):
             run=RUN,
             layout_digest=LAYOUT,
             hello=HelloFacts(address=BEN_SEAT.address),
-            seat=Seat(may_serve=True, may_elect=True, record=record, machine=BEN_SEAT.host),
+            seat=LocalPeer(may_serve=True, may_elect=True, record=record, machine=BEN_SEAT.host),
         )
         self.load(chain.fork(durable_seq).snapshot(whole_chain=True), chain.events)
 

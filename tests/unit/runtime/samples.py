@@ -41,7 +41,7 @@ from geo_diloco.runtime.net.client import Session, make_session
 from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk, Lanes
+from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, Signed, seal_entry
 
@@ -265,7 +265,7 @@ class Served:
     identity: Identity
     store: BlobStore
     url: str
-    bulk: Bulk
+    bulk: TransferContext
 
     @property
     def session(self) -> Session:
@@ -274,7 +274,7 @@ class Served:
 
 @asynccontextmanager
 async def served(
-    store: BlobStore, port: RememberingPort | None = None, *, lanes: Lanes | None = None
+    store: BlobStore, port: RememberingPort | None = None, *, lanes: BandwidthLimits | None = None
 ) -> AsyncIterator[Served]:
     port = port or RememberingPort()
     identity = Identity.generate()
@@ -282,6 +282,6 @@ async def served(
     number = await server.start("127.0.0.1", 0)
     try:
         async with make_session() as session:
-            yield Served(port, server, identity, store, f"http://127.0.0.1:{number}", Bulk(session))
+            yield Served(port, server, identity, store, f"http://127.0.0.1:{number}", TransferContext(session))
     finally:
         await server.stop()

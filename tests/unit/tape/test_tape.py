@@ -39,9 +39,9 @@ from geo_diloco.protocol.events import (
     UndecidedAccount,
 )
 from geo_diloco.protocol.events import FragmentAccount as Account
-from geo_diloco.protocol.identity import HelloFacts, Seat
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, Contribution, ContributionId, Durable, FragmentHead, Progress
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.tape import record as record_module
 
 A, B = PeerId("a" * 64), PeerId("b" * 64)
@@ -65,7 +65,7 @@ def boot(boot_id: str = "0" * 16) -> tape.Boot:
         run=RunId("1" * 40),
         layout_digest=DIGEST,
         hello=HelloFacts(host="machine", software="geo_diloco"),
-        seat=Seat(may_elect=True, record=VOTED, fresh_enrolment="ab"),
+        seat=LocalPeer(may_elect=True, record=VOTED, fresh_enrolment="ab"),
         rules=RunRules(sync=SyncSpec(num_fragments=1), founder=B),
     )
 
@@ -200,13 +200,13 @@ def test_only_a_last_line_without_an_end_counts_as_torn(tmp_path: Path) -> None:
 def test_an_event_that_no_core_can_take_is_named_by_its_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "tape.jsonl"
     record(path, events())
-    handle = Peer.handle
+    handle = PeerMachine.handle
 
-    def refuses(self: Peer, event: Event, now: MonoMs) -> list[Effect]:
+    def refuses(self: PeerMachine, event: Event, now: MonoMs) -> list[Effect]:
         assert not isinstance(event, Tick), "never at this time"
         return handle(self, event, now)
 
-    monkeypatch.setattr(Peer, "handle", refuses)
+    monkeypatch.setattr(PeerMachine, "handle", refuses)
     with pytest.raises(TapeError, match=r"tape\.jsonl:\d+: Tick: no core was given this: AssertionError never at this"):
         tape.replay(path)
 

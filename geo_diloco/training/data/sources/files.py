@@ -86,7 +86,7 @@ class DataFile(BaseModel):
         return self.model_copy(update=changes)
 
 
-class Record(NamedTuple):
+class CorpusRecord(NamedTuple):
     """Text or token ids, and whether a document ends after them."""
 
     content: str | NDArray[Any]

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from geo_diloco.training.data.sources.files import DataFile, Record
+from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
 from geo_diloco.training.data.sources.formats import Scan, handler
 from geo_diloco.training.data.sources.location import Location
 from geo_diloco.training.data.sources.streams import Opener
@@ -19,7 +19,7 @@ class _Pass:
     file: DataFile
     scan: Scan
     reached: int
-    ahead: tuple[int, Callable[[], Record]] | None
+    ahead: tuple[int, Callable[[], CorpusRecord]] | None
 
     def leads_to(self, file: DataFile, start: int) -> bool:
         if file != self.file or start < self.reached:
@@ -35,7 +35,7 @@ class Reader:
         self._pass: _Pass | None = None
         self._turn = 0
 
-    def read(self, file: DataFile, start: int, stop: int) -> Iterator[Record]:
+    def read(self, file: DataFile, start: int, stop: int) -> Iterator[CorpusRecord]:
         """The records whose position is in [start, stop); `stop >= file.extent` reads to the end. Raises DataError."""
         if start >= min(stop, file.extent):
             return

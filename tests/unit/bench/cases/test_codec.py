@@ -12,7 +12,7 @@ from torch import nn
 from typer.testing import CliRunner
 
 from geo_diloco.bench.cases import codec as bench_codec
-from geo_diloco.bench.cases.codec import HIVEMINDS, Seen, with_shares
+from geo_diloco.bench.cases.codec import HIVEMINDS, CodecMeasurement, with_shares
 from geo_diloco.bench.cases.deltas import TrainedDeltas
 from geo_diloco.bench.cases.hivemind_codecs import FLOAT16, QUANTILE_8BIT, UNIFORM_8BIT, HivemindCodec
 from geo_diloco.bench.harness.connection import wire
@@ -37,7 +37,7 @@ def test_what_is_sent_comes_out_whole_and_no_sooner_than_the_link_allows() -> No
 
 
 def test_the_time_to_a_peer_is_that_of_whole_rounds() -> None:
-    seen = Seen(encode=[1.0, 5.0, 1.0], send=[5.0, 1.0, 1.0], decode=[1.0, 1.0, 5.0])
+    seen = CodecMeasurement(encode=[1.0, 5.0, 1.0], send=[5.0, 1.0, 1.0], decode=[1.0, 1.0, 5.0])
     assert seen.to_peer_s == 7.0, "not the sum of three medians, which no round was"
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from geo_diloco.bench.cases.transfer import Link, measure_peer, measure_relayed
+from geo_diloco.bench.cases.transfer import TransferCase, measure_peer, measure_relayed
 from geo_diloco.bench.harness.relay import PACKET_BYTES, Line, Relay
 from geo_diloco.cli import bench
 from geo_diloco.cli.app import app
@@ -26,13 +26,13 @@ RATE = 2_000_000.0
 
 
 def test_a_link_is_read_and_a_mistake_is_one_line() -> None:
-    assert Link.parse("10mbit,200ms") == Link(bytes_per_s=1_250_000, round_trip_s=0.2)
-    assert Link.parse("10mbit,200ms", cap="9mbit").cap == 1_125_000
+    assert TransferCase.parse("10mbit,200ms") == TransferCase(bytes_per_s=1_250_000, round_trip_s=0.2)
+    assert TransferCase.parse("10mbit,200ms", cap="9mbit").cap == 1_125_000
     with pytest.raises(ConfigError, match="--cap: 'quick' is not a rate"):
-        Link.parse("10mbit,200ms", cap="quick")
+        TransferCase.parse("10mbit,200ms", cap="quick")
     for text in ("10mbit", "10mbit,200", "fast,200ms", "10mbit,-1ms", "10mbit,1e9ms", "10mbit,xms", "", ",100ms"):
         with pytest.raises(ConfigError, match=r"--relay .*; write RATE,RTT, such as 100mbit,100ms") as caught:
-            Link.parse(text)
+            TransferCase.parse(text)
         assert "\n" not in str(caught.value)
 
 
@@ -132,7 +132,7 @@ def test_a_cut_resets_what_is_open_and_lets_new_connections_through() -> None:
 
 def test_the_benchmark_fills_no_more_than_the_link_and_counts_what_came_twice() -> None:
     said: list[str] = []
-    link = Link(bytes_per_s=4_000_000, round_trip_s=0.02)
+    link = TransferCase(bytes_per_s=4_000_000, round_trip_s=0.02)
     result = measure_relayed(link, size=3_000_000, cuts=2, congestion=["system"], say=said.append)
     assert result["link_mbit_per_s"] == 32.0 and len(said) == 2
     assert [row["direction"] for row in result["rows"]] == ["up", "down"]
@@ -145,7 +145,7 @@ def test_the_benchmark_fills_no_more_than_the_link_and_counts_what_came_twice() 
 
 
 def test_bulk_that_is_held_below_the_link_leaves_its_queue_empty() -> None:
-    link = Link(bytes_per_s=4_000_000, round_trip_s=0.02, cap=2_000_000)
+    link = TransferCase(bytes_per_s=4_000_000, round_trip_s=0.02, cap=2_000_000)
     result = measure_relayed(link, size=2_000_000, cuts=0, congestion=["system"], say=lambda line: None)
     assert result["cap_mbit_per_s"] == 16.0
     for row in result["rows"]:

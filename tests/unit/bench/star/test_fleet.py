@@ -19,15 +19,15 @@ from geo_diloco.bench.star.fleet import (
     lived_on,
     rig_plan_from_fleet,
 )
-from geo_diloco.bench.star.learner import Pace
+from geo_diloco.bench.star.learner import StepPacer
 from geo_diloco.bench.star.plan import Site
-from geo_diloco.bench.star.rig import Rig
+from geo_diloco.bench.star.rig import StarRig
 from geo_diloco.cli.app import app
 from geo_diloco.cli.simulate.goodput_fleet import fleet_from_file
 from geo_diloco.config import load_fleet
 from geo_diloco.errors import ConfigError, GeoDilocoError
 from geo_diloco.sim.goodput.fleet import Fleet, Timing
-from geo_diloco.sim.goodput.replay import Phase, Relived
+from geo_diloco.sim.goodput.replay import Phase, ReplayedRounds
 
 FLEET = """
 [model]
@@ -111,7 +111,7 @@ def test_what_is_wrong_with_the_file_is_told_before_anything_starts(tmp_path: Pa
 
 def test_a_tape_without_a_merge_tells_no_phases(tmp_path: Path) -> None:
     (tmp_path / "tape.jsonl").write_text("")
-    assert lived_on(tmp_path / "tape.jsonl") == Relived()
+    assert lived_on(tmp_path / "tape.jsonl") == ReplayedRounds()
     assert held_out(tmp_path / "tape.jsonl") == {}
 
 
@@ -158,14 +158,14 @@ def test_a_link_is_thin_as_soon_as_its_learner_is_at_work(
     monkeypatch.setattr("geo_diloco.bench.star.rig._LOOK_S", 0.0)
     joining: Any = Joining(tmp_path)
     plan = rig_plan_from_fleet(WHERE, fleet, warm_up_s=0.0, seconds=1.0)
-    Rig(plan, tmp_path, joining, joining).begin()
+    StarRig(plan, tmp_path, joining, joining).begin()
     assert joining.thinned == ["learner-1", "learner-2", "learner-3"]
     monkeypatch.setattr("geo_diloco.bench.star.rig.BEGIN_S", -1.0)
     for number in (2, 3):
         (tmp_path / f"learner-{number}.moments").unlink()
     joining.thin = lambda name, site: None
     with pytest.raises(GeoDilocoError, match="learner-2 did not get to work"):
-        Rig(plan, tmp_path, joining, joining).begin()
+        StarRig(plan, tmp_path, joining, joining).begin()
 
 
 def test_both_figures_are_put_beside_what_was_predicted(fleet: Fleet) -> None:
@@ -199,13 +199,13 @@ def test_phases_are_told_where_both_were_seen() -> None:
 
 
 def test_a_step_lasts_its_time_give_or_take_the_spread() -> None:
-    pace = Pace(ms=400, spread=0.05)
+    pace = StepPacer(ms=400, spread=0.05)
     assert pace.ms_min == 380
     waits = [pace.left_s(0.1) for _ in range(200)]
     assert 0.28 <= min(waits) < max(waits) <= 0.32
     assert sum(waits) / 200 == pytest.approx(0.3, abs=0.005)
     assert pace.left_s(1.0) == 0.0
-    assert Pace(ms=400).ms_min == 400
+    assert StepPacer(ms=400).ms_min == 400
 
 
 def test_who_merges_at_every_step_has_nothing_to_overlap(tmp_path: Path) -> None:

@@ -18,10 +18,10 @@ from typer.testing import CliRunner
 from geo_diloco.bench.star.figures import (
     LearnerSeen,
     Moment,
+    ObservedRound,
     Reading,
-    Round,
     Sample,
-    Seen,
+    StarObservations,
     admissions,
     limited_by,
     merge_gaps,
@@ -70,9 +70,9 @@ BOOT = Boot(
 )
 
 
-def round_at(at_ms: int, fragment: int, fresh: tuple[PeerId, ...], late: tuple[PeerId, ...] = ()) -> Round:
+def round_at(at_ms: int, fragment: int, fresh: tuple[PeerId, ...], late: tuple[PeerId, ...] = ()) -> ObservedRound:
     left_out = {peer: "uploading" for peer in {ANN, BEN} - {*fresh, *late}}
-    return Round(
+    return ObservedRound(
         at_ms=at_ms,
         fragment=fragment,
         open_ms=400,
@@ -96,7 +96,7 @@ def reading(at_ms: int, up: int, down: int, cpu_s: float) -> Reading:
     return Reading(at_ms=at_ms, passed=passed, cpu_s=cpu, late_s=cpu_s / 100, machine_busy_s=6 * cpu_s)
 
 
-def seen() -> Seen:
+def seen() -> StarObservations:
     """Ten seconds of two learners and two fragments: a merge of one of them each second, ann in all, ben in half."""
     rounds = [round_at(1_000 * n + 500, n % 2, (ANN, BEN) if n % 4 < 2 else (ANN,)) for n in range(20)]
     moments = [Moment(at_ms, at_ms // 100, at_ms / 100_000, at_ms / 200_000) for at_ms in range(0, 21_000, 500)]
@@ -104,7 +104,7 @@ def seen() -> Seen:
         Sample(at_ms=each.at_ms - 300, fragment=each.fragment, digest=each.contributions[0][0]) for each in rounds
     ]
     ann = LearnerSeen(name="ann", peer=ANN, bytes_per_s=1_000.0, moments=moments, samples=samples, codec="int4:64")
-    return Seen(
+    return StarObservations(
         learners=[ann, replace(ann, name="ben", peer=BEN, samples=[], turn=2)],
         rounds=rounds,
         num_elements=(1_000, 1_000),

@@ -16,7 +16,7 @@ from geo_diloco.bench.harness.processes import ChildFailed, Children
 from geo_diloco.cli.demo.command import DemoOptions, Interruption
 from geo_diloco.cli.demo.director import Director, _Stages
 from geo_diloco.cli.demo.status import read_status
-from geo_diloco.cli.demo.view import Moment
+from geo_diloco.cli.demo.view import DemoFrame
 from geo_diloco.manifest import RunManifest
 
 FAKE = Path(__file__).with_name("fake_program.py")
@@ -28,7 +28,7 @@ class Seen:
     def __init__(self) -> None:
         self.phases: list[str] = []
         self.said: list[str] = []
-        self.on_show: Callable[[Moment], None] = lambda moment: None
+        self.on_show: Callable[[DemoFrame], None] = lambda moment: None
 
     def __enter__(self) -> Seen:
         return self
@@ -36,7 +36,7 @@ class Seen:
     def __exit__(self, *_: object) -> None:
         return None
 
-    def show(self, moment: Moment) -> None:
+    def show(self, moment: DemoFrame) -> None:
         if not self.phases or self.phases[-1] != moment.phase:
             self.phases.append(moment.phase)
         self.on_show(moment)
@@ -111,7 +111,7 @@ def test_an_interrupted_demo_asks_all_to_leave_and_is_no_failure(
 ) -> None:
     view, interruption = Seen(), Interruption()
 
-    def interrupt(moment: Moment) -> None:
+    def interrupt(moment: DemoFrame) -> None:
         if moment.status is not None and moment.status.learners:
             interruption.on_signal(2, None)
             view.on_show = lambda moment: None
@@ -128,7 +128,7 @@ def test_an_interruption_while_starting_leaves_nothing_behind(
 ) -> None:
     view, interruption = Seen(), Interruption()
 
-    def interrupt(moment: Moment) -> None:
+    def interrupt(moment: DemoFrame) -> None:
         if moment.phase == "founding the run":
             interruption.asked.set()
 

@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from geo_diloco.cli.demo.status import RunStatus, read_status
-from geo_diloco.cli.demo.view import LiveView, Moment, PlainView, count, frame, plain_line, size, sparkline
+from geo_diloco.cli.demo.view import DemoFrame, LiveView, PlainView, count, frame, plain_line, size, sparkline
 from tests.unit.cli.demo.status_example import STATUS
 
 
@@ -18,8 +18,8 @@ def status(**changes: Any) -> RunStatus:
     return read_status(json.dumps(STATUS | changes).encode())
 
 
-def moment(found: RunStatus | None, *, phase: str = "training", failure: str = "") -> Moment:
-    return Moment(phase=phase, elapsed_s=33.4, minutes=2.0, num_learners=4, status=found, failure=failure)
+def moment(found: RunStatus | None, *, phase: str = "training", failure: str = "") -> DemoFrame:
+    return DemoFrame(phase=phase, elapsed_s=33.4, minutes=2.0, num_learners=4, status=found, failure=failure)
 
 
 def drawn(found: RunStatus | None, *, width: int = 120, failure: str = "") -> str:

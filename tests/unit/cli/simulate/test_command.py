@@ -15,7 +15,7 @@ from geo_diloco.cli.simulate.train_table import table
 from geo_diloco.errors import ConfigError
 from geo_diloco.sim.train.arms import Arm
 from geo_diloco.sim.train.comparison import Progress
-from geo_diloco.sim.train.fleet import Fleet
+from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.sim.train.results import ArmResult
 
 FREEZE = '[[fault]]\nlearner = 2\nkind = "freeze"\nfrom_s = 1\nuntil_s = 2\n'
@@ -53,9 +53,9 @@ class Told:
     """Takes the place of `run_arm`."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[Arm, Fleet, int]] = []
+        self.asked: list[tuple[Arm, TrainingFleet, int]] = []
 
-    def __call__(self, arm: Arm, fleet: Fleet, seed: int, progress: Progress) -> ArmResult:
+    def __call__(self, arm: Arm, fleet: TrainingFleet, seed: int, progress: Progress) -> ArmResult:
         progress(0.5)
         self.asked.append((arm, fleet, seed))
         return result(arm.text, seed, 2.0 + seed)
@@ -177,7 +177,7 @@ def test_a_second_command_takes_over_what_is_done_and_runs_the_rest(
 def test_an_arm_that_gets_stuck_costs_no_other_its_row(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], told: Told
 ) -> None:
-    def stuck(arm: Arm, fleet: Fleet, seed: int, progress: Progress) -> ArmResult:
+    def stuck(arm: Arm, fleet: TrainingFleet, seed: int, progress: Progress) -> ArmResult:
         if arm.kind == "diloco" and seed == 1:
             raise ConfigError("--arm diloco, seed 1: nobody trains any more")
         return told(arm, fleet, seed, progress)

@@ -15,7 +15,7 @@ import pytest
 
 from geo_diloco.cli import app as cli
 from geo_diloco.config import load_fault_plan
-from geo_diloco.sim.goodput.model import Outcome, System, World
+from geo_diloco.sim.goodput.model import FailureModel, GoodputOutcome, System
 from geo_diloco.sim.goodput.published import rows
 from geo_diloco.sim.goodput.timing import time_rounds
 
@@ -43,9 +43,9 @@ def instant(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every system a point above what is published."""
     figures = {system: figure for systems, row in rows() for system, figure in zip(systems, row, strict=True)}
 
-    def fake(system: System, world: World) -> Outcome:
+    def fake(system: System, world: FailureModel) -> GoodputOutcome:
         share = (figures[system] + 1) / 100
-        return Outcome(
+        return GoodputOutcome(
             system=system, goodput=share, goodput_by_seed=(share, share - 0.002), uptime=0.5,
             interruptions_per_hour=1.0, participants=1.0, in_time=1.0,
         )  # fmt: skip

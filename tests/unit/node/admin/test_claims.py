@@ -14,8 +14,8 @@ from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BootId, Digest, PeerId, RunManifest, Seq, Term
 from geo_diloco.node.admin import locate
 from geo_diloco.node.admin import reform as reforming
-from geo_diloco.node.admin.locate import Doubt, Finder, Found, KeyNotShown, Owned, check_head, check_syncer
-from geo_diloco.node.admin.reform import Intended, Present
+from geo_diloco.node.admin.locate import Doubt, KeyNotShown, LocatedPeer, OwnedRun, PeerFinder, check_head, check_syncer
+from geo_diloco.node.admin.reform import LiveElector, ReformPlan
 from geo_diloco.protocol.ballots import Rank, Refuse
 from geo_diloco.protocol.messages import Envelope, Hello, Reform
 from geo_diloco.runtime.net.control import ControlLink, greeting
@@ -39,7 +39,7 @@ from tests.unit.runtime.storage.test_chain import (
 )
 
 INVITE = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
-OWNED = Owned(invite=INVITE, identity=FOUNDER, local_url="")
+OWNED = OwnedRun(invite=INVITE, identity=FOUNDER, local_url="")
 
 
 @dataclass
@@ -229,7 +229,7 @@ def test_a_liar_with_a_higher_term_keeps_nobody_from_the_syncer(
             liar.port.entries = it.port.entries
             liar.port.more_status = {"peer": liar.identity.peer_id, "term": 1 << 50, "branch": "b"}
             it.port.more_status = {"peer": it.identity.peer_id, "term": 2, "branch": "b"}
-            finder = Finder(Owned(invite=INVITE, identity=FOUNDER, local_url=liar.url), it.session)
+            finder = PeerFinder(OwnedRun(invite=INVITE, identity=FOUNDER, local_url=liar.url), it.session)
             assert await finder.syncer() is None
             assert "serves, and shows that" in finder.why_not
             finder.learn(it.url.removeprefix("http://"))
@@ -251,7 +251,7 @@ def test_a_syncer_all_of_whose_doors_are_taken_is_found_if_nobody_shows_more(
 
     async def go(it: Served) -> None:
         it.port.more_status = {"peer": it.identity.peer_id, "term": 2, "branch": "b"}
-        finder = Finder(Owned(invite=INVITE, identity=FOUNDER, local_url=it.url), it.session)
+        finder = PeerFinder(OwnedRun(invite=INVITE, identity=FOUNDER, local_url=it.url), it.session)
         with monkeypatch.context() as full:
             full.setattr(app, "LINKS_MAX", 0)
             assert (found := await finder.syncer()) is not None and found.url == it.url
@@ -270,7 +270,7 @@ class Asked:
         self.doubts = doubts
         self.session = self.why_not = ""
 
-    async def doubt(self, found: Found) -> Doubt | None:
+    async def doubt(self, found: LocatedPeer) -> Doubt | None:
         return self.doubts[found.url]
 
 
@@ -375,8 +375,8 @@ def test_a_reform_is_signed_on_what_was_shown_and_on_that_alone(monkeypatch: pyt
     believed(monkeypatch, finder)
 
     def signed(rank: Rank, *urls: str) -> Signed:
-        roster = tuple(Present(elector=seat(THIRD), held=rank, url=url, head=(rank, head)) for url in urls)
-        intended = Intended(parent=(rank, head), lineage=1, roster=roster, gone=(), num_old=3)
+        roster = tuple(LiveElector(elector=seat(THIRD), held=rank, url=url, head=(rank, head)) for url in urls)
+        intended = ReformPlan(parent=(rank, head), lineage=1, roster=roster, gone=(), num_old=3)
         return asyncio.run(reforming._signed(finder, OWNED, intended))
 
     rank = Rank(0, Term(2), Seq(3))

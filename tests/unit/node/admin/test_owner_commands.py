@@ -19,7 +19,7 @@ from geo_diloco.node.admin.amend import _changes, _named, _wanted, _warnings
 from geo_diloco.node.admin.handover import _named as _to
 from geo_diloco.node.admin.handover import hand_over
 from geo_diloco.node.admin.locate import _check_status, finding, owned, wait_syncer
-from geo_diloco.node.admin.reform import ALL_LIVE, Intended, _claim, _intended, _present
+from geo_diloco.node.admin.reform import ALL_LIVE, ReformPlan, _claim, _intended, _present
 from geo_diloco.observability import Counters, status_json
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.runtime.net.client import Session
@@ -69,7 +69,7 @@ def intended(
     *electors: str,
     offers: tuple[dict[str, Any], ...] = (),
     one_machine: bool = False,
-) -> Intended:
+) -> ReformPlan:
     present = _present(statuses, {each["peer"]: each for each in offers})
     return _intended(statuses, present, list(electors), one_machine=one_machine)
 

@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from geo_diloco.node.api.launch import LONG_S, THOROUGH_EVERY_S, Sparing
+from geo_diloco.node.api.launch import LONG_S, THOROUGH_EVERY_S, CollectorPolicy
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def done(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 def test_what_outlives_a_long_collection_is_spared_until_the_next_thorough_one(done: list[str]) -> None:
     now = [100.0]
-    sparing = Sparing(lambda: now[0])
+    sparing = CollectorPolicy(lambda: now[0])
 
     def collect(generation: int, took_s: float) -> list[str]:
         done.clear()
@@ -36,7 +36,7 @@ def test_what_outlives_a_long_collection_is_spared_until_the_next_thorough_one(d
 
 def test_a_real_collector_calls_it() -> None:
     now = iter(float(n) for n in range(100))
-    sparing = Sparing(lambda: next(now))
+    sparing = CollectorPolicy(lambda: next(now))
     before = gc.get_freeze_count()
     gc.callbacks.append(sparing)
     try:

@@ -13,7 +13,7 @@ import pytest
 from geo_diloco.errors import RunDirError, TransferError
 from geo_diloco.manifest import BootId, BranchId, Digest, PeerId, Seq, Term
 from geo_diloco.node.handlers import elector as electing_module
-from geo_diloco.node.handlers.elector import Electing, read_vote_record
+from geo_diloco.node.handlers.elector import ElectorHandler, read_vote_record
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.ballots import PeerBoot, Rank, VoteRecord
 from geo_diloco.protocol.effects import PersistVote, SendEntries
@@ -64,7 +64,7 @@ class Elector:
         self._entries = {signed.digest: (signed, entry) for entry in entries for signed in [seal_entry(entry, ME)]}
         self.digests = tuple(self._entries)
         around: Any = self
-        self.hands = Electing(
+        self.hands = ElectorHandler(
             self.driver, path, links=around, chain=around, store=around, donors=around, log=EventLog(), write=write
         )
         self._do = self.hands.interpreters()

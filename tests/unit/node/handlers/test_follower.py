@@ -16,8 +16,8 @@ import torch
 from geo_diloco.errors import RemoteProtocolError, RunDirError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, Digest, FragmentId, RunId, RunManifest, Seq, Term, Version
 from geo_diloco.node.handlers import follower as following_module
-from geo_diloco.node.handlers.follower import Following, FollowingParts
-from geo_diloco.node.handlers.resync import FragmentReplacing, ReplacingParts, apply_of
+from geo_diloco.node.handlers.follower import FollowerHandler, FollowingParts
+from geo_diloco.node.handlers.resync import ReplacingParts, ResyncHandler, apply_of
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
 from geo_diloco.observability import EventLog
@@ -29,7 +29,7 @@ from geo_diloco.runtime.driver import Driver, Worker
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.storage.snapshots import SnapshotShelf, Standing
+from geo_diloco.runtime.storage.snapshots import ChainPosition, SnapshotStore
 from geo_diloco.runtime.storage.store import BlobStore, ChainStore, blob_ref
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, seal_entry, seal_snapshot
@@ -81,14 +81,14 @@ class Peer:
         self.outer.start_fragment(P0, torch.zeros(N))
         self.store = BlobStore(root / "blobs")
         (root / "state").mkdir()
-        self.shelf = SnapshotShelf(root / "state", run=RUN, outer=self.outer, store=self.store, identity=ME)
+        self.shelf = SnapshotStore(root / "state", run=RUN, outer=self.outer, store=self.store, identity=ME)
         self.chain = ChainCopy(ChainStore(root / "chain.jsonl"), run=RUN)
         self.answer: Exception | bytes | None = None
         self.asked = 0
         self.often = asyncio.Event()
         self.snapshots: list[Signed] = []
         around: Any = self
-        self.replacing = FragmentReplacing(
+        self.replacing = ResyncHandler(
             ReplacingParts(
                 driver=self.driver,
                 worker=self.worker,
@@ -101,7 +101,7 @@ class Peer:
                 log=EventLog(),
             )
         )
-        self.following = Following(
+        self.following = FollowerHandler(
             FollowingParts(
                 driver=self.driver,
                 worker=self.worker,
@@ -354,11 +354,11 @@ def test_who_takes_a_donors_snapshot_soon_has_one_of_its_own(tmp_path: Path) -> 
     with_peer(tmp_path, talk)
 
 
-def standing(it: Peer, version: int, head: Commit | None) -> Standing:
+def standing(it: Peer, version: int, head: Commit | None) -> ChainPosition:
     theta, momentum = fragment_digest(it.outer.theta(P0)), fragment_digest(it.outer.momentum(P0))
     digest = Digest("0" * 64) if head is None else seal_entry(head, ME).digest
     fragment = FragmentHead(version=Version(version), base=digest, state_digest=theta, momentum_digest=momentum)
-    return Standing(
+    return ChainPosition(
         branch=BranchId("3" * 64),
         term=Term(1),
         seq=Seq(version),

@@ -14,7 +14,7 @@ from geo_diloco.errors import RefusedError, TransferError
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.handlers import follower
 from geo_diloco.node.handlers import reconnect as seeking
-from geo_diloco.node.handlers.reconnect import Seeker
+from geo_diloco.node.handlers.reconnect import Reconnector
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import SeekSyncer
 from geo_diloco.protocol.events import Event, Tick
@@ -54,7 +54,7 @@ class Peer:
         self.found: list[str] = []
         self.serving: list[str] = []
         around: Any = self
-        self.seeker = Seeker(
+        self.seeker = Reconnector(
             self.driver,
             around,
             around,

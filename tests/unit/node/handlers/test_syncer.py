@@ -15,7 +15,7 @@ import torch
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import BootId, CodecSpec, Digest, FragmentId, PeerId, RunManifest, Seq, SyncSpec, Term, Version
 from geo_diloco.node.handlers import syncer as serving_module
-from geo_diloco.node.handlers.syncer import CHECKED_AT_ONCE, CHECKED_BYTES, Serving, ServingParts
+from geo_diloco.node.handlers.syncer import CHECKED_AT_ONCE, CHECKED_BYTES, ServingParts, SyncerHandler
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
 from geo_diloco.numerics.gate import length_max
@@ -28,7 +28,7 @@ from geo_diloco.protocol.messages import BlobRef, Commit, ContributionId, EntryH
 from geo_diloco.runtime.driver import JOBS_MAX, Driver, Worker
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.storage.snapshots import SnapshotShelf, Standing, standing_of
+from geo_diloco.runtime.storage.snapshots import ChainPosition, SnapshotStore, standing_of
 from geo_diloco.runtime.storage.store import BlobStore, ChainStore
 from geo_diloco.runtime.wire.identity import Identity
 
@@ -81,7 +81,7 @@ class Syncer:
         self.outer.start_fragment(P0, torch.arange(N, dtype=torch.float32) / N)
         self.store = BlobStore(root / "blobs")
         (root / "state").mkdir()
-        self.shelf = SnapshotShelf(root / "state", run=RUN, outer=self.outer, store=self.store, identity=identity)
+        self.shelf = SnapshotStore(root / "state", run=RUN, outer=self.outer, store=self.store, identity=identity)
         self.chain = ChainCopy(ChainStore(root / "chain.jsonl"), run=RUN)
         self.parts = ServingParts(
             driver=self.driver,
@@ -97,7 +97,7 @@ class Syncer:
             log=EventLog(),
             keep_contributions=keep_contributions,
         )
-        self.serving = Serving(self.parts)
+        self.serving = SyncerHandler(self.parts)
         self._do = self.serving.interpreters()
 
     def do(self, effect: Any) -> None:
@@ -180,7 +180,7 @@ class Syncer:
         return merged
 
 
-def standing_of_theta_0(it: Syncer) -> Standing:
+def standing_of_theta_0(it: Syncer) -> ChainPosition:
     signed, found = it.chain.entries()[0]
     assert isinstance(found, Found)
     ledger = Ledger()
@@ -283,7 +283,7 @@ def test_of_contributions_only_what_was_merged_is_kept_and_only_if_wanted(tmp_pa
             it.do(ForgetBlob(each))
         await it.wait_jobs()
         assert (it.store.has(blob), it.store.has(refused)) == (keep, False)
-        restarted = Serving(it.parts)
+        restarted = SyncerHandler(it.parts)
         restarted.interpreters()[ForgetBlob](ForgetBlob(blob))
         await it.wait_jobs()
         assert it.store.has(blob) == keep, "a learner that announces it again does not take it along"

@@ -13,7 +13,7 @@ import pytest
 from geo_diloco.errors import TransferError
 from geo_diloco.manifest import Digest
 from geo_diloco.node.handlers import learner
-from geo_diloco.node.handlers.learner import Learning
+from geo_diloco.node.handlers.learner import LearnerHandler
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import Upload
 from geo_diloco.protocol.messages import BlobRef
@@ -39,7 +39,7 @@ def test_a_reason_is_said_once_for_all_contributions_and_again_after_one_got_thr
         )
         parts.driver.feed = lambda event: None
         parts.checkpoints = tmp_path
-        hands = Learning(parts)
+        hands = LearnerHandler(parts)
         blobs = [BlobRef(Digest(f"{i:064x}"), 1000 + i) for i in range(4)]
         for pair in (blobs[:2], blobs[2:]):
             await asyncio.gather(*(hands._upload(Upload(blob, "")) for blob in pair))

@@ -15,8 +15,8 @@ from geo_diloco.errors import RunDirError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BootId, PeerId, RunId, Seq, Term
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.roles import base as whereabouts_module
-from geo_diloco.node.roles.base import Whereabouts
-from geo_diloco.node.roles.outbound import Member
+from geo_diloco.node.roles.base import PeerLocator
+from geo_diloco.node.roles.outbound import OutboundNode
 from geo_diloco.runtime.discovery.records import PeerRecord
 
 ME, OTHER = PeerId("ab" * 32), PeerId("cd" * 32)
@@ -49,7 +49,7 @@ def look(records: list[PeerRecord], said: dict[str, Any] | None, monkeypatch: py
         run_dir=RunDir(Path("runs/mine")),
     )
     driver: Any = SimpleNamespace(core=None)
-    whereabouts = Whereabouts(parts, driver, BOOT)
+    whereabouts = PeerLocator(parts, driver, BOOT)
     whereabouts._records = records
     asyncio.run(whereabouts._end_if_doubled())
 
@@ -95,7 +95,7 @@ def test_bulk_is_closed_after_those_who_fetch_by_it(tmp_path: Path) -> None:
             await bulk.close()
 
         lobby: Any = SimpleNamespace(run_dir=RunDir(tmp_path), bulk=bulk, directory=directory, close=close)
-        member = Member(lobby, PeerConfig())
+        member = OutboundNode(lobby, PeerConfig())
         member.failure = RunDirError("it ends")
         station: Any = SimpleNamespace(close=closing("station", turns=20))
         member._station = station

@@ -21,8 +21,8 @@ from geo_diloco.manifest import EvalSpec, ModelSpec, PeerId, RunManifest, SyncSp
 from geo_diloco.node import export, folder_status, found, join, replay
 from geo_diloco.node.api.launch import _settings
 from geo_diloco.node.api.thread import NodeThread
-from geo_diloco.node.host.rundir import Presence, RunDir, disk_failure, hold, hold_slot
-from geo_diloco.node.roles.listening import ReachableNode
+from geo_diloco.node.host.rundir import IdentityLock, RunDir, disk_failure, hold, hold_slot
+from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.startup.found import discard_if_never_founded, prepare_founder
 from geo_diloco.protocol.ballots import Elector
 from geo_diloco.runtime.wire.invite import Invite
@@ -134,7 +134,7 @@ def test_a_disk_that_knows_no_locks_is_not_called_in_use(tmp_path: Path, monkeyp
 
 
 def test_a_fork_of_a_peer_that_is_gone_does_not_stand_for_it(tmp_path: Path) -> None:
-    presence, (told, tell), (began, begin) = Presence(PEER, tmp_path), os.pipe(), os.pipe()
+    presence, (told, tell), (began, begin) = IdentityLock(PEER, tmp_path), os.pipe(), os.pipe()
     child = os.fork()
     if child == 0:
         os.close(tell)
@@ -143,7 +143,7 @@ def test_a_fork_of_a_peer_that_is_gone_does_not_stand_for_it(tmp_path: Path) -> 
         os._exit(0)
     os.read(began, 1)
     presence.end()
-    Presence(PEER, tmp_path).end()
+    IdentityLock(PEER, tmp_path).end()
     os.close(tell)
     assert os.waitpid(child, 0)[1] == 0
     for handle in (told, began, begin):
@@ -272,7 +272,7 @@ def test_a_founder_that_lost_its_vote_record_says_how_its_run_goes_on(roster: tu
         driver=SimpleNamespace(now=lambda: 0),
         _p=SimpleNamespace(run_dir=RunDir(Path("/run"))),
     )
-    assert said in ReachableNode._why_not_open(node)
+    assert said in ListeningNode._why_not_open(node)
 
 
 @pytest.mark.parametrize("size", [0, 100])

@@ -12,15 +12,15 @@ import pytest
 
 from geo_diloco.errors import GeoDilocoError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BranchId, Digest, EvalSpec, PeerId, RunId, RunRules, Seq, Term
-from geo_diloco.node.handlers.follower import Following, FollowingParts
-from geo_diloco.node.roles.endpoints import Obedience
+from geo_diloco.node.handlers.follower import FollowerHandler, FollowingParts
+from geo_diloco.node.roles.endpoints import AdminHandler
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes
 from geo_diloco.protocol.effects import Effect, Evaluate, KeepEntry, Seal
 from geo_diloco.protocol.events import AmendmentAsked, EntryArrived, EntryStored, Evaluated, Event, HandoverAsked
-from geo_diloco.protocol.identity import HelloFacts, Seat
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import Entry, EntryHeader, Record, Reform
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.store import ChainStore
 from geo_diloco.runtime.wire.identity import Identity
@@ -49,7 +49,7 @@ class Obeying(Single):
         self.notes: list[str] = []
         rules = RunRules(sync=SYNC, evaluation=EvalSpec(every_seconds=0), founder=OWNER.peer_id)
         record = replace(vote_record(chain), enrolment=OWN_SEAT.enrolment)
-        self.core = Peer(
+        self.core = PeerMachine(
             peer=OWNER.peer_id,
             boot=BOOT,
             role="follower",
@@ -57,14 +57,14 @@ class Obeying(Single):
             run=RUN,
             layout_digest=LAYOUT,
             hello=HelloFacts(address=OWN_SEAT.address),
-            seat=Seat(may_serve=True, may_elect=True, record=record, machine=OWN_SEAT.host),
+            seat=LocalPeer(may_serve=True, may_elect=True, record=record, machine=OWN_SEAT.host),
         )
         self.load(chain.snapshot(whole_chain=True), chain.events)
         self.copy = ChainCopy(ChainStore(folder / "chain.jsonl"), run=RUN)
-        self.following = Following(self._parts())
+        self.following = FollowerHandler(self._parts())
         station: Any = SimpleNamespace(core=self.core, driver=self, following=self.following)
         log: Any = SimpleNamespace(note=lambda about, text, level="info": self.notes.append(text))
-        self.obedience = Obedience(station, self.copy, log, owner=OWNER.peer_id)
+        self.obedience = AdminHandler(station, self.copy, log, owner=OWNER.peer_id)
 
     def _parts(self) -> FollowingParts:
         none: Any = None

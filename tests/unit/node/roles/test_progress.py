@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from geo_diloco.manifest import FragmentId, PeerId, Version
-from geo_diloco.node.roles.progress import EVERY_S, FIRST_S, NAMED_MAX, Telling
+from geo_diloco.node.roles.progress import EVERY_S, FIRST_S, NAMED_MAX, ProgressLogger
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.status import Waiting
@@ -51,7 +51,7 @@ class Peer:
         log = EventLog(self.file)
         connected: Callable[[], bool] = lambda: self.is_connected  # noqa: E731
         self.why_full = ""
-        self.telling = Telling(
+        self.telling = ProgressLogger(
             driver,
             log,
             folder=folder,
@@ -172,7 +172,7 @@ def test_who_takes_over_in_the_midst_of_a_run_does_not_tell_of_first_commits(pee
     peer.look(FIRST_S, num_commits=17)
     peer.serves = True
     assert [line.partition(":")[0] for line in peer.look(5, num_commits=18)] == ["syncer"]
-    other = peer.telling = Telling(
+    other = peer.telling = ProgressLogger(
         peer,  # type: ignore[arg-type]
         EventLog(peer.file),
         folder=peer.file.parent,

@@ -22,7 +22,7 @@ from geo_diloco.protocol.events import Event, SnapshotKept, Tick
 from geo_diloco.protocol.messages import FragmentHead
 from geo_diloco.runtime.driver import Driver, Worker
 from geo_diloco.runtime.outer_state import OuterState
-from geo_diloco.runtime.storage.snapshots import SnapshotShelf
+from geo_diloco.runtime.storage.snapshots import SnapshotStore
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import open_snapshot
@@ -84,7 +84,7 @@ class Kept:
         self.worker = Worker("fold")
         (root / "state").mkdir()
         store = BlobStore(root / "blobs")
-        self.shelf = SnapshotShelf(root / "state", run=RunId("1" * 40), outer=outer, store=store, identity=ME)
+        self.shelf = SnapshotStore(root / "state", run=RunId("1" * 40), outer=outer, store=store, identity=ME)
         self.keeper = SnapshotKeeper(self.driver, self.worker, self.shelf, log=EventLog())
 
     def files(self) -> list[str]:

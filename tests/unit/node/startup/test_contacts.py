@@ -22,12 +22,12 @@ from geo_diloco.node.startup import contacts as contacting
 from geo_diloco.node.startup import join
 from geo_diloco.node.startup.contacts import (
     ContactBook,
+    ContactUpdater,
     Introduction,
-    Remembering,
     first_introduction,
     introduction_from,
 )
-from geo_diloco.node.startup.join import Lobby
+from geo_diloco.node.startup.join import JoinContext
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.ballots import Elector
 from geo_diloco.protocol.messages import EntryHeader, Found
@@ -35,7 +35,7 @@ from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write
 from geo_diloco.runtime.discovery.records import PeerRecord
 from geo_diloco.runtime.net.client import Session, make_session
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.signed import Signed, seal_entry
@@ -276,13 +276,13 @@ class ShutDirectory:
         return []
 
 
-def lobby_in(folder: Path, session: Session, log: EventLog, *given: str) -> Lobby:
+def lobby_in(folder: Path, session: Session, log: EventLog, *given: str) -> JoinContext:
     folder.mkdir(exist_ok=True)
     run_dir = RunDir(folder)
     book = ContactBook(RUN, log, own=run_dir.contacts, given=given)
     invite = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
     identity, directory = Identity.generate(), ShutDirectory()
-    return Lobby(invite, run_dir, identity, log, directory, Bulk(session), book)  # type: ignore[arg-type]
+    return JoinContext(invite, run_dir, identity, log, directory, TransferContext(session), book)  # type: ignore[arg-type]
 
 
 def test_a_joiner_goes_by_a_contact_says_so_and_enters_the_directory_by_what_it_knows(tmp_path: Path) -> None:
@@ -338,7 +338,7 @@ def test_if_the_state_does_not_come_from_one_the_next_contact_is_asked(
     monkeypatch.setattr(Backoff.__init__, "__defaults__", (0.01, 0.02))
     asked: list[str] = []
 
-    async def state_from(lobby: Lobby, url: str, *unused: Any, **more: Any) -> None:
+    async def state_from(lobby: JoinContext, url: str, *unused: Any, **more: Any) -> None:
         asked.append(url)
         if url == "http://good.example:1":
             raise Arrived
@@ -383,7 +383,7 @@ def test_who_answers_goes_first_with_its_way_into_the_directory_and_what_it_has_
         await book.remember(Contacts(("old.example:1",), (FAR,)))
         learned: list[str] = []
         async with peer_at(tmp_path, honest(Contacts(("heard.example:1",), tuple(heard)))) as good:
-            remembering = Remembering(
+            remembering = ContactUpdater(
                 book,
                 session,
                 own=lambda: Contacts(("me.example:1",)),

@@ -17,7 +17,7 @@ from geo_diloco.manifest import Digest, PeerId, Seq, Term, Version
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.download import BEHIND_MAX, goes_on_with
-from geo_diloco.node.startup.join import Lobby, Position, _catch_up_from, blobs_at_hand, joined_blobs
+from geo_diloco.node.startup.join import JoinContext, Position, _catch_up_from, blobs_at_hand, joined_blobs
 from geo_diloco.numerics.fragments import bytes_from_vector, fragment_digest, layout_from_module
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.ballots import Elector
@@ -27,7 +27,7 @@ from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk, Lanes
+from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
 from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
@@ -64,7 +64,7 @@ class Run:
     servers: list[Served]
     authority: Authority
     roster: tuple[Elector, ...]
-    lobby: Lobby
+    lobby: JoinContext
     store: BlobStore
     worker: Worker = field(default_factory=lambda: Worker("join"))
 
@@ -131,7 +131,7 @@ def with_run(folder: Path, go: Callable[[Run], Awaitable[None]], *, uplink: int 
         async with AsyncExitStack() as stack:
             servers = [
                 await stack.enter_async_context(
-                    served(BlobStore(folder / f"peer-{n}"), RememberingPort(), lanes=Lanes(up=Shaper(uplink)))
+                    served(BlobStore(folder / f"peer-{n}"), RememberingPort(), lanes=BandwidthLimits(up=Shaper(uplink)))
                 )
                 for n in range(len(PEERS))
             ]
@@ -141,7 +141,7 @@ def with_run(folder: Path, go: Callable[[Run], Awaitable[None]], *, uplink: int 
                 it.port.entries = chain.entries
             authority = read_proof(chain.entries, run=RUN, founder=FOUNDER.peer_id)
             session = await stack.enter_async_context(make_session())
-            lobby = lobby_at(folder / "joiner", Bulk(session))
+            lobby = lobby_at(folder / "joiner", TransferContext(session))
             run = Run(folder, servers, authority, roster, lobby, BlobStore(lobby.run_dir.blobs))
             stack.callback(run.worker.close)
             async with asyncio.timeout(60):
@@ -180,7 +180,7 @@ def chain_at(addresses: Sequence[str]) -> tuple[Chain, tuple[Elector, ...]]:
     return chain.add(opened, FOUNDER), roster
 
 
-def lobby_at(folder: Path, bulk: Bulk) -> Lobby:
+def lobby_at(folder: Path, bulk: TransferContext) -> JoinContext:
     folder.mkdir(exist_ok=True)
     run_dir = RunDir(folder)
     log = EventLog(run_dir.log)
@@ -188,7 +188,7 @@ def lobby_at(folder: Path, bulk: Bulk) -> Lobby:
     manifest = replace(demo_manifest(), founder=FOUNDER.peer_id)
     book = ContactBook(RUN, log, own=run_dir.contacts, given=())
     directory = ShutDirectory()
-    return Lobby(invite, run_dir, Identity.generate(), log, directory, bulk, book, manifest)  # type: ignore[arg-type]
+    return JoinContext(invite, run_dir, Identity.generate(), log, directory, bulk, book, manifest)  # type: ignore[arg-type]
 
 
 def test_a_snapshot_comes_from_all_who_have_it_at_once_and_nothing_twice(tmp_path: Path) -> None:

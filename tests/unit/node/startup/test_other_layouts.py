@@ -12,11 +12,11 @@ from torch import nn
 from geo_diloco.errors import LayoutError
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup.contacts import ContactBook
-from geo_diloco.node.startup.join import Lobby, check_same_layout
+from geo_diloco.node.startup.join import JoinContext, check_same_layout
 from geo_diloco.numerics.fragments import Layout, layout_from_module
 from geo_diloco.observability import EventLog
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from tests.unit.runtime.samples import RUN, RememberingPort, served
@@ -32,13 +32,13 @@ def refusal(tmp_path: Path, run: Layout, *, shown: bytes) -> str:
         async with served(BlobStore(tmp_path / "blobs"), RememberingPort(layout=shown)) as it:
             log, unused = EventLog(tmp_path / "log", level="error"), Any
             invite = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
-            lobby = Lobby(
+            lobby = JoinContext(
                 invite,
                 RunDir(tmp_path),
                 Identity.generate(),
                 log,
                 unused,  # type: ignore[arg-type]
-                Bulk(it.session),
+                TransferContext(it.session),
                 ContactBook(RUN, log),
             )
             try:

@@ -14,10 +14,10 @@ from geo_diloco.protocol.ballots import PeerBoot
 from geo_diloco.protocol.chain import tail as tail_module
 from geo_diloco.protocol.chain.fold import Step
 from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
-from geo_diloco.protocol.chain.retention import Pruning
+from geo_diloco.protocol.chain.retention import RetentionPolicy
 from geo_diloco.protocol.effects import ApplyUpdate, FetchEntries, FetchFragment, KeepEntry, Note, PersistVote, Prune
 from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.state import ElectionRules, Myself
+from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules
 from geo_diloco.protocol.events import (
     Applied,
     EntryArrived,
@@ -38,7 +38,7 @@ class Knowing:
     """One peer's chain, which began at the first `loaded` entries of a run."""
 
     def __init__(self, builder: ChainBuilder, loaded: int = 2, *, whole_chain: bool = False) -> None:
-        me = Myself(
+        me = ElectionIdentity(
             peer=PeerBoot(ANN, BootId("1" * 16)),
             fresh_enrolment="disk",
             host="machine",
@@ -48,7 +48,7 @@ class Knowing:
         )
         self.folded: list[Entry] = []
         election = Election(me, ElectionRules(owner=FOUNDER), None, jitter=0)
-        pruning = Pruning(versions_kept=1, bytes_kept=0)
+        pruning = RetentionPolicy(versions_kept=1, bytes_kept=0)
         self.chain = Chain(election, self._on_folded, lambda to: [], pruning, entries_kept=0)
         self.chain.load(builder.fork(loaded - 1).snapshot(whole_chain=whole_chain))
 

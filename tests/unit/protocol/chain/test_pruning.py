@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geo_diloco.manifest import Digest, Seq
-from geo_diloco.protocol.chain.retention import Pruning
+from geo_diloco.protocol.chain.retention import RetentionPolicy
 from geo_diloco.protocol.messages import BlobRef, Commit
 from tests.support.protocol.chains import ChainBuilder
 
@@ -19,8 +19,8 @@ def commits(number: int, fragments: int = 2) -> list[Commit]:
     return [entry for entry in made if isinstance(entry, Commit)]
 
 
-def folded(made: list[Commit], *, versions_kept: int = 1, bytes_kept: int | None = 0) -> Pruning:
-    pruning = Pruning(versions_kept=versions_kept, bytes_kept=bytes_kept)
+def folded(made: list[Commit], *, versions_kept: int = 1, bytes_kept: int | None = 0) -> RetentionPolicy:
+    pruning = RetentionPolicy(versions_kept=versions_kept, bytes_kept=bytes_kept)
     pruning.start(2)
     for commit in made:
         pruning.folded(commit)

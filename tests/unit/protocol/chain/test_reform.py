@@ -34,9 +34,9 @@ from geo_diloco.protocol.events import (
     Saved,
     SnapshotKept,
 )
-from geo_diloco.protocol.identity import HelloFacts, Seat
+from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import Commit, Durable, EntryHeader, Open, Reform
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, fake_digest
 from tests.support.protocol.chains import ANN, FOUNDER, FOUNDER_SEAT, ChainBuilder, seat
 from tests.support.protocol.single import P0, Learning, adopt, begun, handed_in, known, of, only, said, take
@@ -360,7 +360,7 @@ def standing_core(branch: ChainBuilder) -> Any:
     """BEN's core, whose disk is in that branch."""
     core = Standing(branch, durable_seq=2).core
     record = replace(core.election.record, lineage=1, branch=BranchId(branch.events[3].digest))
-    return Peer(
+    return PeerMachine(
         peer=BEN_SEAT.peer,
         boot=core.boot,
         role="follower",
@@ -368,7 +368,7 @@ def standing_core(branch: ChainBuilder) -> Any:
         run=RUN,
         layout_digest=LAYOUT,
         hello=HelloFacts(address=BEN_SEAT.address),
-        seat=Seat(may_serve=True, may_elect=True, record=record, machine=BEN_SEAT.host),
+        seat=LocalPeer(may_serve=True, may_elect=True, record=record, machine=BEN_SEAT.host),
     )
 
 

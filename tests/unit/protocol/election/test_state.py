@@ -6,7 +6,7 @@ from geo_diloco.manifest import MonoMs, Seq
 from geo_diloco.protocol.ballots import NO_HEAD, Ack, Append, Ask, Need, Vote
 from geo_diloco.protocol.effects import PersistVote
 from geo_diloco.protocol.election.events import EntriesArrived, EntrySealed, FoundingAsked, SealOpen, ServiceEnded, Tell
-from geo_diloco.protocol.election.state import NEED_MS, NEEDS_MAX, Books, Deadline, ElectionRules, Jitter
+from geo_diloco.protocol.election.state import NEED_MS, NEEDS_MAX, ElectionRules, ElectionState, ElectionTimer, Jitter
 from geo_diloco.protocol.events import EntryStored, VotePersisted
 from tests.support.election_parts import A, B, Bench, Chain, ballots, boot, seat
 
@@ -100,7 +100,7 @@ def test_the_same_need_is_told_to_the_same_peer_once_in_a_while() -> None:
 
 
 def test_who_was_told_a_need_is_not_remembered_without_end() -> None:
-    books: Books = Bench(B).machine._books
+    books: ElectionState = Bench(B).machine._books
     for number in range(NEEDS_MAX + 10):
         books.need(boot(f"{number:064d}").peer, (), MonoMs(0))
     assert len(books._needs) == NEEDS_MAX
@@ -121,5 +121,5 @@ def test_jitter_depends_on_its_seed_alone_and_stays_below_its_bound() -> None:
 
 
 def test_a_deadline_is_the_earliest_of_its_times() -> None:
-    assert Deadline().or_by(None).at is None
-    assert Deadline().or_by(5).or_by(3).or_by(None).or_by(4).at == 3
+    assert ElectionTimer().or_by(None).at is None
+    assert ElectionTimer().or_by(5).or_by(3).or_by(None).or_by(4).at == 3

@@ -33,7 +33,7 @@ from geo_diloco.protocol.election.events import (
     Tell,
 )
 from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.state import ElectionRules, Myself
+from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules
 from geo_diloco.protocol.events import EntryLost, EntryStored, HandoverAsked, Sighted, Sighting, Tick, VotePersisted
 from tests.support.election_checkers import AppendChecker, DurableChecker, RecordChecker
 from tests.support.election_process import Book, Disk, digest_of
@@ -87,7 +87,7 @@ class Elections(RuleBasedStateMachine):
         member.starts += 1
         member.writes.clear()
         member.sealing = False
-        me = Myself(
+        me = ElectionIdentity(
             peer=PeerBoot(member.peer, member.boot),
             fresh_enrolment=member.disk.enrolment,
             host=f"host {member.index}",

@@ -9,7 +9,7 @@ from geo_diloco.protocol.effects import Upload
 from geo_diloco.protocol.events import DeltaEncoded, SampleTaken, UploadDone
 from geo_diloco.protocol.learner.uplink import STREAK
 from geo_diloco.protocol.messages import BlobRef, Decision, Progress
-from geo_diloco.protocol.peer import Peer
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, fake_digest
 from tests.support.protocol.chains import ANN, FOUNDER, SYNC, ChainBuilder
 from tests.support.protocol.single import BOOT, P0, Learning, known, only, said
@@ -27,7 +27,7 @@ class Linked(Learning):
     def __init__(self, chain: ChainBuilder, *, lockstep: bool = False) -> None:
         sync = replace(SYNC, lockstep=lockstep)
         rules = RunRules(sync=sync, num_shares=4, founder=FOUNDER, codec_up_choices=(BF16, INT8))
-        self.core = Peer(peer=ANN, boot=BOOT, role="learner", rules=rules, run=RUN, layout_digest=LAYOUT)
+        self.core = PeerMachine(peer=ANN, boot=BOOT, role="learner", rules=rules, run=RUN, layout_digest=LAYOUT)
         self.step = self.tokens = 0
         self.load(chain.snapshot(), [])
         self.connect()

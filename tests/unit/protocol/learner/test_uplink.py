@@ -15,9 +15,9 @@ from geo_diloco.protocol.learner.uplink import (
     ROOM,
     STREAK,
     Choice,
-    Link,
+    LinkEstimate,
     Uplink,
-    Uploads,
+    UploadQueue,
     by_loss,
     choose,
     participation,
@@ -33,18 +33,18 @@ ALL = (NONE, BF16, INT8, INT4, COARSE)
 choices = st.lists(st.sampled_from(ALL), max_size=5)
 rates = st.integers(0, 2**34)
 intervals = st.integers(0, 3_600_000)
-links = st.builds(Link, bytes_per_s=rates, interval_ms=intervals, num_elements=st.integers(1, 2**32))
+links = st.builds(LinkEstimate, bytes_per_s=rates, interval_ms=intervals, num_elements=st.integers(1, 2**32))
 states = (
     st.builds(Choice, st.sampled_from(ALL), better=st.none() | st.sampled_from(ALL), streak=st.integers(0, STREAK))
     | st.none()
 )
 
 
-def link(mbit: float, *, interval_ms: int = 30_000, num_elements: int = 50_000_000) -> Link:
-    return Link(bytes_per_s=round(mbit * 125_000), interval_ms=interval_ms, num_elements=num_elements)
+def link(mbit: float, *, interval_ms: int = 30_000, num_elements: int = 50_000_000) -> LinkEstimate:
+    return LinkEstimate(bytes_per_s=round(mbit * 125_000), interval_ms=interval_ms, num_elements=num_elements)
 
 
-def settled(link: Link, *, before: Choice | None = None, times: int = 2 * STREAK) -> Choice:
+def settled(link: LinkEstimate, *, before: Choice | None = None, times: int = 2 * STREAK) -> Choice:
     for _ in range(times):
         before = choose(before, INT4, (BF16, INT8, COARSE), link)
     assert before is not None
@@ -71,7 +71,7 @@ def test_where_nothing_keeps_up_the_smallest_is_taken() -> None:
 
 
 def test_what_was_measured_counts_more_than_what_is_usual() -> None:
-    large = Link(bytes_per_s=1_150_000, interval_ms=30_000, num_elements=50_000_000, measured={INT4: 6_000})
+    large = LinkEstimate(bytes_per_s=1_150_000, interval_ms=30_000, num_elements=50_000_000, measured={INT4: 6_000})
     assert choose(Choice(INT4), INT4, (COARSE,), large).codec == COARSE
     assert choose(Choice(INT4), INT4, (COARSE,), link(9.2)).codec == INT4
 
@@ -79,7 +79,7 @@ def test_what_was_measured_counts_more_than_what_is_usual() -> None:
 def test_an_upload_that_takes_all_of_its_time_keeps_up() -> None:
     for longer_ms, codec in ((0, INT4), (1, COARSE)):
         taken = {INT8: 16_000, INT4: 8_000}
-        tight = Link(bytes_per_s=1_000, interval_ms=30_000, num_elements=30_000 + longer_ms, measured=taken)
+        tight = LinkEstimate(bytes_per_s=1_000, interval_ms=30_000, num_elements=30_000 + longer_ms, measured=taken)
         assert choose(Choice(INT4), INT4, (COARSE,), tight).codec == codec
         assert choose(Choice(INT8), INT4, (INT8, COARSE), tight).codec == codec, "of a lossier one, too"
 
@@ -87,7 +87,7 @@ def test_an_upload_that_takes_all_of_its_time_keeps_up() -> None:
 def test_four_fifths_of_the_time_are_room() -> None:
     for longer_ms, streak in ((0, 1), (1, 0)):
         taken = {BF16: 8_000, INT4: 4_000}
-        roomy = Link(bytes_per_s=1_000, interval_ms=30_000, num_elements=24_000 + longer_ms, measured=taken)
+        roomy = LinkEstimate(bytes_per_s=1_000, interval_ms=30_000, num_elements=24_000 + longer_ms, measured=taken)
         assert choose(Choice(INT4), INT4, (BF16,), roomy).streak == streak
 
 
@@ -126,9 +126,9 @@ def test_a_codec_that_is_not_allowed_any_more_is_given_up() -> None:
 
 @given(states, choices, links, st.integers(0, 2**34))
 def test_a_faster_link_never_picks_a_lossier_codec(
-    before: Choice | None, others: list[CodecSpec], slow: Link, more: int
+    before: Choice | None, others: list[CodecSpec], slow: LinkEstimate, more: int
 ) -> None:
-    fast = Link(slow.bytes_per_s + more, slow.interval_ms, slow.num_elements)
+    fast = LinkEstimate(slow.bytes_per_s + more, slow.interval_ms, slow.num_elements)
     if not slow.is_known:
         return
     allowed = by_loss([INT4, *others])
@@ -138,7 +138,7 @@ def test_a_faster_link_never_picks_a_lossier_codec(
 
 @given(states, choices, links)
 def test_what_is_chosen_is_allowed_and_keeps_up_if_anything_does(
-    before: Choice | None, others: list[CodecSpec], link: Link
+    before: Choice | None, others: list[CodecSpec], link: LinkEstimate
 ) -> None:
     allowed = by_loss([INT4, *others])
     choice = choose(before, INT4, others, link)
@@ -155,7 +155,7 @@ def test_what_is_chosen_is_allowed_and_keeps_up_if_anything_does(
 
 @given(states, choices, links)
 def test_the_same_input_settles_and_then_changes_nothing(
-    before: Choice | None, others: list[CodecSpec], link: Link
+    before: Choice | None, others: list[CodecSpec], link: LinkEstimate
 ) -> None:
     for _ in range(len(ALL) * (STREAK + 1)):
         before = choose(before, INT4, others, link)
@@ -168,7 +168,7 @@ def test_a_link_that_wobbles_by_a_tenth_changes_codec_twice_at_most(rate: int, w
     taken: list[CodecSpec] = []
     choice = settled(link(rate / 125_000))
     for wobble in wobbles:
-        choice = choose(choice, INT4, (BF16, INT8, COARSE), Link(round(rate * wobble), 30_000, 50_000_000))
+        choice = choose(choice, INT4, (BF16, INT8, COARSE), LinkEstimate(round(rate * wobble), 30_000, 50_000_000))
         taken.append(choice.codec)
     assert sum(one != other for one, other in pairwise(taken)) <= 2
     assert ROOM * 1.1 / 0.9 < 1.0
@@ -201,9 +201,9 @@ def sized(elements: int, size: int) -> Contribution:
     return replace(claim, blob=replace(claim.blob, size=size))
 
 
-def busy(*waiting: int) -> Uploads:
+def busy(*waiting: int) -> UploadQueue:
     """800 bytes under way, and these."""
-    uploads = Uploads()
+    uploads = UploadQueue()
     uploads.start(2)
     uploads.add(sized(100, 800))
     uploads.next()
@@ -221,7 +221,7 @@ def test_the_rate_of_the_link_is_smoothed_and_never_unknown_again(rates: tuple[i
 
 
 def test_until_a_rate_is_measured_there_is_room_for_one() -> None:
-    it, idle = uplink(), Uploads()
+    it, idle = uplink(), UploadQueue()
     assert it.has_room(idle, being_encoded=0) and not it.has_room(idle, being_encoded=1)
     assert not it.has_room(busy(), being_encoded=0)
 

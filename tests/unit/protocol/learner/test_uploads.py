@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geo_diloco.manifest import Digest
-from geo_diloco.protocol.learner.uplink import Uploads
+from geo_diloco.protocol.learner.uplink import UploadQueue
 from geo_diloco.protocol.messages import BlobRef, Contribution
 from tests.support.protocol.chains import contribution
 
@@ -20,15 +20,15 @@ def sampled(fragment: int, round_: int, last_step: int = 8) -> Contribution:
     return replace(claim, round=round_)
 
 
-def queue(*contributions: Contribution, num_fragments: int = 4) -> Uploads:
-    uploads = Uploads()
+def queue(*contributions: Contribution, num_fragments: int = 4) -> UploadQueue:
+    uploads = UploadQueue()
     uploads.start(num_fragments)
     for each in contributions:
         uploads.add(each)
     return uploads
 
 
-def in_order(uploads: Uploads) -> list[Contribution]:
+def in_order(uploads: UploadQueue) -> list[Contribution]:
     """Each goes up until nothing is left."""
     gone: list[Contribution] = []
     while (chosen := uploads.next()) is not None:

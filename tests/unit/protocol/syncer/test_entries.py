@@ -9,7 +9,7 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Seal
 from geo_diloco.protocol.events import Sealed
 from geo_diloco.protocol.messages import EntryHeader, Finished, Record
-from geo_diloco.protocol.syncer.entries import Sealing, always
+from geo_diloco.protocol.syncer.entries import EntryQueue, always
 from geo_diloco.sim.protocol.disk import RUN, fake_digest
 from tests.support.protocol.chains import ChainBuilder
 
@@ -36,9 +36,9 @@ class Gate:
         return self.why_not
 
 
-def begun() -> tuple[Sealing, Ledger]:
+def begun() -> tuple[EntryQueue, Ledger]:
     ledger = ChainBuilder.opened().ledger()
-    return Sealing(RUN, Term(1), ledger), ledger
+    return EntryQueue(RUN, Term(1), ledger), ledger
 
 
 def test_entries_are_sealed_one_at_a_time_each_naming_the_one_before() -> None:
@@ -67,7 +67,7 @@ def test_a_seal_that_was_not_asked_for_changes_nothing(answer: Sealed) -> None:
 
 
 def test_an_entry_that_the_chain_forbids_is_a_bug_of_ours() -> None:
-    sealing = Sealing(RUN, Term(7), ChainBuilder.opened().ledger())
+    sealing = EntryQueue(RUN, Term(7), ChainBuilder.opened().ledger())
     sealing.draft(record, always)
     sealing.next()
     with pytest.raises(AssertionError, match="was not opened"):

@@ -9,7 +9,7 @@ from geo_diloco.protocol.effects import Effect, Merge
 from geo_diloco.protocol.events import Disconnected
 from geo_diloco.protocol.messages import RoundOpen
 from geo_diloco.protocol.schedule import MICRO
-from geo_diloco.protocol.syncer.tally import INTERVALS, Patience
+from geo_diloco.protocol.syncer.tally import INTERVALS, StragglerTracker
 from tests.support.protocol.chains import ANN, BEN, CYD, SYNC, contribution
 from tests.support.protocol.single import Syncing, only, progress, said
 
@@ -18,7 +18,7 @@ LIMIT = INTERVALS * H * MICRO
 
 
 def test_it_ends_after_so_many_intervals_and_says_so_once() -> None:
-    patience = Patience(H)
+    patience = StragglerTracker(H)
     patience.awaited(ANN, 5)
     patience.awaited(BEN, 7)
     patience.awaited(ANN, 9)
@@ -29,7 +29,7 @@ def test_it_ends_after_so_many_intervals_and_says_so_once() -> None:
 
 
 def test_a_delivery_makes_it_begin_again() -> None:
-    patience = Patience(H)
+    patience = StragglerTracker(H)
     patience.awaited(ANN, 0)
     patience.take_changed(LIMIT)
     patience.awaited(ANN, LIMIT)

@@ -6,7 +6,7 @@ import pytest
 
 from geo_diloco.manifest import EvalSpec, MonoMs, RunRules, StopSpec
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.protocol.syncer.evaluation import PATIENCE_MS, Measuring
+from geo_diloco.protocol.syncer.evaluation import PATIENCE_MS, EvaluationSchedule
 from geo_diloco.protocol.syncer.stop_rule import StopRule
 from tests.support.protocol.chains import ANN, ChainBuilder, participant
 
@@ -18,8 +18,8 @@ def at(ms: int) -> MonoMs:
 # ---- measuring
 
 
-def begun(every_seconds: float = 10.0) -> Measuring:
-    measuring = Measuring(EvalSpec(every_seconds=every_seconds))
+def begun(every_seconds: float = 10.0) -> EvaluationSchedule:
+    measuring = EvaluationSchedule(EvalSpec(every_seconds=every_seconds))
     measuring.begin(at(0))
     return measuring
 

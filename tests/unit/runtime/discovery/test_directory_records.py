@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import BootId, PeerId, RunId, Seq, Term
 from geo_diloco.runtime.discovery import records
-from geo_diloco.runtime.discovery.directory import Found, believed
+from geo_diloco.runtime.discovery.directory import LookupResult, believed
 from geo_diloco.runtime.discovery.records import PeerRecord
 
 RUN = RunId("ab" * 20)
@@ -160,8 +160,8 @@ def test_a_later_releases_extra_field_is_ignored() -> None:
     assert records.read_record(body, run=RUN, peer=ANNA) == RECORD
 
 
-def found(record: PeerRecord, expiration: float) -> Found:
-    return Found(subkey=record.peer, body=records.body_of(record), expiration=expiration)
+def found(record: PeerRecord, expiration: float) -> LookupResult:
+    return LookupResult(subkey=record.peer, body=records.body_of(record), expiration=expiration)
 
 
 def test_newest_records_come_first_and_what_is_over_or_gone_is_left_out() -> None:
@@ -174,7 +174,7 @@ def test_newest_records_come_first_and_what_is_over_or_gone_is_left_out() -> Non
             found(others[2], 999.0),
             found(records.tombstone_of(others[3]), 1055.0),
             found(others[4], 1000.0 + records.FUTURE_S + 1),
-            Found(subkey="9" * 64, body=b"junk", expiration=1050.0),
+            LookupResult(subkey="9" * 64, body=b"junk", expiration=1050.0),
         ],
         run=RUN,
         now=1000.0,

@@ -19,7 +19,7 @@ from geo_diloco.protocol.messages import Commit, Envelope, Goodbye, Message, Sam
 from geo_diloco.runtime.net import control
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.net.control import ControlLink, connect_control
-from geo_diloco.runtime.net.limits import Turns
+from geo_diloco.runtime.net.limits import RequestQueue
 from geo_diloco.runtime.server import app as http
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity, admission_proof, proof_is_valid
@@ -138,14 +138,14 @@ def test_packed_noise_closes_the_link_with_a_reason(
 
 
 def test_whatever_a_server_hears_says_and_serves_takes_a_turn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    class CountedTurns(Turns):
+    class CountedTurns(RequestQueue):
         taken = 0
 
         async def take(self) -> None:
             CountedTurns.taken += 1
             await super().take()
 
-    monkeypatch.setattr(http, "Turns", CountedTurns)
+    monkeypatch.setattr(http, "RequestQueue", CountedTurns)
 
     async def talk(it: Served) -> None:
         async with connect_control(it.session, it.url, ME, RUN) as link:

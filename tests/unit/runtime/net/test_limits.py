@@ -14,7 +14,7 @@ from geo_diloco.errors import TransferError
 from geo_diloco.protocol.messages import Goodbye
 from geo_diloco.runtime.net.client import fetch_entries, fetch_status
 from geo_diloco.runtime.net.control import connect_control
-from geo_diloco.runtime.net.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, Allowance, allow_files, connections_max
+from geo_diloco.runtime.net.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, RateLimit, allow_files, connections_max
 from geo_diloco.runtime.server import app, responses
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
@@ -154,8 +154,8 @@ def test_one_entry_above_the_portion_is_still_answered(tmp_path: Path, monkeypat
 # ---- talking too fast ----------------------------------------------------------------------------------------------
 
 
-def allowance(now: list[float]) -> Allowance:
-    return Allowance(messages_per_s=8, bytes_per_s=1000, burst_s=2, clock=lambda: now[0])
+def allowance(now: list[float]) -> RateLimit:
+    return RateLimit(messages_per_s=8, bytes_per_s=1000, burst_s=2, clock=lambda: now[0])
 
 
 def test_a_burst_costs_nothing_and_what_comes_after_it_waits() -> None:
@@ -178,7 +178,7 @@ def test_long_messages_wait_by_their_bytes() -> None:
 def test_whoever_talks_too_fast_is_slowed_and_nothing_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app, "Allowance", lambda: Allowance(messages_per_s=100, bytes_per_s=1e9, burst_s=0.1))
+    monkeypatch.setattr(app, "RateLimit", lambda: RateLimit(messages_per_s=100, bytes_per_s=1e9, burst_s=0.1))
 
     async def talk(it: Served) -> None:
         async with connect_control(it.session, it.url, ME, RUN) as link:

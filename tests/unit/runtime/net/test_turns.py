@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from geo_diloco.runtime.net.limits import Turns
+from geo_diloco.runtime.net.limits import RequestQueue
 
 
 class Rounds:
@@ -27,7 +27,7 @@ class Rounds:
 
 def test_a_round_of_the_loop_has_so_many_turns_and_who_comes_first_goes_first() -> None:
     async def run() -> None:
-        turns, rounds = Turns(at_once=4), Rounds()
+        turns, rounds = RequestQueue(at_once=4), Rounds()
         taken: list[int] = []
         at: Counter[int] = Counter()
 
@@ -47,7 +47,7 @@ def test_a_round_of_the_loop_has_so_many_turns_and_who_comes_first_goes_first() 
 
 def test_who_is_alone_does_not_wait() -> None:
     async def run() -> None:
-        turns, rounds = Turns(at_once=2), Rounds()
+        turns, rounds = RequestQueue(at_once=2), Rounds()
         began = rounds.number
         await turns.take()
         await turns.take()
@@ -64,7 +64,7 @@ def test_who_is_alone_does_not_wait() -> None:
 
 def test_one_who_is_gone_takes_nobodys_turn() -> None:
     async def run() -> None:
-        turns = Turns(at_once=1)
+        turns = RequestQueue(at_once=1)
         first, gone, waits = (asyncio.ensure_future(turns.take()) for _ in range(3))
         await asyncio.sleep(0)
         assert first.done() and not gone.done()

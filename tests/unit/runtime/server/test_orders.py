@@ -12,7 +12,7 @@ import pytest
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.net.client import TransferRefused, give_order
-from geo_diloco.runtime.net.limits import OCCASION_S, Occasions
+from geo_diloco.runtime.net.limits import OCCASION_S, NonceRegistry
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, Signed, open_order, seal_envelope, seal_order
@@ -88,7 +88,7 @@ def test_whoever_asks_for_many_occasions_takes_away_nobodys(tmp_path: Path) -> N
 
 
 def test_an_occasion_is_good_once_and_not_for_long() -> None:
-    occasions, others = Occasions(), Occasions()
+    occasions, others = NonceRegistry(), NonceRegistry()
     nonce = occasions.new(5.0)
     assert not others.take(nonce, 5.0), "of another process start"
     assert occasions.take(nonce, 5.0 + OCCASION_S)

@@ -21,8 +21,8 @@ from geo_diloco.runtime.storage.snapshots import (
     KEPT_S,
     SAVE_EVERY_COMMITS,
     SLOTS_MAX,
-    SnapshotShelf,
-    Standing,
+    ChainPosition,
+    SnapshotStore,
     loaded_from,
     standing_of,
 )
@@ -47,14 +47,14 @@ class Shelved:
         self.outer = OuterState(LAYOUT, with_momentum=True, with_residual=False)
         self.set_theta(0.0)
         (root / "state").mkdir(exist_ok=True)
-        self.shelf = SnapshotShelf(
+        self.shelf = SnapshotStore(
             root / "state", run=RUN, outer=self.outer, store=self.store, identity=ME, clock=lambda: self.now
         )
 
     def set_theta(self, value: float) -> None:
         self.outer.start_fragment(P0, torch.full((N,), value))
 
-    def standing(self, seq: int = 1, **changed: Any) -> Standing:
+    def standing(self, seq: int = 1, **changed: Any) -> ChainPosition:
         theta, momentum = self.outer.theta(P0), self.outer.momentum(P0)
         head = FragmentHead(
             version=Version(0),
@@ -62,7 +62,7 @@ class Shelved:
             state_digest=fragment_digest(theta),
             momentum_digest=fragment_digest(momentum),
         )
-        made = Standing(
+        made = ChainPosition(
             branch=BranchId("2" * 64),
             term=Term(1),
             seq=Seq(seq),

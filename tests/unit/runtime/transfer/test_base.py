@@ -25,7 +25,7 @@ from geo_diloco.runtime.storage.pieces import (
 )
 from geo_diloco.runtime.storage.store import PIECE_BYTES, BlobStatus, BlobStore, blob_ref, piece_digests
 from geo_diloco.runtime.transfer import base, fetch, scheduler, upload
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source, fetch_blob
 from geo_diloco.runtime.transfer.routes import Route
 from geo_diloco.runtime.transfer.spans import Missing
@@ -143,7 +143,7 @@ def test_a_large_blob_is_begun_with_one_request_which_also_tells_what_is_there(
     async def head(move: object, url: str) -> BlobStatus:
         raise AssertionError("on a link with a long way every question costs a part of a fragment")
 
-    monkeypatch.setattr(base.Move, "status_there", head)
+    monkeypatch.setattr(base.Transfer, "status_there", head)
     half = BlobStore(tmp_path / "theirs")
     half.set_index(BIG_REF, BIG_INDEX)
     half.append_piece(BIG_REF, 1, 0, BIG[PIECE_BYTES : 2 * PIECE_BYTES])
@@ -164,7 +164,7 @@ def test_a_new_blob_of_few_pieces_is_sent_without_a_question_and_is_sent_before_
     async def ask(*_: object) -> BlobStatus:
         raise AssertionError("on a link with a long way every question costs a part of a fragment")
 
-    monkeypatch.setattr(base.Move, "status_there", ask)
+    monkeypatch.setattr(base.Transfer, "status_there", ask)
     monkeypatch.setattr(upload._Upload, "_put_index", ask)
     ref = mine.put(data)
 
@@ -287,8 +287,8 @@ def test_uploads_that_follow_each_other_are_timed_by_what_the_link_does(monkeypa
     def over(began_at: float, sent_at: float, over_at: float, num_moved: int = 10_000) -> int:
         nonlocal now
         now = over_at
-        bulk, nothing = cast("Bulk", None), Missing(0, [])
-        move = base.Move(bulk, SMALL_REF, cast("BlobStore", None), 1.0, nothing, num_moved=num_moved)
+        bulk, nothing = cast("TransferContext", None), Missing(0, [])
+        move = base.Transfer(bulk, SMALL_REF, cast("BlobStore", None), 1.0, nothing, num_moved=num_moved)
         move.began_at, move.sent_at = began_at, sent_at
         return move.upload_bytes_per_s(route)
 

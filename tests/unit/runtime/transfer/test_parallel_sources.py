@@ -16,17 +16,17 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import TransferRefused, make_session
 from geo_diloco.runtime.storage.store import PIECE_BYTES, BlobStore, blob_ref, piece_digests
 from geo_diloco.runtime.transfer import scheduler
-from geo_diloco.runtime.transfer.base import Move
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.base import Transfer
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source, _Fetch, _FetchJob, fetch_blob
-from geo_diloco.runtime.transfer.routes import Climb, Routes
-from geo_diloco.runtime.transfer.scheduler import Flow, Seat
+from geo_diloco.runtime.transfer.routes import Routes, StreamTuner
+from geo_diloco.runtime.transfer.scheduler import ChannelState, TransferScheduler
 from geo_diloco.runtime.transfer.spans import Missing, Span
 from tests.unit.runtime.samples import Served, bytes_of, served
 
 BIG = bytes_of(24 * PIECE_BYTES + 1000, 5)
 BIG_REF = blob_ref(BIG)
-Talk = Callable[[Bulk, list[Served], BlobStore], Awaitable[None]]
+Talk = Callable[[TransferContext, list[Served], BlobStore], Awaitable[None]]
 
 
 @pytest.fixture(autouse=True)
@@ -41,7 +41,7 @@ def with_donors(tmp_path: Path, number: int, talk: Talk) -> None:
             donors = [await stack.enter_async_context(served(BlobStore(tmp_path / f"donor{n}"))) for n in range(number)]
             session = await stack.enter_async_context(make_session())
             await stack.enter_async_context(asyncio.timeout(60))
-            bulk = Bulk(session, routes=Routes(rng=random.Random(1)))
+            bulk = TransferContext(session, routes=Routes(rng=random.Random(1)))
             await talk(bulk, donors, BlobStore(tmp_path / "mine"))
 
     asyncio.run(run())
@@ -52,7 +52,7 @@ def sources(donors: list[Served], *, has_all: bool = False, patience_s: float = 
 
 
 def test_all_of_them_give_some_and_nothing_comes_twice(tmp_path: Path) -> None:
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         for donor in donors:
             donor.store.put(BIG)
         await fetch_blob(bulk, sources(donors), BIG_REF, mine)
@@ -68,7 +68,7 @@ def test_one_that_stalls_loses_its_pieces_to_the_others_with_the_offsets_reached
 ) -> None:
     monkeypatch.setattr(scheduler, "BACKOFF_S", 0.1)  # streams that stall together are one standstill
 
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         for donor in donors:
             donor.store.put(BIG)
         stalled = asyncio.Event()
@@ -118,7 +118,7 @@ def test_those_that_are_cut_off_hold_nobody_up(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(scheduler, "SILENT_S", 0.1)
     ref = blob_ref(data)
 
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         donors[0].store.put(data)
 
         async def say_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -147,7 +147,7 @@ def test_one_that_gives_a_byte_now_and_then_holds_nobody_up_who_was_never_measur
     data = BIG[:60_000]
     ref = blob_ref(data)
 
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         donors[0].store.put(data)
 
         is_over = asyncio.Event()
@@ -177,7 +177,7 @@ def test_one_that_gives_a_byte_now_and_then_holds_nobody_up_who_was_never_measur
 
 
 def test_one_that_has_less_than_was_thought_gives_what_it_has(tmp_path: Path) -> None:
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         for donor, pieces in zip(donors, (range(20, 25), range(20)), strict=True):
             donor.port.announce(BIG_REF)
             donor.store.set_index(BIG_REF, b"".join(piece_digests(BIG)))
@@ -191,7 +191,7 @@ def test_one_that_has_less_than_was_thought_gives_what_it_has(tmp_path: Path) ->
 
 
 def test_one_that_lies_is_found_out_whoever_sent_the_rest_of_the_piece(tmp_path: Path) -> None:
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         for donor in donors:
             donor.store.put(BIG)
         read = donors[0].store.read_piece
@@ -206,7 +206,7 @@ def test_one_that_lies_is_found_out_whoever_sent_the_rest_of_the_piece(tmp_path:
 def test_a_piece_that_two_sent_and_that_is_wrong_is_sent_by_one_alone_and_only_the_liar_is_blamed(
     tmp_path: Path,
 ) -> None:
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         donors[0].store.put(BIG)
         mine.set_index(BIG_REF, b"".join(piece_digests(BIG)))
         for i in range(25):
@@ -219,15 +219,15 @@ def test_a_piece_that_two_sent_and_that_is_wrong_is_sent_by_one_alone_and_only_t
 
 
 def test_a_piece_that_is_sent_alone_is_none_of_the_others_business(tmp_path: Path) -> None:
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         donors[0].store.put(BIG)
         mine.set_index(BIG_REF, b"".join(piece_digests(BIG)))
-        move = Move(bulk, BIG_REF, mine, 1.0, Missing(len(BIG), [(0, len(BIG))]))
+        move = Transfer(bulk, BIG_REF, mine, 1.0, Missing(len(BIG), [(0, len(BIG))]))
         move.line = bulk.lanes.board.begin("it", "down", len(BIG))
-        move.flow = Flow(move.missing, routes=bulk.routes)
+        move.flow = TransferScheduler(move.missing, routes=bulk.routes)
         job = _FetchJob(move, has_index=True, begun=())
         way = _Fetch(job, Source(donors[0].url))
-        move.flow._seats.append(Seat(way, bulk.routes.to(way.url), 0.0, Climb(1)))
+        move.flow._seats.append(ChannelState(way, bulk.routes.to(way.url), 0.0, StreamTuner(1)))
         job.begins(1, "another")
         job.begins(1, way.url)
         assert not job.is_to_blame(1, way.url), "two sent parts of it"
@@ -241,7 +241,7 @@ def test_a_piece_that_is_sent_alone_is_none_of_the_others_business(tmp_path: Pat
 
 
 def test_it_fails_only_when_nobody_is_left_and_says_why_of_each(tmp_path: Path) -> None:
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         donors[2].store.put(BIG)
         read = donors[2].store.read_piece
 
@@ -263,7 +263,7 @@ def test_it_fails_only_when_nobody_is_left_and_says_why_of_each(tmp_path: Path) 
 
 
 def test_one_that_has_not_got_it_yet_is_asked_again_and_not_blamed(tmp_path: Path) -> None:
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         fetching = asyncio.create_task(fetch_blob(bulk, sources(donors, patience_s=30.0), BIG_REF, mine))
         await asyncio.sleep(0.05)
         assert not fetching.done()
@@ -278,7 +278,7 @@ def test_one_that_has_not_got_it_yet_is_asked_again_and_not_blamed(tmp_path: Pat
 
 
 def test_one_that_is_fetching_it_itself_gives_what_it_has(tmp_path: Path) -> None:
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         half = donors[0]
         half.port.announce(BIG_REF)
         half.store.set_index(BIG_REF, b"".join(piece_digests(BIG)))
@@ -296,7 +296,7 @@ def test_one_that_is_fetching_it_itself_gives_what_it_has(tmp_path: Path) -> Non
 
 
 def test_the_reserve_is_left_alone_while_the_others_are_of_use(tmp_path: Path) -> None:
-    async def talk(bulk: Bulk, donors: list[Served], mine: BlobStore) -> None:
+    async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         for donor in donors:
             donor.store.put(BIG)
         reserve = Source(donors[1].url, delay_s=30.0)

@@ -15,10 +15,10 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.store import BlobStore, blob_ref
 from geo_diloco.runtime.transfer import sources as donor_module
-from geo_diloco.runtime.transfer.context import Bulk
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source
 from geo_diloco.runtime.transfer.routes import IN_VAIN_MAX
-from geo_diloco.runtime.transfer.sources import HEAD_START_S, KNOWN_MAX, MIRRORS_AT_ONCE, PATIENCE_S, Donors
+from geo_diloco.runtime.transfer.sources import HEAD_START_S, KNOWN_MAX, MIRRORS_AT_ONCE, PATIENCE_S, SourcePool
 
 ME, ANN, BOB = (PeerId(letter * 64) for letter in "abc")
 DATA = b"an update"
@@ -33,7 +33,7 @@ class Net:
         self.asked: list[str] = []
         self.sources: list[Source] = []
 
-    async def fetch(self, bulk: Bulk, sources: Sequence[Source], ref: BlobRef, store: BlobStore) -> int:
+    async def fetch(self, bulk: TransferContext, sources: Sequence[Source], ref: BlobRef, store: BlobStore) -> int:
         self.sources = list(sources)
         failures: dict[str, TransferError] = {}
         for source in sorted(sources, key=lambda source: source.delay_s):
@@ -47,7 +47,7 @@ class Net:
         raise NobodyLeftError(failures)
 
 
-Talk = Callable[[Donors, Net, BlobStore], Awaitable[None]]
+Talk = Callable[[SourcePool, Net, BlobStore], Awaitable[None]]
 
 
 def with_donors(
@@ -64,7 +64,7 @@ def with_donors(
     async def scenario() -> None:
         store = BlobStore(tmp_path)
         session: Any = None
-        donors = Donors(Bulk(session), store, own=ME, is_mirror=is_mirror)
+        donors = SourcePool(TransferContext(session), store, own=ME, is_mirror=is_mirror)
         donors.roster_addresses = lambda: [(ME, "me:1"), (ANN, "ann:1"), (BOB, "bob:1"), (BOB, "no address")]
         async with asyncio.timeout(10):
             await talk(donors, net, store)
@@ -78,7 +78,7 @@ GONE, NO = TransferError("gone"), TransferRefused("no such blob")
 def test_who_can_be_reached_asks_the_syncer_first_because_others_wait_for_him(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.found_at("http://bob:1")
         await donors.blob(REF)
         assert net.asked == ["bob:1"] and store.has(REF)
@@ -89,7 +89,7 @@ def test_who_can_be_reached_asks_the_syncer_first_because_others_wait_for_him(
 def test_a_learner_asks_mirrors_first_and_the_syncer_is_the_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.found_at("http://bob:1")
         await donors.blob(REF)
         assert net.asked == ["ann:1"]
@@ -103,7 +103,7 @@ def test_a_learner_asks_mirrors_first_and_the_syncer_is_the_reserve(
 
 @pytest.mark.parametrize("why", ["it was waited for in vain", "it rests"])
 def test_a_mirror_that_was_of_no_use_holds_nobody_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.found_at("http://bob:1")
         if why == "it rests":
             donors._bulk.routes.failed("http://ann:1")
@@ -121,7 +121,7 @@ def test_no_more_mirrors_than_are_of_use_are_asked_at_once_and_not_all_learners_
     mirrors = [f"mirror{n}:1" for n in range(10)]
     first: set[str] = set()
 
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.directory_addresses = lambda: [(PeerId(f"{n:064x}"), address) for n, address in enumerate(mirrors)]
         donors.roster_addresses = lambda: []
         donors.found_at("http://bob:1")
@@ -139,7 +139,7 @@ def test_before_an_update_counts_as_lost_everybody_has_been_asked_for_it(
 ) -> None:
     mirrors = {f"mirror{n}:1": NO for n in range(10)}
 
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.directory_addresses = lambda: [(PeerId(f"{n:064x}"), address) for n, address in enumerate(mirrors)]
         donors.no_mirrors = lambda: [PeerId(f"{7:064x}")]
         donors.roster_addresses = lambda: []
@@ -158,7 +158,7 @@ def test_before_an_update_counts_as_lost_everybody_has_been_asked_for_it(
 def test_what_a_mirror_can_not_give_the_syncer_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ann: Exception
 ) -> None:
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.found_at("http://bob:1")
         await donors.blob(REF)
         assert net.asked == ["ann:1", "bob:1"]
@@ -173,7 +173,7 @@ def test_what_a_mirror_can_not_give_the_syncer_does(
 def test_only_the_syncers_word_makes_it_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ann: Exception, bob: Exception, raised: type[Exception]
 ) -> None:
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.found_at("http://bob:1")
         with pytest.raises(TransferError) as caught:
             await donors.blob(REF)
@@ -185,7 +185,7 @@ def test_only_the_syncers_word_makes_it_lost(
 def test_without_a_syncer_others_are_asked_and_never_make_it_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.found_at("http://bob:1")
         donors.lost()
         with pytest.raises(TransferError) as caught:
@@ -206,7 +206,7 @@ def test_without_a_syncer_others_are_asked_and_never_make_it_lost(
 def test_addresses_are_believed_by_who_says_them_and_no_more_than_fit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.roster_addresses = lambda: [(ANN, "ann:1")]
         donors.says(ANN, "elsewhere:1")
         assert donors.url_of(ANN) == "http://ann:1"
@@ -240,7 +240,7 @@ def test_work_waits_for_whoever_serves_and_turns_round_when_it_is_another(
 
     monkeypatch.setattr(donor_module, "upload_blob", upload)
 
-    async def talk(donors: Donors, net: Net, store: BlobStore) -> None:
+    async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.found_at("http://bob:1")
         handing_in = asyncio.ensure_future(donors.upload(REF, ""))
         await asyncio.sleep(0.02)

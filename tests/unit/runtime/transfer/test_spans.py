@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES, by_piece, joined, num_bytes, piece_size, without
-from geo_diloco.runtime.transfer.spans import SPAN_BYTES_MAX, SPAN_BYTES_MIN, Missing, Report, Span
+from geo_diloco.runtime.transfer.spans import SPAN_BYTES_MAX, SPAN_BYTES_MIN, GapReport, Missing, Span
 
 FAST = 1e12
 
@@ -89,12 +89,12 @@ def test_what_the_receiver_lacks_counts_for_bytes_that_nobody_is_moving_or_moved
     assert first == Span(0, 2 * PIECE_BYTES) and second == Span(2 * PIECE_BYTES, 3 * PIECE_BYTES)
     before = missing.moved_so_far
     missing.finished(second)
-    missing.know(Report([(PIECE_BYTES, 3 * PIECE_BYTES), (3 * PIECE_BYTES + 9, 4 * PIECE_BYTES)], before))
+    missing.know(GapReport([(PIECE_BYTES, 3 * PIECE_BYTES), (3 * PIECE_BYTES + 9, 4 * PIECE_BYTES)], before))
     third, fourth = missing.take(1, bytes_per_s=FAST), missing.take(1, {3})
     assert third and fourth and third.begin == 3 * PIECE_BYTES + 9 and third.end == fourth.begin
     missing.moved((fourth.end, 4 * PIECE_BYTES))
     assert missing.num_bytes == 0 and not missing.is_over
-    missing.know(Report([(2 * PIECE_BYTES, 2 * PIECE_BYTES + 5)], missing.moved_so_far))
+    missing.know(GapReport([(2 * PIECE_BYTES, 2 * PIECE_BYTES + 5)], missing.moved_so_far))
     assert missing.num_bytes == 5, "it was dropped there"
     missing.moved((0, 4 * PIECE_BYTES))
     missing.finished(first)
@@ -137,7 +137,7 @@ def test_no_byte_is_with_two_and_none_is_lost(num_pieces: int, streams: int, dat
                 before = missing.moved_so_far
                 lacking = without([(0, size)], done)
                 missing.give_back(span)
-                missing.know(Report(lacking, before))
+                missing.know(GapReport(lacking, before))
         elif (taken := missing.take(streams, bytes_per_s=FAST)) is not None:
             others = [(span.begin, span.end) for span in under_way]
             assert without([(taken.begin, taken.end)], [*others, *done]) == [(taken.begin, taken.end)]

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Climb, window_s
+from geo_diloco.runtime.transfer.routes import STREAMS_MAX, StreamTuner, window_s
 
 MUCH = 1 << 60
 Link = Callable[[int], float]
@@ -16,7 +16,7 @@ Link = Callable[[int], float]
 
 
 def climbed(link: Link, windows: int, *, first: int = 8, left: int = MUCH) -> list[int]:
-    climb, used = Climb(first), []
+    climb, used = StreamTuner(first), []
     for _ in range(windows):
         used.append(climb.streams)
         climb = climb.judged(int(link(climb.streams)), 1.0, left=left)
@@ -45,7 +45,7 @@ def test_on_a_link_that_four_streams_fill_it_settles_there() -> None:
 
 
 def test_a_link_that_becomes_lossy_is_climbed_again() -> None:
-    climb = Climb(1)
+    climb = StreamTuner(1)
     for _ in range(60):
         climb = climb.judged(10_000_000, 1.0, left=MUCH)
     for _ in range(12):
@@ -58,12 +58,12 @@ def test_with_little_left_nothing_is_tried() -> None:
 
 
 def test_the_window_in_which_streams_get_going_does_not_count() -> None:
-    climb = Climb(4).judged(0, 1.0, left=MUCH)
+    climb = StreamTuner(4).judged(0, 1.0, left=MUCH)
     assert climb.streams == 4 and climb.settled == 0
 
 
 def test_every_decision_says_why() -> None:
-    climb = Climb(4)
+    climb = StreamTuner(4)
     for _ in range(30):
         climb = climb.judged(1_000_000, 1.0, left=MUCH)
         assert climb.reason
@@ -79,7 +79,7 @@ def test_a_window_lasts_some_round_trips(round_trip_s: float, wanted: float) -> 
     st.lists(st.tuples(st.integers(0, 1 << 40), st.floats(0.0, 100.0), st.integers(0, 1 << 50)), max_size=60),
 )
 def test_whatever_is_measured_the_number_stays_in_bounds(first: int, windows: list[tuple[int, float, int]]) -> None:
-    climb = Climb(first)
+    climb = StreamTuner(first)
     for moved, elapsed_s, left in windows:
         climb = climb.judged(moved, elapsed_s, left=left)
         assert 1 <= climb.streams <= STREAMS_MAX

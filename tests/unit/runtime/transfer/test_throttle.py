@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geo_diloco.runtime.storage.store import BlobStore, blob_ref
-from geo_diloco.runtime.transfer.context import IDLE_S, Board, Bulk, Lanes, make_bulk
+from geo_diloco.runtime.transfer.context import IDLE_S, BandwidthLimits, TransferContext, TransferRegistry, make_bulk
 from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source, fetch_blob
 from geo_diloco.runtime.transfer.throttle import BURST_S, PORTION_BYTES, WRITE_EVERY_BYTES, Bucket, Quota, Shaper
 from geo_diloco.runtime.transfer.upload import upload_blob
@@ -98,10 +98,10 @@ def test_both_sides_hold_both_directions_below_their_limit(tmp_path: Path, direc
         mine, theirs = BlobStore(tmp_path / "mine"), BlobStore(tmp_path / "theirs")
         (mine if direction == "up" else theirs).put(DATA)
         sends = (direction == "up") == (side == "asking")
-        lanes = Lanes(up=Shaper(rate)) if sends else Lanes(down=Shaper(rate))
+        lanes = BandwidthLimits(up=Shaper(rate)) if sends else BandwidthLimits(down=Shaper(rate))
         async with served(theirs, lanes=lanes if side == "serving" else None) as it:
             it.port.announce(REF)
-            bulk = Bulk(it.session, lanes=lanes if side == "asking" else Lanes())
+            bulk = TransferContext(it.session, lanes=lanes if side == "asking" else BandwidthLimits())
             began_at = time.monotonic()
             if direction == "up":
                 await upload_blob(bulk, it.url, REF, mine)
@@ -202,7 +202,7 @@ def test_without_a_quota_nothing_is_written(tmp_path: Path) -> None:
     quota.spend(1 << 40)
     quota.save()
     assert quota.why_used_up() == "" and not list(tmp_path.iterdir())
-    json.dumps(Lanes().status())
+    json.dumps(BandwidthLimits().status())
 
 
 # ---- the board
@@ -210,7 +210,7 @@ def test_without_a_quota_nothing_is_written(tmp_path: Path) -> None:
 
 def test_the_board_says_how_far_how_fast_and_how_long_still() -> None:
     clock = Clock()
-    board = Board(clock=clock)
+    board = TransferRegistry(clock=clock)
     line = board.begin("update", "down", 1000, done=100)
     for _ in range(3):
         clock.now += 1.0
@@ -234,7 +234,7 @@ def test_the_board_says_how_far_how_fast_and_how_long_still() -> None:
 
 def test_what_others_ask_for_is_one_line_each_until_they_stop_asking() -> None:
     clock = Clock()
-    board = Board(clock=clock)
+    board = TransferRegistry(clock=clock)
     for whom in ("a", "b", "a"):
         board.moved(board.served("blob", "up", 1000, whom), 100, whom)
     assert [(shown["with"], shown["bytes"]) for shown in board.to_json()] == [(["a"], 200), (["b"], 100)]
@@ -243,7 +243,7 @@ def test_what_others_ask_for_is_one_line_each_until_they_stop_asking() -> None:
 
 
 def test_parts_that_are_asked_for_are_no_resumptions_but_what_follows_a_break_is_one() -> None:
-    board = Board(clock=Clock())
+    board = TransferRegistry(clock=Clock())
     lines = [board.served("blob", "up", 1000, "a") for _ in range(8)]
     assert lines[0].resumed == 0
     for line in lines:
@@ -255,7 +255,7 @@ def test_a_transfer_under_way_is_on_the_board_at_both_ends(tmp_path: Path) -> No
     async def run() -> None:
         mine, theirs = BlobStore(tmp_path / "mine"), BlobStore(tmp_path / "theirs")
         theirs.put(DATA)
-        lanes = Lanes(up=Shaper(2_000_000))
+        lanes = BandwidthLimits(up=Shaper(2_000_000))
         async with served(theirs, lanes=lanes) as it:
             fetching = asyncio.create_task(fetch_blob(it.bulk, [Source(it.url)], REF, mine, what="update"))
             while not (shown := it.bulk.lanes.board.to_json()) or not shown[0]["bytes"]:  # noqa: ASYNC110

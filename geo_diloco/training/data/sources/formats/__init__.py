@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from typing import Protocol, cast
 
 from geo_diloco.manifest import DataSpec
-from geo_diloco.training.data.sources.files import DataFile, Format, Notes, Record
+from geo_diloco.training.data.sources.files import CorpusRecord, DataFile, Format, Notes
 from geo_diloco.training.data.sources.streams import Opener
 
-Scan = Generator[tuple[int, Callable[[], Record]], None, None]
+Scan = Generator[tuple[int, Callable[[], CorpusRecord]], None, None]
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from typing import IO, Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from geo_diloco.training.data.sources.files import SEEK_POINTS_MAX, DataFile, Record
+from geo_diloco.training.data.sources.files import SEEK_POINTS_MAX, CorpusRecord, DataFile
 from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point
 from geo_diloco.training.data.sources.streams import FormatError, Opener
 
@@ -52,7 +52,7 @@ def _check_field(file: DataFile, schema: Any) -> None:
         raise FormatError(f"expected one column {file.field!r}; give all files the same columns")
 
 
-def _record(file: DataFile, column: Any, index: int, row: int | None) -> Record:
+def _record(file: DataFile, column: Any, index: int, row: int | None) -> CorpusRecord:
     try:
         value = column[index].as_py()
         return fields.record_of(value.decode() if isinstance(value, bytes) else value, file.field, row=row)

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import islice
 from typing import IO
 
-from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, DataFile, Record
+from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile
 from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point
 from geo_diloco.training.data.sources.streams import FormatError, Opener, decode
 
@@ -73,7 +73,7 @@ def scan(opener: Opener, file: DataFile, start: int) -> Scan:
         raise FormatError(f"no column {file.field!r}; give all files the same header", at=file.offset)
     column = _names(file, header).index(file.field)
 
-    def parse(at: int, row: list[str]) -> Record:
+    def parse(at: int, row: list[str]) -> CorpusRecord:
         _check_width(row, column + 1, len(header), at)
         cell = row[column] if column < len(row) else ""
         return fields.record_of(decode(cell.encode("latin-1"), file, at), file.field)

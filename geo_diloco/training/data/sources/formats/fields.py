@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from geo_diloco.training.data.sources.files import DataFile, Record
+from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
 from geo_diloco.training.data.sources.formats import Context
 from geo_diloco.training.data.sources.streams import FormatError
 
@@ -79,13 +79,13 @@ def choose_field(context: Context, file: DataFile, columns: Mapping[str, Kind]) 
     return name
 
 
-def record_of(value: Any, field: str, *, at: int | None = None, row: int | None = None) -> Record:
+def record_of(value: Any, field: str, *, at: int | None = None, row: int | None = None) -> CorpusRecord:
     if isinstance(value, str):
-        return Record("" if value.isspace() else value, True)
+        return CorpusRecord("" if value.isspace() else value, True)
     kind = kind_of(value)
     if kind == "null":
-        return Record("", True)
+        return CorpusRecord("", True)
     if kind == "tokens":
-        return Record(np.array(value, dtype=np.uint32), False)
+        return CorpusRecord(np.array(value, dtype=np.uint32), False)
     problem = _CHAT if kind == "chat" else f"is {value!r:.40}, not text; correct the row or set data.text_field"
     raise FormatError(f"{field!r} {problem}", at=at, row=row)

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import islice
 from typing import IO, Any
 
-from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, DataFile, Record
+from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile
 from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point
 from geo_diloco.training.data.sources.splits import split_named
 from geo_diloco.training.data.sources.streams import FormatError, Opener, decode
@@ -113,7 +113,7 @@ def _load(file: DataFile, at: int, data: bytes) -> Any:
         raise _invalid(getattr(error, "msg", "nested too deeply"), at) from error
 
 
-def _record(file: DataFile, at: int, data: bytes) -> Record:
+def _record(file: DataFile, at: int, data: bytes) -> CorpusRecord:
     value = _load(file, at, data)
     if isinstance(value, dict):
         # Some writers omit null values. A row without the key is empty unless it has content under another key.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from functools import partial
 
-from geo_diloco.training.data.sources.files import DataFile, Record
+from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
 from geo_diloco.training.data.sources.formats import Context, Scan
 from geo_diloco.training.data.sources.streams import Opener, decode
 
@@ -21,8 +21,8 @@ def probe(context: Context, file: DataFile) -> DataFile:
 
 
 def scan(opener: Opener, file: DataFile, start: int) -> Scan:
-    def parse(data: bytes, at: int, ends: bool) -> Record:
-        return Record(decode(data, file, at), ends)
+    def parse(data: bytes, at: int, ends: bool) -> CorpusRecord:
+        return CorpusRecord(decode(data, file, at), ends)
 
     position = -(-start // _CELL) * _CELL
     with opener.open(file, position) as stream:

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from geo_diloco.training.data.sources.files import DataFile, Record
+from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
 from geo_diloco.training.data.sources.formats import Context, Scan
 from geo_diloco.training.data.sources.streams import FormatError, Opener
 
@@ -31,11 +31,11 @@ _Layout = tuple[np.dtype[Any], int, int | None]
 def scan(opener: Opener, file: DataFile, start: int) -> Scan:
     dtype = np.dtype(file.dtype)
 
-    def parse(at: int, data: bytes) -> Record:
+    def parse(at: int, data: bytes) -> CorpusRecord:
         ids = np.frombuffer(data, dtype)
         if (dtype.kind == "i" or dtype.itemsize > 2) and not 0 <= int(ids.min()) <= int(ids.max()) < 1 << 31:
             raise FormatError(f"a negative or oversized id follows token {at}; use a file of input ids, not of labels")
-        return Record(ids.astype(np.uint32), False)
+        return CorpusRecord(ids.astype(np.uint32), False)
 
     position = -(-start // _RECORD_TOKENS) * _RECORD_TOKENS
     with opener.open(file, file.offset + position * dtype.itemsize) as stream:
