@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from geo_diloco.config import FleetFile, FleetMachine
 from geo_diloco.sim.protocol.plans import ShellTimes
 
 Booleans = NDArray[np.bool_]
@@ -309,3 +310,36 @@ def _joins(fleet: Fleet, training: Booleans, pace: Floats) -> Floats:
 
 def with_machines(fleet: Fleet, more: Sequence[Machine]) -> Fleet:
     return replace(fleet, machines=fleet.machines + tuple(more))
+
+
+def fleet_from_file(file: FleetFile) -> Fleet:
+    """Build the fleet that a fleet file describes, without its volunteers."""
+    return Fleet(
+        machines=machines_from_tables(file.machines),
+        params=file.model.parameters,
+        tokens_per_step=file.model.tokens_per_step,
+        interval_steps=file.sync.interval_steps,
+        fragments=file.sync.fragments,
+        overlap_steps=min(file.sync.overlap_steps, file.sync.interval_steps - 1),
+        quorum=file.sync.quorum,
+        codec=file.sync.codec,
+    )
+
+
+def machines_from_tables(tables: Sequence[FleetMachine]) -> tuple[Machine, ...]:
+    """Expand each table of a fleet file into `count` machines."""
+    return tuple(
+        Machine(
+            name=each.name,
+            step_s=each.step_s,
+            up_mbit=each.up_mbit,
+            down_mbit=each.down_mbit,
+            rtt_s=each.rtt_ms / 1000,
+            fails_every_s=each.fails_every_hours * 3600,
+            back_after_s=each.back_after_minutes * 60,
+            on_from=each.on_from,
+            on_until=each.on_until,
+        )
+        for each in tables
+        for _ in range(each.count)
+    )
