@@ -18,6 +18,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NewType
 
+from geo_diloco.codecs import DEFAULT_CODEC, CodecName
+
 PeerId = NewType("PeerId", str)
 """Ed25519 public key, 64 lower-case hex characters. Merges happen in sorted order of it."""
 RunId = NewType("RunId", str)
@@ -45,7 +47,6 @@ the key `wire_version`. It does not change with `WIRE_VERSION`, nor when an `opt
 MergeRule = Literal["rda", "rda-fragment", "mean"]
 EmbeddingRule = Literal["mean", "rda"]
 LateForm = Literal["base-relative", "paper"]
-CodecName = Literal["none", "bf16", "int8", "int4"]
 CODEC_CHOICES_MAX = 8
 ScheduleName = Literal["constant", "cosine", "linear"]
 
@@ -196,7 +197,7 @@ class OuterSpec:
 class CodecSpec:
     """How one leg is encoded; zstd level 1 is always last."""
 
-    name: CodecName = "int4"
+    name: CodecName = DEFAULT_CODEC
     block: int = 64
     """Elements that share a scale (int8, int4)."""
 

@@ -29,10 +29,11 @@ count = 1
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
+from geo_diloco.codecs import DEFAULT_CODEC, CodecName
 from geo_diloco.config.validation import named, read_toml, sentence, shown
 from geo_diloco.errors import ConfigError
 
@@ -58,7 +59,7 @@ class FleetSync(BaseModel):
     fragments: int = Field(default=24, ge=1, le=10_000)
     overlap_steps: int = Field(default=2, ge=0, le=100_000)
     quorum: int = Field(default=1, ge=1, le=MACHINES_MAX)
-    codec: Literal["none", "bf16", "int8", "int4"] = "int4"
+    codec: CodecName = DEFAULT_CODEC
 
 
 def _on_one_line(name: str) -> str:

@@ -20,6 +20,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 
+from geo_diloco.codecs import CODEC_NAMES_TEXT
 from geo_diloco.config.validation import FILE_BYTES_MAX, named, parse_toml, read_toml, sentence, shown
 from geo_diloco.errors import ManifestError
 from geo_diloco.manifest import (
@@ -136,7 +137,7 @@ def _whole() -> type[BaseModel]:
     codec = _section(CodecSpec)
     leg = (codec, Field(default_factory=codec))
     several: Any = tuple[codec, ...]  # type: ignore[valid-type]
-    such = f'up to {CODEC_CHOICES_MAX} codecs such as {{ name = "int8", block = 64 }}: none, bf16, int8 or int4'
+    such = f'up to {CODEC_CHOICES_MAX} codecs such as {{ name = "int8", block = 64 }}: {CODEC_NAMES_TEXT}'
     choices = (several, Field(default=(), strict=False, max_length=CODEC_CHOICES_MAX, description=such))
     legs = create_model("Legs", __config__=_STRICT, up=leg, up_choices=choices, down=leg)
     fields: dict[str, Any] = {

@@ -138,3 +138,8 @@ class FragmentSchedule:
     def due(self, fragment: FragmentId) -> int:
         """Of one that has no open round."""
         return next(due for due, each in self._waiting if each == fragment)
+
+
+def moving_average(old: int | None, new: int) -> int:
+    """Weight 0.2 for the new value; the first value is the average."""
+    return new if old is None else (4 * old + new) // 5

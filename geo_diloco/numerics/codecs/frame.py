@@ -27,7 +27,7 @@ import struct
 import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import numpy as np
 import torch
@@ -35,6 +35,7 @@ import zstandard
 from numpy.typing import NDArray
 from torch import Tensor
 
+from geo_diloco.codecs import CODECS, CodecName
 from geo_diloco.errors import (
     FrameError,
     FrameLayoutError,
@@ -43,7 +44,7 @@ from geo_diloco.errors import (
     OversizedFrame,
     TruncatedFrame,
 )
-from geo_diloco.manifest import CodecName, CodecSpec, Digest
+from geo_diloco.manifest import CodecSpec, Digest
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import quantize
 from geo_diloco.numerics.codecs.quantize import (
@@ -61,11 +62,7 @@ Bytes = bytes | bytearray | memoryview
 _MAGIC: Final = b"GDF1"
 _HEADER: Final = struct.Struct("<4sBxHIQI32s")
 """Magic, codec, padding, block, fragment, num_elements, num_parts, layout digest."""
-_CODEC_IDS: Final[dict[CodecName, int]] = {"none": 0, "bf16": 1, "int8": 2, "int4": 3}
-_CODEC_NAMES: Final = {number: name for name, number in _CODEC_IDS.items()}
-_QMAX: Final[dict[CodecName, int]] = {"int8": 127, "int4": 7}
-_PARTS: Final[dict[CodecName, int]] = {"none": 1, "bf16": 2, "int8": 3, "int4": 2}
-"""Of a chunk."""
+_CODEC_NAMES: Final[dict[int, CodecName]] = {CODECS[name].frame_id: name for name in get_args(CodecName)}
 _NUM_ELEMENTS_MAX: Final = 1 << 40
 _WINDOW_BYTES_MIN: Final = 1024
 """zstd's own smallest window."""
@@ -105,10 +102,10 @@ def encode(vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: 
             "torch.float32 vectors on cpu"
         )
     values: Floats = np.ascontiguousarray(vector.detach().numpy())
-    block = spec.block if spec.name in _QMAX else 0
+    block = spec.block if CODECS[spec.name].qmax else 0
     num_parts = _num_parts(spec.name, len(values))
     header = _HEADER.pack(
-        _MAGIC, _CODEC_IDS[spec.name], block, fragment, len(values), num_parts, bytes.fromhex(layout_digest)
+        _MAGIC, CODECS[spec.name].frame_id, block, fragment, len(values), num_parts, bytes.fromhex(layout_digest)
     )
     frame = io.BytesIO()  # parts go where they belong at once: joining them in the end costs a tenth more
     frame.write(header + bytes(4 * num_parts))
@@ -185,13 +182,13 @@ def _open(frame: Bytes, num_elements: int, layout_digest: Digest, fragment: int,
     header = _read_header(view)
     _check_wanted(header, num_elements, layout_digest, fragment, spec)
     parts = _checked_parts(view, _with_table(view, header))
-    if header.codec not in _QMAX:
+    if not CODECS[header.codec].qmax:
         return _Opened(header, parts, None)
-    return _Opened(header, parts, _scales(parts[:: _PARTS[header.codec]], _QMAX[header.codec]))
+    return _Opened(header, parts, _scales(parts[:: CODECS[header.codec].parts], CODECS[header.codec].qmax))
 
 
 def _decode_chunk(opened: _Opened, index: int, out: Floats) -> None:
-    header, per_chunk = opened.header, _PARTS[opened.header.codec]
+    header, per_chunk = opened.header, CODECS[opened.header.codec].parts
     planes = opened.parts[per_chunk * index : per_chunk * (index + 1)]
     if header.codec == "none":
         np.copyto(out.view(np.uint8), _decompress(planes[0]))
@@ -216,7 +213,7 @@ def _planes(values: Floats, spec: CodecSpec) -> Iterator[tuple[NDArray[Any], zst
         for plane in quantize.planes_from_values(values, _scratch):
             yield plane, compressor
     else:
-        scales, codes = quantize.codes_from_values(values, _QMAX[spec.name], spec.block, _scratch)
+        scales, codes = quantize.codes_from_values(values, CODECS[spec.name].qmax, spec.block, _scratch)
         yield scales, compressor
         if spec.name == "int4":
             yield quantize.pack_nibbles(codes, _scratch), compressor
@@ -254,7 +251,7 @@ def _read_header(view: memoryview) -> FrameHeader:
     if number not in _CODEC_NAMES:
         raise FrameLayoutError(f"codec number {number} is unknown: {_CODEC_NAMES} are known")
     codec = _CODEC_NAMES[number]
-    if block not in (BLOCK_SIZES if codec in _QMAX else (0,)):
+    if block not in (BLOCK_SIZES if CODECS[codec].qmax else (0,)):
         raise FrameLayoutError(f"codec {codec} with block {block}: {_blocks_allowed(codec)}")
     if not 1 <= num_elements <= _NUM_ELEMENTS_MAX:
         raise FrameLengthError(f"a frame of {num_elements} elements: 1 to {_NUM_ELEMENTS_MAX} are possible")
@@ -287,18 +284,18 @@ def _writable(out: Tensor, num_elements: int) -> Floats:
 
 
 def _num_parts(codec: CodecName, num_elements: int) -> int:
-    return _num_chunks(num_elements) * _PARTS[codec]
+    return _num_chunks(num_elements) * CODECS[codec].parts
 
 
 def _check_spec(spec: CodecSpec) -> None:
-    if spec.name not in _CODEC_IDS:
-        raise ManifestError(f"codec name = {spec.name!r}: one of {', '.join(_CODEC_IDS)} is allowed")
-    if spec.name in _QMAX and spec.block not in BLOCK_SIZES:
+    if spec.name not in CODECS:
+        raise ManifestError(f"codec name = {spec.name!r}: one of {', '.join(CODECS)} is allowed")
+    if CODECS[spec.name].qmax and spec.block not in BLOCK_SIZES:
         raise ManifestError(f"codec block = {spec.block!r}: {_blocks_allowed(spec.name)}")
 
 
 def _blocks_allowed(codec: CodecName) -> str:
-    return f"one of {', '.join(map(str, BLOCK_SIZES))} is allowed" if codec in _QMAX else "it has no blocks"
+    return f"one of {', '.join(map(str, BLOCK_SIZES))} is allowed" if CODECS[codec].qmax else "it has no blocks"
 
 
 def _check_wanted(
@@ -311,7 +308,7 @@ def _check_wanted(
     if header.num_elements != num_elements:
         raise FrameLengthError(f"{header.num_elements} elements: fragment {fragment} has {num_elements}")
     if spec is not None:
-        block = spec.block if spec.name in _QMAX else 0
+        block = spec.block if CODECS[spec.name].qmax else 0
         if (header.codec, header.block) != (spec.name, block):
             raise FrameLayoutError(
                 f"codec {header.codec} with block {header.block}: {spec.name} with block {block} was agreed"

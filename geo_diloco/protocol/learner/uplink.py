@@ -22,11 +22,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from geo_diloco.manifest import CodecName, CodecSpec, FragmentId, MonoMs, RunRules
+from geo_diloco.codecs import CODECS, SCALE_MILLIBITS
+from geo_diloco.manifest import CodecSpec, FragmentId, MonoMs, RunRules
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.events import UploadDone
 from geo_diloco.protocol.messages import BlobRef, Contribution
-from geo_diloco.protocol.syncer.membership import moving_average
+from geo_diloco.protocol.schedule import moving_average
 
 ROOM = 0.8
 """Share of the time between two samples that an upload with a less lossy codec may take before that is gone over to."""
@@ -36,17 +37,6 @@ STREAK = 4
 STEPS_AHEAD = 2
 """What is asked for after one boundary is sampled at the next: with less the link would stand idle. More, where it
 takes longer until a sample is encoded."""
-
-_LOSS: tuple[CodecName, ...] = ("none", "bf16", "int8", "int4")
-"""Least lossy first; of one name smaller blocks are."""
-_TYPICAL: Mapping[CodecName, tuple[int, int]] = {
-    "none": (28_800, 0),
-    "bf16": (11_100, 0),
-    "int8": (7_400, 34_000),
-    "int4": (3_200, 34_000),
-}
-"""Thousandths of a bit an element takes as a rule: without scales, and those of a block. For codecs that this learner
-has not used yet; of deltas of a small transformer (`bench codec`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,13 +106,13 @@ def by_loss(codecs: Iterable[CodecSpec]) -> list[CodecSpec]:
 
 
 def _loss(codec: CodecSpec) -> tuple[int, int]:
-    return _LOSS.index(codec.name), codec.block
+    return list(CODECS).index(codec.name), codec.block
 
 
 def typical_millibits(codec: CodecSpec) -> int:
     """Thousandths of a bit that an element takes as a rule."""
-    flat, scales = _TYPICAL[codec.name]
-    return flat + scales // codec.block
+    row = CODECS[codec.name]
+    return row.millibits + (SCALE_MILLIBITS // codec.block if row.qmax else 0)
 
 
 def codec_text(codec: CodecSpec) -> str:

@@ -17,7 +17,7 @@ from itertools import takewhile
 
 from geo_diloco.manifest import BootId, FragmentId, MonoMs, PeerId
 from geo_diloco.protocol.messages import Allotment, Hello, Progress
-from geo_diloco.protocol.schedule import MICRO, live_for_ms
+from geo_diloco.protocol.schedule import MICRO, live_for_ms, moving_average
 from geo_diloco.protocol.status import LearnerStatus
 
 AWAY_MS = 60_000
@@ -31,11 +31,6 @@ PASSES_MAX = 2**20
 FOR_EVER = MonoMs(2**62)
 PACE_MS = 15_000
 """What `status` calls a learner's tokens per second is over one to two of these."""
-
-
-def moving_average(old: int | None, new: int) -> int:
-    """Weight 0.2 for the new value; the first value is the average."""
-    return new if old is None else (4 * old + new) // 5
 
 
 @dataclass(slots=True)

@@ -16,10 +16,10 @@ from geo_diloco.protocol.chain.momentum import guarded
 from geo_diloco.protocol.effects import Effect, Merge, Note, Send
 from geo_diloco.protocol.events import Merged, MergeFailed
 from geo_diloco.protocol.messages import Commit, RoundOpen, Sampled
-from geo_diloco.protocol.schedule import MICRO, FragmentSchedule, InnerClock, progress_every_ms
+from geo_diloco.protocol.schedule import MICRO, FragmentSchedule, InnerClock, moving_average, progress_every_ms
 from geo_diloco.protocol.status import RoundStatus, Waiting
 from geo_diloco.protocol.syncer.inbox import Inbox
-from geo_diloco.protocol.syncer.membership import Membership, moving_average
+from geo_diloco.protocol.syncer.membership import Membership
 from geo_diloco.protocol.syncer.quorum import decide
 from geo_diloco.protocol.syncer.rounds import Closing, Round, close_round, merge_inputs
 from geo_diloco.protocol.syncer.tally import Estimates, Outlook, StragglerTracker, standing_of

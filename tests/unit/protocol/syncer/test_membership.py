@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from geo_diloco.manifest import BootId, MonoMs, PeerId, Seq
 from geo_diloco.protocol.messages import Allotment, Hello, Progress
-from geo_diloco.protocol.schedule import LIVE_MS
-from geo_diloco.protocol.syncer.membership import AWAY_MS, PACE_MS, Member, Membership, moving_average
+from geo_diloco.protocol.schedule import LIVE_MS, moving_average
+from geo_diloco.protocol.syncer.membership import AWAY_MS, PACE_MS, Member, Membership
 from geo_diloco.sim.protocol.disk import LAYOUT
 from tests.support.protocol.chains import ANN, BEN, CYD
 

@@ -1,0 +1,45 @@
+"""The table of codecs: names, frame identifiers and sizes.
+
+Validation, codec choice, resource estimates and the simulators read it. To add a codec, add its name and row here and
+its encoding to `numerics/codecs/frame.py`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Literal
+
+CodecName = Literal["none", "bf16", "int8", "int4"]
+DEFAULT_CODEC: Final = "int4"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Codec:
+    """What is known of a codec without encoding anything. Typical sizes are from `bench codec`."""
+
+    frame_id: int
+    """Stored in every frame; never reuse one."""
+    parts: int
+    """Separately compressed parts of each chunk."""
+    bits: float
+    """Per element, before compression and without scales."""
+    typical_bits: float
+    """Per element, compressed and with scales, for planning."""
+    millibits: int
+    """Thousandths of a bit per compressed element, without scales. Learners choose by it, so tapes depend on it."""
+    qmax: int = 0
+    """Largest integer code; 0 for a codec without block scales."""
+
+
+SCALE_MILLIBITS: Final = 34_000
+"""Added to `Codec.millibits` once for each block."""
+
+CODECS: Final[dict[str, Codec]] = {
+    "none": Codec(frame_id=0, parts=1, bits=32.0, typical_bits=32.0, millibits=28_800),
+    "bf16": Codec(frame_id=1, parts=2, bits=16.0, typical_bits=11.0, millibits=11_100),
+    "int8": Codec(frame_id=2, parts=3, bits=8.0, typical_bits=7.5, millibits=7_400, qmax=127),
+    "int4": Codec(frame_id=3, parts=2, bits=4.0, typical_bits=3.7, millibits=3_200, qmax=7),
+}
+"""Least lossy first."""
+
+CODEC_NAMES_TEXT: Final = " or ".join(", ".join(CODECS).rsplit(", ", 1))
