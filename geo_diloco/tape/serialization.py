@@ -10,10 +10,12 @@ import dataclasses
 import functools
 import hashlib
 import json
-import types
 import typing
-from collections.abc import Callable, Sequence
-from typing import Any, Literal, cast
+from collections.abc import Sequence
+from typing import Any, cast
+
+from pydantic import TypeAdapter, ValidationError
+from pydantic_core import SchemaValidator, core_schema
 
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import is_omitted
@@ -81,15 +83,13 @@ def from_json(record: dict[str, Any], *, where: str = "record") -> Event | Effec
 
 def build(kind: type, fields: object, where: str) -> Any:
     """A dataclass from its fields, checked by its type hints. Raises TapeError."""
-    if not isinstance(fields, dict):
-        raise TapeError(f"{where}: {kind.__name__} must be an object, not {fields!r}")
-    wanted = _readers(kind)
-    if odd := sorted((fields.keys() ^ wanted.keys()) - _optional_fields(kind).keys()):
-        raise TapeError(f"{where}: {kind.__name__} has other fields than expected: {', '.join(odd)}")
-    return kind(**{name: wanted[name](value, f"{where}: {kind.__name__}.{name}") for name, value in fields.items()})
+    try:
+        return _validator(kind).validate_python(fields, extra="forbid")
+    except ValidationError as error:
+        first = error.errors()[0]
+        place = ".".join(map(str, (kind.__name__, *first["loc"])))
+        raise TapeError(f"{where}: {place}: {first['msg']}, found {first['input']!r:.200}") from error
 
-
-Reader = Callable[[Any, str], Any]
 
 _KINDS: dict[str, type] = {
     kind.__name__: kind for kind in (*typing.get_args(event_types.Event), *typing.get_args(effect_types.Effect))
@@ -97,80 +97,18 @@ _KINDS: dict[str, type] = {
 
 
 @functools.cache
-def _readers(kind: type) -> dict[str, Reader]:
-    hints = typing.get_type_hints(kind)
-    return {name: _reader(hints[name]) for name in _field_names(kind)}
+def _validator(kind: type) -> SchemaValidator:
+    return SchemaValidator(_exact(TypeAdapter(kind).core_schema))
 
 
-def _reader(hint: Any) -> Reader:
-    """A function that checks a JSON value against a type hint and gives the value the dataclass holds."""
-    while hasattr(hint, "__supertype__"):
-        hint = hint.__supertype__
-    origin = typing.get_origin(hint)
-    if origin is Literal:
-        allowed = typing.get_args(hint)
-        return lambda value, where: value if value in allowed else _wrong(value, f"one of {allowed}", where)
-    if origin is tuple:
-        return _tuple_reader(typing.get_args(hint))
-    if origin in (typing.Union, types.UnionType):
-        return _union_reader(typing.get_args(hint))
-    if isinstance(hint, type) and issubclass(hint, tuple) and hasattr(hint, "_fields"):
-        return _named_tuple_reader(hint)
-    if dataclasses.is_dataclass(hint):
-        return lambda value, where: build(cast(type, hint), value, where)
-    if hint is float:
-        return lambda value, where: value if type(value) in (float, int) else _wrong(value, "a number", where)
-    if hint in (int, str, bool):
-        return lambda value, where: value if type(value) is hint else _wrong(value, hint.__name__, where)
-    raise TapeError(f"a tape can't hold {hint!r}")
-
-
-def _tuple_reader(arguments: tuple[Any, ...]) -> Reader:
-    if len(arguments) == 2 and arguments[1] is Ellipsis:
-        read = _reader(arguments[0])
-        return lambda value, where: (
-            tuple(read(item, where) for item in value) if isinstance(value, list) else _wrong(value, "a list", where)
-        )
-    reads = [_reader(argument) for argument in arguments]
-
-    def read_fixed(value: Any, where: str) -> Any:
-        if not isinstance(value, list) or len(value) != len(reads):
-            return _wrong(value, f"a list of {len(reads)}", where)
-        return tuple(read(item, where) for read, item in zip(reads, value, strict=True))
-
-    return read_fixed
-
-
-def _named_tuple_reader(kind: Any) -> Reader:
-    hints = typing.get_type_hints(kind)
-    read = _tuple_reader(tuple(hints[name] for name in kind._fields))
-    return lambda value, where: kind(*read(value, where))
-
-
-def _union_reader(arguments: tuple[Any, ...]) -> Reader:
-    """None, plain values, or dataclasses told apart by their `kind`."""
-    kinds = [argument for argument in arguments if dataclasses.is_dataclass(argument)]
-    by_kind = {each.default: kind for kind in kinds for each in dataclasses.fields(kind) if each.name == "kind"}
-    plain = [_reader(argument) for argument in arguments if argument is not type(None) and argument not in kinds]
-    optional = type(None) in arguments
-
-    def read(value: Any, where: str) -> Any:
-        if value is None and optional:
-            return None
-        if isinstance(value, dict) and kinds:
-            kind = kinds[0] if len(kinds) == 1 else by_kind.get(value.get("kind"))
-            if kind is None:
-                return _wrong(value.get("kind"), "a known kind", where)
-            return build(cast(type, kind), value, where)
-        for each in plain:
-            try:
-                return each(value, where)
-            except TapeError:
-                continue
-        return _wrong(value, "another type", where)
-
-    return read
-
-
-def _wrong(value: Any, wanted: str, where: str) -> Any:
-    raise TapeError(f"{where}: {value!r}, wanted {wanted}")
+def _exact(schema: Any) -> Any:
+    """Forbid every conversion of scalars, even of 1 to 1.0: replay hashes their text."""
+    if isinstance(schema, list):
+        return [_exact(each) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    if schema.get("type") == "float":
+        return core_schema.union_schema([core_schema.int_schema(strict=True), core_schema.float_schema(strict=True)])
+    if schema.get("type") in ("int", "str", "bool"):
+        return schema | {"strict": True}
+    return {key: _exact(value) for key, value in schema.items()}

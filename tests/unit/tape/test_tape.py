@@ -145,6 +145,11 @@ def test_a_record_of_another_type_is_refused_by_name(change: dict[str, object], 
         tape.from_json({**tape.to_json(StepDone(1, 8, 1000, 5.5, 8)), **change})
 
 
+@pytest.mark.parametrize("loss", [5, 5.0, float("inf")])
+def test_a_number_is_read_as_it_was_written(loss) -> None:
+    assert repr(tape.from_json(tape.to_json(StepDone(1, 8, 1000, loss, 8))).loss) == repr(loss)
+
+
 def test_a_killed_writer_costs_at_most_its_last_line(tmp_path: Path) -> None:
     path = tmp_path / "tape.jsonl"
     record(path, events())
@@ -279,7 +284,7 @@ def test_a_tape_whose_rules_have_other_keys_says_whose_it_is(tmp_path: Path) -> 
     path = tmp_path / "tape.jsonl"
     record(path, [Tick()])
     path.write_text(path.read_text().replace('"carry_cap":', '"another":', 1))
-    with pytest.raises(TapeError, match="another, carry_cap; a tape is for the version of this program that wrote it"):
+    with pytest.raises(TapeError, match=r"sync\.another.*; a tape is for the version of this program that wrote it"):
         list(tape.read_tape(path))
 
 
