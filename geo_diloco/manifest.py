@@ -3,7 +3,7 @@
 A `RunManifest` is the run's constitution: its canonical JSON bytes, which contain the founder's key and a nonce
 written once, hash to the run id. Two peers with the same run id therefore have the same rules, byte for byte; a
 peer with another manifest is not in the run. Nothing local may override it (this machine's business is
-`config.PeerConfig`). Reading TOML and checking ranges is `config.py`'s work; here are the facts themselves, the
+`config.PeerConfig`). Reading TOML and checking ranges is `config`'s work; here are the facts themselves, the
 standard library only, so that the core can depend on them.
 
 Units: steps are inner steps, tokens are counted by the learner, shares of one are floats in [0, 1].
@@ -138,7 +138,7 @@ class InnerSpec:
     """Global gradient norm; 0 means no clipping."""
     schedule: ScheduleName = "cosine"
     schedule_by: Literal["run", "own"] = "run"
-    """`run`: the run's progress; `own`: the learner's own tokens over the token budget (numerics.md, 5)."""
+    """`run`: the run's progress; `own`: the learner's own tokens over the token budget (docs/design/numerics.md)."""
     warmup_steps: int = 20
     """A learner's own short warm-up after a cold start."""
     final_share: float = 0.1
@@ -222,7 +222,7 @@ class EvalSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class ElectionSpec:
-    """Who may become syncer, and how soon (protocol/README.md, election)."""
+    """Who may become syncer, and how soon (docs/design/election.md)."""
 
     lease_seconds: float = 15.0
     """L: without a majority of the electors for that long a syncer commits nothing. Failover takes a little longer."""

@@ -1,7 +1,7 @@
-"""A mistake in what a person wrote, said in one line: the key, the value, what is allowed, what was probably meant.
+"""Format validation errors as one line: the key, its value, what is allowed and the closest match.
 
-Stands apart because both kinds of file are read this way, and because pydantic's own messages are several lines long
-and speak of its types. What is allowed is read off the model's fields, so it can't disagree with the check.
+pydantic's own messages span several lines and name its types. Allowed values are read from the model's fields, so the
+message cannot disagree with the check.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The core: one state machine per peer, without I/O. `peer.Peer` is the way in; README.md here tells the rules."""
+"""The I/O-free core. `peer.PeerMachine` is the entry point; docs/design/protocol.md has the rules."""

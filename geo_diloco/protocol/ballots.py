@@ -1,4 +1,4 @@
-"""What electors, candidates and the syncer say to each other, and what each must have on disk before it says it.
+"""Define the election messages and the vote record that is persisted before they are sent.
 
 A **ballot** is a control message of the election; it travels in the same signed envelope as any other message, which
 carries run, branch, term and boot of the sender. Entries never travel inside one: the shell sends the exact bytes

@@ -404,7 +404,7 @@ class Adopted:
     step: int
     tokens: int
     scale_ppm: int
-    """s of numerics.md 5, in parts per million."""
+    """s of docs/design/numerics.md, in parts per million."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Who this process is, to the others and in an election."""
+"""Describe the local peer for its Hello message and for elections."""
 
 from __future__ import annotations
 

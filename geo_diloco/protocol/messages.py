@@ -1,9 +1,10 @@
 """What travels: blob references, chain entries, control messages. Frozen, standard library only.
 
-An **entry** is a record of the chain; the exact bytes that the syncer signed are its only form (`runtime/wire/signed.py`
-makes and reads them), and its digest is BLAKE3 of those bytes without the signature. A **message** goes over the
-control connection inside a signed `Envelope`. Bulk bytes never travel in either: they are blobs, named here by
-`BlobRef`. Token and step counts are integers; eta and mu are floats, copied and never computed with here.
+An **entry** is a record of the chain; the exact bytes that the syncer signed are its only form
+(`runtime/wire/signed.py` makes and reads them), and its digest is BLAKE3 of those bytes without the signature. A
+**message** goes over the control connection inside a signed `Envelope`. Bulk bytes never travel in either: they are
+blobs, named here by `BlobRef`. Token and step counts are integers; eta and mu are floats, copied and never computed
+with here.
 """
 
 from __future__ import annotations
@@ -154,7 +155,7 @@ class Commit:
     """From the quorum to closing."""
     close_reason: str
     rbar: float
-    """Plain mean of the participants' norms; caps the carry (numerics.md, 5)."""
+    """Plain mean of the participants' norms; caps the carry (docs/design/numerics.md)."""
     rho: float | None
     """Cosine between this update and the fragment's last one; none for its first."""
     tokens_total: int

@@ -1,7 +1,4 @@
-"""What a peer can say about itself. Frozen facts for `status`, the demo and tests; nothing decides by them.
-
-What an election shows of itself: every decision with its reason, so that nobody has to guess what it waits for.
-"""
+"""Define the read-only views of a peer and its election that status reports are built from."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Feeding a tape to fresh cores: the same events must ask for the same effects."""
+"""Replay a tape on fresh state machines and compare their effects with the recorded ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Events and effects as plain JSON, and back: a parser of our own, typed by the dataclasses themselves.
+"""Convert events and effects to JSON and back.
 
 The same text gives the same objects, or TapeError that names the place. It is used for what this machine wrote for
 itself (tapes, a checkpoint's books); what comes from peers is read by `runtime/wire/signed.py`.

@@ -1,6 +1,6 @@
 """Manifests that are known to work: the demo's, and the same run with other models for `simulate train --model`.
 
-The demo's numbers come from the study in `training/README.md`; the other models are those of the examples."""
+The demo's numbers come from the study in docs/reference/study.md; the other models are those of the examples."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def demo_manifest() -> RunManifest:
 
 
 def demo_model_config() -> dict[str, Any]:
-    """A Llama of about 0.2M parameters over bytes, chosen for two minutes on two cores (training/README.md)."""
+    """A Llama of about 0.2M parameters over bytes, chosen for two minutes on two cores (docs/reference/study.md)."""
     return {
         "model_type": "llama",
         "vocab_size": 256,

@@ -2,7 +2,7 @@
 
 A fragment's **anchor** is the float32 value of Theta at the version last adopted; a **delta** is the fragment as it
 is now minus its anchor. Both are exact copies on the CPU, whatever device and dtype the model has. Everything here
-happens on the training thread between two inner steps, so nothing is locked; formulas are in numerics.md section 5
+happens on the training thread between two inner steps, so nothing is locked; formulas are in docs/design/numerics.md
 and `numerics/adopt.py`.
 
 Anchors are never written to: a new Theta replaces the old one, so a vector may be shared with whoever sent it.

@@ -1,6 +1,6 @@
-"""A fragment as bytes and back: none, bf16, int8 and int4 frames, zstd level 1 last.
+"""Encode a fragment as a zstd-compressed frame, and decode untrusted frames.
 
-Apart from everything else because these are the only bytes of a peer that become numbers: what a frame declares is
+These are the only bytes of a peer that become numbers: what a frame declares is
 checked against the layout, part by part, before anything is allocated by it. Encoding is lossy and
 only one peer does it per frame; decoding is what everyone must agree on to the bit. It is one multiply, `q * scale`,
 and the encoder keeps it exact: scales have 8 significant bits (float32 whose low half is zero, rounded *up* from

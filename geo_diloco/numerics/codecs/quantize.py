@@ -1,7 +1,6 @@
-"""Numbers to small integers and back, one chunk at a time, in reused buffers.
+"""Quantise and dequantise one chunk at a time, in reused buffers.
 
-Apart from `codec.py` so that what a code *means* (here) can be read without how it is framed, checked for length and
-compressed (there). Exactness is the point: a scale has 8 significant bits and is never subnormal, a code at most 7,
+A scale has 8 significant bits and is never subnormal, a code at most 7,
 so `q * scale` is exact in float32 and every peer decodes the same bits. A chunk is cut into blocks of consecutive
 elements that share a scale; the last one of a fragment may be short.
 

@@ -1,4 +1,4 @@
-"""From a durable commit to a new version of a fragment, on every peer.
+"""Decide which durable commit to apply next to each fragment.
 
 What is durable is folded strictly in version order, fragment by fragment, as soon as its update is here. A peer that is
 far behind, or whose updates are no longer held by anyone, replaces the whole fragment by a snapshot instead. A peer
@@ -52,7 +52,7 @@ class Step:
 
 
 class Fold:
-    """The outer state of one peer, as far as the core is concerned: what to apply next."""
+    """Orders the updates and snapshots that bring each fragment to its durable version."""
 
     def __init__(self) -> None:
         self._pipelines: list[_Pipeline] = []

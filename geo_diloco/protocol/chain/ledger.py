@@ -1,8 +1,8 @@
-"""The chain as one peer knows it, folded: heads, bases, tokens, who was merged until where.
+"""Validate chain entries and accumulate fragment versions, token counts and merged steps.
 
 Every peer keeps one of what is durable and applies the same entries in the same order, so any of them could say what
 a syncer may append next; the syncer has a second one, up to its newest entry. It goes back only by the owner's reform
-(`chain.py`). It answers `why_not(entry)` and then applies; who may sign an entry, and which of two chains counts, is
+(`machine.py`). It answers `why_not(entry)` and then applies; who may sign an entry, and which of two chains counts, is
 the election's business (`election/forks.py`).
 """
 

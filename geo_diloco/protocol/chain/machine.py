@@ -1,4 +1,4 @@
-"""The chain at one peer: which entries count, which are durable, and what is folded.
+"""Keep a peer's election, ledger and outer state consistent as entries arrive.
 
 Three things that must agree are kept together here: the election (it says which chain counts, and on an elector or
 syncer what is durable), the ledger and the fold of the outer state. **Only what is durable reaches ledger and fold.**
@@ -71,7 +71,7 @@ Outcome: TypeAlias = list["Effect | News"]
 
 
 class Chain:
-    """Entries, election, ledger and fold of one peer."""
+    """Coordinates one peer's entries, election, ledger and fold."""
 
     def __init__(
         self,

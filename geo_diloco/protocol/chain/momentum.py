@@ -1,7 +1,7 @@
-"""How much momentum a commit may have, by the fragment's commit before it.
+"""Limit a commit's outer momentum, based on the fragment's previous commit.
 
-Steps that point the same way add up: with momentum mu and a cosine rho between successive updates of a fragment, to
-1 / (1 - mu * rho) of one step (numerics.md, 4). Where H is short they do point the same way, and a run with much
+Steps that point the same way add up: with momentum mu and a cosine rho between successive updates of a fragment, to 1 /
+(1 - mu * rho) of one step (docs/design/numerics.md). Where H is short they do point the same way, and a run with much
 momentum overshoots until it is lost. With `gain_max` in the manifest that sum has a limit: mu is lowered at once to
 what the last commit's rho allows, and rises again by at most RISE with each commit. The owner's mu is the ceiling.
 

@@ -1,14 +1,14 @@
-"""How much of what a learner claims is believed: a claim is never refused for its size, it counts up to a limit.
+"""Cap the tokens, weight and delta norm that a learner can claim.
 
-Stands apart because it is the one place where a stranger's numbers meet everybody else's. What is beyond a limit is an
+This is the one place where a stranger's numbers meet everybody else's. What is beyond a limit is an
 honest learner far from the others, or a liar, and nobody can tell which; so the work is merged all the same, and three
-things are cut (numerics.md, 2):
+things are cut (docs/design/numerics.md):
 
     tokens   in all, CREDIT_FACTOR times what the median live learner has trained since this one is known, and as
              many times an interval of the manifest's own batches. What is beyond it enters neither the run's
              progress nor the weight; the learner books it as dropped, `implausible`.
     weight   WEIGHT_FACTOR times that of the median participant: nobody's share of a merge grows without end. Nor does
-             that of those who are not in it, by whom its portion is counted (`portion.py`).
+             that of those who are not in it, by whom its portion is counted (`syncer/weights.py`).
     length   LENGTH_FACTOR times the median of what was merged into the fragment lately: a longer delta is shortened.
              (Where nothing was merged yet, the shell's gate refuses what is absurd beside Theta itself.)
 
@@ -88,7 +88,7 @@ def count(
     spans: Sequence[float] | None = None,
 ) -> tuple[Counted, ...]:
     """What of each (contribution, norm) counts. `credits`: from `credit_max`; `lengths`: merged lately; `spans`: inner
-    steps of each in an interval (`portion.py`), none where each weighs by what it trained since it adopted last."""
+    steps of each in an interval (`syncer/weights.py`), none where each weighs by what it trained since it adopted last."""
     tokens = [_credited(claim, credit) for (claim, _), credit in zip(taken, credits, strict=True)]
     weights = [1.0] * len(taken)
     if token_weights:

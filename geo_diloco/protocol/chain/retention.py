@@ -1,14 +1,9 @@
-"""What this disk and this memory may let go of: update blobs, and entries that everybody has long agreed on.
+"""Decide which update blobs and old entries can be dropped.
 
-It stands apart because it is the one place that takes something away. An update may go once a snapshot on this disk
-contains it (a learner's checkpoint is one) and another one, in case that is damaged, does too: what the election wants
-of an elector, every update from a held snapshot up to what it acks, stays. Some more are kept for others: a learner
-that is a little behind fetches updates, one that is far behind takes a snapshot.
+An update can go once two local snapshots or checkpoints contain it; the second guards against damage. An elector thus
+keeps every update between a snapshot and what it acknowledges. A few more stay for peers that are slightly behind.
 
-How far back the ledger can go: the owner's reform leaves behind what was durable.
-
-It stands apart because it is a second ledger, far behind the first, and the entries between the two. Two snapshots on
-this disk contain what lies behind it, and from there on this peer can't go back: it would have to begin the run again.
+A reform can abandon durable entries, so `History` keeps a second, older ledger. A peer cannot roll back past it.
 """
 
 from __future__ import annotations
@@ -25,7 +20,7 @@ ENTRIES_KEPT = 16_384
 
 
 class History:
-    """A ledger as it was, and all that was folded since."""
+    """Keeps an older ledger and the entries since, for rollback."""
 
     def __init__(self, base: Ledger, *, entries_kept: int) -> None:
         self._base = base
@@ -89,7 +84,7 @@ class _Update:
 
 
 class RetentionPolicy:
-    """The updates of the ledger's commits, and how many of them are needed here."""
+    """Decides which committed updates must stay on disk."""
 
     def __init__(self, *, versions_kept: int, bytes_kept: int | None) -> None:
         """Of each fragment the newest `versions_kept` stay, and more as long as all take no more than `bytes_kept`

@@ -1,8 +1,6 @@
-"""Entries that are known here and not on the ledger: what is kept of what comes, and what of it is on this disk.
+"""Track entries that are known but not yet on the ledger.
 
-It stands apart because nothing in here counts yet. Some will be on the ledger when it is durable, some lies on a chain
-that is passed over, and some leads to a branch of the owner's that we are not on: such a reform goes before all that we
-have, but can be followed only when the entries are here on which it stands.
+They may become durable, belong to a losing fork, or lead to a reform whose earlier entries have not arrived.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ def contained(log: Iterable[tuple[Digest, Entry]], snapshot: SnapshotLoaded) -> 
 
 
 class Tail:
-    """What follows one peer's ledger, forks included, by digest."""
+    """Stores the entries after the ledger, forks included, by digest."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger

@@ -1,4 +1,4 @@
-"""What the election hears and what it asks for: its share of `events.py` and `effects.py`.
+"""Define the events and effects of the election.
 
 The same contract as there. Effects that leave the process (`Tell`, `SendEntries`, the seals) come out only after
 everything they depend on is on disk: the election holds them back until `VotePersisted` answers its `PersistVote`.

@@ -2,7 +2,7 @@
 
 It routes and fences: a higher term ends what an older one allowed, a lower one is refused, another branch is met by
 showing it ours. The parts decide: `elector.py` (promise, vote, ack, offer), `candidacy.py` (when to ask),
-`service.py` (lease, durable head, roster), `tenure.py` (what begins and ends a service), over `books.py` (record on
+`service.py` (lease, durable head, roster), `tenure.py` (what begins and ends a service), over `state.py` (record on
 disk, outbox) and `forks.py` (the entries).
 Raft's safety argument, on a topology where electors only dial out. Every decision has its reason, told by `status`.
 """

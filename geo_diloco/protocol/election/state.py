@@ -1,4 +1,4 @@
-"""What all parts of the election share: who we are, the record on disk, the tree of entries, and what goes out.
+"""Hold the state that all parts of the election share: identity, vote record, entries and outbox.
 
 One rule for everything that leaves the process: it waits until the record as it stands in memory is on disk. So no
 vote, ack, offer or entry can be known to anybody whose reason a crash could make us forget.

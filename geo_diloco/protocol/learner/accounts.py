@@ -1,4 +1,4 @@
-"""A learner's books: for each fragment, where every token it trained is now.
+"""Account for every token that a learner has trained, per fragment.
 
 Trained = merged + in flight + carried + dropped, in integers, per fragment. The books change at three moments only,
 all of them inner-step boundaries told by the training thread: a sample (carried becomes in flight), an adoption (in
@@ -39,7 +39,7 @@ class Undecided:
 
 @dataclass(slots=True)
 class Account:
-    """Books on one fragment. Steps and tokens are the learner's own cumulative counts."""
+    """Counts one fragment's tokens. Steps and tokens are the learner's cumulative counts."""
 
     fragment: FragmentId
     adopted_version: Version = Version(0)

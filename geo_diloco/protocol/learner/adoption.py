@@ -1,14 +1,9 @@
-"""What a learner has adopted and is to adopt, and what the chain took of its own work.
+"""Track the versions that a learner adopts, and the entry that its checkpoint resumes from.
 
-It stands apart because it speaks for the chain where the rest of a learner speaks for its training: what a commit took
-is known when it is folded, ordered from the training thread when the outer state is there, booked when that thread got
-there, and taken back if the owner's reform leaves it behind, at whichever of these moments that comes.
+A commit is folded, then ordered from the training thread, then accounted for when that thread reports it. A reform can
+revoke it at any of these stages.
 
-Where a learner's checkpoint resumes: the newest entry up to which every commit is adopted.
-
-It stands apart because it is the chain at another moment than the ledger has it. What is folded is adopted only when
-the training thread gets there, each fragment in its own time, and a process that resumes must hear again of every
-commit that its replica lacks. So this lags behind the ledger, and knows where the chain stood with each entry since.
+The resume point lags behind the ledger, because a restarted process must see every commit that its replica lacks.
 """
 
 from __future__ import annotations
@@ -36,7 +31,7 @@ class _Position:
 
 
 class ResumePoint:
-    """The newest such entry, and those after it. `heads` are those of what is adopted, per fragment."""
+    """Tracks the newest entry up to which every commit is adopted, and the entries after it."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
@@ -112,7 +107,7 @@ class Adoption:
 
 
 class Adoptions:
-    """Per fragment: the version adopted, the orders that go beyond it, and our own work in both."""
+    """Tracks each fragment's adopted version, pending orders and this learner's merged work."""
 
     def __init__(self, peer: PeerId, ledger: Ledger) -> None:
         self._peer = peer

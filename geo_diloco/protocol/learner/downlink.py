@@ -1,4 +1,4 @@
-"""What a learner makes of its way down: whether the updates that the run makes get through to it.
+"""Detect that a learner's download rate cannot keep up with the run's updates.
 
 To a learner whose link carries less than that, every commit comes later than the one before. It trains on, but is
 asked for versions that it has not reached, and so hands in nothing; that it is only slow can't be seen from its steps.
@@ -30,7 +30,7 @@ class _Mark:
 
 
 class Downlink:
-    """One learner's way down, as measured. For people: nothing is decided by it."""
+    """Measures the download rate for status reports. No decision depends on it."""
 
     def __init__(self) -> None:
         self._waiting: dict[Digest, Commit] = {}

@@ -1,8 +1,8 @@
-"""What a learner decides: when to sample and what to hand in, and what each decision means for its books.
+"""Decide when a learner samples, uploads and adopts.
 
 The training thread only reports inner-step boundaries and obeys; the books (`accounts.py`) are kept here. A learner
-never waits for anyone: it samples when a round asks and it has something new to show, hands that in (`uploads.py`), and
-adopts versions in order (`adoptions.py`). One undecided contribution per fragment: it samples p again only after the
+never waits for anyone: it samples when a round asks and it has something new to show, hands that in (`uplink.py`), and
+adopts versions in order (`adoption.py`). One undecided contribution per fragment: it samples p again only after the
 earlier one was merged or refused.
 """
 
@@ -72,7 +72,7 @@ class _PendingSample:
 
 
 class LearnerMachine:
-    """The learner's part of a peer. Methods return effects; `peer.Peer` routes events here."""
+    """Handles a learner's events, which `PeerMachine` routes here, and returns effects."""
 
     def __init__(self, peer: PeerId, rules: RunRules, ledger: Ledger, *, saves_allotment: bool = False) -> None:
         self._peer = peer

@@ -1,20 +1,11 @@
-"""What a learner makes of its way up: which codec it encodes with, and how many of the rounds it can take part in.
+"""Choose a learner's codec and share of rounds from its measured uplink, and queue its uploads.
 
-A run may allow several codecs for the push leg. Uploads go one after another, and the schedule asks a learner for a
-fragment H/P inner steps after the one before, so a codec *keeps up* if an upload takes no longer than that. The least
-lossy that keeps up is the right one: what is lost in encoding is carried, and so comes later. Rates and sizes are
-measured, and they wobble: to a lossier codec a learner goes at once, to a less lossy one only with room to spare,
-several times in a row.
+A codec keeps up if an upload fits into H/P inner steps. The least lossy such codec is used, since encoding error is
+carried and merged only later. Measurements are noisy, so a learner switches to a lossier codec at once, and back only
+after several samples with room to spare.
 
-The decisions are pure functions, and their answers carry their reasons; `Uplink` holds what was measured.
-
-Which contribution goes up next: one at a time, newest round first, and none overtaken for ever.
-
-The next begins when all of the last one's bytes are on their way: to wait for the syncer's word on each would leave the
-link idle for a round trip every time.
-
-It stands apart because it is about a thin link and nothing else: whatever is queued here is undecided in the books, and
-may be let go of at any time by a commit that took it or by a refusal.
+Uploads run one at a time, newest round first, and none is starved. The next starts when the last byte is sent: waiting
+for the acknowledgement would idle the link for a round trip.
 """
 
 from __future__ import annotations
@@ -145,7 +136,7 @@ def participation(upload_ms: int, interval_ms: int) -> str:
 
 
 class Uplink:
-    """One learner's way up, as measured."""
+    """Measures upload rates and frame sizes."""
 
     def __init__(self, rules: RunRules, ledger: Ledger) -> None:
         self._sync = rules.sync
@@ -256,7 +247,7 @@ class Uplink:
 
 
 class UploadQueue:
-    """A learner's queue of contributions, the one that is under way, and those that only lack the syncer's word."""
+    """Holds queued, active and unacknowledged uploads."""
 
     def __init__(self) -> None:
         self.under_way: BlobRef | None = None

@@ -1,14 +1,9 @@
-"""Entries in the making: drafted in order, sealed one at a time, because each names the digest of the one before.
+"""Draft a term's chain entries and queue them for signing.
 
-What may be sealed is asked at the last moment: the election may have lost its lease while a merge was under way. Then
-the draft waits, with the reason, until the lease is back or the term is over. A roster does not wait: it is drawn up
-anew when it may be sealed.
+Entries are sealed one at a time, because each names the digest of the previous one. The lease is checked at the last
+moment, since it can lapse during a merge. A draft then waits, except for a roster, which is drawn up again.
 
-The syncer's part in an amendment: may this order be appended now, and what becomes of it.
-
-One at a time: an order counts from the one before it, and only an entry that is sealed has its number for good.
-
-Whose term it is, and the entries that begin a run and a term: they say who, so they are made here.
+Amendments are also handled one at a time: each is numbered from the last sealed one.
 """
 
 from __future__ import annotations
@@ -45,7 +40,7 @@ def always() -> None:
 
 
 class EntryQueue:
-    """The drafts of one term and the one entry that the shell is signing now. `ledger` is the syncer's own."""
+    """Queues one term's drafts and seals them in order onto the syncer's own ledger."""
 
     def __init__(self, run: RunId, term: Term, ledger: Ledger) -> None:
         self._run = run
@@ -106,7 +101,7 @@ class EntryQueue:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TermInfo:
-    """A syncer's, for one term."""
+    """Identifies a term and builds the entries that begin it."""
 
     peer: PeerId
     boot: BootId
@@ -145,7 +140,7 @@ class TermInfo:
 
 
 class AmendmentQueue:
-    """Of one term. `rules` are in force at the newest entry of its ledger."""
+    """Applies the owner's orders in one term. `rules` are those at the ledger's newest entry."""
 
     def __init__(self, run: RunId, rules: RunRules, ledger: Ledger, stop: StopRule) -> None:
         self.rules = rules

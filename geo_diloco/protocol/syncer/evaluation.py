@@ -1,4 +1,4 @@
-"""When the held-out loss of Theta is measured: at the beginning, every so often if Theta changed, and at the end."""
+"""Schedule held-out evaluation: at the start, periodically if Theta has changed, and at the end."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ PATIENCE_MS = 120_000
 
 
 class EvaluationSchedule:
-    """One measurement at a time. Counts commits to know whether Theta changed."""
+    """Orders one evaluation at a time. Counts commits to know whether Theta changed."""
 
     def __init__(self, spec: EvalSpec) -> None:
         self._every_ms = int(spec.every_seconds * 1000)

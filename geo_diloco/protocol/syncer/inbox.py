@@ -1,13 +1,10 @@
-"""Contributions at the syncer, from their announcement until a commit takes them or they are refused.
+"""Admit contributions and hold them until they are committed or refused.
 
-Announced, then arrived (every piece is here), then ready (its frame is valid). A contribution belongs to a fragment,
-not to a round: one that misses its round waits for the next. One undecided per learner and fragment.
+A contribution is announced, arrives, and is ready once its frame is valid. It belongs to a fragment, so one that misses
+its round waits for the next. Each learner has at most one undecided contribution per fragment.
 
-Is this contribution admissible? Pure: the ledger, what is held already, the claim; the answer carries its reason.
-
-A contribution names its base by digest (versions alone are ambiguous), is consumed at most once per (peer, fragment,
-base), and may not stand for inner steps that were merged before. What it *contains* is checked later, when its bytes
-are here; this is about what it *claims*.
+Admission checks only the claims. A contribution names its base by digest, since versions are ambiguous, is consumed at
+most once per (peer, fragment, base), and must not cover steps that were already merged.
 """
 
 from __future__ import annotations
@@ -102,7 +99,7 @@ class InboxItem:
 
 
 class Inbox:
-    """All of them, per fragment and peer; iterated in sorted order."""
+    """Holds undecided contributions by fragment and peer, iterated in sorted order."""
 
     def __init__(self, ledger: Ledger, sync: SyncSpec) -> None:
         self._ledger = ledger

@@ -1,7 +1,8 @@
-"""This peer as syncer: from the election's orders to entries on disk, term by term, and how it hands over.
+"""Start and end this peer's terms as syncer, and hand over.
 
-The election says when a term may begin and is over, and what may be sealed; a `SyncerMachine` decides what is in it. Here are
-the things between them that outlive a term: the one entry that the disk is writing, and a hand-over that is asked for.
+The election says when a term may begin and is over, and what may be sealed; a `SyncerMachine` decides what is in it.
+Here are the things between them that outlive a term: the one entry that the disk is writing, and a hand-over that is
+asked for.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ Order: TypeAlias = SealFound | SealOpen | SealRoster | ServiceBegan | ServiceEnd
 
 
 class SyncerLifecycle:
-    """The terms of one process. `syncer` is there from the votes (or the founding) to the end of the term."""
+    """Creates a `SyncerMachine` for each term that this process wins, and discards it at the end."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""What a syncer decides in its term: which rounds are open, when each closes, what is committed, when the run is over.
+"""Run one term as syncer: open and close rounds, commit merges and finish the run.
 
 An object is one term's service and is thrown away with it. Its ledger runs ahead of the durable one, up to the newest
 entry of the term; what may be sealed is the election's word (`gate`).
@@ -62,7 +62,7 @@ from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 
 class SyncerMachine:
-    """The syncer's part of a peer, for one term."""
+    """Handles the syncer's events for one term and returns effects."""
 
     def __init__(self, office: TermInfo, rules: RunRules, ledger: Ledger) -> None:
         """`rules`: in force at that ledger."""

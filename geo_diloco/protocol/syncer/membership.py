@@ -1,4 +1,4 @@
-"""Who is here: the syncer's view of the other peers, their habits, and the shares of data lent to them.
+"""Track the liveness, speed and static data share of each peer that the syncer knows.
 
 A learner is *live* while it is connected and its inner steps are heard of; nobody waits for one that isn't. Habits are
 moving averages (weight 0.2, as in the paper). Shares: a learner keeps its share over short absences; a share whose

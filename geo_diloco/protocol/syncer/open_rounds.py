@@ -1,5 +1,4 @@
-"""The rounds that a syncer has open: each is opened when its fragment's turn comes, asked for, closed when the quorum
-decides, merged, and over with its commit.
+"""Open each round when it is due, close it when the quorum rule allows, and request its merge.
 
 Not every round is looked at after every event: one whose tally is as it was, under an outlook that is as it was, is
 decided as it was until its `look_at`. So what an event costs does not grow with the learners or the rounds.
@@ -30,7 +29,7 @@ ROUNDS_REMEMBERED = 12
 
 
 class OpenRounds:
-    """Of one term. At most one for each fragment."""
+    """Manages a term's open rounds, at most one for each fragment."""
 
     def __init__(
         self, rules: RunRules, ledger: Ledger, membership: Membership, holdings: Inbox, crediting: WeightPolicy

@@ -1,10 +1,9 @@
-"""May a round close now? One pure function, with its reason: the decision of the protocol most worth arguing about.
+"""Decide whether a round can close, with the reason.
 
-Quorum counts *fresh* contributions only; late ones ride along. After the quorum a grace window may stay open for
-those who are about to deliver, as long as that costs nobody an inner step (Decoupled DiLoCo, arXiv 2604.21428, Eq. 3:
-slack = tau * step_time - (time_to_quorum + time_to_sync)). Where transfers don't fit into tau steps Eq. 3 gives zero
-and every round would merge one learner; there the window closes when everyone *expected* has delivered (numerics.md,
-section 7).
+Quorum counts *fresh* contributions only; late ones ride along. After the quorum a grace window may stay open for those
+who are about to deliver, as long as that costs nobody an inner step (Decoupled DiLoCo, arXiv 2604.21428, Eq. 3: slack =
+tau * step_time - (time_to_quorum + time_to_sync)). Where transfers don't fit into tau steps Eq. 3 gives zero and every
+round would merge one learner; there the window closes when everyone *expected* has delivered (docs/design/numerics.md).
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class RoundFacts:
     missing: int
     """Live learners that have not delivered and still could."""
     given_up: int
-    """Those of them that have been awaited for long and delivered nothing (`patience`)."""
+    """Those of them that have been awaited for long and delivered nothing (`StragglerTracker`)."""
     expected_missing: int
     """Those of them whose habits predict delivery before the window ends, from when they said that they sampled if they
     did; and those without habits."""

@@ -1,4 +1,4 @@
-"""A round: what the quorum's decision and the commit need to know of it. Facts, no decisions."""
+"""Hold the state of a round that the quorum rule and the commit need."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Closing:
     counted: tuple[Counted, ...] = ()
     """What of each of `taken` counts."""
     portion: float = 1.0
-    """Of those who train, how much of their work is in it (`portion.py`)."""
+    """Of those who train, how much of their work is in it (`syncer/weights.py`)."""
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""When a run is over: tokens, minutes or commits, whichever limit that is set comes first, and how far along it is.
+"""Compute the run's progress, and end it at the first limit on tokens, minutes or commits.
 
 Minutes count from the first inner step that is heard of, so that nobody's start-up is on the run's time; a run that is
 resumed goes on from the progress its chain records. If the owner changes the rule, progress goes on from where it
@@ -15,7 +15,7 @@ MINUTE_MS = 60_000
 
 
 class StopRule:
-    """`reason` is set once and stays, unless the rule is amended."""
+    """Decides when the run ends. `reason` stays set unless the rule is amended."""
 
     def __init__(self, rules: RunRules, stretch: Stretch = UNSTRETCHED) -> None:
         self._stop = rules.stop

@@ -1,14 +1,9 @@
-"""Who has delivered to an open round, who still could, and who of those is expected: what the quorum's decision asks.
+"""Count the learners that have delivered to a round, still can, or are expected to.
 
-It stands apart because it is kept event by event. With a thousand learners and eight open rounds nobody may be looked
-at who did nothing: whoever did something, or fell silent, is looked at once (`look`), and is counted by its new
-standing instead of the old one. The facts of a round then cost the same whatever the number of learners.
+Counts are updated only for learners whose state changed, so the cost of an event does not grow with their number.
 
-Who has been waited for in vain for so long that a round which has only late work does not wait for it any more.
-
-A learner whose uplink is broken, or who lies, may train and answer for ever and deliver nothing; by what it says it
-looks like one whose first work is on its way. Only its record tells: it was asked for a fragment again and again, and
-nothing of it became valid. Whatever it delivers wipes that out, as does absence, in which nobody waits for it.
+A learner with a broken uplink, or a dishonest one, can report progress and never deliver. After repeated requests
+without a valid contribution it is no longer waited for. A delivery or an absence resets that.
 """
 
 from __future__ import annotations
@@ -28,7 +23,7 @@ INTERVALS = 8
 
 
 class StragglerTracker:
-    """Of one term, with all learners; times are readings of the inner clock, in micro-steps."""
+    """Finds learners that never deliver. Times are micro-steps of the inner clock."""
 
     def __init__(self, interval_steps: int) -> None:
         self._limit = INTERVALS * interval_steps * MICRO
@@ -146,7 +141,7 @@ class Outlook:
 
 @dataclass(slots=True)
 class Tally:
-    """Of one round."""
+    """Counts one round's learners by delivery state."""
 
     base: Digest
     """What a fresh contribution is based on."""

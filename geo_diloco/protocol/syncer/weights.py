@@ -1,11 +1,9 @@
-"""Applies `plausibility` to a merge: what a peer may have trained by now, and how long deltas usually are.
+"""Compute the weights of a merge and scale it by the portion of all work that it holds.
 
-The syncer's memory for that, and nothing else: it lives as long as a term's process. It keeps one sum, the tokens that
+`WeightPolicy` lives as long as a term's process. It keeps one sum, the tokens that
 the median live learner has trained since the process began to serve; a learner's credit grows with it from the moment
 it is met, so it makes no difference when its work was sampled, uploaded or held up. A learner that the chain knew
 before is given what the median would have trained since the chain's last entry, while nobody served.
-
-How much of everybody's work a merge holds: the one who is in it alone is not everybody.
 
 With all M learners in every merge, a fragment's Theta moves by the mean of M outer gradients an interval. Where each is
 in every n-th merge only, its delta stands for n intervals by then. If those who happen to be in a merge count as
@@ -18,7 +16,7 @@ that up. So that all work moves Theta by what it would in lockstep, whenever it 
 span: the inner steps that the learner does while the median learner does H. That is the paper's tokens^2 / steps for
 one interval, the same for all: what was trained since the last adoption, often a step or two where links are thin, says
 nothing of a delta that stands for several. Where everybody has delivered, the portion is 1. A learner that has been
-awaited for long and delivers nothing (`patience`) is not missed.
+awaited for long and delivers nothing (`StragglerTracker`) is not missed.
 """
 
 from __future__ import annotations
@@ -89,7 +87,7 @@ STRANGERS_MAX = 4096
 
 
 class WeightPolicy:
-    """What of the contributions in a merge counts."""
+    """Applies the plausibility limits to the contributions of a merge."""
 
     def __init__(self, rules: RunRules, ledger: Ledger, membership: Membership) -> None:
         self._rules, self._ledger, self._membership = rules, ledger, membership
