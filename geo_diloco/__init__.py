@@ -15,6 +15,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from geo_diloco.version import __version__ as __version__
+
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig, load_manifest
     from geo_diloco.errors import GeoDilocoError
@@ -23,8 +25,6 @@ if TYPE_CHECKING:
     from geo_diloco.runtime.wire.invite import Invite
     from geo_diloco.training.learner import Learner
     from geo_diloco.training.models.builder import model_factory
-
-__version__ = "0.1.0"
 
 __all__ = [
     "GeoDilocoError",

@@ -44,7 +44,7 @@ def test_no_function_takes_too_much(sources: list[Any]) -> None:
     assert not greedy
 
 
-def test_every_module_opens_by_saying_why(sources: list[Any]) -> None:
+def test_every_module_has_a_docstring(sources: list[Any]) -> None:
     silent = [s.path for s in sources if s.text.strip() and not ast.get_docstring(s.tree)]
     assert not silent
 

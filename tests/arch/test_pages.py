@@ -6,8 +6,6 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 FIRST_COMMAND = "python3 -m venv .venv && .venv/bin/pip install -c constraints.txt . && .venv/bin/geo-diloco demo"
 SECOND_COMMAND = (
     "python3 -m venv .venv-test && .venv-test/bin/pip install -c constraints.txt -e '.[test]' "
@@ -88,6 +86,14 @@ def test_every_page_is_found_from_the_readme(repository: Path, tracked: list[Pat
     assert {path for path in tracked if path.suffix == ".md" and path.resolve() not in linked} == {readme}
 
 
-@pytest.mark.parametrize("name", ["geo_diloco/protocol", "geo_diloco/numerics", "geo_diloco/runtime", "geo_diloco/sim"])
-def test_the_parts_with_rules_explain_them(repository: Path, name: str) -> None:
-    assert len((repository / name / "README.md").read_text(encoding="utf-8")) > 500
+def test_the_manual_is_outside_the_package(repository: Path, tracked: list[Path]) -> None:
+    assert not [path for path in tracked if path.suffix == ".md" and path.is_relative_to(repository / "geo_diloco")]
+
+
+def test_every_page_that_the_source_cites_exists(repository: Path, sources) -> None:
+    cited = {page for source in sources for page in re.findall(r"[\w/-]+/[\w-]+\.md", source.text)}
+    assert cited and not [page for page in cited if not (repository / page).is_file()]
+
+
+def test_ci_runs_the_readmes_test_command(repository: Path) -> None:
+    assert SECOND_COMMAND in (repository / ".ci" / "run").read_text(encoding="utf-8")

@@ -36,10 +36,8 @@ def test_no_tracked_file_names_a_package_index(texts: list[tuple[str, str]]) -> 
     assert not found
 
 
-def test_ci_runs_the_second_command_and_the_demo(repository: Path) -> None:
+def test_ci_runs_the_demo(repository: Path) -> None:
     script = (repository / ".ci" / "run").read_text(encoding="utf-8")
-    assert "pip\" install --quiet -c constraints.txt -e '.[test]'\n" in script
-    assert 'python" -m pytest ' in script
     assert 'pip" install --quiet -c constraints.txt .\n' in script
     assert "demo --minutes 0.5 --json" in script
 

@@ -88,7 +88,7 @@ def count(
     spans: Sequence[float] | None = None,
 ) -> tuple[Counted, ...]:
     """What of each (contribution, norm) counts. `credits`: from `credit_max`; `lengths`: merged lately; `spans`: inner
-    steps of each in an interval (`syncer/weights.py`), none where each weighs by what it trained since it adopted last."""
+    steps of each in an interval (`syncer/weights.py`), none where each weighs by its work since adoption."""
     tokens = [_credited(claim, credit) for (claim, _), credit in zip(taken, credits, strict=True)]
     weights = [1.0] * len(taken)
     if token_weights:

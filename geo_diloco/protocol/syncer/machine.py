@@ -49,8 +49,8 @@ from geo_diloco.protocol.messages import (
     ShareReport,
     Welcome,
 )
-from geo_diloco.protocol.shares.allocator import ShareAllocator
 from geo_diloco.protocol.status import LearnerStatus, RoundStatus, Waiting
+from geo_diloco.protocol.syncer.allocator import ShareAllocator
 from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryQueue, Make, TermInfo, always
 from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
 from geo_diloco.protocol.syncer.inbox import Inbox

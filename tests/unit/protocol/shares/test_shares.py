@@ -6,9 +6,9 @@ import json
 
 from geo_diloco.manifest import MonoMs, PeerId, RunRules, Seq
 from geo_diloco.protocol.messages import Allotment, Lease, ShareCursor, ShareGrant, ShareReport
-from geo_diloco.protocol.shares.allocator import IDLE_MS, ShareAllocator
 from geo_diloco.protocol.shares.holder import ShareHolder
 from geo_diloco.protocol.shares.table import END, HELD_MAX, ROWS_MAX, LeaseTable
+from geo_diloco.protocol.syncer.allocator import IDLE_MS, ShareAllocator
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Membership
 from geo_diloco.runtime.wire.signed import ENTRY_BYTES_MAX
 from geo_diloco.sim.protocol.disk import fake_peer

@@ -1,0 +1,33 @@
+"""Folders stay small, imports have no cycle, and each class name has one meaning."""
+
+import ast
+import graphlib
+from collections import Counter, defaultdict
+
+import grimp
+
+MODULES_MAX = 16
+
+
+def test_no_folder_has_too_many_modules(tracked):
+    counts = Counter(path.parent for path in tracked if path.suffix == ".py" and path.name != "__init__.py")
+    assert not {folder: count for folder, count in counts.items() if count > MODULES_MAX}
+
+
+def test_imports_have_no_cycle_even_for_typing_or_inside_functions():
+    graph = grimp.build_graph("geo_diloco", cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    assert len(list(graphlib.TopologicalSorter(imports).static_order())) == len(graph.modules) > 100
+
+
+def test_no_class_name_is_defined_twice(sources):
+    homes = defaultdict(list)
+    for source in sources:
+        for node in source.tree.body:
+            if isinstance(node, ast.ClassDef):
+                homes[node.name].append(source.path)
+    assert not {name: paths for name, paths in homes.items() if len(paths) > 1}
+
+
+def test_peer_traffic_has_one_http_client(sources):
+    assert not [each.path for each in sources if "urlopen" in each.text or "build_opener" in each.text]
