@@ -88,10 +88,14 @@ def write_model(
         save_file(unshared, folder / "model.safetensors")
     spec = manifest.model
     described = {"run": manifest.run_id(), "dtype": dtype, **(facts or {})}
+    if spec.revision is not None:
+        described |= {"base_model": spec.pretrained, "base_revision": spec.revision}
     if spec.factory is not None:
         described |= {"factory": spec.factory, "factory_arguments": dict(spec.factory_arguments)}
     (folder / "geo_diloco.json").write_text(json.dumps(described, indent=2, sort_keys=True) + "\n", "utf-8")
     (folder / "README.md").write_text(_model_card(manifest, folder, is_pretrained=is_pretrained), "utf-8")
+    for path in folder.glob("*.safetensors"):  # safetensors ignores the umask
+        shutil.copymode(folder / "README.md", path)
 
 
 def _cast_parameters(model: nn.Module, dtype: str) -> None:

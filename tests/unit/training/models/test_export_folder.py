@@ -36,6 +36,7 @@ def test_an_exported_folder_loads_with_transformers_and_holds_theta(
     layout, theta = made_theta(manifest, seed=2)
     export_model(theta, layout, manifest, tmp_path / "out")
     assert capsys.readouterr().err == "", "no progress bar"
+    assert len({path.stat().st_mode for path in (tmp_path / "out").iterdir()}) == 1
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "out", local_files_only=True)
     card = (tmp_path / "out" / "README.md").read_text("utf-8")
     assert manifest.run_id() in card and "AutoModelForCausalLM" in card and "the bytes of UTF-8 text" in card
