@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,9 @@ class Encoder:
 
     def __init__(self, tokenizer: Any = None, *, vocabulary: int | None = None) -> None:
         """`tokenizer`: a Hugging Face tokenizer, or None for bytes. `vocabulary`: the model's size, if known."""
+        self.on_progress: Callable[[str], None] = lambda text: None
+        """Called after the first batch, and then each time the total has doubled, from a million tokens on."""
+        self._total = self._report_at = 0
         self._tokenizer = tokenizer
         self._vocabulary = vocabulary
         end = ord("\n") if tokenizer is None else tokenizer.eos_token_id
@@ -40,8 +43,12 @@ class Encoder:
             encoded = iter(self._encode_texts([each.content for each in batch if isinstance(each.content, str)]))
             for record in batch:
                 parts.append(np.asarray(next(encoded) if isinstance(record.content, str) else record.content, dtype))
+                self._total += len(parts[-1])
                 if record.ends:
                     parts.append(end)
+            if self._tokenizer is not None and self._total > self._report_at:
+                self.on_progress(f"tokenising: {self._total:,} tokens so far")
+                self._report_at = max(2 * self._total, 1_000_000)
         tokens = np.concatenate(parts)
         if self._vocabulary is not None and tokens.max(initial=0) >= self._vocabulary:
             raise DataError(
