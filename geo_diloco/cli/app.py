@@ -15,9 +15,9 @@ from importlib import import_module
 from typing import Annotated, Any, NoReturn
 
 import typer
-from typer.core import TyperGroup
 
 from geo_diloco import __version__
+from geo_diloco.cli.help import SectionedCommand, SectionedGroup
 from geo_diloco.errors import GeoDilocoError, UserError
 
 _COMMANDS = {
@@ -27,15 +27,15 @@ _COMMANDS = {
     "start": "start:start",
     "join": "join:join",
     "status": "status:status",
-    "handover": "handover:handover",
-    "amend": "amend:amend",
-    "reform": "reform:reform",
+    "handover": "admin:handover",
+    "amend": "admin:amend",
+    "reform": "admin:reform",
     "export": "export:export",
     "replay": "replay:replay",
     "bench": "bench:app",
     "simulate": "simulate.command:app",
 }
-"""In the order of `--help`: module and attribute, a function or a group of its own."""
+"""The module and attribute (a function or a group) of each command. `help.SECTIONS` orders them in `--help`."""
 
 
 _Mistake: Any = next(kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "ClickException")
@@ -51,21 +51,7 @@ WIDTH_MAX = 120
 """Of help, on a terminal that is that wide."""
 
 
-class _Group(TyperGroup):
-    """Its help says of each command the whole first sentence, on as many lines as that takes."""
-
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
-        commands = [(name, self.get_command(ctx, name)) for name in self.list_commands(ctx)]
-        rows = [
-            (name, each.get_short_help_str(len(each.help or "") + 1))
-            for name, each in commands
-            if each and not each.hidden
-        ]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
-
-
-class _Commands(_Group):
+class _Commands(SectionedGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         try:
             return super().resolve_command(ctx, args)
@@ -93,8 +79,9 @@ def _load(name: str) -> Any:
         alone = typer.Typer(add_completion=False, rich_markup_mode=None)
         alone.command(name)(target)
         target = alone
-    else:
-        target.info.cls = _Group
+    target.info.cls = SectionedGroup
+    for registered in target.registered_commands:
+        registered.cls = SectionedCommand
     command = typer.main.get_command(target)
     command.name = name
     return command

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from geo_diloco.cli.options import answer, say
+from geo_diloco.codecs import CODECS
 from geo_diloco.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
@@ -103,7 +104,8 @@ def _summary(recipe: Recipe) -> str:
     syncer, learner, follower = (estimate(manifest, layout, role) for role in ("syncer", "learner", "follower"))
     interval, state = manifest.sync.interval_steps, 4 * recipe.parameters
     served = recipe.corpus_bytes if manifest.data.serve else 0
-    update = recipe.parameters * (0.5 + 2 / manifest.codec_up.block)  # int4 with its scales, before compression
+    codec = manifest.codec_up
+    update = recipe.parameters * (CODECS[codec.name].bits / 8 + 2 / codec.block)  # with its scales, before compression
     rate = f"{8 * update / interval / 1e6:,.2f} Mbit/s"
     rows = (
         ("founder", syncer, served, "-", f"{rate} up and down for each learner"),

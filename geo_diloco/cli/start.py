@@ -51,27 +51,8 @@ def start(
 
     This process serves the run, as its syncer, and does not train: learners come by `join`.
     """
-    settings = peer_config(
-        config,
-        bootstraps=bootstraps,
-        run_dir=run_dir,
-        host=host,
-        port=port,
-        announce=announce,
-        dht_host=dht_host,
-        dht_port=dht_port,
-        data_dir=data_dir,
-        device=device,
-        resource_check=resource_check,
-        threads=threads,
-        keep_contributions=keep_contributions,
-        max_up=max_up,
-        max_down=max_down,
-        quota=quota,
-        mirror=mirror,
-        congestion=congestion,
-        log_level=log_level,
-    )
+    flags = {name: value for name, value in locals().items() if name not in ("source", "config", "as_json")}
+    settings = peer_config(config, **flags)
     if not source.is_dir():
         options.warn_if_exposed(settings)
     from geo_diloco.node import run_founder

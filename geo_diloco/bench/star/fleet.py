@@ -18,11 +18,10 @@ from geo_diloco.bench.star.links import Star
 from geo_diloco.bench.star.plan import LEARNER_BYTES, NUM_TENSORS, ROW, RigPlan, Site, check_fragments, paced_run
 from geo_diloco.bench.star.rig import SYNCER
 from geo_diloco.bench.star.run import Say, watch_run
-from geo_diloco.cli.simulate.goodput_fleet import fleet_from_file
 from geo_diloco.config import load_fleet
 from geo_diloco.errors import ConfigError, TapeError
 from geo_diloco.manifest import CodecSpec, SyncSpec
-from geo_diloco.sim.goodput.fleet import Fleet, Timing
+from geo_diloco.sim.goodput.fleet import Fleet, Timing, fleet_from_file
 from geo_diloco.sim.goodput.replay import PHASES, Phase, ReplayedRounds, relive
 from geo_diloco.sim.goodput.tapes import fleet_from_tape, read_syncer
 from geo_diloco.sim.goodput.timing import time_rounds

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from geo_diloco.cli.options import answer, check_number, say
+from geo_diloco.codecs import CODEC_NAMES_TEXT, CODECS, DEFAULT_CODEC
 from geo_diloco.errors import ConfigError
 from geo_diloco.sim.goodput.model import PLAN_SCALE
 
@@ -95,7 +96,7 @@ def goodput(
     step_s: Annotated[float, typer.Option(help="--bandwidth: seconds of an inner step.")] = 1.0,
     sites: Annotated[int, typer.Option(help="--bandwidth: sites, or learners.")] = 8,
     interval: Annotated[int, typer.Option(help="--bandwidth: H, inner steps between merges of a fragment.")] = 24,
-    codec: Annotated[str, typer.Option(help="--bandwidth: none, bf16, int8 or int4.")] = "int4",
+    codec: Annotated[str, typer.Option(help=f"Codec: {CODEC_NAMES_TEXT}.")] = DEFAULT_CODEC,
     utilisation: Annotated[float, typer.Option(help="--bandwidth: share of the time that chips shall compute.")] = 0.99,
     fleet: FleetFile = None,
     from_tape: FromTape = None,
@@ -235,11 +236,11 @@ def _scavenge(plot: Path | None, *, as_json: bool) -> None:
 
 def _bandwidth(params: str, codec: str, line: dict[str, float], *, as_json: bool) -> None:
     from geo_diloco.cli.simulate.goodput_report import bandwidth_json, bandwidth_text
-    from geo_diloco.sim.goodput.bandwidth import BITS, BandwidthCase
+    from geo_diloco.sim.goodput.bandwidth import BandwidthCase
     from geo_diloco.sim.goodput.paper import bandwidth_pairs
 
-    if codec not in BITS:
-        raise ConfigError(f"--codec {codec}: no such codec; there are: {', '.join(BITS)}")
+    if codec not in CODECS:
+        raise ConfigError(f"--codec {codec}: no such codec; there are: {', '.join(CODECS)}")
     check_number("--step-s", line["step_s"], 1e-3, 1e5)
     check_number("--sites", line["sites"], 2, 10**6)
     check_number("--interval", line["interval_steps"], 1, 10**6)

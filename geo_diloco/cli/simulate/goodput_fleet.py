@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean
@@ -11,15 +11,16 @@ from typing import TYPE_CHECKING, Any
 from geo_diloco import __version__
 from geo_diloco.cli.options import say
 from geo_diloco.cli.tables import drawn
-from geo_diloco.config import FleetFile, FleetMachine, load_fleet
+from geo_diloco.config import load_fleet
 from geo_diloco.errors import ConfigError
 from geo_diloco.sim.goodput.advice import Advice, advise
 from geo_diloco.sim.goodput.fleet import (
     DAY_MINUTES,
     Fleet,
     FleetOutcome,
-    Machine,
     Timing,
+    fleet_from_file,
+    machines_from_tables,
     predict,
     with_machines,
 )
@@ -128,7 +129,7 @@ def report_fleet(path: Path, world: FailureModel) -> FleetReport:
     fleet = fleet_from_file(file)
     columns = [("the fleet", fleet)]
     if file.volunteers:
-        columns.append(("with volunteers", with_machines(fleet, _machines(file.volunteers))))
+        columns.append(("with volunteers", with_machines(fleet, machines_from_tables(file.volunteers))))
     _affordable(columns[-1][1], world)
     return _report(columns, world)
 
@@ -169,20 +170,6 @@ def _presence(fleet: Fleet, timing: Timing) -> tuple[Presence, ...]:
     return tuple(found)
 
 
-def fleet_from_file(file: FleetFile) -> Fleet:
-    """Without volunteers."""
-    return Fleet(
-        machines=_machines(file.machines),
-        params=file.model.parameters,
-        tokens_per_step=file.model.tokens_per_step,
-        interval_steps=file.sync.interval_steps,
-        fragments=file.sync.fragments,
-        overlap_steps=min(file.sync.overlap_steps, file.sync.interval_steps - 1),
-        quorum=file.sync.quorum,
-        codec=file.sync.codec,
-    )
-
-
 def report_tape(path: Path, world: FailureModel, *, hold_out: float = 0.0) -> FleetReport:
     """Of the machines that a run had, beside what it came to; with `hold_out` beside what that share of it, the end,
     came to, of which the prediction knows nothing."""
@@ -201,21 +188,3 @@ def _affordable(fleet: Fleet, world: FailureModel) -> None:
             f"--days {world.days:g} for {len(world.seeds)} seeds: {number} machines would be followed for "
             f"{minutes:.2g} minutes; give at most {days:.3g} days, or fewer --seeds"
         )
-
-
-def _machines(tables: Sequence[FleetMachine]) -> tuple[Machine, ...]:
-    return tuple(
-        Machine(
-            name=each.name,
-            step_s=each.step_s,
-            up_mbit=each.up_mbit,
-            down_mbit=each.down_mbit,
-            rtt_s=each.rtt_ms / 1000,
-            fails_every_s=each.fails_every_hours * 3600,
-            back_after_s=each.back_after_minutes * 60,
-            on_from=each.on_from,
-            on_until=each.on_until,
-        )
-        for each in tables
-        for _ in range(each.count)
-    )

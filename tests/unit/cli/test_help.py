@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import sys
 
 import pytest
 
 from geo_diloco.cli import app as cli
+from geo_diloco.cli.help import SECTIONS
 
 
 def help_of(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *arguments: str) -> str:
@@ -23,7 +25,7 @@ def test_help_says_of_each_command_the_whole_first_sentence(
         ((), "AutoModelForCausalLM.from_pretrained."),
         (("simulate",), "what your own fleet comes to."),
     ):
-        commands = " ".join(help_of(capsys, monkeypatch, *group).partition("Commands:")[2].split())
+        commands = " ".join(help_of(capsys, monkeypatch, *group).partition("Options:")[2].split())
         assert "..." not in commands and last in commands
 
 
@@ -40,3 +42,16 @@ def test_help_does_not_show_commands_that_are_for_other_commands(
 ) -> None:
     said = help_of(capsys, monkeypatch, "bench")
     assert "  syncer " in said and "crowd-learners" not in said
+
+
+@pytest.mark.parametrize("command", SECTIONS)
+def test_each_heading_lists_its_commands_or_flags_once(
+    command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = help_of(capsys, monkeypatch, *command.split())
+    sections = re.findall(r"^(\w.*):\n((?:  .*\n)+)", text, re.MULTILINE)
+    shown = {heading: re.findall(r"^  (\S+)", body, re.MULTILINE) for heading, body in sections}
+    shown.pop("Arguments", None)
+    assert list(shown) == ["Options", *SECTIONS[command]]
+    for heading, names in SECTIONS[command].items():
+        assert shown[heading] == names.split() and not set(shown[heading]) & set(shown["Options"])

@@ -23,10 +23,9 @@ from geo_diloco.bench.star.learner import StepPacer
 from geo_diloco.bench.star.plan import Site
 from geo_diloco.bench.star.rig import StarRig
 from geo_diloco.cli.app import app
-from geo_diloco.cli.simulate.goodput_fleet import fleet_from_file
 from geo_diloco.config import load_fleet
 from geo_diloco.errors import ConfigError, GeoDilocoError
-from geo_diloco.sim.goodput.fleet import Fleet, Timing
+from geo_diloco.sim.goodput.fleet import Fleet, Timing, fleet_from_file
 from geo_diloco.sim.goodput.replay import Phase, ReplayedRounds
 
 FLEET = """

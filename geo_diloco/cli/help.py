@@ -1,0 +1,87 @@
+"""Lay out `--help` under headings, with everyday commands and flags first.
+
+Help is plain text because importing rich would take most of its time.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from typer.core import TyperCommand, TyperGroup
+
+_PEER_FLAGS = {
+    "Network": "--announce --host --port --bootstrap --contact --dht-host --dht-port",
+    "Bandwidth": "--max-up --max-down --quota --mirror --congestion",
+}
+SECTIONS = {
+    "": {
+        "Everyday commands": "demo init start join status export",
+        "Manage a run": "amend handover reform bootstrap",
+        "Simulate, measure and verify": "simulate bench replay",
+    },
+    "init": {"Data format": "--text-field --encoding --token-dtype"},
+    "start": _PEER_FLAGS | {"Advanced": "--keep-contributions --resource-check --log-level"},
+    "join": {
+        "Memory": "--dtype --micro-batch --activation-checkpointing --resource-check",
+        "Data": "--data-dir --data-cache --allow-private-urls",
+        **_PEER_FLAGS,
+        "Advanced": "--elector --save-every-s --keep-contributions --pace --log-level",
+    },
+    "bench": {
+        "Training": "memory overhead quality donor",
+        "Network": "transfer star fleet",
+        "Failures": "kill failover",
+        "Components": "codec merge syncer",
+    },
+    "bench star": {
+        "Links": "--rate --rtt --slow-one --mirrors --congestion",
+        "Run settings": "--quorum --fragments --interval --choices",
+    },
+    "simulate train": {
+        "Machines and links": "--speeds --step-ms --up --down --delay-ms --add-at --faults --lockstep",
+        "Output": "--out --plot --json",
+    },
+    "simulate goodput": {
+        "Your own machines": "--fleet --from-tape --hold-out",
+        "Failure model": "--mtbi-days --slice-chips --downscale-s --upscale-s --return-s --lost-s --step-spread",
+        "Bandwidth estimate": "--bandwidth --params --step-s --sites --interval --codec --utilisation",
+        "Comparison with the paper": "--paper --calibrate --scavenge",
+        "Fault plans": "--write-plan --plan-seconds --plan-scale",
+    },
+}
+"""For each command, its headings and the subcommands or flags below them. Anything not listed is shown first."""
+
+
+class SectionedGroup(TyperGroup):
+    """List subcommands by section, each with its whole first sentence."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
+        rows = {
+            name: (name, each.get_short_help_str(len(each.help or "") + 1))
+            for name, each in commands.items()
+            if each and not each.hidden
+        }
+        _write_sections(formatter, rows, "Commands", _sections(ctx))
+
+
+class SectionedCommand(TyperCommand):
+    """List flags by section."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        rows = {each.opts[0]: row for each in self.get_params(ctx) if (row := each.get_help_record(ctx))}
+        arguments = {name: rows.pop(name) for name in list(rows) if not name.startswith("-")}
+        _write_sections(formatter, arguments, "Arguments", {})
+        _write_sections(formatter, rows, "Options", _sections(ctx))
+
+
+def _sections(ctx: Any) -> dict[str, str]:
+    return SECTIONS.get(ctx.command_path.removeprefix(ctx.find_root().command_path).strip(), {})
+
+
+def _write_sections(formatter: Any, rows: dict[str, tuple[str, str]], default: str, sections: dict[str, str]) -> None:
+    listed = {heading: [rows.pop(name) for name in names.split()] for heading, names in sections.items()}
+    for heading, section in {default: list(rows.values()), **listed}.items():
+        if section:
+            with formatter.section(heading):
+                formatter.write_dl(section)
