@@ -1,1 +1,1 @@
-"""The command line: one file per command, each importing what it does only when it runs, so that `--help` is quick."""
+"""The command line. Commands import their implementation only when they run, so that `--help` is quick."""

@@ -1,4 +1,4 @@
-"""`geo-diloco amend`: the run's owner changes its rules while it goes on."""
+"""Commands that manage a running run: `amend`, `handover` and `reform`."""
 
 from __future__ import annotations
 
@@ -16,24 +16,22 @@ OwnerKey = Annotated[Path | None, typer.Option(help="The founder's key.pem. [def
 
 def amend(
     run: Annotated[
-        str, typer.Argument(metavar="RUN_DIR|INVITE", help="The founder's folder of the run, or its invite.")
+        str, typer.Argument(metavar="RUN_DIR|INVITE", help="The founder's run folder, or the run's invite.")
     ],
     settings: Annotated[
         list[str],
         typer.Option(
             "--set",
             metavar="NAME=VALUE",
-            help="A new value; may be given several times. NAME: commits, tokens, minutes (when the run ends), eta, "
-            "mu, quorum, grace, grace_gamma, codec_up, codec_up_choices, codec_down; the manifest explains them.",
+            help="Setting to change: commits, tokens or minutes (when the run stops), eta, mu, quorum, grace, "
+            "grace_gamma, codec_up, codec_up_choices or codec_down. Repeatable.",
         ),
     ],
     key: OwnerKey = None,
     contacts: options.Contacts = None,
-    wait: Annotated[
-        bool, typer.Option(help="Wait until the change can't be lost any more: most electors have it on disk.")
-    ] = True,
+    wait: Annotated[bool, typer.Option(help="Wait until a majority of electors has stored the change.")] = True,
 ) -> None:
-    """Change rules of a run while it goes on: its end, eta, mu, quorum, grace or codecs; only its owner can."""
+    """Change a run's stop rule, outer optimizer, quorum, grace or codecs (owner only)."""
     from geo_diloco.node import amend as order
 
     done = order(run, settings, key=key, contacts=contacts or (), wait=wait)
@@ -46,15 +44,13 @@ def amend(
 
 
 def handover(
-    run_dir: Annotated[Path, typer.Argument(help="Folder of the peer on this machine that serves the run.")],
+    run_dir: Annotated[Path, typer.Argument(help="Run folder of the syncer on this machine.")],
     to: Annotated[
         str,
-        typer.Option(
-            help="Standby that shall serve: the beginning of its peer id, from `status`. [default: the best placed]"
-        ),
+        typer.Option(help="Peer id prefix of the standby, from `status`. [default: the best placed]"),
     ] = "",
 ) -> None:
-    """Hand a run that this machine serves over to a standby, before maintenance, say."""
+    """Move the syncer role from this machine to a standby, for example before maintenance."""
     from geo_diloco.node import hand_over
 
     answer(hand_over(run_dir, to=to))
@@ -69,23 +65,22 @@ def reform(
     ],
     electors: Annotated[
         str,
-        typer.Option(
-            metavar="PEER,PEER,...|all-live", help="The new electors: beginnings of their peer ids, or all that answer."
-        ),
+        typer.Option(metavar="PEER,PEER,...|all-live", help="New electors: peer id prefixes, or all that respond."),
     ],
     key: OwnerKey = None,
     contacts: options.Contacts = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Don't ask before it is done.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[
         bool,
         typer.Option(
             "--force",
-            help="Even if the run is served, over or has most of its electors. What was merged lately may be lost.",
+            help="Proceed even if the run has a syncer, is finished or has a majority of its electors. Recent merges "
+            "may be lost.",
         ),
     ] = False,
 ) -> None:
-    """Continue a run when most of its electors are gone for good; only its owner can.
+    """Recover a run that has permanently lost a majority of its electors (owner only).
 
     Electors keep the run's history on their disks. Without a majority of them nothing can be committed.
     """
@@ -93,7 +88,7 @@ def reform(
 
     def confirm(what: str) -> bool:
         typer.echo(what)
-        return yes or typer.confirm("reform the run so?")
+        return yes or typer.confirm("Reform the run?")
 
     names = [name.strip() for name in electors.split(",")]
     answer(order(run, names, key=key, contacts=contacts or (), dry_run=dry_run, force=force, confirm=confirm))

@@ -1,7 +1,6 @@
-"""`geo-diloco`: the commands, and the one border where an error becomes a line of text and an exit status.
+"""Dispatch `geo-diloco` commands, and turn errors into one line of text and an exit status.
 
 A command's module is imported when it is called or listed; none imports torch, hivemind or transformers before it runs.
-Help is plain text: drawing it with rich would take most of its time.
 """
 
 from __future__ import annotations
@@ -106,13 +105,13 @@ def _print_version(asked: bool) -> None:
 @app.callback()
 def _about(
     version: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and leave.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
     """Train one model on machines that are far apart.
 
-    `demo` shows a whole run on this machine. Over several machines, `init` and `start` found a run, and `join` takes
-    part in it.
+    Try `demo` for a whole run on this machine. To use several machines, create a run with `init` and `start`, then run
+    `join` on each of them.
     """
 
 

@@ -1,7 +1,6 @@
-"""`geo-diloco bench`: figures measured on this machine, each a ratio of two things measured in the same run.
+"""`geo-diloco bench`: parse each benchmark's flags and print its results.
 
-A benchmark prints a table, and with `--json` one object on the last line. None of them judges: the figures wanted are
-in `BENCHMARKS.md`, beside those that were reached.
+A benchmark reports figures and never fails on them. Methods and results are in docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ app = typer.Typer(
     add_completion=False,
     rich_markup_mode=None,
     no_args_is_help=True,
-    help="Measure how runs do on this machine: speed, failures, transfers, thin links.",
+    help="Benchmark speed, memory, failures and slow links on this machine.",
 )
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object, on the last line.")]
@@ -34,7 +33,7 @@ def overhead(
     seconds: Annotated[float, typer.Option(min=1.0, help="Seconds of each measurement.")] = 10.0,
     as_json: AsJson = False,
 ) -> None:
-    """What being in a run costs a learner: its training steps per second, in a run and alone."""
+    """Compare a learner's training speed in a run and alone."""
     from geo_diloco.bench.cases.overhead import measure_overhead
 
     _print(measure_overhead(num_pairs=pairs, seconds=seconds, say=typer.echo), as_json=as_json)
@@ -56,11 +55,11 @@ def memory(
     sequence_length: Annotated[int, typer.Option(min=2, max=2048, help="Tokens in a step.")] = 64,
     simulated: Annotated[bool, typer.Option("--simulated", help="Use noise as gradients, to save compute.")] = False,
     all_roles: Annotated[bool, typer.Option("--all-roles", help="Add a standby and a follower.")] = False,
-    pace_ms: Annotated[int, typer.Option(min=0, max=60_000, help="Least duration of a step.")] = 100,
-    keep: Annotated[Path | None, typer.Option(help="Keep the run's files, in this new folder.")] = None,
+    pace_ms: Annotated[int, typer.Option(min=0, max=60_000, help="Minimum step time in milliseconds.")] = 100,
+    keep: Annotated[Path | None, typer.Option(help="Keep the run's files in this new folder.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Peak memory and its growth for each role, from founding to export. Downloads nothing."""
+    """Measure each role's peak memory and its growth, from start to export. Downloads nothing."""
     from geo_diloco.bench.harness.files import toml_from_manifest
     from geo_diloco.bench.harness.folder import kept_folder
     from geo_diloco.bench.harness.processes import Children
@@ -87,10 +86,10 @@ def kill(
     runs: Annotated[int, typer.Option(min=1, help="How many runs; the median is reported.")] = 5,
     learners: Annotated[int, typer.Option(min=2, max=PROCESSES_MAX, help="Learners in each run.")] = 4,
     before: Annotated[float, typer.Option(min=5.0, help="Seconds of training before the kill.")] = 30.0,
-    after: Annotated[float, typer.Option(min=5.0, help="Seconds watched after it.")] = 30.0,
+    after: Annotated[float, typer.Option(min=5.0, help="Seconds to measure after the kill.")] = 30.0,
     as_json: AsJson = False,
 ) -> None:
-    """What killing a learner does to the others: the longest gap between merges after it, against those before."""
+    """Measure the longest gap between merges after a learner is killed."""
     from geo_diloco.bench.cases.kill import measure_kill
 
     result = measure_kill(num_runs=runs, num_learners=learners, before_s=before, after_s=after, say=typer.echo)
@@ -99,12 +98,12 @@ def kill(
 
 @app.command()
 def failover(
-    kills: Annotated[int, typer.Option(min=0, help="How often the syncer is killed.")] = 20,
-    handovers: Annotated[int, typer.Option(min=0, help="How often it is told to hand over.")] = 5,
-    keep: Annotated[Path | None, typer.Option(help="Keep the run's files, in this new folder.")] = None,
+    kills: Annotated[int, typer.Option(min=0, help="Number of times to kill the syncer.")] = 20,
+    handovers: Annotated[int, typer.Option(min=0, help="Number of planned handovers.")] = 5,
+    keep: Annotated[Path | None, typer.Option(help="Keep the run's files in this new folder.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """How long a run takes to go on when its syncer is killed, and what learners notice. Takes 40 s a kill."""
+    """Measure recovery time and learner stalls after the syncer is killed. Takes 40 s per kill."""
     from geo_diloco.bench.cases.failover import measure_failover
 
     result = measure_failover(num_kills=kills, num_handovers=handovers, keep=keep, say=typer.echo)
@@ -129,7 +128,7 @@ def quality(
     learners: Annotated[int, typer.Option(min=1, max=PROCESSES_MAX, help="Learners.")] = 4,
     as_json: AsJson = False,
 ) -> None:
-    """Loss of a demo run, against synchronous DiLoCo and each learner alone on as many tokens."""
+    """Compare a demo run's loss with synchronous DiLoCo and with each learner training alone."""
     from geo_diloco.bench.cases.quality import measure_quality
 
     _print(measure_quality(minutes=minutes, num_learners=learners, say=typer.echo), as_json=as_json)
@@ -138,7 +137,7 @@ def quality(
 @app.command()
 def transfer(
     relay: Annotated[
-        str, typer.Option(help="The link that a relay on this machine makes: RATE,RTT.", metavar="RATE,RTT")
+        str, typer.Option(help="Rate and round-trip time of the emulated link.", metavar="RATE,RTT")
     ] = "100mbit,100ms",
     to: Annotated[
         str, typer.Option(help="Measure a real link instead: fetch the snapshot of the peer at HOST:PORT.")
@@ -148,19 +147,19 @@ def transfer(
         typer.Option(help="Limit what is sent to this rate, as --max-up does. [default: no limit]", metavar="RATE"),
     ] = None,
     size_mb: Annotated[int, typer.Option(min=1, max=10_000, help="Size of the blob, in million bytes.")] = 100,
-    cuts: Annotated[int, typer.Option(min=0, max=100, help="How often the link is cut in the second transfer.")] = 3,
+    cuts: Annotated[int, typer.Option(min=0, max=100, help="Disconnects during the second transfer.")] = 3,
     congestion: Annotated[
         list[str] | None,
-        typer.Option(help="auto, bbr, cubic or system; may be given several times. [default: bbr and cubic]"),
+        typer.Option(help="auto, bbr, cubic or system. Repeatable. [default: bbr and cubic]"),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """How much of a link a large transfer uses, what cuts cost, and how long small messages take meanwhile."""
+    """Measure a large transfer's link utilisation, the cost of disconnects, and message latency."""
     from geo_diloco.bench.cases.transfer import TransferCase, measure_peer, measure_relayed
 
     controls = congestion or ["bbr", "cubic"]
     if to and (cap is not None or len(congestion or ()) > 1):
-        raise ConfigError("--to: one --congestion and no --cap go with it: only that peer can hold back what it sends")
+        raise ConfigError("--to: takes one --congestion and no --cap, because the remote peer controls its sending")
     if to:
         result = measure_peer(to, congestion=controls[0], say=typer.echo)
     else:
@@ -177,33 +176,29 @@ def star(
     parameters: Annotated[str, typer.Option(help="Parameters of the model, such as 30.8M.")] = "30.8M",
     rate: Annotated[str, typer.Option(help="Rate of a learner's link, each way.", metavar="RATE")] = "50mbit",
     rtt: Annotated[str, typer.Option(help="Round trip between learner and syncer.", metavar="RTT")] = "80ms",
-    pace: Annotated[int, typer.Option(min=1, max=60_000, help="Milliseconds that an inner step lasts.")] = 30,
-    quorum: Annotated[int, typer.Option(min=1, help="K: contributions without which a round does not close.")] = 1,
-    fragments: Annotated[int, typer.Option(min=1, help="P: fragments that the model is merged in.")] = 8,
+    pace: Annotated[int, typer.Option(min=1, max=60_000, help="Step time in milliseconds.")] = 30,
+    quorum: Annotated[int, typer.Option(min=1, help="Contributions needed to close a round (K).")] = 1,
+    fragments: Annotated[int, typer.Option(min=1, help="Number of model fragments (P).")] = 8,
     interval: Annotated[
         int,
-        typer.Option(
-            min=0, help="H: inner steps between merges of a fragment; 0: as many as the links need, with some room."
-        ),
+        typer.Option(min=0, help="Steps between merges of a fragment (H); 0 fits it to the links."),
     ] = 0,
     slow_one: Annotated[
         float, typer.Option(min=1.0, max=1000.0, help="Make the last learner's link this many times slower.")
     ] = 1.0,
-    mirrors: Annotated[
-        int, typer.Option(min=0, max=8, help="Standbys without a thin link, which take serving updates off the syncer.")
-    ] = 0,
+    mirrors: Annotated[int, typer.Option(min=0, max=8, help="Standbys on fast links that mirror updates.")] = 0,
     choices: Annotated[
         bool, typer.Option("--choices", help="Let each learner choose int8 or int4, by its link.")
     ] = False,
     congestion: Annotated[str, typer.Option(help="auto, bbr, cubic or system.")] = "auto",
-    warm_up: Annotated[float, typer.Option(min=0.0, help="Seconds that all are at work before it is measured.")] = 30.0,
-    seconds: Annotated[float, typer.Option(min=5.0, help="Seconds that are measured.")] = 180.0,
-    keep: Annotated[Path | None, typer.Option(help="Keep the runs' files, in this new folder.")] = None,
+    warm_up: Annotated[float, typer.Option(min=0.0, help="Seconds of training before measuring.")] = 30.0,
+    seconds: Annotated[float, typer.Option(min=5.0, help="Seconds to measure.")] = 180.0,
+    keep: Annotated[Path | None, typer.Option(help="Keep the runs' files in this new folder.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """What a run does over thin links: who takes part, how often fragments are merged, what is the limit.
+    """Measure participation, merge rate and the bottleneck of a run over slow links.
 
-    Processes and transfers are real, training is simulated: a step only takes its time.
+    Processes and transfers are real; training steps are simulated.
     """
     from geo_diloco.bench.star.plan import StarPlan, link_from, parameters_from
     from geo_diloco.bench.star.run import measure_star
@@ -237,16 +232,14 @@ def fleet(
             metavar="FLEET.toml",
         ),
     ],
-    minutes: Annotated[float, typer.Option(min=0.1, max=600.0, help="Minutes that are measured.")] = 2.0,
-    warm_up: Annotated[
-        float, typer.Option(min=0.0, max=3600.0, help="Seconds that all are at work before it is measured.")
-    ] = 30.0,
-    keep: Annotated[Path | None, typer.Option(help="Keep the run's files, in this new folder.")] = None,
+    minutes: Annotated[float, typer.Option(min=0.1, max=600.0, help="Minutes to measure.")] = 2.0,
+    warm_up: Annotated[float, typer.Option(min=0.0, max=3600.0, help="Seconds of training before measuring.")] = 30.0,
+    keep: Annotated[Path | None, typer.Option(help="Keep the run's files in this new folder.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Whether `simulate goodput --fleet` is right about a file: its rounds, run for real on this machine.
+    """Check the predictions of `simulate goodput --fleet` against a real run on this machine.
 
-    Processes and transfers are real, training is simulated: a step only takes its time.
+    Processes and transfers are real; training steps are simulated.
     """
     from geo_diloco.bench.star.fleet import measure_fleet
 
@@ -282,7 +275,7 @@ def codec_(
     rtt: Annotated[str, typer.Option(help="Round trip of that link.", metavar="RTT")] = "20ms",
     as_json: AsJson = False,
 ) -> None:
-    """Size and speed of every codec on what a model really learned, beside hivemind's codecs."""
+    """Compare the size and speed of each codec, and of hivemind's, on real training deltas."""
     from geo_diloco.bench.cases.codec import measure_codecs
     from geo_diloco.bench.star.plan import link_from
 
@@ -302,7 +295,7 @@ def merge(
     rounds: Annotated[int, typer.Option(min=1, help="Repetitions; the median is reported.")] = 5,
     as_json: AsJson = False,
 ) -> None:
-    """Time and memory of a merge, against merely adding the contributions up."""
+    """Compare the time and memory of a merge with a plain sum."""
     from geo_diloco.bench.cases.merge import measure_merge
 
     result = measure_merge(num_elements=elements, num_contributions=contributions, num_rounds=rounds, say=typer.echo)
@@ -314,23 +307,23 @@ def syncer(
     learners: Annotated[
         str | None,
         typer.Option(
-            help="How many learners, several with commas. [default: 1000; with --core-only 100,300,1000]",
+            help="Comma-separated learner counts. [default: 1000; with --core-only 100,300,1000]",
             show_default=False,
         ),
     ] = None,
     seconds: Annotated[
-        float, typer.Option(min=0.0, help="Seconds that are measured once all have joined; 0: 60, with --core-only 20.")
+        float, typer.Option(min=0.0, help="Seconds to measure; 0 means 60, or 20 with --core-only.")
     ] = 0.0,
     step_s: Annotated[
         float, typer.Option(min=0.1, help="Seconds of a learner's inner step; a round is due every six steps.")
     ] = 2.0,
     core_only: Annotated[
         bool,
-        typer.Option("--core-only", help="Measure its decisions alone, in simulated runs, without connections."),
+        typer.Option("--core-only", help="Measure only the state machine, without connections."),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """How a syncer bears many learners, on real connections: delays, memory, processor time and bytes."""
+    """Measure a syncer's latency, memory, CPU time and traffic with many connected learners."""
     if core_only:
         from geo_diloco.bench.cases.syncer import measure_syncer
 
@@ -352,7 +345,7 @@ def donor(
     rate: Annotated[str, typer.Option(help="Rate of the joiner's link.", metavar="RATE")] = "100mbit",
     as_json: AsJson = False,
 ) -> None:
-    """What it costs a learner when a standby on its machine sends the model to a peer that joins."""
+    """Measure a learner's slowdown while a standby on its machine uploads the model to a new peer."""
     from geo_diloco.bench.cases.donor import measure_donor
 
     _print(measure_donor(num_pairs=pairs, seconds=seconds, rate=rate, say=typer.echo), as_json=as_json)

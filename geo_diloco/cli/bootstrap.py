@@ -22,20 +22,20 @@ def bootstrap(
         str, typer.Option(help="Address to listen on; 0.0.0.0 for all, 127.0.0.1 for this machine only.")
     ] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65535, help="TCP port; 0 takes a free one.")] = BOOTSTRAP_PORT,
-    announce: Annotated[str, typer.Option(help="HOST or HOST:PORT under which other machines reach this one.")] = "",
+    announce: Annotated[str, typer.Option(help="HOST or HOST:PORT at which other machines can reach this one.")] = "",
     state_dir: Annotated[
         Path | None,
         typer.Option(help=f"Folder for its key, which is part of its address. [default: {STATE}/bootstrap]"),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as one JSON object.")] = False,
 ) -> None:
-    """Host a bootstrap: a lasting address through which the peers of any run find each other."""
+    """Host a bootstrap: a stable address through which the peers of any run find each other."""
     from geo_diloco.config import load_peer_config, split_announce, state_root
 
     load_peer_config({"host": host, "announce": announce}, environment={})  # its rules are theirs, too
     announced_host, announced_port = split_announce(announce)
     if announce and not (announced_port or port):
-        raise ConfigError("--port = 0; allowed with --announce is a fixed port, which others can dial")
+        raise ConfigError("--port 0: --announce needs a fixed port that others can connect to; set --port")
 
     def on_ready(maddrs: list[str]) -> None:
         if as_json:

@@ -9,10 +9,8 @@ from typing import Any
 
 from typer.core import TyperCommand, TyperGroup
 
-_PEER_FLAGS = {
-    "Network": "--announce --host --port --bootstrap --contact --dht-host --dht-port",
-    "Bandwidth": "--max-up --max-down --quota --mirror --congestion",
-}
+_NETWORK = "--announce --host --port --dht-host --dht-port --bootstrap"
+_BANDWIDTH = "--max-up --max-down --quota --mirror --congestion"
 SECTIONS = {
     "": {
         "Everyday commands": "demo init start join status export",
@@ -20,11 +18,16 @@ SECTIONS = {
         "Simulate, measure and verify": "simulate bench replay",
     },
     "init": {"Data format": "--text-field --encoding --token-dtype"},
-    "start": _PEER_FLAGS | {"Advanced": "--keep-contributions --resource-check --log-level"},
+    "start": {
+        "Network": _NETWORK,
+        "Bandwidth": _BANDWIDTH,
+        "Advanced": "--keep-contributions --resource-check --log-level",
+    },
     "join": {
         "Memory": "--dtype --micro-batch --activation-checkpointing --resource-check",
         "Data": "--data-dir --data-cache --allow-private-urls",
-        **_PEER_FLAGS,
+        "Network": f"{_NETWORK} --contact",
+        "Bandwidth": _BANDWIDTH,
         "Advanced": "--elector --save-every-s --keep-contributions --pace --log-level",
     },
     "bench": {

@@ -20,7 +20,7 @@ _FORMAT_KEYS = ("text_field", "encoding", "token_dtype")
 
 def init(
     path: Annotated[Path, typer.Argument(help="File to write.")] = Path("run.toml"),
-    force: Annotated[bool, typer.Option("--force", help="Replace the file if it is there.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
     model: Annotated[str | None, typer.Option(help="Hub name or save_pretrained folder of a language model.")] = None,
     data: Annotated[
         str | None, typer.Option(help="File, folder, glob or URL of the corpus. A local one is served to learners.")
@@ -29,7 +29,7 @@ def init(
     revision: Annotated[str | None, typer.Option(help="Branch, tag or commit of a hub model. [default: main]")] = None,
     device: Annotated[
         Literal["cpu", "cuda"] | None,
-        typer.Option(help="What learners train on, which sets the step size. [default: cuda if this machine has it]"),
+        typer.Option(help="Learners' device, which sets the tokens per step. [default: cuda if available here]"),
     ] = None,
     text_field: Annotated[str | None, typer.Option(help="Column or key of --data that holds the text.")] = None,
     encoding: Annotated[str | None, typer.Option(help="Encoding of --data, if it is not Unicode.")] = None,
@@ -37,10 +37,10 @@ def init(
         Literal["uint16", "uint32"] | None, typer.Option(help="Element type of token files without a header.")
     ] = None,
 ) -> None:
-    """Write a run manifest: model, data and rules of a run.
+    """Write a run manifest: the model, data and settings of a run.
 
-    With --model or --data it is short, has settings that suit them, and each role's needs are printed. Without, each
-    setting is explained, and it trains 0.2 million parameters on Python's own source text for ten minutes.
+    With --model or --data, choose settings to suit them and print the resources each role needs. Without either, write
+    a commented template that trains 0.2 million parameters on Python's source code for ten minutes.
     """
     from geo_diloco.config import manifest_template
     from geo_diloco.runtime.storage.disk import atomic_write
@@ -48,9 +48,9 @@ def init(
     if path.is_dir():
         raise ConfigError(f"{path}: is a folder; name a file in it, such as {path / 'run.toml'}")
     if path.exists() and not force:
-        raise ConfigError(f"{path}: is there already; choose another name, or replace it with --force")
+        raise ConfigError(f"{path}: already exists; choose another name, or replace it with --force")
     if path.exists() and not path.is_file():
-        raise ConfigError(f"{path}: is no plain file, and is not replaced; choose another name")
+        raise ConfigError(f"{path}: is not a regular file; choose another name")
     model_keys = _given("--model", pretrained=model, from_scratch=from_scratch or None, revision=revision)
     data_keys = _given("--data", source=data, text_field=text_field, encoding=encoding, token_dtype=token_dtype)
     text, summary = manifest_template(), ""
@@ -60,7 +60,7 @@ def init(
         atomic_write(path, text.encode())
     except OSError as exc:
         raise ConfigError(f"{path}: {exc.strerror or exc}; choose a file that you can write") from exc
-    answer(f"{summary}wrote {path}; edit it, then found the run: geo-diloco start {shlex.quote(str(path))}")
+    answer(f"{summary}wrote {path}; edit it, then start the run: geo-diloco start {shlex.quote(str(path))}")
 
 
 def _given(flag: str, **values: object) -> dict[str, object]:

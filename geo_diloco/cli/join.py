@@ -18,14 +18,14 @@ NoTrain = Annotated[
     bool,
     typer.Option(
         "--no-train",
-        help="Follow the run and hold its model without training. With --announce: be a standby, which can take over.",
+        help="Follow the run without training. With --announce, act as a standby for the syncer.",
     ),
 ]
 Elector = Annotated[
     bool | None,
     typer.Option(
         "--elector/--no-elector",
-        help="Let this peer keep the run's history on its disk and vote on who serves. [default: elector]",
+        help="Let this peer store the run's history and vote in syncer elections. [default: elector]",
     ),
 ]
 
@@ -57,7 +57,7 @@ AllowPrivateUrls = Annotated[
 
 
 def join(
-    invite: Annotated[str, typer.Argument(help="The run's invite, as `geo-diloco start` printed it.")],
+    invite: Annotated[str, typer.Argument(help="The invite printed by `geo-diloco start`.")],
     no_train: NoTrain = False,
     elector: Elector = None,
     device: Device = None,
@@ -90,14 +90,15 @@ def join(
 ) -> None:
     """Join a run and train until it is finished.
 
-    With --announce it can also take over the run if the syncer is lost. Ctrl-C leaves; join again to go on."""
+    With --announce, this peer can also take over if the syncer fails. Press Ctrl-C to leave; join again to resume.
+    """
     flags = {name: value for name, value in locals().items() if name not in ("invite", "no_train", "pace", "config")}
     from geo_diloco.runtime.wire.invite import Invite
 
     parsed = Invite.parse(invite)
     settings = peer_config(config, pace_ms=pace, **flags)
     if keep_contributions and not settings.announce:
-        raise ConfigError("--keep-contributions: only a peer that can be syncer has some; give --announce HOST:PORT")
+        raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce HOST:PORT")
     if pace and no_train:
         raise ConfigError(f"--pace {pace}: only a peer that trains has inner steps; leave out --no-train")
     _greet(parsed, settings)

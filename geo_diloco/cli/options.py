@@ -23,7 +23,7 @@ BOOTSTRAP_PORT = 31330
 
 ConfigFile = Annotated[
     Path | None,
-    typer.Option("--config", help="TOML file with settings of this machine: these flags, as save_every_s = 30."),
+    typer.Option("--config", help="TOML file with values for these flags, such as save_every_s = 30."),
 ]
 STATE = "~/.local/state/geo_diloco"
 """For help texts: what `config.state_root` is, unless XDG_STATE_HOME says otherwise."""
@@ -35,50 +35,44 @@ Host = Annotated[
 Port = Annotated[int | None, typer.Option(help="TCP port to listen on for HTTP; 0 takes a free one. [default: 31340]")]
 Announce = Annotated[
     str | None,
-    typer.Option(
-        help="HOST or HOST:PORT under which other machines reach this one. It has to listen there: see --host."
-    ),
+    typer.Option(help="HOST or HOST:PORT at which other machines can reach this one. Set --host too."),
 ]
 DhtHost = Annotated[
     str | None,
-    typer.Option(help="Address to listen on for the DHT, by which peers find each other. [default: as --host]"),
+    typer.Option(help="Address to listen on for peer discovery (DHT). [default: same as --host]"),
 ]
 DhtPort = Annotated[int | None, typer.Option(help="TCP port to listen on for the DHT. [default: 0, a free one]")]
 Bootstraps = Annotated[
     list[str] | None,
-    typer.Option(
-        "--bootstrap", help="Address of a bootstrap, as `geo-diloco bootstrap` prints it; may be given several times."
-    ),
+    typer.Option("--bootstrap", metavar="ADDRESS", help="Address printed by `geo-diloco bootstrap`. Repeatable."),
 ]
 Contacts = Annotated[
     list[str] | None,
     typer.Option(
         "--contact",
         metavar="HOST:PORT",
-        help="HTTP address of a syncer or standby of the run, which is asked for the way if no bootstrap answers; "
-        "may be given several times.",
+        help="Syncer or standby to contact if no bootstrap answers. Repeatable.",
     ),
 ]
 KeepContributions = Annotated[
     bool | None,
     typer.Option(
         "--keep-contributions/--no-keep-contributions",
-        help="While this peer serves the run, keep what learners handed in, so that `replay` can repeat the merges. "
-        "Each merge then takes, for every participant, about half a byte (int4) per parameter on disk.",
+        help="As syncer, keep learners' contributions so that `replay` can verify merges. With int4, each takes "
+        "about half a byte of disk per parameter.",
     ),
 ]
-Threads = Annotated[int | None, typer.Option(help="Processor threads for torch; 0 leaves it to torch. [default: 0]")]
+Threads = Annotated[int | None, typer.Option(help="CPU threads for torch; 0 lets torch choose. [default: 0]")]
 Pace = Annotated[
     int | None,
     typer.Option(
         metavar="MS",
-        help="For benchmarks: each training step takes at least this many milliseconds, like that of a slower machine. "
-        "[default: 0]",
+        help="Minimum step time in milliseconds, to imitate a slow machine. [default: 0]",
     ),
 ]
 SaveEvery = Annotated[
     float | None,
-    typer.Option(help="Seconds between checkpoints; more for a model that takes long to save. [default: 10]"),
+    typer.Option(help="Seconds between checkpoints; longer if saving is slow. [default: 10]"),
 ]
 DataDir = Annotated[
     Path | None,
@@ -93,16 +87,12 @@ ResourceCheck = Annotated[
 ]
 MaxUp = Annotated[
     str | None,
-    typer.Option(
-        help="Send updates, snapshots and contributions at this rate at most: 10mbit, 1.2MB/s. [default: no limit]"
-    ),
+    typer.Option(help="Upload limit, such as 10mbit or 1.2MB/s. [default: no limit]"),
 ]
-MaxDown = Annotated[str | None, typer.Option(help="Receive them at this rate at most. [default: no limit]")]
+MaxDown = Annotated[str | None, typer.Option(help="Download limit. [default: no limit]")]
 Quota = Annotated[
     str | None,
-    typer.Option(
-        help="After this much data in a day, such as 50GB/day, stop serving others as a mirror. [default: no limit]"
-    ),
+    typer.Option(help="Stop mirroring after this much traffic, such as 50GB/day. [default: no limit]"),
 ]
 Mirror = Annotated[
     bool | None,
@@ -115,9 +105,7 @@ Congestion = Annotated[
     str | None,
     typer.Option(help="TCP congestion control: auto, bbr, cubic or system. [default: auto: BBR if the kernel has it]"),
 ]
-LogLevel = Annotated[
-    str | None, typer.Option(help="What is printed while it runs: debug, info, warning or error. [default: info]")
-]
+LogLevel = Annotated[str | None, typer.Option(help="Verbosity: debug, info, warning or error. [default: info]")]
 
 
 def peer_config(config_file: Path | None, **flags: Any) -> PeerConfig:
@@ -136,7 +124,7 @@ def _warn_if_unreachable(host: str, announce: str) -> None:
     if announce and is_loopback(host) and not is_loopback(announce):
         say(
             f"warning: --announce {announce}, but this process listens on {host} only: others can't reach it there "
-            "unless something here forwards to it; --host 0.0.0.0 listens everywhere",
+            "without port forwarding; use --host 0.0.0.0 to listen on all interfaces",
             err=True,
         )
 
@@ -183,7 +171,7 @@ def warn_if_exposed(config: PeerConfig, *more: str) -> None:
     addresses = (config.host, config.dht_host, config.announce, *config.contacts, *more)
     if not all(is_loopback(address) for address in addresses if address):
         say(
-            "warning: traffic is not encrypted: whoever is on the network between the machines can read the model, but "
-            "not change it; if nobody else may read it, use a VPN or a private network",
+            "warning: traffic is not encrypted: anyone on the network between the machines can read the model, but "
+            "not change it; to keep it private, use a VPN or a private network",
             err=True,
         )

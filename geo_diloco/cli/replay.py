@@ -20,9 +20,9 @@ def replay(
     tape: Annotated[Path, typer.Argument(help="A peer's run folder, or the tape.jsonl in it.")],
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
 ) -> None:
-    """Check what a peer recorded of a run: are its decisions and every bit of the model the same when all is repeated?
+    """Replay a peer's recorded events, and verify its decisions and model bit for bit.
 
-    Checked are all recorded events, and all updates and contributions that this folder still holds.
+    Checks all recorded events, and all updates and contributions that the folder still holds.
     """
     from geo_diloco.node import replay as replay_tape
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 def start(
     source: Annotated[
-        Path, typer.Argument(help="A manifest, as `init` writes it, founds a run; the folder of a run resumes it.")
+        Path, typer.Argument(help="A manifest from `init` to start a run, or a run folder to resume one.")
     ],
     bootstraps: options.Bootstraps = None,
     run_dir: options.RunDir = None,
@@ -47,9 +47,9 @@ def start(
     config: options.ConfigFile = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the invite and addresses as one JSON object.")] = False,
 ) -> None:
-    """Found a run and print its invite, or resume it.
+    """Start a run and print its invite, or resume a run.
 
-    This process serves the run, as its syncer, and does not train: learners come by `join`.
+    This process is the syncer: it merges learners' work and does not train. Add learners with `join`.
     """
     flags = {name: value for name, value in locals().items() if name not in ("source", "config", "as_json")}
     settings = peer_config(config, **flags)
@@ -69,25 +69,25 @@ def _print_text(info: FounderInfo) -> None:
 
     folder = shlex.quote(str(info.run_dir))
     if info.finished is not None:
-        say(f"run {info.run} is finished ({info.finished}): this process only tells so to peers that have missed it")
-        say("Ctrl-C ends it; to write the run's model:")
+        say(f"run {info.run} is finished ({info.finished}): this process only informs peers that missed the end")
+        say("press Ctrl-C to stop; export the model with")
         say(f"  geo-diloco export {folder} --to my-model")
         return
-    say(f"run {info.run} {_how_it_is(info)}; its files are in {info.run_dir}")
+    say(f"run {info.run} {_run_state(info)}; its files are in {info.run_dir}")
     if is_loopback(info.http):
         say("\njoin from this machine (it listens on loopback only; for others: --host 0.0.0.0 --announce HOST):\n")
     else:
         say("\njoin from any machine that reaches this one:\n")
     say(f"  geo-diloco join {info.invite}\n")
-    say(f"(if `join` says one day that no bootstrap answers, add --contact {info.http}, or another peer's address)")
-    say("Ctrl-C ends it; resume with")
+    say(f"(if `join` reports that no bootstrap answers, add --contact {info.http}, or another peer's address)")
+    say("press Ctrl-C to stop; resume with")
     say(f"  geo-diloco start {folder}")
 
 
-def _how_it_is(info: FounderInfo) -> str:
+def _run_state(info: FounderInfo) -> str:
     if info.served_by is None:
-        return "is taken up again, and nobody serves it yet"
+        return "has resumed and has no syncer yet"
     if info.served_by == info.peer:
         return "is open"
     where = f" at {info.served_at}" if info.served_at else ""
-    return f"goes on: {info.served_by[:8]} serves it{where}, and this peer is a standby"
+    return f"has resumed: the syncer is {info.served_by[:8]}{where}, and this peer is a standby"

@@ -1,5 +1,4 @@
-"""`geo-diloco simulate`: find out before asking real machines. The group; its three commands have files of their own,
-and the simulators are in `geo_diloco/sim`."""
+"""`geo-diloco simulate`: the command group for the simulators in `geo_diloco.sim`."""
 
 from __future__ import annotations
 
@@ -13,13 +12,8 @@ app = typer.Typer(
     add_completion=False,
     rich_markup_mode=None,
     no_args_is_help=True,
-    help="Simulate a run before asking for real machines.",
+    help="Simulate training, failures and throughput before using real machines.",
 )
-
-
-@app.callback()
-def _about() -> None:
-    """Simulate a run before asking for real machines."""
 
 
 app.command()(train)

@@ -1,6 +1,6 @@
-"""`geo-diloco simulate train`: its flags, what they become, and what it prints.
+"""`geo-diloco simulate train`: parse the flags, run the comparison and print it.
 
-With `--json` standard output holds JSON lines and nothing else, the summary last; how far it is goes to standard error.
+With `--json`, standard output holds only JSON lines, the summary last. Progress goes to standard error.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ Methods = Annotated[
     typer.Option(
         "--arm",
         metavar="KIND[:KEY=VALUE,...]",
-        help="A method to compare; may be given several times. KIND: decoupled, diloco, data-parallel or "
-        "elastic-data-parallel. Settings as in decoupled:K=1,kappa=0,codec_up=int8; links=0.01 thins its links, "
-        "faults=off leaves the fault plan out. [default: the first three kinds]",
+        help="Method to compare: decoupled, diloco, data-parallel or elastic-data-parallel. Add settings as in "
+        "decoupled:K=1,kappa=0,codec_up=int8; links=0.01 scales its bandwidth, and faults=off ignores the "
+        "fault plan. Repeatable. [default: the first three]",
     ),
 ]
 Model = Annotated[
@@ -56,7 +56,7 @@ AddAt = Annotated[
     typer.Option(
         "--add-at",
         metavar="TOKENS:N",
-        help="N more learners join when TOKENS are trained, as 500k:2; may be given several times.",
+        help="Add N learners after TOKENS tokens, such as 500k:2. Repeatable.",
     ),
 ]
 Speeds = Annotated[str, typer.Option(help="Relative speeds, for all or one for each learner, as 1,0.8,0.5,0.2.")]
@@ -66,25 +66,23 @@ Tokens = Annotated[
 Seconds = Annotated[float | None, typer.Option(help="Virtual seconds that each arm trains for, instead of --tokens.")]
 Seed = Annotated[
     list[int] | None,
-    typer.Option("--seed", help="Of data, first weights and timing; may be given several times. [default: 0]"),
+    typer.Option("--seed", help="Seed for data, initial weights and timing. Repeatable. [default: 0]"),
 ]
 Faults = Annotated[
     Path | None,
-    typer.Option(help="Fault plan (TOML): crashes, freezes, cuts; or one of `simulate goodput --write-plan`."),
+    typer.Option(help="TOML plan of crashes, freezes and cuts, as from `simulate goodput --write-plan`."),
 ]
 Lockstep = Annotated[
     bool,
-    typer.Option("--lockstep", help="Learners of decoupled arms wait for each other: every merge has all of them."),
+    typer.Option("--lockstep", help="Make decoupled learners wait, so that every merge includes all of them."),
 ]
-Out = Annotated[
-    Path | None, typer.Option(help="Keep results in this folder: the same command again runs only what is missing.")
-]
+Out = Annotated[Path | None, typer.Option(help="Cache results in this folder, and run only those that are missing.")]
 
 
 def train(
     arm: Methods = None,
     model: Model = "dense",
-    learners: Annotated[int, typer.Option(help="How many learners.")] = 4,
+    learners: Annotated[int, typer.Option(help="Number of learners.")] = 4,
     add_at: AddAt = None,
     speeds: Speeds = "1",
     step_ms: Annotated[int, typer.Option(help="Milliseconds of an inner step at speed 1.")] = 160,
@@ -99,9 +97,9 @@ def train(
     lockstep: Lockstep = False,
     out: Out = None,
     plot: Annotated[Path | None, typer.Option(help="Draw curves into this file (.png, .svg, .pdf).")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="JSON lines instead of the table, a summary last.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines, with a summary last.")] = False,
 ) -> None:
-    """Really train a small model, in one process under virtual time, by several methods side by side."""
+    """Compare training methods on a small real model, in one process with virtual time."""
     from geo_diloco.cli.simulate.goodput_plot import check_plot
     from geo_diloco.cli.simulate.train_plot import plot_training
     from geo_diloco.cli.simulate.train_table import table
@@ -144,9 +142,9 @@ def _compared(
     from geo_diloco.sim.train.comparison import compare
     from geo_diloco.sim.train.result_store import ResultStore
 
-    kept = None if out is None else ResultStore(out, lambda line: say(line, err=True), version=__version__)
-    with ProgressDisplay(len(arms) * len(seeds), as_json=as_json) as teller:
-        return compare(arms, fleet, seeds, teller, kept=kept)
+    store = None if out is None else ResultStore(out, lambda line: say(line, err=True), version=__version__)
+    with ProgressDisplay(len(arms) * len(seeds), as_json=as_json) as display:
+        return compare(arms, fleet, seeds, display, kept=store)
 
 
 def _budget(tokens: str | None, seconds: float | None) -> int:
@@ -200,7 +198,9 @@ def _check_lockstep(lockstep: bool, *, faults: Path | None, add_at: list[str] | 
     if not lockstep:
         return
     if faults is not None:
-        raise ConfigError(f"--faults {faults}: not with --lockstep, where all wait for one that is away; leave one out")
+        raise ConfigError(
+            f"--faults {faults}: not with --lockstep, where one failure stalls all learners; leave one out"
+        )
     if add_at or seconds is not None:
         flag = f"--add-at {add_at[0]}" if add_at else f"--seconds {seconds:g}"
         raise ConfigError(f"{flag}: not with --lockstep, where all take the same number of steps; leave one out")

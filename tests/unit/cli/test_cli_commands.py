@@ -206,7 +206,7 @@ def test_init_writes_a_manifest_that_can_be_started(tmp_path: Path) -> None:
 def test_init_replaces_a_file_only_when_forced(tmp_path: Path) -> None:
     path = tmp_path / "run.toml"
     path.write_text("mine")
-    with pytest.raises(ConfigError, match="is there already; choose another name, or replace it with --force"):
+    with pytest.raises(ConfigError, match="already exists; choose another name, or replace it with --force"):
         run("init", str(path))
     assert path.read_text() == "mine"
     run("init", str(path), "--force")
@@ -222,7 +222,7 @@ def test_init_names_a_file_where_a_folder_was_given(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"is a folder; name a file in it, such as .*run\.toml"):
         run("init", str(tmp_path), "--force")
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(ConfigError, match="pipe: is no plain file, and is not replaced"):
+    with pytest.raises(ConfigError, match="pipe: is not a regular file"):
         run("init", str(tmp_path / "pipe"), "--force")
 
 
@@ -271,10 +271,12 @@ def test_who_can_join_is_told_as_it_is(node: FakeNode) -> None:
 def test_who_takes_a_run_up_again_reads_who_serves_it_or_that_it_is_over(node: FakeNode) -> None:
     assert f"run {RUN} is open; its files are in somewhere" in run("start", "run").stdout
     node.info = FounderInfo(served_by="cd" * 32, served_at="192.0.2.1:5")
-    goes_on = f"run {RUN} goes on: cdcdcdcd serves it at 192.0.2.1:5, and this peer is a standby; its files are in"
+    goes_on = (
+        f"run {RUN} has resumed: the syncer is cdcdcdcd at 192.0.2.1:5, and this peer is a standby; its files are in"
+    )
     assert goes_on in run("start", "run").stdout
     node.info = FounderInfo(served_by=None)
-    assert f"run {RUN} is taken up again, and nobody serves it yet" in run("start", "run").stdout
+    assert f"run {RUN} has resumed and has no syncer yet" in run("start", "run").stdout
     node.info = FounderInfo(finished="3 minutes are over", run_dir=Path("a b"))
     over = run("start", "run").stdout
     assert f"run {RUN} is finished (3 minutes are over)" in over and "join" not in over
@@ -458,7 +460,7 @@ def test_a_divergence_is_an_error_that_names_the_record(node: FakeNode) -> None:
 
 
 def test_a_bootstrap_cannot_announce_a_port_that_it_does_not_know() -> None:
-    with pytest.raises(ConfigError, match="--port = 0; allowed with --announce is a fixed port"):
+    with pytest.raises(ConfigError, match="--port 0: --announce needs a fixed port"):
         run("bootstrap", "--port", "0", "--announce", "example.org")
 
 
@@ -566,9 +568,6 @@ def test_a_bug_keeps_its_traceback(node: FakeNode, monkeypatch: pytest.MonkeyPat
 )
 def test_wrong_usage_exits_with_2(arguments: list[str]) -> None:
     assert CliRunner().invoke(cli.app, arguments).exit_code == 2
-
-
-# ---- command lines that are none ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

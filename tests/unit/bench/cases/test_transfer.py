@@ -38,7 +38,7 @@ def test_a_link_is_read_and_a_mistake_is_one_line() -> None:
 
 def test_what_another_peer_sends_is_not_held_back_from_here() -> None:
     for more in ({"cap": "10mbit"}, {"congestion": ["bbr", "cubic"]}):
-        with pytest.raises(ConfigError, match="--to: one --congestion and no --cap"):
+        with pytest.raises(ConfigError, match="--to: takes one --congestion and no --cap"):
             bench.transfer(to="127.0.0.1:1", **more)  # type: ignore[arg-type]
 
 

@@ -142,18 +142,18 @@ def test_what_would_take_all_memory_is_told_before_it_begins(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("--paper", "--scavenge"), "error GD-103: --paper together with --scavenge: one question at a time"),
+        (("--paper", "--scavenge"), "error GD-103: --paper together with --scavenge: only one report at a time"),
         (("--paper", "--chips", "1k"), "--paper with --chips, --learners or --mtbi-days: it has its own"),
-        (("--chips", "many"), "--chips many: 'many' is no number; wanted some as 150k,1.2M"),
+        (("--chips", "many"), "--chips many: 'many' is not a number; use a list such as 150k,1.2M"),
         (("--chips", "0"), "--chips 0: wanted a number from 1 to 1e+09"),
         (("--learners", "8", "--chips", "4"), "--learners 8: more than the 4 chips of --chips"),
         (("--learners", "2", "--quorum", "3"), "--quorum 3: more than the 2 learners of --learners"),
         (("--paper", "--quorum", "3"), "--quorum 3: more than the 2 learners of one row; no round would close"),
-        (("--learners", "2.5"), "--learners 2.5: 2.5 is no whole number; wanted some as 150k,1.2M"),
+        (("--learners", "2.5"), "--learners 2.5: 2.5 is not a whole number; use a list such as 150k,1.2M"),
         (("--chips", "1.0001k"), "--chips 1.0001k: 1000.1 is no whole number"),
-        (("--scavenge", "--days", "3"), "--days with --scavenge says nothing: it is for the table or --paper or"),
-        (("--bandwidth", "--seed", "3"), "--seed with --bandwidth says nothing: it is for the table or"),
-        (("--calibrate", "--return-s", "5"), "--return-s with --calibrate says nothing"),
+        (("--scavenge", "--days", "3"), "--days with --scavenge has no effect: it is for the table or --paper or"),
+        (("--bandwidth", "--seed", "3"), "--seed with --bandwidth has no effect: it is for the table or"),
+        (("--calibrate", "--return-s", "5"), "--return-s with --calibrate has no effect"),
         (("--days", "30000", "--seeds", "1000"), "take fewer days, seeds, chips or learners, larger slices"),
         (("--chips", "1B", "--learners", "1024", "--days", "36500", "--seeds", "1"), "that would take up to "),
         (("--seeds", "9" * 401), "--seeds 999"),
@@ -163,15 +163,21 @@ def test_what_would_take_all_memory_is_told_before_it_begins(
         (("--bandwidth", "--codec", "int5"), "--codec int5: no such codec; there are: none, bf16, int8, int4"),
         (("--bandwidth", "--sites", "1"), "--sites 1: wanted a number from 2"),
         (("--from-tape", "t", "--hold-out", "0.95"), "--hold-out 0.95: wanted a number from 0 to 0.9"),
-        (("--paper", "--hold-out", "0.5"), "--hold-out with --paper says nothing: it is for --from-tape; leave it out"),
+        (
+            ("--paper", "--hold-out", "0.5"),
+            "--hold-out with --paper has no effect: it is for --from-tape; leave it out",
+        ),
         (
             ("--fleet", "f", "--hold-out", "0"),
-            "--hold-out with --fleet says nothing: it is for --from-tape; leave it out",
+            "--hold-out with --fleet has no effect: it is for --from-tape; leave it out",
         ),
         (("--from-tape", "t", "--hold-out", "nan"), "--hold-out nan: wanted a number from 0 to 0.9"),
-        (("--fleet", "f", "--quorum", "3"), "--quorum with --fleet says nothing: it is for the table or"),
-        (("--fleet", "f", "--codec", "int8"), "--codec with --fleet says nothing: it is for --bandwidth; leave it out"),
-        (("--plan-seconds", "5"), "--plan-seconds here says nothing: it is for --write-plan; leave it out"),
+        (("--fleet", "f", "--quorum", "3"), "--quorum with --fleet has no effect: it is for the table or"),
+        (
+            ("--fleet", "f", "--codec", "int8"),
+            "--codec with --fleet has no effect: it is for --bandwidth; leave it out",
+        ),
+        (("--plan-seconds", "5"), "--plan-seconds here has no effect: it is for --write-plan; leave it out"),
         (("--fleet", "nowhere.toml"), "nowhere.toml: No such file or directory; examples/fleet.toml in the sources"),
     ],
 )
@@ -201,7 +207,7 @@ def test_without_matplotlib_a_plot_says_what_to_install(
     assert run(monkeypatch, "--paper", "--plot", str(tmp_path / "x.gif")) == 2
     assert "wanted a name that ends in .png, .svg, .pdf" in capsys.readouterr().err
     assert run(monkeypatch, "--bandwidth", "--plot", str(tmp_path / "x.png")) == 2
-    assert "there is no picture of --bandwidth" in capsys.readouterr().err
+    assert "there is no plot for --bandwidth" in capsys.readouterr().err
     assert run(monkeypatch, "--scavenge", "--plot", str(tmp_path / "no" / "x.png")) == 2
     assert "make it first" in capsys.readouterr().err
     (tmp_path / "folder.png").mkdir()
@@ -251,7 +257,7 @@ def test_failures_of_chips_become_a_plan_that_trainings_read(
             "12,500,000 slices of each learner, and a plan has 1,000,000 at most; give larger --slice-chips",
         ),
         (("--paper",), "not with --paper; leave one of them out"),
-        (("--chips", "1M", "--learners", "2", "--plot", "a.png"), "there is no picture of --write-plan"),
+        (("--chips", "1M", "--learners", "2", "--plot", "a.png"), "there is no plot for --write-plan"),
     ],
 )
 def test_a_plan_that_can_not_be_written_is_one_line(
