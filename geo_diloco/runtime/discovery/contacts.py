@@ -15,7 +15,7 @@ from pathlib import Path
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.runtime.discovery.records import tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.wire.signed import url_from_address
+from geo_diloco.runtime.wire.urls import url_from_address
 
 ADDRESSES_MAX = 16
 MADDRS_MAX = 16

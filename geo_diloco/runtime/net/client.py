@@ -25,6 +25,7 @@ from geo_diloco.manifest import Digest, RunId, run_id_from_bytes
 from geo_diloco.runtime.discovery.contacts import CONTACTS_BYTES_MAX, Contacts, contacts_from_json
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, prepare
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
+from geo_diloco.runtime.wire.status import RunStatus
 
 Session = aiohttp.ClientSession
 Response = aiohttp.ClientResponse
@@ -276,8 +277,19 @@ async def give_order(session: Session, base_url: str, order: Callable[[str], str
 
 
 async def fetch_status(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> dict[str, Any]:
+    """Return a peer's status exactly as it was sent. Read it with `RunStatus.parse`."""
     body = await _ask(session, f"{base_url}/v1/status", bytes_max=STATUS_BYTES_MAX, counters=counters)
     return _json_object(body, base_url)
+
+
+def poll_status(base_url: str, *, timeout_s: float = STALL_S) -> RunStatus:
+    """Fetch a peer's status from outside an event loop. Raises TransferError or RemoteProtocolError."""
+
+    async def poll() -> RunStatus:
+        async with make_session() as session, asking(base_url), asyncio.timeout(timeout_s):
+            return RunStatus.parse(await fetch_status(session, base_url))
+
+    return asyncio.run(poll())
 
 
 async def fetch_contacts(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> Contacts:

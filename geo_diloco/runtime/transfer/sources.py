@@ -23,7 +23,8 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source, fetch_blob
 from geo_diloco.runtime.transfer.upload import There, upload_blob
-from geo_diloco.runtime.wire.signed import Signed, url_from_address
+from geo_diloco.runtime.wire.signed import Signed
+from geo_diloco.runtime.wire.urls import url_from_address
 
 KNOWN_MAX = 1024
 """Addresses remembered of what peers say in Hello."""

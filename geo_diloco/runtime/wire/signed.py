@@ -31,6 +31,7 @@ from geo_diloco.protocol.amendments import AmendmentOrder
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Head, SignedVote, Vote
 from geo_diloco.protocol.messages import Amendment, Entry, Envelope, Open, Snapshot
 from geo_diloco.runtime.wire.identity import Identity, verify
+from geo_diloco.runtime.wire.urls import url_from_address as url_from_address
 
 T = TypeVar("T")
 Purpose = Literal["entry", "snapshot", "envelope", "order", "amendment"]
@@ -194,17 +195,6 @@ def open_amendment(text: str) -> tuple[AmendmentOrder, PeerId]:
     """Verified, and who signed it."""
     signed = Signed.from_line(text)
     return _open(_AMENDMENT, signed, "amendment"), signed.signer
-
-
-_ADDRESS = re.compile(r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]):([0-9]{1,5})")
-
-
-def url_from_address(address: str, *, peer: str = "unknown") -> str:
-    """`http://host:port` from a peer's published `host:port` (IPv6 in brackets). Raises RemoteProtocolError."""
-    match = _ADDRESS.fullmatch(address)
-    if match is None or not 0 < int(match.group(1)) < 65536:
-        raise RemoteProtocolError(f"address {address[:80]!r} is not host:port", peer=peer)
-    return f"http://{address}"
 
 
 # ---- lines that go to many ----------------------------------------------------------------------------------------
