@@ -37,6 +37,12 @@ def ended_status(run: RunId, folders: Iterable[RunDir]) -> dict[str, Any] | None
     return found
 
 
+def finished_message(run: RunId, folders: Iterable[RunDir]) -> str:
+    """Explain that the run can no longer be joined. Empty unless a folder holds its durable end."""
+    status = ended_status(run, folders)
+    return over_text(status) if status is not None and status["end_is_durable"] else ""
+
+
 def over_text(status: Mapping[str, Any]) -> str:
     """For whoever wants to join it."""
     return f"the run is finished ({status['finish_reason']}), and nobody serves it any more; {model_text(status)}"
