@@ -1,7 +1,7 @@
-"""Makes the tables of the study's README from its results.
+"""Generate the study's tables from its results. The prose is in docs/reference/study.md.
 
     python examples/study/report.py            # to standard output
-    python examples/study/report.py --write    # into examples/study/README.md, between its two marks
+    python examples/study/report.py --write    # into examples/study/tables.md, between its markers
 
 A difference is of held-out loss, in per cent of the arm that it is compared with, seed by seed on the same data; its
 interval is that of Student's t at 95 %. With one seed there is none.
@@ -28,7 +28,7 @@ from errands import in_a_line
 from plan import EQUAL, PARTS, Cell, Part
 from run import RESULTS, jobs_of, key_of, part_named, read_results
 
-README = Path(__file__).parent / "README.md"
+TABLES = Path(__file__).parent / "tables.md"
 OTHERS_SCHEDULE = (
     "The others have whichever schedule of the learning rate suits them best (part decay); the tables below have one "
     "for all arms, so differences there are other ones."
@@ -135,17 +135,17 @@ def _row(cell: Cell, part: Part, rows: Rows) -> str:
 
 def report(folder: Path) -> str:
     rows = read_results(folder)
-    lines = ["### What was wanted", "", *verdicts(rows), "", OTHERS_SCHEDULE]
+    lines = ["## What was wanted", "", *verdicts(rows), "", OTHERS_SCHEDULE]
     for name in PARTS:
         part = part_named(name, rows)
         if part is None:
             after = PARTS[name].after
-            lines += ["", f"### {name}: {PARTS[name].question}", ""]
+            lines += ["", f"## {name}: {PARTS[name].question}", ""]
             lines.append(f"Not run yet: its cells come out of {after}, by the rule in `second.py`, when that is done.")
             continue
         keys = [key_of(*job) for job in jobs_of(part, rows)]
         there = [rows[key] for key in keys if key in rows]
-        lines += ["", f"### {name}: {part.question}", ""]
+        lines += ["", f"## {name}: {part.question}", ""]
         if not there:
             lines.append(f"Not run yet: `python examples/study/run.py {name}`, {len(keys)} runs.")
             continue
@@ -157,14 +157,14 @@ def report(folder: Path) -> str:
             f"{' to '.join(dict.fromkeys((dates[0], dates[-1])))}, {cpu_s / 60:.0f} minutes of one core."
         )
         lines += table(part, rows)
-    lines += ["", "### The paper's central experiment: eight learners under the failures of 1.2 million chips", ""]
+    lines += ["", "## The paper's central experiment: eight learners under the failures of 1.2 million chips", ""]
     lines.append(central_report(folder))
     return "\n".join(lines).strip() + "\n"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--write", action="store_true", help="into the README")
+    parser.add_argument("--write", action="store_true", help="update tables.md")
     parser.add_argument("--results", type=Path, default=RESULTS, metavar="DIR")
     given = parser.parse_args()
     if not read_results(given.results) and not read_trials(given.results):
@@ -173,12 +173,12 @@ def main() -> None:
     if not given.write:
         answer(made.removesuffix("\n"))
         return
-    text = README.read_text("utf-8")
+    text = TABLES.read_text("utf-8")
     head, began, rest = text.partition(BEGIN)
     _, ended, tail = rest.partition(END)
     if not (began and ended):
-        sys.exit(f"{README}: without its two marks, {BEGIN} and {END}; put them where the tables belong")
-    atomic_write(README, f"{head}{BEGIN}\n\n{made}\n{END}{tail}".encode())
+        sys.exit(f"{TABLES}: a marker is missing; put {BEGIN} and {END} around the tables")
+    atomic_write(TABLES, f"{head}{BEGIN}\n\n{made}\n{END}{tail}".encode())
 
 
 if __name__ == "__main__":

@@ -84,14 +84,27 @@ def test_what_is_there_is_not_run_again(study: Any, tmp_path: Path) -> None:
 def test_without_results_the_tables_stay_as_they_are(
     study: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    readme = study.report.README.read_text()
+    tables = study.report.TABLES.read_text()
     monkeypatch.setattr(sys, "argv", ["report.py", "--write", "--results", str(tmp_path / "mistyped")])
     with pytest.raises(SystemExit, match="mistyped: no results there"):
         study.report.main()
-    assert study.report.README.read_text() == readme
+    assert study.report.TABLES.read_text() == tables
     (tmp_path / "i.jsonl").mkdir()
     with pytest.raises(SystemExit, match="Is a directory; it should be a file"):
         study.run.missing("i", tmp_path)
+
+
+def test_the_published_tables_match_the_stored_results(
+    study: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report = study.report
+    published = report.TABLES.read_text("utf-8")
+    page = tmp_path / "tables.md"
+    page.write_text(f"{published.partition(report.BEGIN)[0]}{report.BEGIN}stale{report.END}\n", "utf-8")
+    monkeypatch.setattr(report, "TABLES", page)
+    monkeypatch.setattr(sys, "argv", ["report.py", "--write"])
+    report.main()
+    assert page.read_text("utf-8") == published
 
 
 def test_a_line_that_was_cut_off_is_named(study: Any, tmp_path: Path) -> None:
