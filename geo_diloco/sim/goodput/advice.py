@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from geo_diloco.sim.goodput.fleet import CODEC_BITS, Fleet, FleetOutcome, Machine
+from geo_diloco.codecs import CODECS, DEFAULT_CODEC
+from geo_diloco.sim.goodput.fleet import Fleet, FleetOutcome, Machine
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -20,7 +21,6 @@ class Advice:
 
 INTERVALS = (24, 32, 48, 64, 96, 128, 192, 256, 384, 512)
 """The first is the default, with which the others were chosen (examples/study)."""
-CODEC = "int4"
 """A run ends as low as without encoding (examples/study, part d)."""
 LINE_SHARE = 0.5
 """Of its line that a machine should need for the run; the rest is for whoever else uses it."""
@@ -33,7 +33,7 @@ STEPS_IN_HAND = 2
 def advise(fleet: Fleet, outcome: FleetOutcome, surely: FleetOutcome) -> tuple[Fleet, tuple[Advice, ...]]:
     """The same machines under a K, H, tau and codec that suit them, whatever they have now; and why. A machine counts
     as much as it is there. `surely`: what it comes to without volunteers, whom a run can't count on."""
-    coded = replace(fleet, codec=CODEC)
+    coded = replace(fleet, codec=DEFAULT_CODEC)
     step_s = _median_step_s(fleet, outcome)
     slowest = _line_of_most(coded, outcome)
     line_s, way, mbit = max(
@@ -78,8 +78,9 @@ def advise(fleet: Fleet, outcome: FleetOutcome, surely: FleetOutcome) -> tuple[F
         Advice(
             rule="codec",
             now=fleet.codec,
-            value=CODEC,
-            reason=f"a parameter takes {CODEC_BITS[CODEC]:g} bits on the line instead of {CODEC_BITS['none']:g}, and "
+            value=DEFAULT_CODEC,
+            reason=f"a parameter takes {CODECS[DEFAULT_CODEC].typical_bits:g} bits on the link "
+            f"instead of {CODECS['none'].typical_bits:g}, and "
             "no difference in loss showed",
         ),
     )

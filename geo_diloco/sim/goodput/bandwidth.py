@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from geo_diloco.codecs import CODECS, DEFAULT_CODEC
+
 BACKWARD_SHARE = 2.0 / 3.0
 """Of a step's floating-point operations: a backward pass has twice those of a forward pass."""
-BITS = {"none": 32.0, "bf16": 16.0, "int8": 8.0, "int4": 4.0}
-"""A parameter's, as named, without scales and without zstd (numerics/README.md has measured ones)."""
 GRADIENT_BITS = 16.0
 """Data-parallel exchanges bf16."""
 
@@ -25,7 +25,7 @@ class BandwidthCase:
     params: float
     step_s: float
     sites: int
-    codec: str = "int4"
+    codec: str = DEFAULT_CODEC
     interval_steps: int = 24
     utilisation: float = 0.99
 
@@ -48,7 +48,7 @@ class BandwidthNeeds:
 def needs(line: BandwidthCase) -> BandwidthNeeds:
     ring = 2.0 * (1.0 - 1.0 / line.sites)
     hidden_s = line.step_s * (BACKWARD_SHARE + 1.0 / line.utilisation - 1.0)
-    each = line.params * BITS[line.codec] / (line.interval_steps * line.step_s) / 1e9
+    each = line.params * CODECS[line.codec].bits / (line.interval_steps * line.step_s) / 1e9
     return BandwidthNeeds(
         data_parallel=ring * line.params * GRADIENT_BITS / hidden_s / 1e9, decoupled=each, syncer=each * line.sites
     )

@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from geo_diloco.codecs import CODECS, DEFAULT_CODEC
 from geo_diloco.config import FleetFile, FleetMachine
 from geo_diloco.sim.protocol.plans import ShellTimes
 
@@ -36,8 +37,6 @@ CELLS_AT_ONCE = 1 << 20
 START_S = 15.0
 """A process, its libraries and its way into the run, before it fetches anything."""
 THETA_BITS = 32.0
-CODEC_BITS = {"none": 32.0, "bf16": 11.0, "int8": 7.5, "int4": 3.7}
-"""A parameter's on the line, zstd included, as measured (numerics/README.md)."""
 
 
 BLOB_S = 0.005
@@ -77,7 +76,7 @@ class Fleet:
     overlap_steps: int = 2
     """tau: what is left of so many steps, when the quorum is there, a round may wait for others."""
     quorum: int = 1
-    codec: str = "int4"
+    codec: str = DEFAULT_CODEC
     step_spread: float = STEP_SPREAD
     """An inner step takes its machine's time, give or take that share. Without, equal machines would stand to each
     other all the time as they did when they started, and that alone would decide who is in the merges."""
@@ -86,11 +85,11 @@ class Fleet:
 
     def model_up_s(self, machine: Machine) -> float:
         """Every fragment once, on that machine's uplink."""
-        return self.params * CODEC_BITS[self.codec] / (machine.up_mbit * 1e6)
+        return self.params * CODECS[self.codec].typical_bits / (machine.up_mbit * 1e6)
 
     def model_down_s(self, machine: Machine) -> float:
         """An update of every fragment once, on its way down."""
-        return self.params * CODEC_BITS[self.codec] / (machine.down_mbit * 1e6)
+        return self.params * CODECS[self.codec].typical_bits / (machine.down_mbit * 1e6)
 
     def rejoin_s(self, machine: Machine) -> float:
         return START_S + self.params * THETA_BITS / (machine.down_mbit * 1e6)

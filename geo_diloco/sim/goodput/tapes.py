@@ -13,11 +13,12 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
+from geo_diloco.codecs import CODECS
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import Digest, PeerId, RunRules
 from geo_diloco.protocol.events import BlobArrived, Connected, Disconnected, FoundRun, Merged, Received
 from geo_diloco.protocol.messages import BlobRef, Contribution, Hello, Progress
-from geo_diloco.sim.goodput.fleet import BLOB_S, CODEC_BITS, START_S, Fleet, Machine
+from geo_diloco.sim.goodput.fleet import BLOB_S, START_S, Fleet, Machine
 from geo_diloco.sim.goodput.replay import ReplayedRounds, relive
 from geo_diloco.tape import TapeBoot, TapeEvent, read_tape
 
@@ -135,7 +136,7 @@ def _fleet_of(boot: TapeBoot, path: Path, hold_out: float) -> tuple[Fleet, Actua
     params, codec = _params(boot), rules.codec_down.name
     seen_s = max(1.0, (cut - merges[0]) / 1000)
     updates_mbit = (
-        1e-6 * sum(at <= cut for at in merges) / seen_s * params * CODEC_BITS[codec] / rules.sync.num_fragments
+        1e-6 * sum(at <= cut for at in merges) / seen_s * params * CODECS[codec].typical_bits / rules.sync.num_fragments
     )
     fleet = Fleet(
         machines=tuple(
@@ -264,7 +265,7 @@ def _params(boot: TapeBoot) -> float:
         if isinstance(record.event, Received) and isinstance(record.event.message, Contribution):
             delta = record.event.message
             sizes[delta.id.fragment] = max(sizes.get(delta.id.fragment, 0), delta.blob.size)
-    return max(1.0, 8 * sum(sizes.values()) / CODEC_BITS[boot.boot.rules.codec_up.name])
+    return max(1.0, 8 * sum(sizes.values()) / CODECS[boot.boot.rules.codec_up.name].typical_bits)
 
 
 def _tokens_per_step(learners: dict[PeerId, _PeerHistory]) -> int:

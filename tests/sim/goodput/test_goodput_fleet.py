@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from geo_diloco.codecs import CODECS
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, MonoMs, PeerId, RunId, RunRules, SyncSpec, Term
 from geo_diloco.protocol.events import Connected, Disconnected, Event, FoundRun, Merged, Received
@@ -16,7 +17,6 @@ from geo_diloco.protocol.identity import HelloFacts
 from geo_diloco.protocol.messages import BlobRef, Hello, Message, Progress, Sampled
 from geo_diloco.sim.goodput.advice import Advice, advise
 from geo_diloco.sim.goodput.fleet import (
-    CODEC_BITS,
     SHELL,
     START_S,
     Fleet,
@@ -67,7 +67,7 @@ def test_hours_may_run_over_midnight() -> None:
 
 
 def test_a_thin_line_is_in_fewer_merges_and_holds_nobody_up() -> None:
-    up_s = 1e6 * CODEC_BITS["int4"] / 1e6  # the model once, at a Mbit/s
+    up_s = 1e6 * CODECS["int4"].typical_bits / 1e6  # the model once, at a Mbit/s
     thin = replace(GOOD, up_mbit=up_s / 96)  # four times H steps
     found = foretold(replace(SMALL, machines=(GOOD, GOOD, GOOD, thin)), days=0.1, seeds=(0,))
     assert found.participants == pytest.approx(3.25)
@@ -113,7 +113,7 @@ def advised(fleet: Fleet, volunteers: tuple[Machine, ...] = ()) -> dict[str, Adv
     return {each.rule: each for each in advice}
 
 
-LINE_MBIT = 1e6 * CODEC_BITS["int4"] / 1e6
+LINE_MBIT = 1e6 * CODECS["int4"].typical_bits / 1e6
 """That carries the whole model in a second."""
 
 

@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
+from geo_diloco.codecs import CODECS
 from geo_diloco.manifest import MonoMs
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.events import Event, Received
 from geo_diloco.protocol.messages import Commit, Progress
 from geo_diloco.protocol.peer import PeerMachine
-from geo_diloco.sim.goodput.fleet import BLOB_S, CODEC_BITS, SHELL, Fleet, Machine, Timing, by_rates, predict
+from geo_diloco.sim.goodput.fleet import BLOB_S, SHELL, Fleet, Machine, Timing, by_rates, predict
 from geo_diloco.sim.goodput.replay import PHASES, ReplayedRounds, relive
 from geo_diloco.sim.goodput.tapes import fleet_from_tape
 from geo_diloco.sim.goodput.timing import (
@@ -33,7 +34,7 @@ from geo_diloco.tape import Boot, TapeBoot, TapeEvent, TapeWriter
 
 GOOD = Machine(name="good", step_s=0.4, up_mbit=50.0, down_mbit=100.0, fails_every_s=1e12, back_after_s=0.0)
 EQUAL = Fleet(machines=(GOOD,) * 4, params=1e6, tokens_per_step=100, interval_steps=24, fragments=8)
-MODEL_MBIT = 1e6 * CODEC_BITS["int4"] / 1e6
+MODEL_MBIT = 1e6 * CODECS["int4"].typical_bits / 1e6
 
 
 def speeds(*shares: float) -> Fleet:
