@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from geo_diloco.manifest import (
     WIRE_VERSION,
@@ -49,11 +48,9 @@ from geo_diloco.protocol.messages import (
     Welcome,
 )
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, SignedEntry, fake_digest, fake_peer
+from geo_diloco.sim.protocol.faults import FaultContext
 from geo_diloco.sim.protocol.network import Link
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.protocol.process import Process
-    from geo_diloco.sim.protocol.world import World
+from geo_diloco.sim.protocol.process import Process
 
 LIAR = fake_peer("liar")
 
@@ -61,11 +58,9 @@ LIAR = fake_peer("liar")
 class ByzantinePeer:
     """Speaks with a key of its own. What it hears it ignores."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: FaultContext) -> None:
         self.peer = LIAR
         self.boot = BootId(fake_digest("liar")[:16])
-        self.alive = False
-        """No core, and nothing that listens."""
         self._world = world
         self._link: Link | None = None
         self._syncer: Process | None = None
@@ -74,7 +69,10 @@ class ByzantinePeer:
         self._world.clock.after(500, self._say)
 
     def handle(self, event: Event) -> None:
-        """Not even listened to."""
+        """Ignore the event."""
+
+    def receive_entry(self, signed: SignedEntry) -> None:
+        """Ignore the entry."""
 
     def lost(self, link: Link, peer: PeerId) -> None:
         """It will find another."""
@@ -89,7 +87,7 @@ class ByzantinePeer:
         if syncer is not None:
             if self._link is None or not self._link.up or self._syncer is not syncer:
                 self._syncer = syncer
-                self._link = syncer.links[self.peer] = Link(world, self, syncer)  # type: ignore[arg-type]
+                self._link = syncer.links[self.peer] = Link(world.network, self, syncer)
             self._lie(self._link, syncer)
         world.clock.after(world.clock.between((20, 400)), self._say)
 
@@ -97,11 +95,11 @@ class ByzantinePeer:
         chance, election = self._world.clock.random, syncer.core.election
         term = Term(election.head.rank.term + chance.choice((0, 0, 0, 0, 1, -1)))
         if chance.random() < 0.1:
-            link.deliver_entry(self, self._entry(election.branch, term, election.head))  # type: ignore[arg-type]
+            link.deliver_entry(self, self._entry(election.branch, term, election.head))
             return
         branch = election.branch if chance.random() < 0.95 else BranchId(fake_digest("fork"))
         tell: Callable[[Process], Message] = chance.choice((self._message, self._message, self._ballot))
-        link.send(self, Send(syncer.peer, branch, term, tell(syncer)))  # type: ignore[arg-type]
+        link.send(self, Send(syncer.peer, branch, term, tell(syncer)))
 
     def _entry(self, branch: BranchId, term: Term, head: Head) -> SignedEntry:
         """The end of the run, by its own word."""

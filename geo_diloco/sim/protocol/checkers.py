@@ -15,7 +15,6 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from geo_diloco.manifest import Digest, FragmentId
 from geo_diloco.protocol.effects import Effect, PersistAccounts, Prune, TokensDropped, TokensMerged
@@ -23,13 +22,9 @@ from geo_diloco.protocol.events import Event, Received, Resumed
 from geo_diloco.protocol.messages import Amendment, Commit, ContributionId, Decision, Found
 from geo_diloco.sim.protocol.chain_checkers import lineage_at
 from geo_diloco.sim.protocol.disk import SignedEntry
-from geo_diloco.sim.protocol.process import Process
+from geo_diloco.sim.protocol.process import Host, Process
 from geo_diloco.sim.protocol.work import TOLERANCE, StepKey
-from geo_diloco.sim.protocol.world import Host, Watch, World
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.protocol.process import Process
-    from geo_diloco.sim.protocol.world import World
+from geo_diloco.sim.protocol.world import Watch, World
 
 
 class ContributionWatch(Watch):

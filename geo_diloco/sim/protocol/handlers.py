@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import Protocol
 
 from geo_diloco.manifest import Digest, FragmentId, PeerId, Seq, Version
+from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import (
     AcceptBlob,
     Adopt,
@@ -58,15 +60,43 @@ from geo_diloco.protocol.events import (
     UploadSent,
 )
 from geo_diloco.protocol.messages import BlobRef, Commit, FragmentHead
-from geo_diloco.sim.protocol.disk import Checkpoint, SignedEntry, fake_cosine, fake_digest, momentum_after, theta_after
+from geo_diloco.sim.protocol.disk import (
+    Checkpoint,
+    Disk,
+    SignedEntry,
+    fake_cosine,
+    fake_digest,
+    momentum_after,
+    theta_after,
+)
+from geo_diloco.sim.protocol.network import Endpoint, NetworkProcess, SharedUplink
 from geo_diloco.sim.protocol.training import Training
-from geo_diloco.sim.protocol.uplinks import SharedUplink
 from geo_diloco.sim.protocol.work import SymbolicReplica, Work
 
-if TYPE_CHECKING:
-    from geo_diloco.sim.protocol.process import Process
-
 ENTRIES_PER_FETCH = 256
+UPLOAD_TRIES = 8
+DELTA_BYTES = 10_000
+
+
+class HandlerContext(NetworkProcess, Protocol):
+    """What the handlers need from their own process and from those it reaches."""
+
+    disk: Disk
+    chain: SimChainHandler
+    serve: SimSyncerHandler
+    learn: SimLearnerHandler | None
+
+    def handle_after(self, ms: int, event: Event) -> None: ...
+    def write(self, done: Callable[[], None]) -> None: ...
+    def on_fold(self, action: Callable[[], None]) -> None: ...
+    def snapshot_from(self, ledger: Ledger) -> SnapshotLoaded: ...
+    def mirrors(self) -> Sequence[HandlerContext]: ...
+    def donors(self) -> Sequence[HandlerContext]: ...
+    def collector(self) -> HandlerContext | None: ...
+    def push_update(self, receiver: Endpoint, update: Digest) -> None: ...
+    def report_sealed(self, signed: SignedEntry) -> None: ...
+    def report_state(self, fragment: int, version: int, digest: Digest) -> None: ...
+    def report_saved(self, save: int) -> None: ...
 
 
 @dataclass(slots=True)
@@ -81,7 +111,7 @@ class State:
 class SimChainHandler:
     """What every peer's shell does."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: HandlerContext) -> None:
         self._process = process
         self.outer: list[State] = []
         self.signed: dict[Digest, SignedEntry] = {}
@@ -130,20 +160,20 @@ class SimChainHandler:
             digest = self._process.core.election.digest_at(Seq(seq + len(found)))
         return found
 
-    def _from_someone(self, ask: Callable[[Process], bool]) -> None:
+    def _from_someone(self, ask: Callable[[HandlerContext], bool]) -> None:
         """Ask over HTTP until it works; `ask` answers whether it did."""
         process = self._process
 
         def attempt() -> None:
             if not process.alive:
                 return
-            donors = [] if process.frozen else process.world.donors(process)
+            donors = [] if process.frozen else process.donors()
             if not any(ask(donor) for donor in donors[:1]):
                 process.clock.after(process.clock.between((100, 800)), attempt)
 
         process.clock.after(process.clock.between(process.world.plan.delay_ms), attempt)
 
-    def _take_entries(self, donor: Process, from_seq: int) -> bool:
+    def _take_entries(self, donor: HandlerContext, from_seq: int) -> bool:
         while entries := donor.chain.entries_from(from_seq):
             for signed in entries:
                 self.arrived(signed)
@@ -164,13 +194,7 @@ class SimChainHandler:
             link.deliver_entry(process, signed)
             if effect.upload and isinstance(signed.entry, Commit) and signed.entry.update.digest in process.disk.blobs:
                 after += process.clock.between(process.world.plan.transfer_ms)
-                update = signed.entry.update
-                process.clock.after(after + 100, lambda update=update: self._push(receiver, update))  # type: ignore[misc]
-
-    def _push(self, receiver: Process, update: BlobRef) -> None:
-        here, world = self._process, self._process.world
-        if here.alive and not here.frozen and not receiver.frozen and world.network.can_dial(here.host, receiver.host):
-            receiver.chain.update_arrived(update.digest)
+                process.clock.after(after + 100, partial(process.push_update, receiver, signed.entry.update.digest))
 
     # -- updates --------------------------------------------------------------------------------------------------
 
@@ -202,7 +226,7 @@ class SimChainHandler:
         process, world = self._process, self._process.world
         if not process.alive or update.digest not in self._wanted:
             return
-        mirrors = [] if process.frozen else world.mirrors(process)
+        mirrors = [] if process.frozen else process.mirrors()
         donors = [donor for donor in mirrors if update.digest in donor.disk.blobs]
         if not donors and not any(mirror.core.serves for mirror in mirrors):
             process.clock.after(process.clock.between((100, 800)), lambda: self._fetch(update))
@@ -266,22 +290,15 @@ class SimChainHandler:
         assert version > state.version, f"fragment {fragment} went from {state.version} to {version}"
         state.version, state.theta, state.momentum = version, theta, momentum
         if not own:
-            self._process.world.state(self._process, fragment, version, theta)
-
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.protocol.process import Process
-
-UPLOAD_TRIES = 8
-DELTA_BYTES = 10_000
+            self._process.report_state(fragment, version, theta)
 
 
 class SimLearnerHandler:
     """What a learner's shell does beyond any other's."""
 
-    def __init__(self, process: Process, step_ms: int) -> None:
+    def __init__(self, process: HandlerContext, step_ms: int) -> None:
         self._process = process
-        self.training = Training(process, step_ms)
+        self.training = Training(process, step_ms, self.report)
         self._replicas: dict[int, SymbolicReplica] = {}
         self._cancelled: set[BlobRef] = set()
         self._line = SharedUplink(process.clock, process.host.plan.ahead_ms)
@@ -375,7 +392,7 @@ class SimLearnerHandler:
         process, world = self._process, self._process.world
         if not process.alive or blob in self._cancelled:
             return
-        syncer = world.collector(process)
+        syncer = process.collector()
         if syncer is None or process.frozen:
             process.clock.after(500, lambda: self._upload_ends(blob, tries, takes_ms))
         elif world.mishap(world.plan.odds.upload_failed):
@@ -394,18 +411,14 @@ class SimLearnerHandler:
         if not self._process.alive:
             return
         self._process.disk.checkpoint = checkpoint
-        self._process.world.saved(self._process, checkpoint.accounts.save)
+        self._process.report_saved(checkpoint.accounts.save)
         self._process.handle(SnapshotKept(checkpoint.accounts.resume_at.seq))
-
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.protocol.process import Process
 
 
 class SimSyncerHandler:
     """What a syncer's shell does."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: HandlerContext) -> None:
         self._process = process
         self.accepted: dict[BlobRef, PeerId] = {}
         self.arrived: set[BlobRef] = set()
@@ -456,7 +469,7 @@ class SimSyncerHandler:
         process.disk.write(signed)
         process.chain.signed[signed.digest] = signed
         self._sealed[entry.header.seq] = signed
-        process.world.sealed(process, signed)
+        process.report_sealed(signed)
         if isinstance(entry, Commit):
             process.chain.reach(entry.fragment, entry.version, entry.state_digest, entry.momentum_digest, own=True)
         process.handle_after(process.clock.between((0, 5)), Sealed(entry.header.term, entry.header.seq, signed.digest))

@@ -6,52 +6,70 @@ notices in its own time. A cut breaks the connections across it, and none can be
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Protocol
 
-from geo_diloco.manifest import PeerId
+from geo_diloco.manifest import BootId, PeerId
 from geo_diloco.protocol.effects import Send
 from geo_diloco.protocol.events import Connected, Event, Received
+from geo_diloco.sim.clock import Action, EventQueue
+from geo_diloco.sim.protocol.context import HostState, ProcessContext, SimContext
 from geo_diloco.sim.protocol.disk import SignedEntry
 
-if TYPE_CHECKING:
-    from geo_diloco.sim.protocol.process import Process
-    from geo_diloco.sim.protocol.world import Host, World
+
+class Endpoint(Protocol):
+    """One end of a control connection."""
+
+    peer: PeerId
+    boot: BootId
+
+    def handle(self, event: Event) -> None: ...
+    def receive_entry(self, signed: SignedEntry) -> None: ...
+    def lost(self, link: Link, peer: PeerId) -> None: ...
+
+
+class NetworkProcess(Endpoint, ProcessContext, Protocol):
+    """An endpoint that runs on a host and can dial or be dialed."""
+
+    links: dict[PeerId, Link]
+    accepts_links: bool
 
 
 class Link:
     """A control connection between two processes."""
 
-    def __init__(self, world: World, dialer: Process, accepter: Process) -> None:
-        self._world = world
+    def __init__(self, network: Network, dialer: Endpoint, accepter: Endpoint) -> None:
+        self._world = world = network.world
         self._ends = (dialer, accepter)
         self.up = True
         self._arrives = {dialer.peer: 0, accepter.peer: 0}
-        hosts = [world.by_peer.get(process.peer) for process in self._ends]  # a liar is nobody's
+        hosts = [network.hosts.get(process.peer) for process in self._ends]  # a liar is nobody's
         own_ms = sum(host.plan.delay_ms for host in hosts if host is not None)
         self._delay_ms = (own_ms, own_ms) if own_ms else world.plan.delay_ms
 
-    def other(self, process: Process) -> Process:
+    def other(self, process: Endpoint) -> Endpoint:
         return self._ends[1] if process is self._ends[0] else self._ends[0]
 
-    def send(self, sender: Process, effect: Send) -> None:
+    def send(self, sender: Endpoint, effect: Send) -> None:
         event = Received(sender.peer, effect.branch, effect.term, sender.boot, effect.message)
         self.deliver(sender, event)
         if self._world.mishap(self._world.plan.odds.twice):
             self.deliver(sender, event)
 
-    def deliver(self, sender: Process, event: Event) -> None:
+    def deliver(self, sender: Endpoint, event: Event) -> None:
         receiver, clock = self.other(sender), self._world.clock
         when = max(self._arrives[receiver.peer], clock.now + clock.between(self._delay_ms))
         self._arrives[receiver.peer] = when
         clock.at(when, lambda: receiver.handle(event) if self.up else None)
 
-    def deliver_entry(self, sender: Process, signed: SignedEntry) -> None:
+    def deliver_entry(self, sender: Endpoint, signed: SignedEntry) -> None:
         """The bytes of an entry, in order with the messages."""
         receiver, clock = self.other(sender), self._world.clock
         when = max(self._arrives[receiver.peer], clock.now + clock.between(self._delay_ms))
         self._arrives[receiver.peer] = when
-        clock.at(when, lambda: receiver.chain.arrived(signed) if self.up and receiver.alive else None)
+        clock.at(when, lambda: receiver.receive_entry(signed) if self.up else None)
 
     def break_off(self) -> None:
         if not self.up:
@@ -71,22 +89,26 @@ class Link:
 class Network:
     """Cuts, and how connections come to be."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(
+        self, world: SimContext, hosts: Sequence[HostState], process_of: Callable[[PeerId], NetworkProcess | None]
+    ) -> None:
+        self.world = world
+        self.hosts = {host.peer: host for host in hosts}
+        self._process_of = process_of
         self._cut_until: dict[frozenset[int], int] = {}
         self._undialable_until: dict[int, int] = {}
 
-    def reaches(self, one: Host, other: Host) -> bool:
+    def reaches(self, one: HostState, other: HostState) -> bool:
         """Whether packets pass between them now."""
-        return self._world.clock.now >= self._cut_until.get(frozenset((one.index, other.index)), 0)
+        return self.world.clock.now >= self._cut_until.get(frozenset((one.index, other.index)), 0)
 
-    def can_dial(self, one: Host, other: Host) -> bool:
-        now = self._world.clock.now
+    def can_dial(self, one: HostState, other: HostState) -> bool:
+        now = self.world.clock.now
         return other.plan.serves and self.reaches(one, other) and now >= self._undialable_until.get(other.index, 0)
 
     def cut(self, side: set[int], until: int) -> None:
         """Between those hosts and all others."""
-        hosts = self._world.hosts
+        hosts = list(self.hosts.values())
         for one in [hosts[index] for index in sorted(side)]:
             for other in hosts:
                 if other.index not in side:
@@ -94,27 +116,28 @@ class Network:
                     self._cut_until[pair] = max(until, self._cut_until.get(pair, 0))
                     self._break(one, other)
 
-    def make_undialable(self, index: int, until: int) -> None:
+    def make_undialable(self, host: HostState, until: int) -> None:
         """Nobody gets through to it any more; it can still dial out."""
-        self._undialable_until[index] = until
-        for other in self._world.hosts:
-            self._break(self._world.hosts[index], other)
+        self._undialable_until[host.index] = until
+        for other in self.hosts.values():
+            self._break(host, other)
 
-    def _break(self, one: Host, other: Host) -> None:
-        if one.process is not None and (link := one.process.links.get(other.peer)) is not None:
+    def _break(self, one: HostState, other: HostState) -> None:
+        process = self._process_of(one.peer)
+        if process is not None and (link := process.links.get(other.peer)) is not None:
             link.break_off()
 
     def heal(self) -> None:
         self._cut_until.clear()
         self._undialable_until.clear()
 
-    def dial(self, dialer: Process, peer: PeerId, done: Callable[[Link | None], None]) -> None:
+    def dial(self, dialer: NetworkProcess, peer: PeerId, done: Callable[[Link | None], None]) -> None:
         """Connect, and say whether it worked."""
-        world = self._world
-        host = world.by_peer[peer]
+        world = self.world
+        host = self.hosts[peer]
 
         def arrive() -> None:
-            accepter = host.process
+            accepter = self._process_of(peer)
             if not dialer.alive:
                 return
             refused = accepter is None or accepter.frozen or not accepter.accepts_links
@@ -124,9 +147,68 @@ class Network:
             assert accepter is not None
             link = dialer.links.get(peer)
             if link is None or not link.up:
-                link = Link(world, dialer, accepter)
+                link = Link(self, dialer, accepter)
                 dialer.links[peer] = accepter.links[dialer.peer] = link
                 accepter.handle(Connected(dialer.peer))
             done(link)
 
         world.clock.after(2 * world.clock.between(world.plan.delay_ms), arrive)
+
+
+@dataclass
+class _Flow:
+    left_ms: float
+    """What the line would need for the rest of it, alone."""
+    sent: Action | None
+    """Not told yet."""
+    done: Callable[[], None]
+
+
+class SharedUplink:
+    """A learner's uplink, shared evenly by its concurrent uploads.
+
+    The kernel buffers `ahead_ms` worth of each upload, so the next upload starts, and competes for the link, before the
+    previous one has arrived. On a slow link this decides who takes part in a round.
+    """
+
+    def __init__(self, clock: EventQueue, ahead_ms: int) -> None:
+        self._clock = clock
+        self._ahead_ms = ahead_ms
+        self._flows: list[_Flow] = []
+        self._at = 0
+        self._number = 0
+
+    def begin(self, ms: int, *, sent: Action, done: Action) -> None:
+        """An upload for which the line needs that long if it is alone. `sent`: the kernel has all of it; `done`: the
+        line has carried it."""
+        self._move()
+        self._flows.append(_Flow(ms, sent, done))
+        self._look()
+
+    def _move(self) -> None:
+        now = self._clock.now
+        for flow in self._flows:
+            flow.left_ms -= (now - self._at) / len(self._flows)
+        self._at = now
+
+    def _look(self) -> None:
+        """Tell what is over, and look again when the next thing is."""
+        told: list[Action] = []
+        for flow in self._flows:
+            if flow.sent is not None and flow.left_ms <= self._ahead_ms:
+                told.append(flow.sent)
+                flow.sent = None
+        told += [flow.done for flow in self._flows if flow.left_ms <= 0]
+        self._flows = [flow for flow in self._flows if flow.left_ms > 0]
+        self._number += 1
+        if self._flows:
+            least = min(flow.left_ms - (self._ahead_ms if flow.sent else 0) for flow in self._flows)
+            number = self._number
+            self._clock.after(math.ceil(least * len(self._flows)), lambda: self._look_again(number))
+        for tell in told:
+            self._clock.after(0, tell)
+
+    def _look_again(self, number: int) -> None:
+        if number == self._number:
+            self._move()
+            self._look()

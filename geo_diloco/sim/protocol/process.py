@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import replace
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, replace
+from typing import Protocol
 
-from geo_diloco.manifest import BootId, MonoMs, PeerId, Seq, Term
+from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunRules, Seq, Term
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.tail import contained
 from geo_diloco.protocol.effects import (
@@ -45,28 +45,54 @@ from geo_diloco.protocol.events import (
     VotePersisted,
 )
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer
-from geo_diloco.sim.clock import EventQueue
-from geo_diloco.sim.protocol.disk import LAYOUT, RUN, fake_digest
+from geo_diloco.protocol.peer import PeerMachine
+from geo_diloco.sim.protocol.context import HostState, SimContext
+from geo_diloco.sim.protocol.disk import LAYOUT, RUN, Checkpoint, SignedEntry, fake_digest
 from geo_diloco.sim.protocol.handlers import SimChainHandler, SimLearnerHandler, SimSyncerHandler
-from geo_diloco.sim.protocol.network import Link
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.protocol.disk import Checkpoint, Disk
-    from geo_diloco.sim.protocol.world import Host, World
+from geo_diloco.sim.protocol.network import Endpoint, Link, Network
 
 BACKLOG_MAX = 2_000
 KEEP_ALIVE_MS = (4_000, 10_000)
+"""How long a connection to a process that does not answer lasts."""
 STRANDED_MS = 10_000
 """Until a process that can't follow the owner's reform begins again. A real one waits a minute, and ends."""
-"""How long a connection to a process that does not answer lasts."""
 QUEUED_MAX = 64
+
+
+@dataclass
+class Host(HostState):
+    """A simulated machine and the process that runs on it, if any."""
+
+    process: Process | None = None
+
+
+class WorldContext(SimContext, Protocol):
+    """What a process needs from the run: its peers, the network and the checkers' hooks."""
+
+    core: type[PeerMachine]
+    rules: RunRules
+    network: Network
+    able: list[Host]
+    by_peer: dict[PeerId, Host]
+    entries: dict[Digest, SignedEntry]
+    was_told_finished: bool
+
+    def theta_0(self) -> SnapshotLoaded: ...
+    def able_processes(self) -> list[Process]: ...
+    def begin_again(self, host: Host) -> None: ...
+    def handled(self, process: Process, event: Event, effects: list[Effect]) -> None: ...
+    def sealed(self, process: Process, signed: SignedEntry) -> None: ...
+    def state(self, process: Process, fragment: int, version: int, digest: Digest) -> None: ...
+    def saved(self, process: Process, save: int) -> None: ...
+    def ended(self, process: Process) -> None: ...
 
 
 class Process:
     """A peer's process. `handle` gives its core an event; `crash`, `freeze`, `thaw` and `leave` are what befalls it."""
 
-    def __init__(self, world: World, host: Host) -> None:
+    def __init__(self, world: WorldContext, host: Host) -> None:
         self.world, self.host = world, host
+        self.clock, self.disk = world.clock, host.disk
         host.starts += 1
         self.peer = host.peer
         self.boot = BootId(fake_digest(host.peer, host.starts)[:16])
@@ -97,9 +123,9 @@ class Process:
             ),
         )
         self.links: dict[PeerId, Link] = {}
-        self.chain = SimChainHandler(self)
-        self.serve = SimSyncerHandler(self)
-        self.learn = SimLearnerHandler(self, plan.step_ms) if plan.step_ms else None
+        self.chain: SimChainHandler = SimChainHandler(self)
+        self.serve: SimSyncerHandler = SimSyncerHandler(self)
+        self.learn: SimLearnerHandler | None = SimLearnerHandler(self, plan.step_ms) if plan.step_ms else None
         self._backlog: deque[Event] = deque(maxlen=BACKLOG_MAX)
         self._tick_at: int | None = None
         self._written_at = 0
@@ -111,14 +137,6 @@ class Process:
         self._hint: PeerId | None = None
         self._seeking = False
         self._is_stranded = False
-
-    @property
-    def clock(self) -> EventQueue:
-        return self.world.clock
-
-    @property
-    def disk(self) -> Disk:
-        return self.host.disk
 
     def mono(self) -> MonoMs:
         return self.host.mono(self.clock.now)
@@ -173,7 +191,7 @@ class Process:
         def attempt() -> None:
             if not self.alive:
                 return
-            donors = [each for each in self.world.donors(self) if each.serve.snapshot_now() is not None]
+            donors = [each for each in self.donors() if each.serve.snapshot_now() is not None]
             snapshot = donors[0].serve.snapshot_now() if donors and not self.frozen else None
             if snapshot is None:
                 self.clock.after(self.clock.between((100, 800)), attempt)
@@ -227,8 +245,6 @@ class Process:
             self._backlog.append(event)
             return
         effects = self.core.handle(event, self.mono())
-        if self.world.num_events % self.world.events_per_check == 0:
-            self.core.check_invariants()
         self.world.handled(self, event, effects)
         for effect in effects:
             if self.alive and not isinstance(effect, Note):
@@ -333,7 +349,57 @@ class Process:
         self._fold_free_at = max(self.clock.now, self._fold_free_at) + self.clock.between(self.world.plan.times.fold)
         self.clock.at(self._fold_free_at, lambda: action() if self.alive else None)
 
+    def report_sealed(self, signed: SignedEntry) -> None:
+        self.world.sealed(self, signed)
+
+    def report_state(self, fragment: int, version: int, digest: Digest) -> None:
+        self.world.state(self, fragment, version, digest)
+
+    def report_saved(self, save: int) -> None:
+        self.world.saved(self, save)
+
     # -- connections ----------------------------------------------------------------------------------------------
+
+    def mirrors(self) -> list[Process]:
+        """Everybody whom this process can dial."""
+        others = [
+            each for each in self.world.able_processes() if each is not self and each.accepts_links and not each.frozen
+        ]
+        return [each for each in others if self.world.network.can_dial(self.host, each.host)]
+
+    def donors(self) -> list[Process]:
+        """The same, those that serve in the highest term first."""
+        return sorted(self.mirrors(), key=lambda each: (not each.core.serves, -each.core.ledger.term))
+
+    def published(self) -> list[Process]:
+        """Candidates in the part of the directory that it reaches."""
+        others = [each for each in self.world.able_processes() if each is not self]
+        return [each for each in others if self.world.network.reaches(self.host, each.host)]
+
+    def claimed_syncer(self) -> PeerId | None:
+        """Whoever the directory says serves; now and then it is out of date."""
+        serving = [each for each in self.published() if each.core.serves]
+        able = [host for host in self.world.able if host is not self.host]
+        if serving and self.clock.random.random() < 0.8:
+            return max(serving, key=lambda each: each.core.election.record.term).peer
+        return self.clock.random.choice(able).peer if able else None
+
+    def collector(self) -> Process | None:
+        """The syncer that this process talks to, if bytes get through."""
+        host = None if self.sought is None else self.world.by_peer[self.sought]
+        if host is None or host.process is None or host.process.frozen:
+            return None
+        return host.process if self.world.network.can_dial(self.host, host) else None
+
+    def receive_entry(self, signed: SignedEntry) -> None:
+        if self.alive:
+            self.chain.arrived(signed)
+
+    def push_update(self, receiver: Endpoint, update: Digest) -> None:
+        assert isinstance(receiver, Process)
+        running = self.alive and not self.frozen and not receiver.frozen
+        if running and self.world.network.can_dial(self.host, receiver.host):
+            receiver.chain.update_arrived(update)
 
     def _send(self, effect: Send) -> None:
         link = self.links.get(effect.to)
@@ -379,7 +445,7 @@ class Process:
         if self.frozen:
             self._seek_soon((200, 900))
             return
-        tried = self._hint if self._hint is not None else self.world.claimed_syncer(self)
+        tried = self._hint if self._hint is not None else self.claimed_syncer()
         self._hint = None
         if tried is None or tried == self.peer:
             self._seek_soon((200, 900))
@@ -399,9 +465,7 @@ class Process:
         """What the directory says."""
         if not self.alive:
             return
-        sightings = tuple(
-            Sighting(each.peer, each.core.election.best.rank, _serves(each)) for each in self.world.published(self)
-        )
+        sightings = tuple(Sighting(each.peer, each.core.election.best.rank, _serves(each)) for each in self.published())
         self.handle(Sighted(sightings))
         self.clock.after(self.clock.between((2_000, 5_000)), self._look_around)
 

@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from geo_diloco.manifest import FragmentId
 from geo_diloco.protocol.effects import Adopt, Reset, StartTraining, TakeSample
 from geo_diloco.protocol.events import Adopted, Event, SampleTaken, Saved, StepDone
 from geo_diloco.protocol.schedule import Duty, lockstep_duties
+from geo_diloco.sim.protocol.context import ProcessContext
+from geo_diloco.sim.protocol.disk import Checkpoint
 from geo_diloco.sim.protocol.work import PPM, StepKey, SymbolicReplica, Work
 
-if TYPE_CHECKING:
-    from geo_diloco.sim.protocol.disk import Checkpoint
-    from geo_diloco.sim.protocol.process import Process
-
 Order = TakeSample | Adopt | Reset
+
+
+class ReportCallback(Protocol):
+    """Passes an event from the training thread to the learner's handler."""
+
+    def __call__(self, event: Event, *, delta: Work | None = None, replica: SymbolicReplica | None = None) -> None: ...
 
 
 class Training:
     """Never waits, except in lockstep for the orders that the schedule names."""
 
-    def __init__(self, process: Process, step_ms: int) -> None:
+    def __init__(self, process: ProcessContext, step_ms: int, report: ReportCallback) -> None:
+        self._report = report
         self._process = process
         self._step_ms = self._told_ms = step_ms
         self._sync = process.world.plan.sync
@@ -152,7 +157,3 @@ class Training:
         self._save += 1
         self._saved_at = self._process.clock.now
         self._report(Saved(self._save, self.step, self.tokens), replica=self.replica.copy())
-
-    def _report(self, event: Event, *, delta: Work | None = None, replica: SymbolicReplica | None = None) -> None:
-        assert self._process.learn is not None
-        self._process.learn.report(event, delta=delta, replica=replica)

@@ -8,21 +8,19 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass
 
-from geo_diloco.manifest import BranchId, Digest, MonoMs, PeerId, RunRules, Seq, Term, Version
+from geo_diloco.manifest import BranchId, Digest, RunRules, Seq, Term, Version
 from geo_diloco.protocol.effects import Effect, Note
-from geo_diloco.protocol.events import Event, HandoverAsked, SnapshotLoaded
+from geo_diloco.protocol.events import Event, SnapshotLoaded
 from geo_diloco.protocol.messages import FragmentHead, Reform
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.clock import EventQueue
 from geo_diloco.sim.protocol.byzantine import LIAR, ByzantinePeer
 from geo_diloco.sim.protocol.disk import LAYOUT, Disk, SignedEntry, fake_digest, fake_peer
+from geo_diloco.sim.protocol.faults import FaultInjector, reform_if_stuck
 from geo_diloco.sim.protocol.network import Network
-from geo_diloco.sim.protocol.owner import Amender, Reformer, reform_if_stuck
-from geo_diloco.sim.protocol.plans import SYNCER, HostPlan, Plan, PlannedFault
-from geo_diloco.sim.protocol.process import Process
+from geo_diloco.sim.protocol.plans import HostPlan, Plan
+from geo_diloco.sim.protocol.process import Host, Process
 from geo_diloco.sim.protocol.work import Work
 
 FILM_LINES = 400
@@ -31,34 +29,6 @@ EVENTS_PER_CHECK = 8
 """A core's own books are checked after one event in so many, which finds what is wrong a moment later..."""
 MANY_HOSTS = 16
 """...and in one of as many as there are hosts in sixteen, because that looks at everybody."""
-
-
-@dataclass
-class Host:
-    """A machine: its disk, its clock, and the process on it, if one runs."""
-
-    index: int
-    plan: HostPlan
-    peer: PeerId
-    offset: int
-    disk: Disk
-    process: Process | None = None
-    starts: int = 0
-    slow_disk_until: int = 0
-
-    @property
-    def address(self) -> str:
-        return f"host{self.index}:1" if self.plan.serves else ""
-
-    def mono(self, now: int) -> MonoMs:
-        return MonoMs(self.offset + now + now * self.plan.rate_ppm // 1_000_000)
-
-    def real(self, mono: int) -> int:
-        """The first real time at which this host's clock shows that."""
-        now = (mono - self.offset) * 1_000_000 // (1_000_000 + self.plan.rate_ppm)
-        while self.mono(now) < mono:
-            now += 1
-        return now
 
 
 class Watch:
@@ -97,11 +67,11 @@ class World:
         self.core = core
         """What every process runs."""
         self.clock = EventQueue(plan.seed)
-        self.network = Network(self)
         self.hosts = [self._host(index, each) for index, each in enumerate(plan.hosts)]
         self.able = [host for host in self.hosts if host.plan.serves]
         """Hosts that can be dialed, and may be syncer."""
         self.by_peer = {host.peer: host for host in self.hosts}
+        self.network: Network = Network(self, self.hosts, lambda peer: self.by_peer[peer].process)
         self.rules = RunRules(
             sync=plan.sync,
             outer=plan.outer,
@@ -132,6 +102,7 @@ class World:
         self._effects = hashlib.sha256()
         self.gone: set[int] = set()
         """Hosts that never come back."""
+        self._faults = FaultInjector(self)
 
     def _host(self, index: int, plan: HostPlan) -> Host:
         offset = self.clock.random.randrange(1, 10_000_000)
@@ -173,37 +144,6 @@ class World:
         """Those that run on the hosts that can be dialed."""
         return [host.process for host in self.able if host.process is not None]
 
-    def mirrors(self, process: Process) -> list[Process]:
-        """Everybody whom that process can dial."""
-        others = [
-            each for each in self.able_processes() if each is not process and each.accepts_links and not each.frozen
-        ]
-        return [each for each in others if self.network.can_dial(process.host, each.host)]
-
-    def donors(self, process: Process) -> list[Process]:
-        """The same, those that serve in the highest term first."""
-        return sorted(self.mirrors(process), key=lambda each: (not each.core.serves, -each.core.ledger.term))
-
-    def published(self, process: Process) -> list[Process]:
-        """Candidates in the part of the directory that it reaches."""
-        others = [each for each in self.able_processes() if each is not process]
-        return [each for each in others if self.network.reaches(process.host, each.host)]
-
-    def claimed_syncer(self, process: Process) -> PeerId | None:
-        """Whoever the directory says serves; now and then it is out of date."""
-        serving = [each for each in self.published(process) if each.core.serves]
-        able = [host for host in self.able if host is not process.host]
-        if serving and self.clock.random.random() < 0.8:
-            return max(serving, key=lambda each: each.core.election.record.term).peer
-        return self.clock.random.choice(able).peer if able else None
-
-    def collector(self, process: Process) -> Process | None:
-        """The syncer that this process talks to, if bytes get through."""
-        host = None if process.sought is None else self.by_peer[process.sought]
-        if host is None or host.process is None or host.process.frozen:
-            return None
-        return host.process if self.network.can_dial(process.host, host) else None
-
     def syncer(self) -> Process | None:
         """Whoever serves, in the highest term."""
         serving = [each for each in self.able_processes() if each.core.serves]
@@ -224,70 +164,12 @@ class World:
             self.start(host)
         if self.plan.has_liar:
             ByzantinePeer(self).start()
-        for fault in self.plan.faults:
-            self.clock.at(fault.at_ms, lambda fault=fault: self._befall(fault))  # type: ignore[misc]
+        self._faults.schedule()
 
     def start(self, host: Host) -> None:
         if host.process is None and host.index not in self.gone:
             host.process = Process(self, host)
             host.process.start()
-
-    def _host_of(self, index: int) -> Host:
-        if index != SYNCER:
-            return self.hosts[index]
-        syncer = self.syncer()
-        return self.hosts[0] if syncer is None else syncer.host
-
-    def _befall(self, fault: PlannedFault) -> None:
-        host, process = self._host_of(fault.host), self._host_of(fault.host).process
-        self.film.append(f"{self.clock.now:>7} {fault.kind} {host.index} {fault.side or ''} for {fault.for_ms} ms")
-        until = self.clock.now + fault.for_ms
-        back = lambda: self.start(host)  # noqa: E731
-        match fault.kind:
-            case "crash" | "lose disk":
-                if process is not None:
-                    process.crash()
-                if fault.kind == "lose disk":
-                    host.disk = Disk(enrolment=f"disk {host.index}, {host.starts}")
-                self._after(fault, host, back)
-            case "leave":
-                if process is not None:
-                    process.leave()
-                self._after(fault, host, lambda: self._start_when_gone(host))
-            case "freeze":
-                if process is not None:
-                    process.freeze()
-                    self._after(fault, host, lambda: process.thaw() if process.alive and process.frozen else None)
-            case "cut":
-                self.network.cut({host.index}, until)
-            case "cut apart":
-                self.network.cut({self._host_of(index).index for index in fault.side}, until)
-            case "unreachable":
-                self.network.make_undialable(host.index, until)
-            case "slow disk":
-                host.slow_disk_until = until
-            case "hand over":
-                if process is not None:
-                    process.handle(HandoverAsked(None))
-            case "amend":
-                assert fault.changes is not None
-                Amender(self, fault.changes).go()
-            case "reform":
-                Reformer(self).go()
-
-    def _after(self, fault: PlannedFault, host: Host, back: Callable[[], None]) -> None:
-        """When it is over; what lasts beyond the faults is for good."""
-        if self.clock.now + fault.for_ms > self.plan.faults_until_ms:
-            self.gone.add(host.index)
-        else:
-            self.clock.after(fault.for_ms, back)
-
-    def _start_when_gone(self, host: Host) -> None:
-        process = host.process
-        if process is not None and process.is_leaving:
-            self.clock.after(500, lambda: self._start_when_gone(host))
-        else:
-            self.start(host)
 
     def begin_again(self, host: Host) -> None:
         """What a process that can't follow the owner's reform asks for as it ends: its folder is moved away."""
@@ -312,6 +194,8 @@ class World:
     # -- watching -------------------------------------------------------------------------------------------------
 
     def handled(self, process: Process, event: Event, effects: list[Effect]) -> None:
+        if self.num_events % self.events_per_check == 0:
+            process.core.check_invariants()
         self.num_events += 1
         if effects and self.plan.is_watched:
             self._effects.update(f"{self.clock.now} {process.host.index} {effects!r}\n".encode())

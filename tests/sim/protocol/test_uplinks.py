@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from geo_diloco.sim.clock import EventQueue
-from geo_diloco.sim.protocol.uplinks import SharedUplink
+from geo_diloco.sim.protocol.network import SharedUplink
 
 
 def carried(*begins: tuple[int, int], ahead_ms: int) -> list[tuple[int, str]]:

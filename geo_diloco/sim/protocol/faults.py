@@ -3,26 +3,112 @@ reform to those who hold its parent until somebody goes by it."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
 
 from geo_diloco.manifest import Seq, Term
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes, newest_number
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Elector
-from geo_diloco.protocol.events import AmendmentAsked
+from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
 from geo_diloco.protocol.messages import EntryHeader, Reform
-from geo_diloco.sim.protocol.disk import RUN, SignedEntry, fake_digest
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.protocol.process import Process
-    from geo_diloco.sim.protocol.world import World
+from geo_diloco.sim.protocol.disk import RUN, Disk, SignedEntry, fake_digest
+from geo_diloco.sim.protocol.plans import SYNCER, PlannedFault
+from geo_diloco.sim.protocol.process import Host, Process, WorldContext
 
 GIVE_MS = (200, 1_500)
+
+
+class FaultContext(WorldContext, Protocol):
+    """What faults and outside actors may see and change in a run."""
+
+    hosts: list[Host]
+    gone: set[int]
+    film: deque[str]
+
+    @property
+    def faults_on(self) -> bool: ...
+    def processes(self) -> list[Process]: ...
+    def syncer(self) -> Process | None: ...
+    def start(self, host: Host) -> None: ...
+    def reformed(self, signed: SignedEntry) -> None: ...
+
+
+class FaultInjector:
+    """Applies the faults of a plan and ends them when their time is up."""
+
+    def __init__(self, world: FaultContext) -> None:
+        self._world = world
+
+    def schedule(self) -> None:
+        for fault in self._world.plan.faults:
+            self._world.clock.at(fault.at_ms, partial(self._inject, fault))
+
+    def _host_of(self, index: int) -> Host:
+        if index != SYNCER:
+            return self._world.hosts[index]
+        syncer = self._world.syncer()
+        return self._world.hosts[0] if syncer is None else syncer.host
+
+    def _inject(self, fault: PlannedFault) -> None:
+        host, process = self._host_of(fault.host), self._host_of(fault.host).process
+        self._world.film.append(
+            f"{self._world.clock.now:>7} {fault.kind} {host.index} {fault.side or ''} for {fault.for_ms} ms"
+        )
+        until = self._world.clock.now + fault.for_ms
+        back = lambda: self._world.start(host)  # noqa: E731
+        match fault.kind:
+            case "crash" | "lose disk":
+                if process is not None:
+                    process.crash()
+                if fault.kind == "lose disk":
+                    host.disk = Disk(enrolment=f"disk {host.index}, {host.starts}")
+                self._after(fault, host, back)
+            case "leave":
+                if process is not None:
+                    process.leave()
+                self._after(fault, host, lambda: self._start_when_gone(host))
+            case "freeze":
+                if process is not None:
+                    process.freeze()
+                    self._after(fault, host, lambda: process.thaw() if process.alive and process.frozen else None)
+            case "cut":
+                self._world.network.cut({host.index}, until)
+            case "cut apart":
+                self._world.network.cut({self._host_of(index).index for index in fault.side}, until)
+            case "unreachable":
+                self._world.network.make_undialable(host, until)
+            case "slow disk":
+                host.slow_disk_until = until
+            case "hand over":
+                if process is not None:
+                    process.handle(HandoverAsked(None))
+            case "amend":
+                assert fault.changes is not None
+                Amender(self._world, fault.changes).go()
+            case "reform":
+                Reformer(self._world).go()
+
+    def _after(self, fault: PlannedFault, host: Host, back: Callable[[], None]) -> None:
+        """When it is over; what lasts beyond the faults is for good."""
+        if self._world.clock.now + fault.for_ms > self._world.plan.faults_until_ms:
+            self._world.gone.add(host.index)
+        else:
+            self._world.clock.after(fault.for_ms, back)
+
+    def _start_when_gone(self, host: Host) -> None:
+        process = host.process
+        if process is not None and process.is_leaving:
+            self._world.clock.after(500, lambda: self._start_when_gone(host))
+        else:
+            self._world.start(host)
 
 
 class Amender:
     """One amendment that the owner wants."""
 
-    def __init__(self, world: World, changes: Changes) -> None:
+    def __init__(self, world: FaultContext, changes: Changes) -> None:
         self._world = world
         self._changes = changes
         self._asked: AmendmentAsked | None = None
@@ -49,7 +135,7 @@ class Amender:
 class Reformer:
     """One reform: the electors that are here now, on the best head among those who could serve."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: FaultContext) -> None:
         self._world = world
         self._reform: SignedEntry | None = None
 
@@ -100,7 +186,7 @@ class Reformer:
         return signed
 
 
-def reform_if_stuck(world: World) -> None:
+def reform_if_stuck(world: FaultContext) -> None:
     """Electors that could not follow a reform have begun again, with other disks: the owner has to go on without."""
     roster = max((each.core.election for each in world.processes()), key=lambda each: each.head.rank).roster
     left = [elector for elector in roster if world.by_peer[elector.peer].disk.enrolment == elector.enrolment]

@@ -1,0 +1,67 @@
+"""Interfaces through which the simulator's components see their process and the run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Protocol
+
+from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId
+from geo_diloco.protocol.peer import PeerMachine
+from geo_diloco.sim.clock import EventQueue
+from geo_diloco.sim.protocol.disk import Disk
+from geo_diloco.sim.protocol.plans import HostPlan, Plan
+from geo_diloco.sim.protocol.work import Work
+
+
+@dataclass
+class HostState:
+    """A simulated machine's identity, disk and drifting clock."""
+
+    index: int
+    plan: HostPlan
+    peer: PeerId
+    offset: int
+    disk: Disk
+    starts: int = 0
+    slow_disk_until: int = 0
+
+    @property
+    def address(self) -> str:
+        return f"host{self.index}:1" if self.plan.serves else ""
+
+    def mono(self, now: int) -> MonoMs:
+        return MonoMs(self.offset + now + now * self.plan.rate_ppm // 1_000_000)
+
+    def real(self, mono: int) -> int:
+        """The first real time at which this host's clock shows that."""
+        now = (mono - self.offset) * 1_000_000 // (1_000_000 + self.plan.rate_ppm)
+        while self.mono(now) < mono:
+            now += 1
+        return now
+
+
+class SimContext(Protocol):
+    """State that all components of a run share. Implemented by `World`."""
+
+    plan: Plan
+    clock: EventQueue
+    contents: dict[Digest, Work]
+    bad_blobs: set[Digest]
+
+    def mishap(self, odds: float) -> bool: ...
+
+
+class ProcessContext(Protocol):
+    """The identity and state of one process. Implemented by `Process`."""
+
+    peer: PeerId
+    boot: BootId
+    alive: bool
+    frozen: bool
+    core: PeerMachine
+    clock: EventQueue
+
+    @property
+    def host(self) -> HostState: ...
+    @property
+    def world(self) -> SimContext: ...
