@@ -13,6 +13,11 @@ import hypothesis
 import psutil
 import pytest
 
+from tests.support import virtual_time as virtual
+
+# Before the package binds it in default arguments. It is the real clock outside the `virtual_time` fixture.
+time.monotonic = virtual.monotonic
+
 # Before anything imports torch, hivemind or transformers.
 os.environ.update(
     {
@@ -34,7 +39,14 @@ if not _IS_SHARE:
     os.environ[_SESSION_VARIABLE] = uuid.uuid4().hex
 """Inherited by every child, so that one left behind is known as ours, whoever its parent is by then."""
 
-hypothesis.settings.register_profile("here", deadline=None, max_examples=30, database=None)
+hypothesis.settings.register_profile(
+    "here",
+    derandomize=True,
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    max_examples=30,
+    database=None,
+)
 hypothesis.settings.load_profile("here")
 
 
@@ -66,6 +78,13 @@ def repository() -> Path:
     return Path(__file__).resolve().parent.parent
 
 
+@pytest.fixture
+def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Put `asyncio.run` and `time.monotonic` on a clock that ignores machine load."""
+    monkeypatch.setattr(virtual, "now", time.monotonic())
+    monkeypatch.setattr("asyncio.events.new_event_loop", virtual.VirtualTimeLoop)
+
+
 def _left_behind() -> list[psutil.Process]:
     found = []
     for process in psutil.process_iter():
@@ -82,7 +101,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     """No test may leave a process behind: a survivor fails the session, by name, and is ended."""
     if _IS_SHARE:
         return
-    deadline = time.monotonic() + 3
+    deadline = time.monotonic() + 30
     while (left := _left_behind()) and time.monotonic() < deadline:
         time.sleep(0.1)
     for process in left:

@@ -15,6 +15,8 @@ from geo_diloco.runtime.discovery import directory as rules
 from geo_diloco.runtime.discovery.directory import DirectoryRules, Greeting, LookupResult, silence_text
 from geo_diloco.runtime.discovery.records import EXPIRES_S, PeerRecord
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 RUN = RunId("ab" * 20)
 PEER = PeerId("a" * 64)
 ONE, TWO = "/ip4/192.0.2.1/tcp/1/p2p/Qm1", "/ip4/192.0.2.2/tcp/1/p2p/Qm2"

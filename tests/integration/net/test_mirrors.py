@@ -20,6 +20,8 @@ from geo_diloco.runtime.transfer.sources import HEAD_START_S, SourcePool
 from geo_diloco.runtime.transfer.throttle import Shaper
 from tests.unit.runtime.samples import RememberingPort, Served, bytes_of, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 UPLINK = 12_000_000
 """Bytes per second of each server: with these a blob of some pieces is not there at once."""
 SHARE = 0.2

@@ -29,6 +29,8 @@ from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.identity import Identity
 from tests.unit.runtime.samples import RememberingPort, bytes_of
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 DATA = bytes_of(600_000, 3)
 REF = blob_ref(DATA)
 STALL_S = 0.8

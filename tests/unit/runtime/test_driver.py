@@ -19,6 +19,8 @@ from geo_diloco.protocol.events import Connected, Disconnected, Event, StopReque
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.runtime.driver import Driver, Worker
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 A, B = PeerId("a" * 64), PeerId("b" * 64)
 
 

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from geo_diloco.runtime.driver import EVERY_S, LagProbe, at_most, counts_between
+from tests.support import virtual_time
 
 
 def between(before: dict[str, dict[str, int]], probe: LagProbe, name: str) -> dict[float, int]:
@@ -37,20 +38,19 @@ def test_what_counts_is_what_came_between_two_looks() -> None:
     assert at_most({}, 0.99) == 0.0
 
 
-def test_a_step_that_takes_long_is_seen_in_the_loop_itself() -> None:
-    async def run() -> LagProbe:
-        probe = LagProbe()
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("processor_share", [1.0, 0.25])
+def test_a_long_step_is_seen_in_the_loop_itself(monkeypatch: pytest.MonkeyPatch, processor_share: float) -> None:
+    monkeypatch.setattr(time, "process_time", lambda: processor_share * time.monotonic())
+    probe = LagProbe()
+
+    async def run() -> None:
         task = asyncio.create_task(probe.run())
         await asyncio.sleep(0)
-        until = time.process_time() + 0.08
-        while time.process_time() < until:
-            pass
-        async with asyncio.timeout(10):
-            while not probe.status()["late_ms"]:  # noqa: ASYNC110 - it is the loop itself that is looked at
-                await asyncio.sleep(0)
+        virtual_time.now += EVERY_S + 0.08
+        await asyncio.sleep(EVERY_S / 2)
         task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
-        return probe
 
-    busy = counts_between({}, asyncio.run(run()).status()["busy_ms"])
-    assert at_most(busy, 1.0) >= 50.0
+    asyncio.run(run())
+    late, busy = (at_most(counts_between({}, probe.status()[name]), 1.0) for name in ("late_ms", "busy_ms"))
+    assert (late, busy) == pytest.approx((80.0, 80.0 * processor_share), rel=0.13)

@@ -25,6 +25,8 @@ from geo_diloco.runtime.net.client import fetch_contacts
 from geo_diloco.runtime.storage.store import BlobStore
 from tests.unit.runtime.samples import RememberingPort, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 IDENTITY = "QmS3GLgjqzHA3WXTxwQTnLF5fxx5DzAMPu7rK1vLfH7Kuo"
 MADDR = f"/ip4/192.0.2.1/tcp/31330/p2p/{IDENTITY}"
 ONE = Contacts(("a.example:1", "[::1]:2"), (MADDR,))

@@ -33,6 +33,8 @@ from geo_diloco.runtime.wire.signed import (
 )
 from tests.unit.runtime.samples import RUN, RememberingPort, Served, commit, envelope, hello, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 ME = Identity.generate()
 
 

@@ -21,6 +21,8 @@ from geo_diloco.runtime.wire.identity import Identity
 from tests.unit.runtime.net.test_control_link import sealed
 from tests.unit.runtime.samples import RUN, RememberingPort, Served, chain_of, hello, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 ME = Identity.generate()
 
 

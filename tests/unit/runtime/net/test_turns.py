@@ -7,6 +7,8 @@ import pytest
 
 from geo_diloco.runtime.net.limits import RequestQueue
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 
 class Rounds:
     """Counts the rounds of the loop while it is used."""

@@ -30,6 +30,8 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import seal_snapshot
 from tests.unit.runtime.samples import MANIFEST, RUN, RememberingPort, Served, bytes_of, chain_of, served, snapshot
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 BIG = bytes_of(2 * PIECE_BYTES + 1000)
 BIG_REF = blob_ref(BIG)
 BIG_INDEX = b"".join(piece_digests(BIG))

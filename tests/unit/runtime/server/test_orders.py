@@ -18,6 +18,8 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, Signed, open_order, seal_envelope, seal_order
 from tests.unit.runtime.samples import RUN, RememberingPort, Served, envelope, hello, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 ORDER = Order(run=RUN, nonce="n", wish="hand_over", to=None)
 
 

@@ -580,7 +580,7 @@ def test_a_slow_disk_holds_up_no_other_chunk(store: BlobStore, monkeypatch: pyte
 
     def slow(path: Path, offset: int, data: bytes | memoryview) -> None:
         writing.set()
-        assert go_on.wait(10)
+        assert go_on.wait(120)
         write(path, offset, data)
 
     monkeypatch.setattr(partial, "write_at", slow)
@@ -590,7 +590,7 @@ def test_a_slow_disk_holds_up_no_other_chunk(store: BlobStore, monkeypatch: pyte
         for _ in range(2)
     ]
     threads[0].start()
-    assert writing.wait(10)
+    assert writing.wait(120)
     assert not store.append_piece(BIG_REF, 1, 0, b"")
     assert not store.append_piece(BIG_REF, 1, 0, piece(BIG, 1)[:10])
     assert not store.append_piece(BIG_REF, 0, 0, piece(BIG, 0)[:10])
@@ -600,9 +600,30 @@ def test_a_slow_disk_holds_up_no_other_chunk(store: BlobStore, monkeypatch: pyte
         thread.start()
     go_on.set()
     for thread in threads:
-        thread.join(10)
+        thread.join(120)
     assert results == [True, True]
     assert told == [BlobStatus(False, True, frozenset({0}), ((PIECE_BYTES, PIECE_BYTES + 10),))]
+
+
+def test_a_writer_overtaken_by_the_one_that_completes_the_blob_succeeds(
+    store: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The other writer finishes after this one has found the blob incomplete, and before it looks up the partial."""
+    store.set_index(BIG_REF, index_of(BIG))
+    look_up = store._partial
+    files: set[Path] = set()
+
+    def overtaken(ref: BlobRef) -> partial.PartialBlob:
+        monkeypatch.setattr(store, "_partial", look_up)
+        for i in range(3):
+            assert store.append_piece(ref, i, 0, piece(BIG, i))
+        files.update(tmp_path.rglob("*"))
+        return look_up(ref)
+
+    monkeypatch.setattr(store, "_partial", overtaken)
+    assert store.append_piece(BIG_REF, 2, 0, piece(BIG, 2))
+    assert set(tmp_path.rglob("*")) == files and not store._partials, "the late writer leaves no new partial blob"
+    assert store.get(BIG_REF) == BIG
 
 
 def test_a_blob_forgotten_while_a_piece_is_written_leaves_nothing(

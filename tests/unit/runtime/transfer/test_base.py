@@ -32,6 +32,8 @@ from geo_diloco.runtime.transfer.spans import Missing
 from geo_diloco.runtime.transfer.upload import upload_blob
 from tests.unit.runtime.samples import Served, bytes_of, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 BIG = bytes_of(5 * PIECE_BYTES + 1000)
 BIG_REF = blob_ref(BIG)
 BIG_INDEX = b"".join(piece_digests(BIG))
@@ -40,11 +42,8 @@ SMALL_REF = blob_ref(SMALL)
 
 
 @pytest.fixture(autouse=True)
-def _on_any_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tries again at once, and cuts no stream off because this machine stood still for a second: it would then ask how
-    things stand, which several tests here forbid."""
+def _retry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scheduler, "BACKOFF_S", 0.001)
-    monkeypatch.setattr(scheduler, "TAKEN_OVER_S", 60.0)
 
 
 @pytest.fixture

@@ -24,6 +24,8 @@ from geo_diloco.runtime.transfer.scheduler import ChannelState, TransferSchedule
 from geo_diloco.runtime.transfer.spans import Missing, Span
 from tests.unit.runtime.samples import Served, bytes_of, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 BIG = bytes_of(24 * PIECE_BYTES + 1000, 5)
 BIG_REF = blob_ref(BIG)
 Talk = Callable[[TransferContext, list[Served], BlobStore], Awaitable[None]]
@@ -105,7 +107,7 @@ def test_one_that_stalls_loses_its_pieces_to_the_others_with_the_offsets_reached
             await fetch_blob(bulk, both, BIG_REF, mine, stall_s=0.3)
             assert stalled.is_set() and asked_how_it_stands == 1, "one standstill is enough while there are others"
             assert mine.get(BIG_REF) == BIG
-            again = bulk.counters.bulk_in - len(BIG)  # of 4 MiB that came; on a busy machine a slow stream is relieved
+            again = bulk.counters.bulk_in - len(BIG)  # of 4 MiB that came
             assert again < PIECE_BYTES, "the other half alone came from the other one"
             assert bulk.routes.is_resting(silent) and not bulk.routes.is_resting(donors[0].url)
             await bulk.session.close()

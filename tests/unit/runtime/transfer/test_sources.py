@@ -20,6 +20,8 @@ from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source
 from geo_diloco.runtime.transfer.routes import IN_VAIN_MAX
 from geo_diloco.runtime.transfer.sources import HEAD_START_S, KNOWN_MAX, MIRRORS_AT_ONCE, PATIENCE_S, SourcePool
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 ME, ANN, BOB = (PeerId(letter * 64) for letter in "abc")
 DATA = b"an update"
 REF = blob_ref(DATA)

@@ -18,6 +18,8 @@ from geo_diloco.runtime.transfer.throttle import BURST_S, PORTION_BYTES, WRITE_E
 from geo_diloco.runtime.transfer.upload import upload_blob
 from tests.unit.runtime.samples import RememberingPort, bytes_of, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 DATA = bytes_of(3 << 20, 9)
 REF = blob_ref(DATA)
 
@@ -110,7 +112,7 @@ def test_both_sides_hold_both_directions_below_their_limit(tmp_path: Path, direc
             return time.monotonic() - began_at
 
     took_s = asyncio.run(run())
-    assert took_s > 0.9 * (len(DATA) / rate - BURST_S)
+    assert 0.9 * (len(DATA) / rate - BURST_S) < took_s < 1.5 * len(DATA) / rate
 
 
 def test_no_more_than_a_few_seconds_of_a_low_limit_come_in_beforehand(tmp_path: Path) -> None:

@@ -28,6 +28,8 @@ from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.upload import upload_blob
 from tests.unit.runtime.samples import Served, bytes_of, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 BIG = bytes_of(3 * PIECE_BYTES + 5000, 7)
 BIG_REF = blob_ref(BIG)
 HEADER = 300
