@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import tempfile
 import time
 import uuid
@@ -83,6 +84,14 @@ def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Put `asyncio.run` and `time.monotonic` on a clock that ignores machine load."""
     monkeypatch.setattr(virtual, "now", time.monotonic())
     monkeypatch.setattr("asyncio.events.new_event_loop", virtual.VirtualTimeLoop)
+
+
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A loopback port that refuses connections, and that no other process can take meanwhile."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
 
 
 def _left_behind() -> list[psutil.Process]:

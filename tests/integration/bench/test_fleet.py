@@ -35,7 +35,7 @@ down_mbit = 20.0
 """
 ROOM = 0.15
 """For a run as short as this one, on a machine that has other things to do. Longer ones are within 10 %
-(cli/THIN_LINKS.md)."""
+(docs/reference/benchmarks.md)."""
 
 
 def test_a_real_run_has_the_rounds_and_participants_that_were_predicted(tmp_path: Path) -> None:

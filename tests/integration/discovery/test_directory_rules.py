@@ -412,3 +412,17 @@ def test_leaving_while_joining_ends_the_attempts() -> None:
 
     asyncio.run(asyncio.wait_for(scenario(), 10))
     assert overlay.closed
+
+
+def test_closing_does_not_wait_for_an_unanswered_withdrawal(monkeypatch: pytest.MonkeyPatch) -> None:
+    overlay = FakeOverlay()
+
+    async def scenario() -> None:
+        directory = directory_on(overlay, ONE)
+        await directory.join()
+        assert await directory.publish(RUN, RECORD)
+        monkeypatch.setattr(overlay, "store", lambda *_, **__: asyncio.Event().wait())
+        await asyncio.wait_for(directory.close(), 2)
+
+    asyncio.run(scenario())
+    assert overlay.closed

@@ -6,24 +6,25 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
 import pytest
 
+from tests.support.waiting import LIMIT_S, wait_until
+
 pytestmark = pytest.mark.integration
 
 SCRIPT = str(Path(__file__).parents[3] / "geo_diloco" / "runtime" / "discovery" / "watchdog.py")
-SLEEPER = [sys.executable, "-I", "-S", "-c", "import time; print('up', flush=True); time.sleep(60)"]
+SLEEPER = [sys.executable, "-I", "-S", "-c", "import time; print('up', flush=True); time.sleep(900)"]
 STUBBORN = [
     sys.executable,
     "-I",
     "-S",
     "-c",
-    "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('up', flush=True); time.sleep(60)",
+    "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('up', flush=True); time.sleep(900)",
 ]
 
 
@@ -47,19 +48,11 @@ def watchdog_over(folder: Path, program: list[str]) -> Iterator[tuple[subprocess
             watchdog.kill()
 
 
-def seconds_until(condition: Callable[[], bool], *, within_s: float) -> float:
-    began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < within_s, f"not within {within_s} s"
-        time.sleep(0.01)
-    return time.monotonic() - began
-
-
 def test_a_closed_pipe_ends_the_program_and_removes_its_folder(tmp_path: Path) -> None:
     with watchdog_over(tmp_path / "folder", SLEEPER) as (watchdog, below):
         assert watchdog.stdin is not None
         watchdog.stdin.close()
-        assert watchdog.wait(timeout=3) == 0
+        assert watchdog.wait(timeout=LIMIT_S) == 0
         assert not below.is_running()
     assert not (tmp_path / "folder").exists()
 
@@ -68,7 +61,7 @@ def test_a_program_that_ignores_the_request_is_killed(tmp_path: Path) -> None:
     with watchdog_over(tmp_path / "folder", STUBBORN) as (watchdog, below):
         assert watchdog.stdin is not None
         watchdog.stdin.close()
-        assert watchdog.wait(timeout=5) == 0
+        assert watchdog.wait(timeout=LIMIT_S) == 0
         assert not below.is_running()
 
 
@@ -76,7 +69,7 @@ def test_a_program_that_ignores_the_request_is_killed(tmp_path: Path) -> None:
 def test_a_watchdog_asked_to_end_takes_the_program_with_it(tmp_path: Path, number: signal.Signals) -> None:
     with watchdog_over(tmp_path / "folder", SLEEPER) as (watchdog, below):
         watchdog.send_signal(number)
-        assert watchdog.wait(timeout=3) == 0
+        assert watchdog.wait(timeout=LIMIT_S) == 0
         assert not below.is_running()
 
 
@@ -84,7 +77,7 @@ def test_a_watchdog_asked_to_end_takes_the_program_with_it(tmp_path: Path, numbe
 def test_a_killed_watchdog_takes_the_program_with_it(tmp_path: Path) -> None:
     with watchdog_over(tmp_path / "folder", SLEEPER) as (watchdog, below):
         watchdog.kill()
-        seconds_until(lambda: not below.is_running() or below.status() == psutil.STATUS_ZOMBIE, within_s=3)
+        wait_until(lambda: not below.is_running() or below.status() == psutil.STATUS_ZOMBIE, "the program to end")
 
 
 def test_the_watchdog_ends_with_the_program_and_its_status(tmp_path: Path) -> None:
@@ -98,7 +91,7 @@ def test_the_watchdog_ends_with_the_program_and_its_status(tmp_path: Path) -> No
     ) as watchdog:
         assert watchdog.stdout is not None
         assert watchdog.stdout.read() == "last words\n"
-        assert watchdog.wait(timeout=3) == 7
+        assert watchdog.wait(timeout=LIMIT_S) == 7
     assert not folder.exists()
 
 
@@ -111,7 +104,7 @@ def test_a_program_that_is_not_there_is_named(tmp_path: Path) -> None:
     ) as watchdog:
         assert watchdog.stderr is not None
         assert "can't start /nowhere/p2pd" in watchdog.stderr.read()
-        assert watchdog.wait(timeout=3) == 127
+        assert watchdog.wait(timeout=LIMIT_S) == 127
 
 
 def test_a_fork_that_holds_the_pipe_open_does_not_keep_the_program_alive(tmp_path: Path) -> None:
@@ -124,16 +117,16 @@ command[command.index("OWNER")] = str(os.getpid())
 watchdog = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
 fork = os.fork()
 if fork == 0:
-    time.sleep(60)
+    time.sleep(900)
 print(fork, flush=True)
-time.sleep(60)
+time.sleep(900)
 """
     with subprocess.Popen([sys.executable, "-c", owner], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         fork = int(process.stdout.readline())
         try:
             process.kill()
-            seconds_until(lambda: not folder.exists(), within_s=3)
+            wait_until(lambda: not folder.exists(), "the folder to be removed")
             assert psutil.pid_exists(fork)
         finally:
             os.kill(fork, signal.SIGKILL)

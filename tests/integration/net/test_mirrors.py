@@ -14,7 +14,6 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer import scheduler, sources
 from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
 from geo_diloco.runtime.transfer.sources import HEAD_START_S, SourcePool
 from geo_diloco.runtime.transfer.throttle import Shaper
@@ -28,7 +27,7 @@ SHARE = 0.2
 """Of what the learners get, that the syncer may have to send beside what the mirrors get."""
 MIRRORS = 2
 LIMIT_S = 60.0
-"""For each update, on a busy machine."""
+"""For each update."""
 
 
 @dataclass
@@ -83,17 +82,7 @@ async def spread(tmp_path: Path, num_learners: int, size: int, *, updates: int, 
 
 
 @pytest.mark.parametrize(("num_learners", "size"), [(3, 300_000), (9, 300_000), (9, 2 * PIECE_BYTES + 1000)])
-def test_the_syncers_uplink_does_not_grow_with_the_learners(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_learners: int, size: int
-) -> None:
-    # On a busy machine the mirrors are slow, and others would rightly help them out: the syncer, and each other.
-    for module, limit in (
-        (sources, "HEAD_START_S"),
-        (sources, "PATIENCE_S"),
-        (scheduler, "TAKEN_OVER_S"),
-        (scheduler, "SILENT_S"),
-    ):
-        monkeypatch.setattr(module, limit, LIMIT_S)
+def test_the_syncers_uplink_does_not_grow_with_the_learners(tmp_path: Path, num_learners: int, size: int) -> None:
     costs = asyncio.run(spread(tmp_path, num_learners, size, updates=3))
     assert costs.syncer <= MIRRORS + SHARE * num_learners + 0.1
     assert costs.syncer + sum(costs.mirrors) <= MIRRORS + num_learners + 0.1, "and nothing is sent twice"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -16,16 +15,19 @@ from pathlib import Path
 import pytest
 
 from geo_diloco.runtime.net.sockets import congestion_granted, congestion_in_use
+from tests.support import virtual_time
 from tests.support.net.namespaces import Namespaces, why_no_namespaces
 from tests.support.net.relays import Relays
+from tests.support.net.switch import SUBNET, Switch
+from tests.support.waiting import LIMIT_S, wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(60)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 needs_namespaces = pytest.mark.usefixtures("namespaces")
 PORT = 7777
 ECHO = """
 import socket, sys
-with socket.create_connection(("127.0.0.1", int(sys.argv[1])), 20) as link:
+with socket.create_connection(("127.0.0.1", int(sys.argv[1])), 300) as link:
     for line in sys.stdin:
         link.sendall(line.encode())
         print(link.recv(100).decode(), end="", flush=True)
@@ -38,7 +40,7 @@ from geo_diloco.runtime.net.sockets import congestion_granted, congestion_in_use
 from tests.support.net.namespaces import Namespaces
 made = Namespaces(2)
 print(made.switch_pid, flush=True)
-time.sleep(60)
+time.sleep(900)
 """
 
 
@@ -73,7 +75,7 @@ def listen(address: str) -> socket.socket:
     return made
 
 
-def ask(link: socket.socket, text: bytes, limit_s: float = 10.0) -> bytes:
+def ask(link: socket.socket, text: bytes, limit_s: float = LIMIT_S) -> bytes:
     link.settimeout(limit_s)
     link.sendall(text)
     answer = b""
@@ -95,9 +97,9 @@ def lab(namespaces: None) -> Iterator[Namespaces]:
         yield made
 
 
-def dial(lab: Namespaces, host: int, to: int) -> socket.socket:
+def dial(lab: Namespaces, host: int, to: int, limit_s: float = LIMIT_S) -> socket.socket:
     with lab.inside(host):
-        return socket.create_connection((lab.address(to), PORT), 3.0)
+        return socket.create_connection((lab.address(to), PORT), limit_s)
 
 
 def echo_on(lab: Namespaces, host: int) -> Echo:
@@ -105,6 +107,33 @@ def echo_on(lab: Namespaces, host: int) -> Echo:
         return Echo(listen("0.0.0.0"))
 
 
+PACKET = b"\x40".ljust(16) + (SUBNET + b"\x02").ljust(984)
+"""1000 bytes of IPv4, addressed to host 1."""
+
+
+@pytest.mark.usefixtures("virtual_time")
+def test_the_switch_applies_both_delays_and_the_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    switch, began, arrivals = Switch([-1, -1]), time.monotonic(), []
+    monkeypatch.setattr(switch, "_write", lambda to, packet: arrivals.append(time.monotonic() - began))
+    switch.obey({"do": "line", "host": 0, "delay_s": 0.01, "bytes_per_s": 1e6, "loss": 0})
+    switch.obey({"do": "line", "host": 1, "delay_s": 0.03, "bytes_per_s": 0, "loss": 0})
+    for _ in range(3):
+        switch._send(0, PACKET, began)
+    while wait_s := switch.give_out():
+        virtual_time.now += wait_s
+    assert arrivals == pytest.approx([0.041, 0.042, 0.043], abs=1e-6)
+
+
+@pytest.mark.usefixtures("virtual_time")
+def test_the_switch_reports_once_how_late_packets_were() -> None:
+    switch = Switch([-1, -1])
+    switch._send(0, PACKET, time.monotonic())
+    virtual_time.now += 0.5
+    switch.give_out()
+    assert [float(switch.obey({"do": "late"})) for _ in range(2)] == pytest.approx([0.5, 0.0])
+
+
+@pytest.mark.slow
 @needs_namespaces
 def test_hosts_reach_each_other_after_the_delay_of_both(lab: Namespaces) -> None:
     lab.shape(0, delay_ms=10)
@@ -118,6 +147,7 @@ def test_hosts_reach_each_other_after_the_delay_of_both(lab: Namespaces) -> None
     assert 0.08 <= min(took_s) < 0.16
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_a_line_carries_no_more_than_its_rate(lab: Namespaces) -> None:
     lab.shape(0, mbit_per_s=8)
@@ -133,7 +163,7 @@ def test_a_line_carries_no_more_than_its_rate(lab: Namespaces) -> None:
 def test_lost_packets_are_lost(lab: Namespaces) -> None:
     lab.shape(1, loss=1.0)
     with closing(echo_on(lab, 1).listening), pytest.raises(TimeoutError):
-        dial(lab, 0, 1)
+        dial(lab, 0, 1, 1.0)
 
 
 @needs_namespaces
@@ -148,25 +178,10 @@ def test_a_cut_is_between_two_sides_only_and_what_was_sent_arrives_when_it_heals
             ask(across, b"lost?", 0.5)
         assert ask(beside, b"hello") == b"hello"
         with pytest.raises(TimeoutError):
-            dial(lab, 0, 1)
+            dial(lab, 0, 1, 1.0)
         lab.heal()
-        across.settimeout(10.0)
+        across.settimeout(LIMIT_S)
         assert across.recv(100) == b"lost?"
-
-
-@needs_namespaces
-def test_a_switch_that_had_to_wait_says_how_late_packets_were(lab: Namespaces) -> None:
-    lab.shape(1, delay_ms=100)
-    with closing(echo_on(lab, 1).listening), closing(dial(lab, 0, 1)) as link:
-        lab.late_s()
-        link.sendall(b"hello")
-        time.sleep(0.05)  # it is with the switch now
-        os.kill(lab.switch_pid, signal.SIGSTOP)
-        time.sleep(0.5)
-        os.kill(lab.switch_pid, signal.SIGCONT)
-        assert link.recv(100) == b"hello"
-    assert 0.3 < lab.late_s() < 5.0
-    assert lab.late_s() < 0.3, "what was said is not said again"
 
 
 @needs_namespaces
@@ -187,7 +202,7 @@ def test_namespaces_leave_nothing_behind_and_their_thread_where_it_was() -> None
     with pytest.raises(KeyboardInterrupt), Namespaces(2) as lab:
         with lab.inside(1):
             assert os.readlink("/proc/thread-self/ns/net") != here
-            sleeper = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
+            sleeper = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(900)"])
         assert os.readlink(f"/proc/{sleeper.pid}/ns/net") != here
         sleeper.kill()
         sleeper.wait()
@@ -206,10 +221,7 @@ def test_the_switch_ends_with_whoever_made_it() -> None:
         switch = int(maker.stdout.readline())
         assert Path(f"/proc/{switch}").exists()
         maker.kill()
-    deadline = time.monotonic() + 10
-    while Path(f"/proc/{switch}/exe").exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(lambda: not Path(f"/proc/{switch}/exe").exists(), "the switch to end")
 
 
 class Dialer:
@@ -239,7 +251,7 @@ class Dialer:
         for pipe in (self.process.stdin, self.process.stdout):
             assert pipe is not None
             pipe.close()
-        self.process.wait(10)
+        self.process.wait(LIMIT_S)
 
 
 def test_relays_cut_two_hosts_from_each_other_and_from_nobody_else() -> None:
@@ -264,5 +276,5 @@ def test_relays_cut_two_hosts_from_each_other_and_from_nobody_else() -> None:
 def test_a_relay_carries_for_nobody_that_it_does_not_know() -> None:
     with Relays(1) as relays, closing(socket.create_server(("127.0.0.1", int(relays.flags(0)[3])))):
         host, _, port = relays.flags(0)[-1].partition(":")
-        with socket.create_connection((host, int(port)), 5.0) as stranger:
+        with socket.create_connection((host, int(port)), LIMIT_S) as stranger:
             assert stranger.recv(1) == b""

@@ -515,7 +515,7 @@ def ok(body: bytes, declared: int | None = None) -> bytes:
         (b"", TransferError),
         (b"garbage\r\n\r\n", TransferError),
         (b"HTTP/1.1 500 Oops\r\nContent-Length: 3\r\n\r\n\x1b[2", TransferError),
-        (b"HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n", TransferError),
+        (b"HTTP/1.1 302 Found\r\nLocation: SERVER/v1/status\r\nContent-Length: 0\r\n\r\n", TransferError),
         (b"HTTP/1.1 200 OK\r\nX: " + b"y" * 100_000 + b"\r\n\r\n", TransferError),
     ],
     ids=range(12),
@@ -526,7 +526,7 @@ def test_a_lying_answer_is_bounded_and_refused_by_a_named_error(
     monkeypatch.setattr("geo_diloco.runtime.net.client.STATUS_BYTES_MAX", 100_000)
 
     async def talk(it: Served) -> None:
-        listening = await asyncio.start_server(Liar(answer), "127.0.0.1", 0)
+        listening = await asyncio.start_server(Liar(answer.replace(b"SERVER", it.url.encode())), "127.0.0.1", 0)
         number = listening.sockets[0].getsockname()[1]
         async with listening:
             with pytest.raises(error or RemoteProtocolError):

@@ -627,6 +627,7 @@ def test_progress_moves_the_deadline_and_a_late_word_is_harmless() -> None:
     async def run() -> None:
         async with asking("x"), Deadline(1000.0) as deadline:
             first = deadline._timeout.when()
+            await asyncio.sleep(0.01)
             deadline.touch()
             second = deadline._timeout.when()
         assert first is not None

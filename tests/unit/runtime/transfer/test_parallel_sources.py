@@ -242,7 +242,7 @@ def test_a_piece_that_is_sent_alone_is_none_of_the_others_business(tmp_path: Pat
     with_donors(tmp_path, 1, talk)
 
 
-def test_it_fails_only_when_nobody_is_left_and_says_why_of_each(tmp_path: Path) -> None:
+def test_it_fails_only_when_nobody_is_left_and_says_why_of_each(tmp_path: Path, closed_port: int) -> None:
     async def talk(bulk: TransferContext, donors: list[Served], mine: BlobStore) -> None:
         donors[2].store.put(BIG)
         read = donors[2].store.read_piece
@@ -251,7 +251,7 @@ def test_it_fails_only_when_nobody_is_left_and_says_why_of_each(tmp_path: Path) 
             return read(ref, i) if i < 5 else read(ref, i)[::-1]
 
         donors[2].store.read_piece = failing  # type: ignore[method-assign]
-        nowhere = "http://127.0.0.1:9"
+        nowhere = f"http://127.0.0.1:{closed_port}"
         with pytest.raises(NobodyLeftError) as caught:
             await fetch_blob(bulk, [*sources(donors), Source(nowhere)], BIG_REF, mine)
         failures = caught.value.failures

@@ -63,6 +63,7 @@ from geo_diloco.protocol.messages import (
 from geo_diloco.runtime.wire import signed as wire
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed
+from geo_diloco.runtime.wire.urls import url_from_address
 from tests.unit.runtime.samples import (
     BOOT,
     BRANCH,
@@ -445,9 +446,9 @@ def test_what_is_too_large_is_never_sealed() -> None:
 
 
 def test_an_address_is_host_and_port_and_nothing_more() -> None:
-    assert wire.url_from_address("127.0.0.1:31340") == "http://127.0.0.1:31340"
-    assert wire.url_from_address("[::1]:80") == "http://[::1]:80"
-    assert wire.url_from_address("host-1.example.org:1") == "http://host-1.example.org:1"
+    assert url_from_address("127.0.0.1:31340") == "http://127.0.0.1:31340"
+    assert url_from_address("[::1]:80") == "http://[::1]:80"
+    assert url_from_address("host-1.example.org:1") == "http://host-1.example.org:1"
     for bad in (
         "",
         "host",
@@ -462,7 +463,7 @@ def test_an_address_is_host_and_port_and_nothing_more() -> None:
         "h:\u0661",
     ):
         with pytest.raises(RemoteProtocolError, match="host:port"):
-            wire.url_from_address(bad)
+            url_from_address(bad)
 
 
 def test_runs_in_samples_are_well_formed() -> None:
