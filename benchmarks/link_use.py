@@ -25,8 +25,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median_high
 from typing import Any
 
+from geo_diloco.bench.cases.transfer import BlobPeer, quantile
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import Session, make_session, read_small
@@ -36,8 +38,9 @@ from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.urls import url_from_host
+from tests.support.net.namespace_links import device_bytes
 from tests.support.net.namespaces import Namespaces, why_no_namespaces
-from tests.unit.runtime.samples import RememberingPort
 
 ROOT = Path(__file__).resolve().parents[1]
 SERVER, CLIENT = 0, 1
@@ -69,8 +72,8 @@ LINKS = {
 
 async def serve(folder: Path, congestion: str, ref: BlobRef) -> None:
     """Until standard input ends; then what came is printed."""
-    port = RememberingPort()
-    port.announce(ref)
+    port = BlobPeer()
+    port.announced[ref.digest] = ref
     server = HttpServer(port, Identity.generate(), _store(folder, ref), lanes=BandwidthLimits(congestion=congestion))
     print(await server.start("0.0.0.0", 0), flush=True)
     await asyncio.to_thread(sys.stdin.read)
@@ -167,7 +170,7 @@ class Bench:
             server = self._end("serve", folder)
         try:
             assert server.stdout is not None
-            yield server, f"http://{Namespaces.address(SERVER)}:{int(server.stdout.readline())}"
+            yield server, url_from_host(Namespaces.address(SERVER), int(server.stdout.readline()))
         finally:
             server.kill()
             server.wait()
@@ -179,15 +182,12 @@ class Bench:
 
     @staticmethod
     def _wait_passed(client: subprocess.Popen[str], direction: str, wanted: int) -> None:
-        column = 9 if direction == "up" else 1
-        device = Path(f"/proc/{client.pid}/net/dev")
         before = None
         while client.poll() is None:
             try:
-                lines = device.read_text("ascii").splitlines()
+                passed = device_bytes(client.pid)[0 if direction == "up" else 1]
             except FileNotFoundError:
                 return  # it ended just now
-            passed = int(next(line.split() for line in lines if line.strip().startswith("wan0"))[column])
             before = passed if before is None else before
             if passed - before >= wanted:
                 return
@@ -227,7 +227,7 @@ def measure(name: str, congestion: str, rounds: int, folder: Path) -> dict[str, 
                 if direction:
                     ours[direction].append(bench.ours(direction))
         with_cuts = {direction: bench.ours(direction, cuts=CUTS) for direction in ours}
-    best = max(_median(values) for values in iperf.values())
+    best = max(median_high(values) for values in iperf.values())
     row: dict[str, Any] = {
         "link": name,
         "link_mbit_per_s": link.mbit_per_s,
@@ -236,35 +236,26 @@ def measure(name: str, congestion: str, rounds: int, folder: Path) -> dict[str, 
         "congestion": congestion,
         "blob_bytes": link.blob_bytes,
         "iperf_mbit_per_s": {str(streams): [round(each, 2) for each in values] for streams, values in iperf.items()},
-        "control_rtt_idle_p50_ms": _quantile(idle_ms, 0.5),
-        "control_rtt_idle_p99_ms": _quantile(idle_ms, 0.99),
+        "control_rtt_idle_p50_ms": quantile(idle_ms, 0.5),
+        "control_rtt_idle_p99_ms": quantile(idle_ms, 0.99),
     }
     for direction, runs in ours.items():
-        rate = _median([link.blob_bytes * 8 / run["seconds"] / 1e6 for run in runs])
+        rate = median_high([link.blob_bytes * 8 / run["seconds"] / 1e6 for run in runs])
         busy_ms = [each for run in runs for each in run["control_ms"]]
         row |= {
             f"{direction}_mbit_per_s": round(rate, 2),
             f"{direction}_share_of_iperf_best": round(rate / best, 3),
             f"{direction}_streams": runs[-1]["streams"],
-            f"{direction}_control_rtt_p50_ms": _quantile(busy_ms, 0.5),
-            f"{direction}_control_rtt_p99_ms": _quantile(busy_ms, 0.99),
+            f"{direction}_control_rtt_p50_ms": quantile(busy_ms, 0.5),
+            f"{direction}_control_rtt_p99_ms": quantile(busy_ms, 0.99),
             f"{direction}_control_questions": len(busy_ms),
             f"{direction}_twice_share": round(max(0, with_cuts[direction]["received"] / link.blob_bytes - 1), 5),
         }
     return row
 
 
-def _median(values: list[float]) -> float:
-    return sorted(values)[len(values) // 2]
-
-
-def _quantile(values: list[float], share: float) -> float:
-    ordered = sorted(values)
-    return round(ordered[min(len(ordered) - 1, int(share * len(ordered)))], 1) if ordered else 0.0
-
-
 def _line(row: dict[str, Any]) -> str:
-    iperf = " / ".join(f"{_median(values):.1f}" for values in row["iperf_mbit_per_s"].values())
+    iperf = " / ".join(f"{median_high(values):.1f}" for values in row["iperf_mbit_per_s"].values())
     parts = [
         f"{row['link']:>5} {row['congestion']:>5} {row['link_mbit_per_s']:g} Mbit/s, {row['rtt_ms']:g} ms,"
         f" {row['loss']:.1%}: iperf3 {iperf}; idle control p50 {row['control_rtt_idle_p50_ms']:.0f}"

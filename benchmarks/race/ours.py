@@ -15,6 +15,7 @@ from typing import Literal
 from benchmarks.race.figures import Hand, Merge, Turn, Usage, sweeps_of, within
 from benchmarks.race.meter import Meter
 from geo_diloco.bench.harness.processes import Children
+from geo_diloco.bench.harness.runs import tape_events
 from geo_diloco.bench.star.plan import RigPlan, StarPlan, rig_plan
 from geo_diloco.bench.star.rig import SYNCER, StarRig
 from geo_diloco.errors import GeoDilocoError
@@ -143,9 +144,7 @@ def _versions(chain: Path, num_fragments: int) -> list[int]:
 
 def _turn(ours: Ours, folder: Path, usage: Usage, began_ms: int, ended_ms: int) -> Turn:
     """From what the processes left on disk."""
-    sealed: dict[tuple[int, int], int] = {}
-    for boot in read_tape(folder / SYNCER / "tape.jsonl"):
-        sealed |= {(e.event.term, e.event.seq): e.at for e in boot.events if isinstance(e.event, Sealed)}
+    sealed = {(event.term, event.seq): at for at, event in tape_events(Sealed, folder / SYNCER / "tape.jsonl")}
     commits = [entry for entry in read_entries(folder / SYNCER / "chain.jsonl") if isinstance(entry, Commit)]
     hands = [_hand(folder / f"learner-{number}" / "tape.jsonl") for number in range(1, 1 + ours.peers)]
     merges = [

@@ -60,10 +60,7 @@ def memory(
     as_json: AsJson = False,
 ) -> None:
     """Measure each role's peak memory and its growth, from start to export. Downloads nothing."""
-    from geo_diloco.bench.harness.files import toml_from_manifest
-    from geo_diloco.bench.harness.folder import kept_folder
-    from geo_diloco.bench.harness.processes import Children
-    from geo_diloco.bench.memory.run import PROGRAM, MemoryPlan, measure_memory
+    from geo_diloco.bench.memory.run import MemoryPlan, measure_memory
 
     plan = MemoryPlan(
         size=size,
@@ -74,11 +71,7 @@ def memory(
         all_roles=all_roles,
         pace_ms=pace_ms,
     )
-    manifest = toml_from_manifest(plan.manifest())
-    with kept_folder(keep, prefix="geo-diloco-memory-") as folder, Children(folder, program=PROGRAM) as children:
-        (folder / "run.toml").write_text(manifest, "utf-8")
-        result = measure_memory(plan, folder / "run.toml", children, typer.echo)
-    _print(result, as_json=as_json)
+    _print(measure_memory(plan, keep=keep, say=typer.echo), as_json=as_json)
 
 
 @app.command()

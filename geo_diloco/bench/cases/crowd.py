@@ -7,7 +7,6 @@ loopback addresses, for a syncer lets one address have half of all connections a
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import tempfile
@@ -17,10 +16,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.bench.harness.processes import Child, Children
+from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.bench.harness.usage import cpu_s, resident_bytes
 from geo_diloco.errors import ConfigError, GeoDilocoError
+from geo_diloco.manifest import RunManifest
+from geo_diloco.protocol.messages import Commit
+from geo_diloco.runtime.driver import at_most, counts_between
+from geo_diloco.runtime.net.client import poll_status
+from geo_diloco.runtime.net.limits import allow_files
+from geo_diloco.runtime.server.app import LINKS_MAX
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.urls import url_from_address
 
 LEARNERS_PER_PROCESS = 500
 FILES_PER_LEARNER = 4
@@ -44,7 +52,7 @@ def measure_crowd(*, num_learners: int, seconds: float, step_s: float, say: Call
         crowd = _Crowd(children, Path(folder), Path(learners), num_learners, step_s)
         crowd.found()
         say(f"the founder serves at {crowd.url}; {num_learners} learners join it")
-        crowd.join(say)
+        crowd.join()
         time.sleep(SETTLE_ROUNDS * crowd.round_s)
         say(f"all are welcome; measuring for {seconds:g} s")
         begin = crowd.look()
@@ -58,8 +66,6 @@ def measure_crowd(*, num_learners: int, seconds: float, step_s: float, say: Call
 def _check_room(num_learners: int) -> None:
     """Both a syncer and the system have their limits. A syncer lets connections have half of its files, and a learner
     has one for its link and one for its bulk."""
-    from geo_diloco.runtime.net.limits import allow_files
-    from geo_diloco.runtime.server.app import LINKS_MAX
 
     if num_learners > LINKS_MAX:
         raise ConfigError(f"--learners {num_learners}: a syncer has {LINKS_MAX} control connections at most")
@@ -76,7 +82,7 @@ class _Look:
     """At all processes, at one moment."""
 
     at: float
-    status: dict[str, Any]
+    status: RunStatus
     syncer_cpu_s: float
     rss: int
     drivers: list[dict[str, Any]]
@@ -98,15 +104,12 @@ class _Crowd:
     def found(self) -> None:
         run = _manifest(self._num_learners)
         self.round_s = self._step_s * run.sync.interval_steps / run.sync.num_fragments
-        (self._folder / "run.toml").write_text(toml_from_manifest(run), encoding="utf-8")
-        where = ("--run-dir", str(self._folder / "founder"), "--host", "127.0.0.1", "--port", "0", "--json")
-        self._founder = self._children.start("founder", "start", str(self._folder / "run.toml"), *where)
-        info = self._children.wait_ready(self._founder, "invite", limit_s=JOIN_S)
-        self.url, self._run = f"http://{info['http']}", str(info["run"])
+        self._founder, info = start_founder(self._children, self._folder, run, limit_s=JOIN_S)
+        self.url, self._run = url_from_address(info["http"]), str(info["run"])
         time.sleep(IDLE_S)
         self._rss_alone = resident_bytes(self._founder.pid)
 
-    def join(self, say: Callable[[str], None]) -> None:
+    def join(self) -> None:
         for number, begin in enumerate(range(0, self._num_learners, LEARNERS_PER_PROCESS)):
             most = min(LEARNERS_PER_PROCESS, self._num_learners - begin)
             where = ("--from", f"127.0.0.{2 + number}", "--folder", str(self._learners / str(number)))
@@ -124,10 +127,10 @@ class _Crowd:
             time.sleep(LOOK_S)
 
     def _states(self) -> list[dict[str, Any]]:
-        return [state for child in self._drivers if (state := _newest(child)) is not None]
+        return [state for child in self._drivers if (state := child.last_json().get("crowd"))]
 
     def look(self) -> _Look:
-        status = _status(self.url)
+        status = poll_status(self.url)
         pid = self._founder.pid
         return _Look(time.monotonic(), status, cpu_s(pid), resident_bytes(pid), self._states())
 
@@ -136,17 +139,12 @@ class _Crowd:
         self._children.end([self._founder], signal.SIGTERM, limit_s=60.0)
 
     def row(self, begin: _Look, end: _Look) -> dict[str, Any]:
-        from geo_diloco.protocol.messages import Commit
-        from geo_diloco.runtime.driver import at_most, counts_between
-        from geo_diloco.runtime.storage.chain import read_entries
 
         elapsed_s = end.at - begin.at
         learner_s = elapsed_s * self._num_learners
-        late, busy = (
-            counts_between(begin.status["loop"][name], end.status["loop"][name]) for name in ("late_ms", "busy_ms")
-        )
+        late, busy = (counts_between(begin.status.loop[name], end.status.loop[name]) for name in ("late_ms", "busy_ms"))
         entries = read_entries(self._folder / "founder" / "chain.jsonl")
-        between = range(begin.status["seq"] + 1, end.status["seq"] + 1)
+        between = range(begin.status.seq + 1, end.status.seq + 1)
         commits = [each for each in entries if isinstance(each, Commit) and each.header.seq in between]
         taking_part = [len(each.participants) for each in commits]
         return {
@@ -178,38 +176,10 @@ def _memory() -> str | None:
     return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
-def _manifest(num_learners: int) -> Any:
-    """The demo's rules with a model that is hardly there."""
-    from geo_diloco.manifest import StopSpec
-    from geo_diloco.training.presets import demo_manifest
-
-    demo = demo_manifest()
-    small = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    return replace(
-        demo,
-        name="crowd",
-        model=replace(demo.model, config={**(demo.model.config or {}), **small, "num_key_value_heads": 2}),
-        data=replace(demo.data, num_shares=max(demo.data.num_shares, num_learners)),
-        stop=StopSpec(minutes=600.0),
-        evaluation=replace(demo.evaluation, every_seconds=0.0),
+def _manifest(num_learners: int) -> RunManifest:
+    """Return the demo's manifest with a tiny model."""
+    run = long_demo(
+        hidden_size=32, intermediate_size=32, num_hidden_layers=1, num_attention_heads=2, num_key_value_heads=2
     )
-
-
-def _status(url: str) -> dict[str, Any]:
-    import asyncio
-
-    from geo_diloco.runtime.net.client import fetch_status, make_session
-
-    async def ask() -> dict[str, Any]:
-        async with make_session() as session:
-            return await fetch_status(session, url)
-
-    return asyncio.run(ask())
-
-
-def _newest(child: Child) -> dict[str, Any] | None:
-    """What a process of learners said last of itself."""
-    for line in reversed(child.output().split(b"\n")[:-1]):
-        if line.startswith(b'{"crowd"'):
-            return dict(json.loads(line)["crowd"])
-    return None
+    data = replace(run.data, num_shares=max(run.data.num_shares, num_learners))
+    return replace(run, name="crowd", data=data, evaluation=replace(run.evaluation, every_seconds=0.0))

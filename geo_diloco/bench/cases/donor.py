@@ -14,7 +14,6 @@ import os
 import signal
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -23,9 +22,16 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.bench.cases.overhead import window_alone
-from geo_diloco.bench.harness.files import toml_from_manifest
-from geo_diloco.bench.harness.processes import Children, child_environment
+from geo_diloco.bench.harness.processes import PROGRAM, Children, child_environment
+from geo_diloco.bench.harness.runs import long_demo, start_founder
+from geo_diloco.config.quantities import bytes_per_s
 from geo_diloco.errors import ConfigError, TransferError
+from geo_diloco.observability import EventLog
+from geo_diloco.runtime.net.client import fetch_snapshot, poll_status
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.transfer.context import make_bulk
+from geo_diloco.runtime.wire.signed import open_snapshot
+from geo_diloco.runtime.wire.urls import url_from_address
 
 HIDDEN_SIZE = 512
 """Of the model whose state is given away: some millions of parameters."""
@@ -35,7 +41,6 @@ RETRY_S = 0.5
 def measure_donor(*, num_pairs: int, seconds: float, rate: str, say: Callable[[str], None]) -> dict[str, Any]:
     """Keys: `lost_median` (share of inner steps per second lost while the state is given away) and `rows`, one per
     pair, with the MB per second that were given. Raises ConfigError if there is no such rate."""
-    from geo_diloco.config.quantities import bytes_per_s
 
     try:
         bytes_per_s(rate)
@@ -55,16 +60,9 @@ def measure_donor(*, num_pairs: int, seconds: float, rate: str, say: Callable[[s
 
 
 def _founder(children: Children, folder: Path) -> str:
-    from geo_diloco.manifest import StopSpec
-    from geo_diloco.training.presets import demo_manifest
-
-    demo = demo_manifest()
-    model = replace(demo.model, config={**(demo.model.config or {}), "hidden_size": HIDDEN_SIZE})
-    run = replace(demo, model=model, stop=StopSpec(minutes=600.0), evaluation=replace(demo.evaluation, every_seconds=0))
-    (folder / "run.toml").write_text(toml_from_manifest(run), encoding="utf-8")
-    where = ("--run-dir", str(folder / "founder"), "--host", "127.0.0.1", "--port", "0", "--json")
-    founder = children.start("founder", "start", str(folder / "run.toml"), *where)
-    return f"http://{children.wait_ready(founder, 'invite')['http']}"
+    run = long_demo(hidden_size=HIDDEN_SIZE)
+    _, info = start_founder(children, folder, replace(run, evaluation=replace(run.evaluation, every_seconds=0)))
+    return url_from_address(info["http"])
 
 
 def _pair(url: str, rate: str, seconds: float, *, is_first: bool) -> dict[str, float]:
@@ -73,10 +71,10 @@ def _pair(url: str, rate: str, seconds: float, *, is_first: bool) -> dict[str, f
     given = 0.0
     for is_donor in (True, False) if is_first else (False, True):
         with _joiner(url, rate) if is_donor else contextlib.nullcontext():
-            before, began_at = _bytes_out(url), time.monotonic()
+            before, began_at = poll_status(url).bytes_out, time.monotonic()
             steps[is_donor] = window_alone(seconds)["steps_per_s"]
             if is_donor:
-                given = (_bytes_out(url) - before) / (time.monotonic() - began_at) / 1e6
+                given = (poll_status(url).bytes_out - before) / (time.monotonic() - began_at) / 1e6
     return {
         "alone_steps_per_s": steps[False],
         "donor_steps_per_s": steps[True],
@@ -87,7 +85,7 @@ def _pair(url: str, rate: str, seconds: float, *, is_first: bool) -> dict[str, f
 
 @contextlib.contextmanager
 def _joiner(url: str, rate: str) -> Iterator[None]:
-    command = [sys.executable, "-P", "-m", "geo_diloco", "bench", "donor-joiner", url, "--rate", rate]
+    command = [*PROGRAM, "bench", "donor-joiner", url, "--rate", rate]
     process = subprocess.Popen(command, env=child_environment(os.environ), start_new_session=True)
     try:
         yield
@@ -102,13 +100,7 @@ def fetch_for_ever(url: str, rate: str) -> None:
 
 
 async def _fetch(url: str, rate: str) -> None:
-    from geo_diloco.config.quantities import bytes_per_s
     from geo_diloco.node.startup.download import SnapshotDownload, blobs_of
-    from geo_diloco.observability import EventLog
-    from geo_diloco.runtime.net.client import fetch_snapshot
-    from geo_diloco.runtime.storage.store import BlobStore
-    from geo_diloco.runtime.transfer.context import make_bulk
-    from geo_diloco.runtime.wire.signed import open_snapshot
 
     bulk = make_bulk(max_down=bytes_per_s(rate))
     while True:
@@ -116,17 +108,7 @@ async def _fetch(url: str, rate: str) -> None:
             signed = await fetch_snapshot(bulk.session, url)
             if signed is not None:
                 blobs = blobs_of(open_snapshot(signed), with_momentum=True)
-                gathering = SnapshotDownload(bulk, BlobStore(Path(folder)), syncer=url, others=(), log=EventLog())
-                await gathering.fetch(blobs)
+                download = SnapshotDownload(bulk, BlobStore(Path(folder)), syncer=url, others=(), log=EventLog())
+                await download.fetch(blobs)
                 continue
         await asyncio.sleep(RETRY_S)
-
-
-def _bytes_out(url: str) -> int:
-    from geo_diloco.runtime.net.client import fetch_status, make_session
-
-    async def ask() -> int:
-        async with make_session() as session:
-            return int((await fetch_status(session, url))["bytes_out"])
-
-    return asyncio.run(ask())

@@ -8,21 +8,24 @@ measured is read afterwards from what the processes left on disk (`bench_gaps.py
 
 from __future__ import annotations
 
-import json
 import signal
 import time
-import urllib.request
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from geo_diloco.bench.cases.gaps import Change, failover_figures
-from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.bench.harness.processes import Child, Children
-from geo_diloco.errors import GeoDilocoError
-from geo_diloco.manifest import ElectionSpec, RunManifest, StopSpec
+from geo_diloco.bench.harness.runs import long_demo, start_founder
+from geo_diloco.errors import GeoDilocoError, RemoteProtocolError, TransferError
+from geo_diloco.manifest import ElectionSpec
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.host.settings import read_ports
+from geo_diloco.runtime.driver import now_ms
+from geo_diloco.runtime.net.client import poll_status
+from geo_diloco.runtime.wire.status import RunStatus
 
 REACHABLE = ("founder", "standby-1", "standby-2")
 LEARNERS = ("learner-1", "learner-2")
@@ -42,7 +45,6 @@ def measure_failover(*, num_kills: int, num_handovers: int, keep: Path | None, s
     Raises GeoDilocoError if a process dies by itself or anything waited for does not come.
     """
     with kept_folder(keep, prefix="geo-diloco-bench-") as folder:
-        (folder / "run.toml").write_text(toml_from_manifest(bench_run()), encoding="utf-8")
         with Children(folder) as children:
             rig = FailoverRig(folder, children)
             rig.begin()
@@ -63,13 +65,6 @@ def measure_failover(*, num_kills: int, num_handovers: int, keep: Path | None, s
         return failover_figures(folder, reachable=REACHABLE, learners=LEARNERS, kills=kills, handovers=handovers)
 
 
-def bench_run() -> RunManifest:
-    """The demo's run without an end, with the default election; five peers of one machine may be its electors."""
-    from geo_diloco.training.presets import demo_manifest
-
-    return replace(demo_manifest(), stop=StopSpec(minutes=600.0), election=ElectionSpec(one_machine=True))
-
-
 class FailoverRig:
     """The processes of one benchmark, and what their status pages say."""
 
@@ -80,8 +75,9 @@ class FailoverRig:
         self._invite = ""
 
     def begin(self) -> None:
-        self._start("founder")
-        self._invite = str(self._children.wait_ready(self._running["founder"], "invite")["invite"])
+        run = replace(long_demo(), election=ElectionSpec(one_machine=True))
+        self._running["founder"], info = start_founder(self._children, self._folder, run)
+        self._invite = info["invite"]
         for name in (*REACHABLE[1:], *LEARNERS):
             self._start(name)
 
@@ -90,21 +86,11 @@ class FailoverRig:
         here = ("--host", "127.0.0.1", "--port", "0", "--run-dir", run_dir)
         if name in LEARNERS:
             record = str(self._folder / f"{name}.steps")
-            command: tuple[str, ...] = (
-                "bench",
-                "failover-learner",
-                self._invite,
-                "--run-dir",
-                run_dir,
-                "--record",
-                record,
-            )
-        elif name != "founder":
-            command = ("join", self._invite, "--no-train", "--announce", "127.0.0.1", *here)
-        elif self._invite:
-            command = ("start", run_dir)
+            command = ["bench", "failover-learner", self._invite, "--run-dir", run_dir, "--record", record]
+        elif name == "founder":
+            command = ["start", run_dir]
         else:
-            command = ("start", str(self._folder / "run.toml"), *here, "--json")
+            command = ["join", self._invite, "--no-train", "--announce", "127.0.0.1", *here]
         self._running[name] = self._children.start(name, *command)
 
     # ---- what happens to them
@@ -117,9 +103,9 @@ class FailoverRig:
     def kill_syncer(self) -> Change:
         """SIGKILL to whoever serves, and start it again once the others have committed."""
         name, status = self._serving()
-        change = Change(who=name, term=status["term"], at_ms=_now_ms())
+        change = Change(who=name, term=status.term, at_ms=now_ms())
         self._children.kill(self._running[name])
-        seen_s = self._wait_committing(beside=name, beyond=status["commits"])
+        seen_s = self._wait_committing(beside=name, beyond=status.commits or 0)
         self._start(name)
         return replace(change, seen_s=seen_s)
 
@@ -128,9 +114,9 @@ class FailoverRig:
         from geo_diloco.node import hand_over
 
         name, status = self._serving()
-        change = Change(who=name, term=status["term"], at_ms=_now_ms())
+        change = Change(who=name, term=status.term, at_ms=now_ms())
         hand_over(self._folder / name)
-        return replace(change, seen_s=self._wait_committing(beside=name, beyond=status["commits"]))
+        return replace(change, seen_s=self._wait_committing(beside=name, beyond=status.commits or 0))
 
     def end(self) -> None:
         """Learners leave first, then those who follow, the syncer last: all hold the same chain by then."""
@@ -144,45 +130,43 @@ class FailoverRig:
 
     # ---- what they say
 
-    def status(self, name: str) -> dict[str, Any]:
+    def status(self, name: str) -> RunStatus:
         """`GET /v1/status` of a reachable peer; empty if it does not answer."""
         try:
-            port = json.loads((self._folder / name / "ports.json").read_bytes())["http"]
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/status", timeout=5.0) as answer:
-                found: dict[str, Any] = json.load(answer)
-                return found
-        except (OSError, ValueError, KeyError):
-            return {}
+            return poll_status(read_ports(RunDir(self._folder / name)).url, timeout_s=5.0)
+        except (TransferError, RemoteProtocolError):
+            return RunStatus()
 
     def not_well(self) -> str:
         """What is amiss yet: all follow the one who serves, have caught up, and have a seat; empty if nothing is."""
         said = {name: self.status(name) for name in REACHABLE}
-        serving = [name for name in REACHABLE if said[name].get("role") == "syncer"]
+        serving = [name for name in REACHABLE if said[name].role == "syncer"]
         if len(serving) != 1:
             return f"{len(serving)} say that they serve"
         status = said[serving[0]]
-        roster = status["election"]["roster"]
+        assert status.election is not None
+        roster = status.election.roster
         if len(roster) != len(REACHABLE) + len(LEARNERS):
-            return f"{len(roster)} electors: {status['election']['roster_plan']}"
+            return f"{len(roster)} electors: {status.election.roster_plan}"
         for name in REACHABLE:
             if name == serving[0]:
                 continue
-            if (said[name].get("election") or {}).get("follows") != status["peer"]:
+            if (election := said[name].election) is None or election.follows != status.peer:
                 return f"{name} does not follow {serving[0]}"
-            if said[name]["seq"] < status["seq"] - BEHIND_MAX:
-                return f"{name} is {status['seq'] - said[name]['seq']} entries behind"
-        connected = sum(learner["connected"] for learner in status["learners"])
+            if said[name].seq < status.seq - BEHIND_MAX:
+                return f"{name} is {status.seq - said[name].seq} entries behind"
+        connected = sum(learner.connected for learner in status.learners)
         return "" if connected == len(LEARNERS) else f"{connected} learners are connected"
 
     def _hold_the_same(self) -> bool:
-        return len({str(self.status(name).get("versions")) for name in REACHABLE}) == 1
+        return len({str(self.status(name).versions) for name in REACHABLE}) == 1
 
-    def _serving(self) -> tuple[str, dict[str, Any]]:
+    def _serving(self) -> tuple[str, RunStatus]:
         """Whoever serves the highest term, and its status."""
-        claims = [(name, status) for name in REACHABLE if (status := self.status(name)).get("role") == "syncer"]
+        claims = [(name, status) for name in REACHABLE if (status := self.status(name)).role == "syncer"]
         if not claims:
             raise GeoDilocoError("nobody serves")
-        return max(claims, key=lambda claim: claim[1]["term"])
+        return max(claims, key=lambda claim: claim[1].term)
 
     def _wait_committing(self, *, beside: str, beyond: int) -> float:
         """Until another one serves and has durable commits beyond so many; after how many seconds that was seen."""
@@ -190,7 +174,7 @@ class FailoverRig:
 
         def is_committing() -> bool:
             others = [self.status(name) for name in REACHABLE if name != beside]
-            return any(each.get("role") == "syncer" and each["commits"] > beyond for each in others)
+            return any(each.role == "syncer" and (each.commits or 0) > beyond for each in others)
 
         self._wait(is_committing, lambda: f"another than {beside} to commit")
         return time.monotonic() - began
@@ -202,9 +186,3 @@ class FailoverRig:
             if time.monotonic() > deadline:
                 raise GeoDilocoError(f"waited {WAIT_LIMIT_S:.0f} s in vain; what is amiss: {what()}")
             time.sleep(_LOOK_S)
-
-
-def _now_ms() -> int:
-    from geo_diloco.runtime.driver import now_ms
-
-    return int(now_ms())

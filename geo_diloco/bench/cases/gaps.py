@@ -20,6 +20,7 @@ from geo_diloco.bench.cases.steps import StepCall, read_steps
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.protocol.events import Applied, Received, Sealed
 from geo_diloco.protocol.messages import Commit, Durable, Entry, Found
+from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import read_tape, summarize_tokens
 
 
@@ -63,7 +64,6 @@ def failover_figures(
     handovers: Sequence[Change],
 ) -> dict[str, Any]:
     """The keys of `bench failover --json`. Raises RunDirError or TapeError if what was left can't be read."""
-    from geo_diloco.runtime.storage.chain import read_entries
 
     chains = [read_entries(folder / name / "chain.jsonl") for name in reachable]
     entries = max(chains, key=len)

@@ -11,15 +11,17 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.bench.harness.processes import Child, Children
+from geo_diloco.bench.harness.runs import long_demo, start_founder, tape_events
 from geo_diloco.errors import GeoDilocoError
-from geo_diloco.manifest import StopSpec
+from geo_diloco.protocol.events import Merged, Received, Resumed, Sealed
+from geo_diloco.protocol.messages import Progress
+from geo_diloco.runtime.driver import now_ms
+from geo_diloco.tape import read_tape
 
 RESTART_AFTER_S = 2.0
 START_LIMIT_S = 120.0
@@ -44,20 +46,15 @@ def measure_kill(
 
 
 def _one_run(folder: Path, *, num_learners: int, before_s: float, after_s: float) -> dict[str, float]:
-    from geo_diloco.training.presets import demo_manifest
-
-    run = replace(demo_manifest(), stop=StopSpec(minutes=600.0))
-    (folder / "run.toml").write_text(toml_from_manifest(run), encoding="utf-8")
     with Children(folder) as children:
-        where = ("--run-dir", str(folder / "founder"), "--host", "127.0.0.1", "--port", "0", "--json")
-        founder = children.start("founder", "start", str(folder / "run.toml"), *where)
-        invite = str(children.wait_ready(founder, "invite")["invite"])
+        founder, info = start_founder(children, folder, long_demo())
+        invite = info["invite"]
         learners = [_join(children, folder, invite, number) for number in range(num_learners)]
         tape = folder / "founder" / "tape.jsonl"
         began_ms = _wait_all_training(tape, num_learners)
         time.sleep(before_s)
         _wait_commits(tape, COMMITS_BEFORE_MIN)
-        killed_ms = _now_ms()
+        killed_ms = now_ms()
         children.kill(learners[0])
         time.sleep(RESTART_AFTER_S)
         learners[0] = _join(children, folder, invite, 0)
@@ -86,16 +83,8 @@ def _join(children: Children, folder: Path, invite: str, number: int) -> Child:
     return children.start(f"learner-{number}", "join", invite, *flags, ends_by_itself=True)
 
 
-def _now_ms() -> int:
-    from geo_diloco.runtime.driver import now_ms
-
-    return now_ms()
-
-
 def commit_times_ms(tape: Path) -> list[int]:
     """When each commit was sealed, by the founder's tape."""
-    from geo_diloco.protocol.events import Merged, Sealed
-    from geo_diloco.tape import read_tape
 
     times, merged = [], 0
     for boot in read_tape(tape):
@@ -110,17 +99,13 @@ def commit_times_ms(tape: Path) -> list[int]:
 
 def _wait_all_training(tape: Path, num_learners: int) -> int:
     """Until every learner has told of a step; when that was."""
-    from geo_diloco.protocol.events import Received
-    from geo_diloco.protocol.messages import Progress
-    from geo_diloco.tape import read_tape
 
     deadline = time.monotonic() + START_LIMIT_S
     while time.monotonic() < deadline:
         seen: dict[str, int] = {}
-        for boot in read_tape(tape):
-            for record in boot.events:
-                if isinstance(record.event, Received) and isinstance(record.event.message, Progress):
-                    seen.setdefault(record.event.sender, int(record.at))
+        for at, event in tape_events(Received, tape):
+            if isinstance(event.message, Progress):
+                seen.setdefault(event.sender, at)
         if len(seen) == num_learners:
             return max(seen.values())
         time.sleep(1.0)
@@ -141,15 +126,6 @@ def _gaps(times_ms: list[int]) -> list[float]:
 
 def _resumed_step(learner: Path) -> float:
     """The inner step from which the killed learner went on; 0 if it began anew."""
-    from geo_diloco.protocol.events import Resumed
-    from geo_diloco.tape import read_tape
 
-    tapes = sorted(learner.rglob("tape.jsonl"))
-    steps = [
-        record.event.step
-        for tape in tapes
-        for boot in read_tape(tape)
-        for record in boot.events
-        if isinstance(record.event, Resumed)
-    ]
+    steps = [event.step for _, event in tape_events(Resumed, *sorted(learner.rglob("tape.jsonl")))]
     return float(steps[-1]) if steps else 0.0

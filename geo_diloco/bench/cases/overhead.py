@@ -6,22 +6,16 @@ in changing order, because the machine's speed drifts. The founder runs beside a
 
 from __future__ import annotations
 
-import contextlib
-import json
-import os
 import signal
 import statistics
-import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import replace
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.bench.harness.processes import child_environment
-from geo_diloco.errors import GeoDilocoError
+from geo_diloco.bench.harness.processes import Children, run_for_json
+from geo_diloco.bench.harness.runs import long_demo, start_founder
 
 WARM_UP_STEPS = 30
 WINDOW_LIMIT_S = 120.0
@@ -33,7 +27,9 @@ def measure_overhead(*, num_pairs: int, seconds: float, say: Callable[[str], Non
     `inside_median` (share of an inner step spent inside `Learner.step`), and `rows`, one per pair. Raises
     GeoDilocoError if a window fails."""
     rows = []
-    with tempfile.TemporaryDirectory(prefix="geo-diloco-bench-") as folder, _founder(Path(folder)) as invite:
+    with tempfile.TemporaryDirectory(prefix="geo-diloco-bench-") as folder, Children(Path(folder)) as children:
+        founder, info = start_founder(children, Path(folder), long_demo())
+        invite = info["invite"]
         for pair in range(num_pairs):
             order = [True, False] if pair % 2 else [False, True]
             window = {
@@ -55,6 +51,7 @@ def measure_overhead(*, num_pairs: int, seconds: float, say: Callable[[str], Non
                 f"{row['joined_steps_per_s']:.2f} steps/s, lost {lost:.1%}, "
                 f"waiting {waiting:.1%}, inside step {row['inside']:.2%}"
             )
+        children.end([founder], signal.SIGTERM, limit_s=10.0)
     return {
         "pairs": num_pairs,
         "lost_median": statistics.median(row["lost"] for row in rows),
@@ -64,45 +61,14 @@ def measure_overhead(*, num_pairs: int, seconds: float, say: Callable[[str], Non
     }
 
 
-@contextlib.contextmanager
-def _founder(folder: Path) -> Iterator[str]:
-    """A founder of the demo's run without an end; gives its invite."""
-    from geo_diloco.bench.harness.files import toml_from_manifest
-    from geo_diloco.bench.harness.processes import Children
-    from geo_diloco.manifest import StopSpec
-    from geo_diloco.training.presets import demo_manifest
-
-    run = replace(demo_manifest(), stop=StopSpec(minutes=600.0))
-    (folder / "run.toml").write_text(toml_from_manifest(run), encoding="utf-8")
-    with Children(folder) as children:
-        where = ("--run-dir", str(folder / "founder"), "--host", "127.0.0.1", "--port", "0", "--json")
-        founder = children.start("founder", "start", str(folder / "run.toml"), *where)
-        yield str(children.wait_ready(founder, "invite")["invite"])
-        children.end([founder], signal.SIGTERM, limit_s=10.0)
-
-
 def window_alone(seconds: float) -> dict[str, float]:
     """One window of training without a run, in a process of its own."""
     return _window(seconds, "", Path())
 
 
 def _window(seconds: float, invite: str, run_dir: Path) -> dict[str, float]:
-    command = [sys.executable, "-P", "-m", "geo_diloco", "bench", "overhead-window", str(seconds)]
-    if invite:
-        command += ["--invite", invite, "--run-dir", str(run_dir)]
-    done = subprocess.run(
-        command,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=WINDOW_LIMIT_S + seconds,
-        env=child_environment(os.environ),
-        check=False,
-    )
-    if done.returncode != 0:
-        raise GeoDilocoError(f"a window of the benchmark failed: {done.stderr.strip()[-500:]}")
-    window: dict[str, float] = json.loads(done.stdout.splitlines()[-1])
-    return window
+    flags = ("--invite", invite, "--run-dir", str(run_dir)) if invite else ()
+    return run_for_json("bench", "overhead-window", str(seconds), *flags, limit_s=WINDOW_LIMIT_S + seconds)
 
 
 def measure_window(*, seconds: float, invite: str, run_dir: Path | None) -> dict[str, float]:

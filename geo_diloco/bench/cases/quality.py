@@ -6,9 +6,6 @@ the baselines (`training/baselines.py`) make as many. All are measured on the sa
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
@@ -16,7 +13,10 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.errors import GeoDilocoError
+from geo_diloco.bench.harness.files import demo_run
+from geo_diloco.bench.harness.processes import run_for_json
+from geo_diloco.bench.harness.runs import tape_events
+from geo_diloco.protocol.events import StepDone
 
 
 def measure_quality(*, minutes: float, num_learners: int, say: Callable[[str], None]) -> dict[str, Any]:
@@ -24,7 +24,8 @@ def measure_quality(*, minutes: float, num_learners: int, say: Callable[[str], N
     with tempfile.TemporaryDirectory(prefix="geo-diloco-bench-") as folder:
         run_dir = Path(folder) / "demo"
         say(f"the run: {num_learners} learners, {minutes:g} minutes")
-        summary = _demo(run_dir, minutes, num_learners)
+        flags = ("--run-dir", str(run_dir), "--minutes", str(minutes), "--learners", str(num_learners))
+        summary = run_for_json("demo", "--plain", "--json", *flags)
         steps = [steps_of(run_dir / f"learner-{number}") for number in range(1, num_learners + 1)]
     say(f"run: {summary['heldout_after']:.4f} nats/token after {summary['tokens_trained']} tokens, steps {steps}")
     with ProcessPoolExecutor(2, mp_context=get_context("spawn")) as pool:
@@ -46,35 +47,15 @@ def measure_quality(*, minutes: float, num_learners: int, say: Callable[[str], N
     }
 
 
-def _demo(run_dir: Path, minutes: float, num_learners: int) -> dict[str, Any]:
-    command = [sys.executable, "-P", "-m", "geo_diloco", "demo", "--plain", "--json", "--run-dir", str(run_dir)]
-    command += ["--minutes", str(minutes), "--learners", str(num_learners)]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise GeoDilocoError(f"the demo failed: {done.stderr.strip()[-500:]}")
-    summary: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return summary
-
-
 def steps_of(learner: Path) -> int:
     """Inner steps a learner made, by its tape."""
-    from geo_diloco.protocol.events import StepDone
-    from geo_diloco.tape import read_tape
 
-    steps = [
-        record.event.step
-        for tape in sorted(learner.rglob("tape.jsonl"))
-        for boot in read_tape(tape)
-        for record in boot.events
-        if isinstance(record.event, StepDone)
-    ]
-    return max(steps, default=0)
+    return max((event.step for _, event in tape_events(StepDone, *learner.rglob("tape.jsonl"))), default=0)
 
 
 def _manifest(minutes: float, num_learners: int) -> Any:
     import torch
 
-    from geo_diloco.bench.harness.files import demo_run
     from geo_diloco.training.presets import demo_manifest
 
     torch.set_num_threads(1)

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.bench.harness.relay import Relay
+from geo_diloco.bench.harness.relay import Flows, Relay, shaped_flows
 from geo_diloco.bench.harness.usage import check_memory
 from geo_diloco.config.quantities import bytes_per_s
 from geo_diloco.errors import ConfigError, RemoteProtocolError, TransferError
@@ -34,7 +34,8 @@ from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.signed import Order, Signed, open_snapshot, url_from_address
+from geo_diloco.runtime.wire.signed import Order, Signed, open_snapshot
+from geo_diloco.runtime.wire.urls import url_from_address, url_from_host
 
 ASK_EVERY_S = 0.05
 _LOOK_S = 0.01
@@ -69,7 +70,7 @@ class TransferCase:
             raise ConfigError(f"--relay {text[:60]!r}: {exc}; write RATE,RTT, such as 100mbit,100ms") from exc
 
 
-class _Port:
+class BlobPeer:
     """A peer that has nothing but blobs."""
 
     def __init__(self) -> None:
@@ -168,9 +169,9 @@ async def _row(link: TransferCase, *, size: int, cuts: int, congestion: str, dir
         "streams": streams,
         "cuts": cuts,
         "resent_share": round(max(0, received - size) / size, 5),
-        "control_rtt_idle_p50_ms": _quantile(idle_ms, 0.5),
-        "control_rtt_p50_ms": _quantile(busy_ms, 0.5),
-        "control_rtt_p99_ms": _quantile(busy_ms, 0.99),
+        "control_rtt_idle_p50_ms": quantile(idle_ms, 0.5),
+        "control_rtt_p50_ms": quantile(busy_ms, 0.5),
+        "control_rtt_p99_ms": quantile(busy_ms, 0.99),
     }
 
 
@@ -180,6 +181,7 @@ class _Ends:
 
     url: str
     relay: Relay
+    flows: Flows
     server: HttpServer
     bulk: TransferContext
     asking: Session
@@ -198,9 +200,9 @@ class _Ends:
         transferring = asyncio.create_task(self.transfer())
         for number in range(1, cuts + 1):
             at = number * self.ref.size // (cuts + 1)
-            while self.relay.passed < at and not transferring.done():
+            while sum(flow.passed for flow in self.flows) < at and not transferring.done():
                 await asyncio.wait({transferring}, timeout=_LOOK_S)
-            self.relay.cut()
+            self.relay.reset()
         await transferring
 
     def received(self) -> int:
@@ -208,13 +210,13 @@ class _Ends:
         counters = self.server.counters if self.direction == "up" else self.bulk.counters
         return counters.bulk_in
 
-    async def asked_meanwhile(self, errand: Awaitable[None]) -> list[float]:
-        """Round trips of small questions, in ms, until the errand is done."""
-        return await _asked_meanwhile(self.asking, self.url, errand)
+    async def asked_meanwhile(self, task: Awaitable[None]) -> list[float]:
+        """Round trips of small questions, in ms, until the task is done."""
+        return await _asked_meanwhile(self.asking, self.url, task)
 
 
-async def _asked_meanwhile(session: Session, url: str, errand: Awaitable[None]) -> list[float]:
-    done = asyncio.ensure_future(errand)
+async def _asked_meanwhile(session: Session, url: str, task: Awaitable[None]) -> list[float]:
+    done = asyncio.ensure_future(task)
     took_ms: list[float] = []
     await read_small(session, f"{url}/v1/run")  # the connection is made before it is measured
     while not done.done():
@@ -232,22 +234,23 @@ async def _ends(link: TransferCase, congestion: str, size: int, direction: str) 
     with tempfile.TemporaryDirectory(prefix="geo_diloco-bench-") as folder:
         mine, theirs = BlobStore(Path(folder) / "mine"), BlobStore(Path(folder) / "theirs")
         data = os.urandom(size)
-        port = _Port()
+        port = BlobPeer()
         ref = blob_ref(data)
         port.announced[ref.digest] = ref
         (mine if direction == "up" else theirs).put(data)
         server = HttpServer(
             port, Identity.generate(), theirs, lanes=BandwidthLimits(up=Shaper(link.cap), congestion=congestion)
         )
-        number = await server.start("127.0.0.1", 0)
-        relay = Relay(number, bytes_per_s=link.bytes_per_s, round_trip_s=link.round_trip_s)
+        flows = shaped_flows(link.bytes_per_s, link.round_trip_s)
+        relay = Relay(await server.start("127.0.0.1", 0), flows)
         try:
             async with (
-                relay.running() as url,
+                relay.running() as front,
                 make_session(congestion=lanes.controls) as session,
                 make_session(congestion=lanes.controls) as asking,
             ):
-                yield _Ends(url, relay, server, TransferContext(session, lanes=lanes), asking, mine, ref, direction)
+                bulk = TransferContext(session, lanes=lanes)
+                yield _Ends(url_from_host("127.0.0.1", front), relay, flows, server, bulk, asking, mine, ref, direction)
         finally:
             await server.stop()
 
@@ -290,12 +293,12 @@ async def _peer_row(url: str, congestion: str) -> dict[str, Any]:
                 "seconds": round(took_s, 3),
                 "mbit_per_s": round(size * 8 / took_s / 1e6, 3),
                 "streams": bulk.routes.to(url).streams,
-                "control_rtt_p50_ms": _quantile(busy_ms, 0.5),
-                "control_rtt_p99_ms": _quantile(busy_ms, 0.99),
+                "control_rtt_p50_ms": quantile(busy_ms, 0.5),
+                "control_rtt_p99_ms": quantile(busy_ms, 0.99),
             }
 
 
-def _quantile(values: list[float], share: float) -> float:
+def quantile(values: list[float], share: float) -> float:
     """0 for none."""
     ordered = sorted(values)
     return round(ordered[min(len(ordered) - 1, int(share * len(ordered)))], 2) if ordered else 0.0

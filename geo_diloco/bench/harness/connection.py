@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from urllib.parse import urlsplit
 
-from geo_diloco.bench.harness.relay import Relay
+from geo_diloco.bench.harness.relay import Relay, shaped_flows
 
 _LENGTH_BYTES = 8
 
@@ -41,9 +40,9 @@ async def wire(*, bytes_per_s: float, round_trip_s: float) -> AsyncIterator[Wire
             writer.close()
 
     async with await asyncio.start_server(take, "127.0.0.1", 0) as server:
-        relay = Relay(server.sockets[0].getsockname()[1], bytes_per_s=bytes_per_s, round_trip_s=round_trip_s)
-        async with relay.running() as url:
-            _, writer = await asyncio.open_connection("127.0.0.1", urlsplit(url).port)
+        relay = Relay(server.sockets[0].getsockname()[1], shaped_flows(bytes_per_s, round_trip_s))
+        async with relay.running() as port:
+            _, writer = await asyncio.open_connection("127.0.0.1", port)
             made = Wire(writer, arrived)
             await made.send(b"warm")
             yield made

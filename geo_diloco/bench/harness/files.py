@@ -1,27 +1,19 @@
-"""Where a demo keeps its files, and the run manifest it writes.
-
-The demo hands `start` a manifest as a person would: a TOML file. The standard library reads TOML but doesn't write it,
-so the few lines that do are here, next to the paths; what they write is read back by `config.load_manifest` in the
-founder, which is also what checks it.
-"""
+"""Create the demo's folder, and write run manifests as TOML."""
 
 from __future__ import annotations
 
-import json
-import math
 import os
-import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import tomli_w
+
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunManifest, StopSpec, stored_form
 
-_BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
-_SECTIONS = ("model", "data", "inner", "sync", "outer", "stop", "evaluation", "election")
 _FOUNDERS_OWN = ("founder", "nonce", "wire_version")
 """Written by `start`, never by a person."""
 
@@ -92,55 +84,14 @@ def demo_run(preset: RunManifest, *, minutes: float, num_learners: int) -> RunMa
 
 
 def toml_from_manifest(manifest: RunManifest) -> str:
-    """The manifest as a person would write it. What is None is left out, and so is what only the founder writes."""
-    values = stored_form(manifest)
-    lines = [f"{key} = {_toml(values[key])}" for key in ("name", "admission")]
-    for section in _SECTIONS:
-        lines += _table(section, values[section])
-    lines += ["", "[codec]", f"up_choices = {_toml(values['codec_up_choices'])}"]
-    for leg in ("up", "down"):
-        lines += _table(f"codec.{leg}", values[f"codec_{leg}"])
-    codecs = {"codec_up", "codec_up_choices", "codec_down"}
-    unknown = set(values) - {"name", "admission", *codecs, *_SECTIONS, *_FOUNDERS_OWN}
-    assert not unknown, f"manifest fields this file does not write: {sorted(unknown)}"
-    return "\n".join(lines) + "\n"
+    """Serialise a manifest as input for `start`, without unset values and the fields that the founder fills in."""
+    values = {key: value for key, value in stored_form(manifest).items() if key not in _FOUNDERS_OWN}
+    values["codec"] = {key: values.pop(f"codec_{key}") for key in ("up", "up_choices", "down")}
+    return tomli_w.dumps(_without_none(values))
 
 
-def _table(name: str, values: Mapping[str, Any]) -> list[str]:
-    """A table and, below it, one for each mapping in it; deeper ones stay in their line."""
-    own = {key: value for key, value in values.items() if value is not None and not isinstance(value, Mapping)}
-    inner = {key: value for key, value in values.items() if isinstance(value, Mapping)}
-    lines = ["", f"[{name}]", *_pairs(own)]
-    for key, value in inner.items():
-        lines += ["", f"[{name}.{_key(key)}]", *_pairs(value)]
-    return lines
-
-
-def _pairs(values: Mapping[str, Any]) -> list[str]:
-    return [f"{_key(str(key))} = {_toml(value)}" for key, value in values.items() if value is not None]
-
-
-def _key(key: str) -> str:
-    return key if _BARE_KEY.fullmatch(key) else _string(key)
-
-
-def _string(text: str) -> str:
-    """JSON's escapes are TOML's, except that TOML also wants DEL escaped and takes no surrogate pairs."""
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
-
-
-def _toml(value: Any) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, str):
-        return _string(value)
-    if isinstance(value, int):
-        return str(value)
-    if isinstance(value, float):
-        return repr(value) if math.isfinite(value) else str(value)
+def _without_none(value: Any) -> Any:
+    """TOML has no null."""
     if isinstance(value, Mapping):
-        inner = ", ".join(_pairs(value))
-        return "{ " + inner + " }" if inner else "{}"
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(_toml(item) for item in value) + "]"
-    raise TypeError(f"a {type(value).__name__} has no place in a manifest")
+        return {str(key): _without_none(item) for key, item in value.items() if item is not None}
+    return [_without_none(item) for item in value] if isinstance(value, list | tuple) else value

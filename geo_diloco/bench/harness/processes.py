@@ -23,6 +23,7 @@ from typing import Any
 
 from geo_diloco.errors import GeoDilocoError
 
+PROGRAM = (sys.executable, "-P", "-m", "geo_diloco")
 READY_S = 120.0
 """A busy machine needs tens of seconds to import torch five times over."""
 _TAIL_BYTES = 8192
@@ -66,6 +67,11 @@ class Child:
             file.seek(self.log_offset)
             return file.read()
 
+    def last_json(self) -> dict[str, Any]:
+        """Return the last JSON object that the process printed, or an empty one."""
+        lines = [line for line in self.output().split(b"\n")[:-1] if line.startswith(b'{"')]
+        return dict(json.loads(lines[-1])) if lines else {}
+
     def last_lines(self, num_lines: int = 15) -> list[str]:
         """The end of its log, control characters taken out."""
         with self.log.open("rb") as file:
@@ -83,7 +89,7 @@ class Children:
         self, logs: Path, *, program: Sequence[str] | None = None, interrupted: threading.Event | None = None
     ) -> None:
         self._logs = logs
-        self._program = tuple(program or (sys.executable, "-P", "-m", "geo_diloco"))
+        self._program = tuple(program or PROGRAM)
         self._interrupted = interrupted or threading.Event()
         self._running: dict[str, Child] = {}
         self._environment = child_environment(os.environ)
@@ -175,6 +181,15 @@ class Children:
             if child.status is None:
                 child.expected_to_end = True
                 _kill_session(child)
+
+
+def run_for_json(*arguments: str, limit_s: float | None = None) -> dict[str, Any]:
+    """Run a command to its end, and parse its last line. Raises GeoDilocoError if it fails."""
+    command, env = [*PROGRAM, *arguments], child_environment(os.environ)
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=limit_s, env=env)
+    if done.returncode != 0:
+        raise GeoDilocoError(f"a benchmark process failed: {done.stderr.strip()[-500:]}")
+    return dict(json.loads(done.stdout.splitlines()[-1]))
 
 
 def json_line(output: bytes, key: str) -> dict[str, Any] | None:

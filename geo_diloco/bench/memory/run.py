@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 import statistics
 import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
+from geo_diloco.bench.harness.files import toml_from_manifest
+from geo_diloco.bench.harness.folder import kept_folder
+from geo_diloco.bench.harness.processes import Child, Children
 from geo_diloco.errors import ConfigError, GeoDilocoError, ResourceError
 from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec
 from geo_diloco.node.host.memory import available_memory, resident_memory
@@ -22,7 +23,7 @@ from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.wire.signed import Signed, open_entry
 from geo_diloco.training.models.builder import run_layout
 
-PROGRAM = (sys.executable, "-P", "-m")
+_PYTHON = (sys.executable, "-P", "-m")
 SIZES = {
     "1M": (256, 128, 512, 4, 4, 4),
     "10M": (2048, 256, 1024, 9, 4, 4),
@@ -42,23 +43,6 @@ _PROBE = "geo_diloco.bench.memory.learner"
 _BARE_STEPS = 10
 _LOOK_S = 0.1
 _STALL_S = 1800.0
-
-
-class MeasuredProcess(Protocol):
-    """A child process."""
-
-    @property
-    def pid(self) -> int: ...
-    @property
-    def status(self) -> int | None: ...
-    def output(self) -> bytes: ...
-
-
-class Launcher(Protocol):
-    """Starts `PROGRAM` with arguments, and raises from `check` if a child has failed."""
-
-    def start(self, name: str, *arguments: str, ends_by_itself: bool = False) -> MeasuredProcess: ...
-    def check(self) -> None: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,23 +102,23 @@ class Usage:
 class _Monitor:
     """Starts processes and samples their memory while it waits."""
 
-    def __init__(self, launcher: Launcher, chain: Path, say: Callable[[str], None]) -> None:
-        self._launcher, self._chain, self._say = launcher, chain, say
-        self._processes: dict[str, MeasuredProcess] = {}
+    def __init__(self, children: Children, chain: Path, say: Callable[[str], None]) -> None:
+        self._children, self._chain, self._say = children, chain, say
+        self._processes: dict[str, Child] = {}
         self._offset = 0
         self.usage: dict[str, Usage] = {}
         self.commits = 0
 
-    def start(self, name: str, *arguments: object) -> MeasuredProcess:
+    def start(self, name: str, *arguments: object) -> Child:
         self._say(f"starting {name}")
-        self._processes[name] = self._launcher.start(name, *map(str, arguments), ends_by_itself=True)
+        self._processes[name] = self._children.start(name, *map(str, arguments), ends_by_itself=True)
         self.usage[name] = Usage()
         return self._processes[name]
 
     def wait(self, is_done: Callable[[], object], what: str) -> None:
         deadline = time.monotonic() + _STALL_S
         while not is_done():
-            self._launcher.check()
+            self._children.check()
             if self._read_commits():
                 deadline = time.monotonic() + _STALL_S
             elif time.monotonic() > deadline:
@@ -145,9 +129,9 @@ class _Monitor:
                     self.usage[name].peak = max(self.usage[name].peak, peak)
                     self.usage[name].samples.append((self.commits, current))
             time.sleep(_LOOK_S)
-        self._launcher.check()
+        self._children.check()
 
-    def wait_ended(self, processes: Sequence[MeasuredProcess], what: str) -> None:
+    def wait_ended(self, processes: Sequence[Child], what: str) -> None:
         self.wait(lambda: all(each.status is not None for each in processes), what)
 
     def _read_commits(self) -> bool:
@@ -164,20 +148,26 @@ class _Monitor:
         return self.commits > before
 
 
-def measure_memory(plan: MemoryPlan, manifest: Path, launcher: Launcher, say: Callable[[str], None]) -> dict[str, Any]:
-    """Found, join, train and export the run in `manifest`, then run the bare loop. Files go beside the manifest."""
+def measure_memory(plan: MemoryPlan, *, keep: Path | None, say: Callable[[str], None]) -> dict[str, Any]:
+    """Start, join, train and export a run, then run the same training loop without a peer."""
     plan.check_fits()
-    folder = manifest.parent
+    with kept_folder(keep, prefix="geo-diloco-memory-") as folder, Children(folder, program=_PYTHON) as children:
+        return _measure(plan, folder, children, say)
+
+
+def _measure(plan: MemoryPlan, folder: Path, children: Children, say: Callable[[str], None]) -> dict[str, Any]:
+    manifest = folder / "run.toml"
+    manifest.write_text(toml_from_manifest(plan.manifest()), "utf-8")
     founder = RunDir(folder / "syncer")
-    monitor = _Monitor(launcher, founder.chain, say)
+    monitor = _Monitor(children, founder.chain, say)
     compute = ["--simulated"] if plan.simulated else []
 
-    def start(name: str, *arguments: object) -> MeasuredProcess:
+    def start(name: str, *arguments: object) -> Child:
         return monitor.start(name, "geo_diloco", *arguments, "--device", "cpu", "--run-dir", folder / name)
 
     peers = [syncer := start("syncer", "start", manifest, "--port", 0, "--json")]
-    monitor.wait(lambda: _report(syncer), "founding")
-    invite = _report(syncer)["invite"]
+    monitor.wait(syncer.last_json, "founding")
+    invite = syncer.last_json()["invite"]
     if plan.all_roles:
         peers.append(start("standby", "join", invite, "--no-train", "--announce", "127.0.0.1", "--port", 0))
         peers.append(start("follower", "join", invite, "--no-train"))
@@ -188,8 +178,7 @@ def measure_memory(plan: MemoryPlan, manifest: Path, launcher: Launcher, say: Ca
     monitor.wait_ended(learners, "training")
     monitor.wait(lambda: b"evaluation: final" in syncer.output() or syncer.status is not None, "evaluation")
     for peer in peers:
-        if peer.status is None:
-            os.kill(peer.pid, signal.SIGTERM)
+        peer.process.terminate()
     monitor.wait_ended(peers, "leaving")
     monitor.wait_ended(
         [monitor.start("export", "geo_diloco", "export", founder.root, "--to", folder / "model")], "export"
@@ -198,7 +187,7 @@ def measure_memory(plan: MemoryPlan, manifest: Path, launcher: Launcher, say: Ca
     monitor.wait_ended([bare], "the bare loop")
 
     losses = [loss for _, loss, _ in json.loads(founder.summary.read_bytes())["heldout"]]
-    return _figures(monitor, _report(bare), [_report(each) for each in learners]) | {
+    return _figures(monitor, bare.last_json(), [each.last_json() for each in learners]) | {
         "evaluations": len(losses),
         "heldout_first": losses[0] if losses else None,
         "heldout_final": losses[-1] if losses else None,
@@ -218,9 +207,3 @@ def _figures(monitor: _Monitor, bare: dict[str, Any], learners: list[dict[str, A
     for name, key in (("learner", "peak_bytes"), ("checkpoint", "checkpoint_peak_bytes")):
         figures[f"{name}_bytes_per_param"] = (max(each[key] for each in learners) - bare["peak_bytes"]) / count
     return figures
-
-
-def _report(process: MeasuredProcess) -> dict[str, Any]:
-    """The last JSON object that a process has printed; empty if there is none."""
-    lines = [line for line in process.output().split(b"\n")[:-1] if line.startswith(b'{"')]
-    return dict(json.loads(lines[-1])) if lines else {}

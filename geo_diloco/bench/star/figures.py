@@ -15,7 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.bench.star.links import Passed
+from geo_diloco.bench.harness.network import Passed
 from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.messages import Commit
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.bench.harness.folder import kept_folder
+from geo_diloco.bench.harness.network import RelayNetwork
 from geo_diloco.bench.harness.usage import check_memory
 from geo_diloco.bench.star.figures import star_figures
-from geo_diloco.bench.star.links import Star
 from geo_diloco.bench.star.plan import LEARNER_BYTES, NUM_TENSORS, ROW, RigPlan, Site, check_fragments, paced_run
 from geo_diloco.bench.star.rig import SYNCER
 from geo_diloco.bench.star.run import Say, watch_run
@@ -52,8 +52,8 @@ def measure_fleet(path: Path, *, warm_up_s: float, seconds: float, keep: Path | 
     by_file = time_rounds(fleet)
     say(f"by the file: {60 * by_file.rounds_per_s:.1f} rounds a minute with {by_file.participants:.2f} participants")
     farthest_s = max(site.round_trip_s for site in plan.sites)  # until links are their own
-    with kept_folder(keep, prefix="geo-diloco-fleet-") as folder, Star(round_trip_s=farthest_s) as star:
-        seen = watch_run(plan, folder / "run", star, say)
+    with kept_folder(keep, prefix="geo-diloco-fleet-") as folder, RelayNetwork[str](round_trip_s=farthest_s) as network:
+        seen = watch_run(plan, folder / "run", network, say)
         tape = folder / "run" / SYNCER / "tape.jsonl"
         lived, begin, end = lived_on(tape), seen.first.at_ms, seen.last.at_ms
         warmed_up = replace(fleet, shell=lived.between(begin - 1000 * warm_up_s, begin).shell())

@@ -16,12 +16,13 @@ from signal import SIGTERM
 from typing import Protocol
 
 from geo_diloco.bench.harness.files import toml_from_manifest
+from geo_diloco.bench.harness.network import Passed
 from geo_diloco.bench.harness.processes import Child, Children
 from geo_diloco.bench.harness.usage import cpu_s, machine_busy_s
 from geo_diloco.bench.star.figures import Reading, read_moments
-from geo_diloco.bench.star.links import Passed
 from geo_diloco.bench.star.plan import RigPlan, Site
 from geo_diloco.errors import GeoDilocoError
+from geo_diloco.runtime.driver import now_ms
 
 SYNCER = "syncer"
 BEGIN_S = 180.0
@@ -31,18 +32,18 @@ _LOOK_S = 0.2
 
 
 class RigLinks(Protocol):
-    """What joins the processes: `star_links.Star`, or namespaces in tests."""
+    """What joins the processes: `RelayNetwork`, or namespaces in tests."""
 
-    def open_door(self, name: str) -> tuple[str, ...]:
+    def flags(self, name: str, /) -> tuple[str, ...]:
         """Flags for a peer that the others can dial."""
 
-    def inside(self, name: str) -> AbstractContextManager[None]:
+    def inside(self, name: str, /) -> AbstractContextManager[None]:
         """A process that is started inside is that peer's."""
 
-    def link(self, name: str, pid: int) -> None:
+    def started(self, name: str, pid: int, /) -> None:
         """That process was started. Its link is wide yet."""
 
-    def thin(self, name: str, site: Site) -> None:
+    def shape(self, name: str, up_bytes_per_s: float, down_bytes_per_s: float, round_trip_s: float, /) -> None:
         """From now on its link is that of the site."""
 
     def passed(self) -> Passed:
@@ -80,19 +81,20 @@ class StarRig:
         joining = dict(self._learners())
         while joining:
             for name in [name for name in joining if read_moments(self._record(name))]:
-                self._links.thin(name, joining.pop(name))
+                site = joining.pop(name)
+                self._links.shape(name, site.up_bytes_per_s, site.down_bytes_per_s, site.round_trip_s)
             if joining and time.monotonic() > deadline:
                 late = next(iter(joining))
                 raise GeoDilocoError(f"{late} did not get to work in {BEGIN_S:.0f} s; see the logs with --keep")
             self.wait(_LOOK_S)
 
     def _at(self, name: str) -> tuple[str, ...]:
-        return *self._links.open_door(name), "--run-dir", str(self._folder / name)
+        return *self._links.flags(name), "--run-dir", str(self._folder / name)
 
     def _start(self, name: str, *command: str) -> Child:
         with self._links.inside(name):
             child = self._running[name] = self._children.start(name, *command)
-        self._links.link(name, child.pid)
+        self._links.started(name, child.pid)
         return child
 
     def _start_learner(self, name: str, site: Site) -> None:
@@ -116,7 +118,7 @@ class StarRig:
     def read(self) -> Reading:
         used = {name: cpu_s(child.pid) for name, child in self._running.items()}
         return Reading(
-            at_ms=_now_ms(),
+            at_ms=now_ms(),
             passed=self._links.passed(),
             cpu_s=used | {"relays": cpu_s(os.getpid())},
             late_s=self._links.late_s(),
@@ -128,9 +130,3 @@ class StarRig:
         groups = [list(self._learners()), [name for name in self._running if name.startswith("mirror-")], [SYNCER]]
         for names in groups:
             self._children.end([self._running[name] for name in names], SIGTERM, limit_s=_LEAVE_S)
-
-
-def _now_ms() -> int:
-    from geo_diloco.runtime.driver import now_ms
-
-    return int(now_ms())

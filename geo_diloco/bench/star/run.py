@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.bench.harness.folder import kept_folder
+from geo_diloco.bench.harness.network import RelayNetwork
 from geo_diloco.bench.harness.processes import Children
 from geo_diloco.bench.harness.usage import check_memory
 from geo_diloco.bench.star.figures import (
@@ -25,7 +26,6 @@ from geo_diloco.bench.star.figures import (
     rounds_of,
     star_figures,
 )
-from geo_diloco.bench.star.links import Star
 from geo_diloco.bench.star.plan import (
     LEARNER_BYTES,
     NUM_TENSORS,
@@ -41,6 +41,7 @@ from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.events import DeltaEncoded, Received, Sealed
 from geo_diloco.protocol.learner.uplink import codec_text
 from geo_diloco.protocol.messages import Commit, Found, Progress
+from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import TapeBoot, read_tape
 
 Say = Callable[[str], None]
@@ -60,10 +61,10 @@ def measure_star(plan: StarPlan, *, keep: Path | None = None, say: Say) -> dict[
         if plan.slow_one > 1.0:
             fast = replace(plan, learners=plan.learners - 1, slow_one=1.0, interval=plan.interval_steps)
             say(f"first without the slow one: {fast.learners} learners")
-            with Star(round_trip_s=plan.round_trip_s) as star:
-                fast_only = measure_run(rig_plan(fast), folder / "fast-only", star, say)
-        with Star(round_trip_s=plan.round_trip_s) as star:
-            figures = _head(plan) | measure_run(rig_plan(plan), folder / "star", star, say)
+            with RelayNetwork[str](round_trip_s=plan.round_trip_s) as network:
+                fast_only = measure_run(rig_plan(fast), folder / "fast-only", network, say)
+        with RelayNetwork[str](round_trip_s=plan.round_trip_s) as network:
+            figures = _head(plan) | measure_run(rig_plan(plan), folder / "star", network, say)
     if fast_only:
         figures["fast_only_round_s"] = fast_only["round_s"]
         figures["round_time_ratio"] = figures["round_s"] / fast_only["round_s"]
@@ -116,7 +117,6 @@ def _head(plan: StarPlan) -> dict[str, Any]:
 
 def _seen(plan: RigPlan, folder: Path, first: Reading, last: Reading) -> StarObservations:
     """Raises RunDirError or TapeError if it can't be read."""
-    from geo_diloco.runtime.storage.chain import read_entries
 
     entries = read_entries(folder / SYNCER / "chain.jsonl")
     found = entries[0]

@@ -14,15 +14,15 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.bench.cases.gaps import digests_equal, facts_of, is_one_chain, last_word, read_seen
+from geo_diloco.bench.cases.quality import steps_of
 from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.config import load_manifest
 from geo_diloco.manifest import ElectionSpec, StopSpec
 from geo_diloco.node import replay
 from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.protocol.events import StepDone
 from geo_diloco.protocol.messages import Commit, Found
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.tape import read_tape, summarize_tokens
+from geo_diloco.tape import summarize_tokens
 from tests.integration.test_failover import ElectedRun
 from tests.integration.test_run import LIMIT_S, check_nothing_left
 from tests.support.net.networks import Network
@@ -31,7 +31,7 @@ REACHABLE = ("founder", "standby-1", "standby-2")
 HOSTS = (*REACHABLE, "learner-1", "learner-2")
 LEASE_S = 5.0
 BOUND_S = 3 * LEASE_S
-"""To the next commit once there is a majority again: what protocol/README.md promises of 95 in 100, in leases."""
+"""To the next commit once there is a majority again: what docs/design/election.md promises of 95 in 100, in leases."""
 
 
 class CutRun(ElectedRun):
@@ -105,12 +105,7 @@ class CutRun(ElectedRun):
 
     def steps_of(self, name: str) -> int:
         """Inner steps that a learner has done."""
-        return max(
-            record.event.step
-            for boot in read_tape(self.root / name / "tape.jsonl")
-            for record in boot.events
-            if isinstance(record.event, StepDone)
-        )
+        return steps_of(self.root / name)
 
     def wait_commits(self, names: Sequence[str], number: int) -> float:
         """Until one of them serves and has so many durable commits; after how many seconds."""

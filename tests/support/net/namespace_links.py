@@ -7,8 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
-from geo_diloco.bench.star.links import Passed
-from geo_diloco.bench.star.plan import Site
+from geo_diloco.bench.harness.network import Passed
 from geo_diloco.bench.star.rig import SYNCER
 from tests.support.net.namespaces import Namespaces
 
@@ -37,19 +36,19 @@ class NamespaceLinks:
         """Of all that were started, by name."""
         return dict(self._pids)
 
-    def open_door(self, name: str) -> tuple[str, ...]:
+    def flags(self, name: str) -> tuple[str, ...]:
         return self._namespaces.flags(self._hosts[name])
 
     def inside(self, name: str) -> AbstractContextManager[None]:
         return self._namespaces.inside(self._hosts[name])
 
-    def link(self, name: str, pid: int) -> None:
+    def started(self, name: str, pid: int) -> None:
         self._pids[name] = pid
         host = self._hosts[name]
         self._namespaces.shape(host, delay_ms=self._lines[host].delay_ms)
 
-    def thin(self, name: str, site: Site) -> None:
-        self._shape(self._hosts[name], site.up_bytes_per_s * 8 / 1e6)
+    def shape(self, name: str, up_bytes_per_s: float, down_bytes_per_s: float, round_trip_s: float) -> None:
+        self._shape(self._hosts[name], up_bytes_per_s * 8 / 1e6)
         if self._hosts[SYNCER] != self._hosts[name]:
             self._shape(self._hosts[SYNCER], self._lines[self._hosts[SYNCER]].mbit_per_s)
 

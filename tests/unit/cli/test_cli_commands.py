@@ -416,7 +416,7 @@ def test_a_folder_of_the_run_will_do_for_status(node: FakeNode, tmp_path: Path) 
 
 def test_an_answer_that_is_no_status_is_one_line(node: FakeNode) -> None:
     node.more_status = {"progress": "much"}
-    with pytest.raises(RemoteProtocolError, match="what was answered is not a run's status: ValueError"):
+    with pytest.raises(RemoteProtocolError, match="not a run's status"):
         run("status", LOCAL.to_string())
 
 

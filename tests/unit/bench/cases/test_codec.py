@@ -21,6 +21,7 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.numerics.fragments import layout_from_module
 
 
+@pytest.mark.usefixtures("virtual_time")
 def test_what_is_sent_comes_out_whole_and_no_sooner_than_the_link_allows() -> None:
     data = [bytes([number]) * size for number, size in enumerate((0, 1, 100_000))]
 

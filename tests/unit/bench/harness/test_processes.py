@@ -135,9 +135,10 @@ def test_one_killed_on_purpose_is_no_surprise_and_starts_again_in_the_same_log(t
         assert "first life" in second.log.read_text()
 
 
-def test_ending_waits_for_all_together_and_kills_the_stubborn(tmp_path: Path) -> None:
+def test_ending_waits_for_the_willing_and_kills_the_stubborn(tmp_path: Path) -> None:
     with children(tmp_path) as group:
         willing, stubborn = started(group), started(group, STUBBORN, "two")
+        assert group.end([willing], signal.SIGTERM, limit_s=120) == []
         assert group.end([willing, stubborn], signal.SIGTERM, limit_s=0.3) == [stubborn]
         assert willing.status == -signal.SIGTERM
         assert stubborn.status == -signal.SIGKILL

@@ -20,7 +20,6 @@ from geo_diloco.bench.star.fleet import (
     rig_plan_from_fleet,
 )
 from geo_diloco.bench.star.learner import StepPacer
-from geo_diloco.bench.star.plan import Site
 from geo_diloco.bench.star.rig import StarRig
 from geo_diloco.cli.app import app
 from geo_diloco.config import load_fleet
@@ -137,16 +136,16 @@ class Joining:
     def check(self) -> None:
         pass
 
-    def open_door(self, name: str) -> tuple[str, ...]:
+    def flags(self, name: str) -> tuple[str, ...]:
         return ()
 
     def inside(self, name: str) -> nullcontext[None]:
         return nullcontext()
 
-    def link(self, name: str, pid: int) -> None:
+    def started(self, name: str, pid: int) -> None:
         pass
 
-    def thin(self, name: str, site: Site) -> None:
+    def shape(self, name: str, up_bytes_per_s: float, down_bytes_per_s: float, round_trip_s: float) -> None:
         self.thinned.append(name)
         self._works(len(self.thinned) + 1)
 
@@ -162,7 +161,7 @@ def test_a_link_is_thin_as_soon_as_its_learner_is_at_work(
     monkeypatch.setattr("geo_diloco.bench.star.rig.BEGIN_S", -1.0)
     for number in (2, 3):
         (tmp_path / f"learner-{number}.moments").unlink()
-    joining.thin = lambda name, site: None
+    joining.shape = lambda *_: None
     with pytest.raises(GeoDilocoError, match="learner-2 did not get to work"):
         StarRig(plan, tmp_path, joining, joining).begin()
 

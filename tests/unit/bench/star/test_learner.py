@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from geo_diloco.bench.star.learner import Walk, noise
+from geo_diloco.bench.star.learner import Noise, Walk, noise
 from geo_diloco.bench.star.plan import num_rows_for
+from geo_diloco.config import manifest_from_toml
+from geo_diloco.training.models.builder import build_model
 
 
 def test_every_parameter_has_moved_once_after_a_cycle_and_none_twice() -> None:
@@ -21,3 +23,13 @@ def test_every_parameter_has_moved_once_after_a_cycle_and_none_twice() -> None:
     moved = [parameter.detach() - old for parameter, old in zip(model.parameters(), before, strict=True)]
     assert all(float(each.std()) == pytest.approx(1e-3, rel=0.2) for each in moved), "by one portion of noise each"
     assert all(int((each == 0).sum()) < 10 for each in moved)
+
+
+def test_a_stored_manifest_with_the_factory_alias_builds() -> None:
+    text = """
+    [model]
+    factory = "geo_diloco.cli.bench_star_learner:noise"
+    factory_arguments = { num_parameters = 12288 }
+    """
+    model = build_model(manifest_from_toml(text, source="run.toml").model)
+    assert isinstance(model, Noise) and sum(each.numel() for each in model.parameters()) == 12288

@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 import json
-import socket
-import subprocess
-import sys
-import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -30,8 +25,7 @@ from geo_diloco.bench.star.figures import (
     rounds_of,
     star_figures,
 )
-from geo_diloco.bench.star.links import Star
-from geo_diloco.bench.star.plan import Site, StarPlan, link_from, parameters_from, rig_plan, star_run
+from geo_diloco.bench.star.plan import StarPlan, link_from, parameters_from, rig_plan, star_run
 from geo_diloco.bench.star.run import learner_seen, measure_star
 from geo_diloco.cli.app import app
 from geo_diloco.errors import ConfigError
@@ -274,77 +268,3 @@ def test_of_a_record_that_is_being_written_whole_lines_are_read(tmp_path: Path) 
     assert read_moments(record) == []
     record.write_text(json.dumps([10, 1, 0.5, 0.25]) + "\n" + "[20, 2")
     assert read_moments(record) == [Moment(10, 1, 0.5, 0.25)]
-
-
-# ---- links
-
-DIAL = """
-import socket, sys, time
-sys.stdin.readline()
-began = time.monotonic()
-with socket.create_connection(("127.0.0.1", int(sys.argv[1]))) as there:
-    there.sendall(b"x" * int(sys.argv[2]))
-    print(len(there.recv(1)), time.monotonic() - began)
-"""
-
-
-@contextmanager
-def answering(port: int, size: int) -> Iterator[None]:
-    """A server of another process' thread: one byte back once so many have come."""
-    code = f"""
-import asyncio
-async def take(reader, writer):
-    await reader.readexactly({size})
-    writer.write(b"x")
-    await writer.drain()
-async def main():
-    async with await asyncio.start_server(take, "127.0.0.1", {port}):
-        print("up", flush=True)
-        await asyncio.Event().wait()
-asyncio.run(main())
-"""
-    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as server:
-        assert server.stdout is not None and server.stdout.readline() == b"up\n"
-        try:
-            yield
-        finally:
-            server.kill()
-
-
-def dial(star: Star, name: str, front: int, size: int, *, bytes_per_s: float) -> float:
-    """Seconds from dialing to the answer, which comes when so many bytes are there."""
-    command = [sys.executable, "-c", DIAL, str(front), str(size)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as dialer:
-        star.link(name, dialer.pid)
-        site = Site(pace_ms=1, up_bytes_per_s=bytes_per_s, down_bytes_per_s=bytes_per_s, round_trip_s=0.05)
-        star.thin(name, site)
-        received, took_s = dialer.communicate(b"\n", timeout=60)[0].split()
-    assert received == b"1"
-    return float(took_s)
-
-
-def test_each_dialer_has_a_link_of_its_own_and_who_has_none_is_turned_away() -> None:
-    size = 60_000
-    with Star(round_trip_s=0.05) as star:
-        flags = star.open_door("syncer")
-        port, front = int(flags[3]), int(flags[5].rpartition(":")[2])
-        with answering(port, size):
-            slow_s = dial(star, "slow", front, size, bytes_per_s=100_000.0)
-            assert slow_s > 0.7, "60 kB at 100 kB/s, a handshake and a round trip"
-            names = [f"fast-{number}" for number in range(10)]
-            quick = (name for name in names if dial(star, name, front, size, bytes_per_s=10_000_000.0) < 0.6)
-            fast = next(quick, None)
-            assert fast is not None, "on a busy machine it may take several tries"
-            passed = star.passed()
-            assert passed["slow", "syncer"] == passed[fast, "syncer"] == (size, 1)
-            with socket.create_connection(("127.0.0.1", front)) as stranger:
-                stranger.settimeout(30)
-                with suppress(ConnectionResetError):
-                    assert stranger.recv(1) == b""
-            assert star.passed() == passed
-        star.late_s()
-        star._loop.call_soon_threadsafe(time.sleep, 0.3)
-        deadline = time.monotonic() + 30
-        while (late_s := star.late_s()) < 0.2 and time.monotonic() < deadline:
-            pass
-        assert late_s >= 0.2, "it stood still for 300 ms"
