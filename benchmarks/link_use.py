@@ -1,4 +1,4 @@
-"""How full transfers keep a link that loses packets, against iperf3's best of 1, 4 and 8 streams on it in the same run.
+"""Compare transfers over a lossy link with the best of iperf3's 1, 4 and 8 streams.
 
     python -m benchmarks.link_use [--links fast,slow,piece] [--congestion bbr,cubic] [--rounds 1] [--json]
 
@@ -134,7 +134,7 @@ async def _ask(url: str, controls: Sequence[str], took_ms: list[float]) -> None:
 
 
 class Bench:
-    """One link, one congestion control."""
+    """Run transfers and iperf3 over one link with one congestion control."""
 
     def __init__(self, namespaces: Namespaces, link: Link, congestion: str, folder: Path) -> None:
         self._namespaces = namespaces
@@ -276,7 +276,7 @@ def why_not() -> str:
         return reason
     for tool, package in (("iperf3", "iperf3"), ("ss", "iproute2")):
         if shutil.which(tool) is None:
-            return f"the `{tool}` command is wanted (package {package})"
+            return f"the `{tool}` command is missing (package {package})"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""One peer of hivemind's side of the averaging race: a `hivemind.DecentralizedAverager` in a process of its own.
+"""Run one `hivemind.DecentralizedAverager` process for the averaging race.
 
 It does what it is told by lines on standard input, answers each with a line of JSON, and ends when the input does. What
 it averages is noise, new for each round: of four peers' noise the mean has half the spread, so whoever holds anything

@@ -1,4 +1,4 @@
-"""The arithmetic of the averaging race: from what both sides noted down to times that can stand side by side.
+"""Compute comparable round times from the records of both sides of the averaging race.
 
 A *round* is, on either side, all parameters averaged once over all peers and held by all. Theirs is one all-reduce;
 ours is a sweep, the same version of every fragment, since fragments are merged one after the other.
@@ -23,8 +23,8 @@ class Merge:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hand:
-    """One learner's own notes, in milliseconds of the machine's clock."""
+class LearnerTimes:
+    """When one learner sampled and adopted, in milliseconds of the machine's clock."""
 
     sampled_ms: Mapping[str, int]
     """By the digest of the contribution that came of it."""
@@ -49,11 +49,11 @@ class Sweep:
         return (self.ended_ms - self.began_ms) / 1000
 
 
-def sweeps_of(merges: Iterable[Merge], hands: Sequence[Hand], *, num_fragments: int) -> list[Sweep]:
+def sweeps_of(merges: Iterable[Merge], learners: Sequence[LearnerTimes], *, num_fragments: int) -> list[Sweep]:
     """Those that all learners were in, with fresh work, in every fragment, and that all have adopted."""
     spans: dict[int, list[tuple[int, int]]] = {}
     for merge in merges:
-        span = _span(merge, hands)
+        span = _span(merge, learners)
         if span is not None:
             spans.setdefault(merge.version, []).append(span)
     return [
@@ -68,18 +68,18 @@ def sweeps_of(merges: Iterable[Merge], hands: Sequence[Hand], *, num_fragments: 
     ]
 
 
-def _span(merge: Merge, hands: Sequence[Hand]) -> tuple[int, int] | None:
+def _span(merge: Merge, learners: Sequence[LearnerTimes]) -> tuple[int, int] | None:
     """From the first sample to the last adoption; None if somebody was not in it."""
     sampled: list[int] = []
     adopted: list[int] = []
-    for hand in hands:
-        own = [hand.sampled_ms[digest] for digest in merge.fresh if digest in hand.sampled_ms]
-        took = hand.adopted_ms.get((merge.fragment, merge.version))
+    for learner in learners:
+        own = [learner.sampled_ms[digest] for digest in merge.fresh if digest in learner.sampled_ms]
+        took = learner.adopted_ms.get((merge.fragment, merge.version))
         if not own or took is None:
             return None
         sampled += own
         adopted.append(took)
-    return (min(sampled), max(adopted)) if hands else None
+    return (min(sampled), max(adopted)) if learners else None
 
 
 def within(sweeps: Iterable[Sweep], from_ms: int, until_ms: int) -> list[Sweep]:

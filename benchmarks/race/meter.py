@@ -1,4 +1,4 @@
-"""What a side of the averaging race uses meanwhile: of its links, of the processors, and of what makes the links."""
+"""Measure the traffic and CPU time of one side of the averaging race, and of its emulated network."""
 
 from __future__ import annotations
 

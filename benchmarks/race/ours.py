@@ -1,4 +1,4 @@
-"""Our side of the averaging race: a syncer and learners as `bench star` runs them, production but for the compute.
+"""Run geo_diloco's side of the averaging race, with the processes of `bench star`.
 
 What is timed is what the run's own tapes say: when a learner's training thread took a sample, and when it had taken the
 merged version into its model.
@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from benchmarks.race.figures import Hand, Merge, Turn, Usage, sweeps_of, within
+from benchmarks.race.figures import LearnerTimes, Merge, Turn, Usage, sweeps_of, within
 from benchmarks.race.meter import Meter
 from geo_diloco.bench.harness.processes import Children
 from geo_diloco.bench.harness.runs import tape_events
@@ -42,7 +42,7 @@ Syncer = Literal["shared", "own", "wide"]
 
 @dataclass(frozen=True, kw_only=True)
 class Ours:
-    """What is run."""
+    """The settings of geo_diloco's side."""
 
     name: str
     codec: str
@@ -146,7 +146,7 @@ def _turn(ours: Ours, folder: Path, usage: Usage, began_ms: int, ended_ms: int) 
     """From what the processes left on disk."""
     sealed = {(event.term, event.seq): at for at, event in tape_events(Sealed, folder / SYNCER / "tape.jsonl")}
     commits = [entry for entry in read_entries(folder / SYNCER / "chain.jsonl") if isinstance(entry, Commit)]
-    hands = [_hand(folder / f"learner-{number}" / "tape.jsonl") for number in range(1, 1 + ours.peers)]
+    learners = [_learner_times(folder / f"learner-{number}" / "tape.jsonl") for number in range(1, 1 + ours.peers)]
     merges = [
         Merge(
             fragment=each.fragment,
@@ -156,7 +156,7 @@ def _turn(ours: Ours, folder: Path, usage: Usage, began_ms: int, ended_ms: int) 
         for each in commits
     ]
     times = [sealed.get((each.header.term, each.header.seq), 0) for each in commits]
-    sweeps = within(sweeps_of(merges, hands, num_fragments=ours.fragments), began_ms, ended_ms)
+    sweeps = within(sweeps_of(merges, learners, num_fragments=ours.fragments), began_ms, ended_ms)
     return Turn(
         side=ours.name,
         seconds=tuple(each.took_s for each in sweeps),
@@ -166,7 +166,7 @@ def _turn(ours: Ours, folder: Path, usage: Usage, began_ms: int, ended_ms: int) 
     )
 
 
-def _hand(tape: Path) -> Hand:
+def _learner_times(tape: Path) -> LearnerTimes:
     taken: dict[tuple[int, int], int] = {}
     sampled: dict[str, int] = {}
     adopted: dict[tuple[int, int], int] = {}
@@ -178,4 +178,4 @@ def _hand(tape: Path) -> Hand:
             sampled[event.blob.digest] = taken[event.fragment, event.round]
         elif isinstance(event, Adopted):
             adopted[event.fragment, event.version] = record.at
-    return Hand(sampled_ms=sampled, adopted_ms=adopted)
+    return LearnerTimes(sampled_ms=sampled, adopted_ms=adopted)

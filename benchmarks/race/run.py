@@ -1,4 +1,4 @@
-"""`python -m benchmarks.race.run`: a merge by a syncer against hivemind's `DecentralizedAverager`, same links.
+"""Compare a syncer's merge with hivemind's `DecentralizedAverager` over the same links.
 
 Four hosts by default, each behind one link, the same for both sides (network namespaces, so it needs root). Theirs is
 an all-reduce of everybody with everybody; ours has a syncer, either on one of these hosts, sharing its link with a
@@ -69,7 +69,7 @@ COLUMNS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Race:
-    """What is run."""
+    """The options of the race."""
 
     sides: Sequence[str]
     peers: int = 4
@@ -178,7 +178,9 @@ def _table(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="averaging_race", description=(__doc__ or "").partition("\n")[0])
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.race.run", description=(__doc__ or "").partition("\n")[0]
+    )
     parser.add_argument("--side", action="append", choices=[*THEIRS, *OURS], help=f"default: {', '.join(USUAL)}")
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--parameters", default="10M")

@@ -1,4 +1,4 @@
-"""hivemind's side of the averaging race: its peers as processes on hosts of their own, told what to do and when.
+"""Run hivemind's side of the averaging race, each peer in its own network namespace.
 
 They get their best: all know each other before the links are thin, the group is exactly as large as they are, so that
 it begins as soon as it is whole, and it is formed before the clock starts; what forming takes is told beside. State
@@ -35,7 +35,7 @@ _ROOT = Path(__file__).resolve().parents[2]
 
 @dataclass(frozen=True, kw_only=True)
 class Theirs:
-    """What is run."""
+    """The settings of hivemind's side."""
 
     name: str
     compression: str

@@ -1,5 +1,4 @@
-"""What the codecs cost here: bytes per parameter of either leg, their speed beside a plain copy of memory, and how long
-it takes until a peer has a delta in its hands.
+"""`bench codec`: measure each codec's size, speed and end-to-end time to a peer.
 
 Speeds are shares of a memcpy between two large buffers in the same run, because a machine's own speed drifts; each is
 the median of several rounds in which all codecs and the copy take turns. The time to a peer is what a user feels:
@@ -72,7 +71,7 @@ def measure_codecs(
 
 @dataclass
 class CodecMeasurement:
-    """Seconds, by round."""
+    """The seconds that each stage took, by repetition."""
 
     encode: list[float] = field(default_factory=list)
     send: list[float] = field(default_factory=list)

@@ -1,6 +1,6 @@
-"""How a syncer bears a crowd: a founder's process as `start` makes it, and learners with connections of their own.
+"""`bench syncer`: load a real syncer process with many learners, each on its own connections.
 
-The founder is one process, the learners are a few (`bench_crowd_learners.py`), all on this machine: what the learners
+The founder is one process, the learners are a few (`crowd_learners.py`), all on this machine: what the learners
 take of its processors is said beside the figures, because the founder has to do without it. Learners dial from several
 loopback addresses, for a syncer lets one address have half of all connections at most.
 """
@@ -54,7 +54,7 @@ def measure_crowd(*, num_learners: int, seconds: float, step_s: float, say: Call
         say(f"the founder serves at {crowd.url}; {num_learners} learners join it")
         crowd.join()
         time.sleep(SETTLE_ROUNDS * crowd.round_s)
-        say(f"all are welcome; measuring for {seconds:g} s")
+        say(f"all learners have joined; measuring for {seconds:g} s")
         begin = crowd.look()
         time.sleep(seconds)
         end = crowd.look()
@@ -78,8 +78,8 @@ def _check_room(num_learners: int) -> None:
 
 
 @dataclass(frozen=True)
-class _Look:
-    """At all processes, at one moment."""
+class _CrowdReading:
+    """Counters of all processes at one moment."""
 
     at: float
     status: RunStatus
@@ -121,24 +121,22 @@ class _Crowd:
         while (welcome := int(sum(each["welcome"] for each in self._states()))) < self._num_learners:
             self._children.check()
             if time.monotonic() > deadline:
-                raise GeoDilocoError(
-                    f"only {welcome} of {self._num_learners} learners were let in within {JOIN_S:.0f} s"
-                )
+                raise GeoDilocoError(f"only {welcome} of {self._num_learners} learners joined within {JOIN_S:.0f} s")
             time.sleep(LOOK_S)
 
     def _states(self) -> list[dict[str, Any]]:
         return [state for child in self._drivers if (state := child.last_json().get("crowd"))]
 
-    def look(self) -> _Look:
+    def look(self) -> _CrowdReading:
         status = poll_status(self.url)
         pid = self._founder.pid
-        return _Look(time.monotonic(), status, cpu_s(pid), resident_bytes(pid), self._states())
+        return _CrowdReading(time.monotonic(), status, cpu_s(pid), resident_bytes(pid), self._states())
 
     def end(self) -> None:
         self._children.end([*self._drivers], signal.SIGKILL, limit_s=5.0)
         self._children.end([self._founder], signal.SIGTERM, limit_s=60.0)
 
-    def row(self, begin: _Look, end: _Look) -> dict[str, Any]:
+    def row(self, begin: _CrowdReading, end: _CrowdReading) -> dict[str, Any]:
 
         elapsed_s = end.at - begin.at
         learner_s = elapsed_s * self._num_learners

@@ -1,9 +1,8 @@
-"""The learners of `bench syncer`, many in one process: each with its own key, core, control connection and uploads.
+"""Run many lightweight learners in one process, for `bench syncer`.
 
-All that is said is said by production code: the learner's core decides, `Links` and `ControlLink` talk, `SourcePool` and
-`transfer` move blobs. What a learner does by itself is not there: no model, no training thread, no disk for the chain.
-An inner step is a wait, a delta is noise in a real frame, and a new version is believed. An entry is the same for all
-of them, so it is parsed and verified once for each process.
+Each has its own key, and uses the production state machine, control connection and transfers. None has a model, a
+training thread or a chain on disk: a step is a sleep, a delta is noise in a real frame, and new versions are not
+checked. Chain entries are parsed and verified once per process.
 """
 
 from __future__ import annotations
@@ -86,7 +85,7 @@ DIALS_AT_ONCE = 32
 
 @dataclass(frozen=True, kw_only=True)
 class Crowd:
-    """What the learners of one process have in common."""
+    """State shared by the learners of one process."""
 
     url: str
     session: Session
@@ -109,7 +108,7 @@ def _opened(signed: Signed) -> tuple[Entry, Digest]:
 
 
 class CrowdLearner:
-    """One learner. For the event loop's thread."""
+    """Handle one learner's effects without a model. Use it from the event loop's thread."""
 
     def __init__(self, crowd: Crowd, number: int) -> None:
         self._crowd = crowd
@@ -127,7 +126,7 @@ class CrowdLearner:
         self.driver = Driver(boot.fresh_core(), log=crowd.log)
         bulk = TransferContext(crowd.session, counters=crowd.counters)
         self._store = BlobStore(crowd.folder / str(number))
-        self._donors = SourcePool(bulk, self._store, own=self._identity.peer_id)
+        self._sources = SourcePool(bulk, self._store, own=self._identity.peer_id)
         self._links = Links(
             self.driver,
             Sealer(self._identity, run=crowd.run, boot=boot.boot),
@@ -169,7 +168,7 @@ class CrowdLearner:
         crowd, backoff = self._crowd, Backoff()
         self.driver.feed(crowd.begin)
         self.driver.feed(ChainLoaded())
-        self._donors.found_at(crowd.url)
+        self._sources.found_at(crowd.url)
         while True:
             try:
                 crowd.endings[await self._connected()] += 1
@@ -201,7 +200,7 @@ class CrowdLearner:
         backoff = Backoff()
         while True:
             try:
-                while batch := await self._donors.entries(from_seq, 256):
+                while batch := await self._sources.entries(from_seq, 256):
                     for signed in batch:
                         self._take_entry(signed)
                     from_seq += len(batch)
@@ -213,7 +212,7 @@ class CrowdLearner:
         backoff = Backoff()
         while effect.update is not None and not self._store.has(effect.update):
             try:
-                await self._donors.blob(effect.update)
+                await self._sources.blob(effect.update)
             except TransferError:
                 await backoff.wait()
         self.driver.feed(EntryStored(effect.digest))
@@ -227,7 +226,7 @@ class CrowdLearner:
     def _heard(self, peer: PeerId, message: Message) -> None:
         if isinstance(message, Welcome):
             self.is_welcome = True
-            self._donors.serves_at(self._crowd.url)
+            self._sources.serves_at(self._crowd.url)
 
     def _refused(self, effect: RefusedForGood) -> None:
         raise RefusedError(effect.reason)
@@ -270,7 +269,7 @@ class CrowdLearner:
         backoff = Backoff()
         while True:
             try:
-                rate = await self._donors.upload(effect.blob, effect.collect_at)
+                rate = await self._sources.upload(effect.blob, effect.collect_at)
             except TransferRefused as exc:
                 if self.is_welcome or not self._store.has(effect.blob):
                     self.driver.feed(UploadFailed(effect.blob, str(exc)))

@@ -1,4 +1,4 @@
-"""Real numbers for the benchmarks: what two learners hand in after H inner steps from a model that has begun to learn.
+"""Train a small model to get realistic deltas for the benchmarks.
 
 Random numbers would not do: how far a delta compresses depends on how its magnitudes are spread, block by block. Nor
 would a model's first steps: AdamW then moves nearly all parameters by the same amount.

@@ -1,4 +1,4 @@
-"""What giving its state to a joiner costs a machine that trains: the same training loop with and without, in pairs.
+"""`bench donor`: measure how much serving snapshots slows training on the same machine.
 
 A learner that can be reached serves through a standby, a process of its own beside training; here a founder's process
 is that, with a model of some size. A joiner fetches the whole snapshot from it, over and over, as fast as its line
@@ -52,7 +52,7 @@ def measure_donor(*, num_pairs: int, seconds: float, rate: str, say: Callable[[s
         for pair in range(num_pairs):
             rows.append(_pair(url, rate, seconds, is_first=bool(pair % 2)))
             say(
-                f"pair {pair + 1}/{num_pairs}: alone {rows[-1]['alone_steps_per_s']:.2f}, as a donor of "
+                f"pair {pair + 1}/{num_pairs}: alone {rows[-1]['alone_steps_per_s']:.2f}, while uploading "
                 f"{rows[-1]['given_mb_per_s']:.1f} MB/s {rows[-1]['donor_steps_per_s']:.2f} steps/s, "
                 f"lost {rows[-1]['lost']:.1%}"
             )

@@ -1,9 +1,9 @@
-"""How long a run is without commits when its syncer goes, and whether its learners notice: real processes, one machine.
+"""`bench failover`: kill or hand over the syncer repeatedly, and measure the gaps in commits.
 
 A founder, two standbys and two learners, all five electors, at the manifest's default lease. Whoever serves is killed
 (SIGKILL) over and over; once another has committed, the killed one is started again from its own folder, and the next
 kill waits until it has caught up and sits on the roster. Then whoever serves is told to hand over, a few times. What is
-measured is read afterwards from what the processes left on disk (`bench_gaps.py`).
+measured is read afterwards from what the processes left on disk (`gaps.py`).
 """
 
 from __future__ import annotations
@@ -61,12 +61,12 @@ def measure_failover(*, num_kills: int, num_handovers: int, keep: Path | None, s
                 say(f"hand-over {number + 1}/{num_handovers}: by {handovers[-1].who}")
             rig.settle(0)
             rig.end()
-        say("adding up what the tapes say")
+        say("reading the tapes")
         return failover_figures(folder, reachable=REACHABLE, learners=LEARNERS, kills=kills, handovers=handovers)
 
 
 class FailoverRig:
-    """The processes of one benchmark, and what their status pages say."""
+    """Start, kill and poll the processes of the failover benchmark."""
 
     def __init__(self, folder: Path, children: Children) -> None:
         self._folder = folder
@@ -97,7 +97,7 @@ class FailoverRig:
 
     def settle(self, number: int) -> None:
         """Until all is well, and a while."""
-        self._wait(lambda: not self.not_well(), self.not_well)
+        self._wait(lambda: not self.why_unhealthy(), self.why_unhealthy)
         time.sleep(SETTLE_S[number % len(SETTLE_S)])
 
     def kill_syncer(self) -> Change:
@@ -121,7 +121,7 @@ class FailoverRig:
     def end(self) -> None:
         """Learners leave first, then those who follow, the syncer last: all hold the same chain by then."""
         killed = self._children.end([self._running[name] for name in LEARNERS], signal.SIGTERM, limit_s=_LEAVE_S)
-        self._wait(self._hold_the_same, lambda: "that all hold the same")
+        self._wait(self._hold_the_same, lambda: "peers hold different versions")
         serving, _ = self._serving()
         for name in sorted(REACHABLE, key=lambda each: each == serving):
             killed += self._children.end([self._running[name]], signal.SIGTERM, limit_s=_LEAVE_S)
@@ -137,12 +137,12 @@ class FailoverRig:
         except (TransferError, RemoteProtocolError):
             return RunStatus()
 
-    def not_well(self) -> str:
+    def why_unhealthy(self) -> str:
         """What is amiss yet: all follow the one who serves, have caught up, and have a seat; empty if nothing is."""
         said = {name: self.status(name) for name in REACHABLE}
         serving = [name for name in REACHABLE if said[name].role == "syncer"]
         if len(serving) != 1:
-            return f"{len(serving)} say that they serve"
+            return f"{len(serving)} peers claim to be the syncer"
         status = said[serving[0]]
         assert status.election is not None
         roster = status.election.roster
@@ -165,7 +165,7 @@ class FailoverRig:
         """Whoever serves the highest term, and its status."""
         claims = [(name, status) for name in REACHABLE if (status := self.status(name)).role == "syncer"]
         if not claims:
-            raise GeoDilocoError("nobody serves")
+            raise GeoDilocoError("no peer is the syncer")
         return max(claims, key=lambda claim: claim[1].term)
 
     def _wait_committing(self, *, beside: str, beyond: int) -> float:
@@ -176,7 +176,7 @@ class FailoverRig:
             others = [self.status(name) for name in REACHABLE if name != beside]
             return any(each.role == "syncer" and (each.commits or 0) > beyond for each in others)
 
-        self._wait(is_committing, lambda: f"another than {beside} to commit")
+        self._wait(is_committing, lambda: f"no successor of {beside} has committed")
         return time.monotonic() - began
 
     def _wait(self, done: Callable[[], bool], what: Callable[[], str]) -> None:
@@ -184,5 +184,5 @@ class FailoverRig:
         while not done():
             self._children.check()
             if time.monotonic() > deadline:
-                raise GeoDilocoError(f"waited {WAIT_LIMIT_S:.0f} s in vain; what is amiss: {what()}")
+                raise GeoDilocoError(f"timed out after {WAIT_LIMIT_S:.0f} s: {what()}")
             time.sleep(_LOOK_S)

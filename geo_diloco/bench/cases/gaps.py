@@ -1,4 +1,4 @@
-"""What a failover benchmark found, read from what its processes left on disk: chains, tapes, last words, step records.
+"""Compute the results of `bench failover` from its chains, tapes, summaries and step records.
 
 All clocks are one, because all processes ran on one machine. A commit counts from the moment at which a learner hears
 that it is durable (a majority of the electors has it on disk): before that it may still be lost, and nobody adopts it.
@@ -26,7 +26,7 @@ from geo_diloco.tape import read_tape, summarize_tokens
 
 @dataclass(frozen=True, kw_only=True)
 class Change:
-    """Whoever served was killed, or told to hand over."""
+    """One kill or handover of the syncer."""
 
     who: str
     term: int
@@ -104,7 +104,7 @@ CommitFacts = tuple[int, int, str]
 
 @dataclass
 class FailoverObservations:
-    """All tapes together."""
+    """Events collected from all tapes."""
 
     sealed: dict[tuple[int, int], int]
     """(term, seq) -> when its syncer had sealed it, ms."""
@@ -163,7 +163,7 @@ def gap_after(change: Change, times: Sequence[CommitTimes], *, since_ms: int | N
     first = next((at for at in times if at.term > change.term), None)
     last = next((at for at in reversed(times) if at.term <= change.term), None)
     if first is None or (since_ms is None and last is None):
-        raise GeoDilocoError(f"no commit in a term after {change.term}, whose syncer {change.who} went")
+        raise GeoDilocoError(f"no commit in a term after {change.term}, whose syncer {change.who} left")
     sealed_from = durable_from = since_ms or 0
     if since_ms is None and last is not None:
         sealed_from, durable_from = last.sealed_ms, last.durable_ms

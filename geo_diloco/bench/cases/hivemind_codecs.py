@@ -1,4 +1,4 @@
-"""hivemind's codecs, for benchmarks that set ours beside them.
+"""Wrap hivemind's codecs for comparison in `bench codec`.
 
 They are taken as its averager uses them: a tensor becomes a protobuf message, that becomes bytes, and back. Its 8-bit
 codecs fail to decode with numpy 2.4 and newer, which no longer takes an array of one element for a number; here they
@@ -20,7 +20,7 @@ _SIZE_BYTES = 8
 
 
 class HivemindCodec:
-    """One of them, by hivemind's name for it."""
+    """Encode and decode with the hivemind codec of the given name."""
 
     def __init__(self, name: str) -> None:
         from hivemind.compression import CompressionInfo

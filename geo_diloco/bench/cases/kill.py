@@ -1,4 +1,4 @@
-"""How long a run notices that a learner was killed: gaps between commits before and after SIGKILL.
+"""`bench kill`: compare the gaps between commits before and after a learner is killed.
 
 Commit times are those of the founder's tape; it and this process read the same monotonic clock. The killed learner is
 started again from its own run directory, so that the figure includes its return.

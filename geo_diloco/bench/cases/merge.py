@@ -1,4 +1,4 @@
-"""What a merge and its outer step cost here, beside the least they could: one pass per contribution that adds it up.
+"""`bench merge`: compare the time and memory of a merge and outer step with a plain sum.
 
 Time: M decoded deltas merged by radial-directional averaging, then the outer step; the bound is M in-place additions
 (axpy) of the same vectors, measured in turn with it. Memory: what a syncer's process grows by at most while it decodes,

@@ -1,4 +1,4 @@
-"""What being in a run costs a learner: the same training loop with and without the rest of the peer, in pairs.
+"""`bench overhead`: compare the speed of one training loop in a run and alone.
 
 Each window is a process of its own, so that nothing of one is left in the other; a pair is measured close together and
 in changing order, because the machine's speed drifts. The founder runs beside all windows, idle ones included.

@@ -1,4 +1,4 @@
-"""Does the run learn as well? A demo run, then the same tokens in one process: synchronous DiLoCo, and each alone.
+"""`bench quality`: compare a demo's loss with synchronous DiLoCo and with lone learners, at equal tokens.
 
 The run comes first, in real processes; how many inner steps each of its learners made is read from their tapes, and
 the baselines (`training/baselines.py`) make as many. All are measured on the same held-out sequences.

@@ -1,4 +1,4 @@
-"""A learner that measures its own `Learner.step`: how long each call took, and what in it could have waited.
+"""Record the duration of each `Learner.step` call, and any blocking calls inside it.
 
 A call *waits* if its thread enters the operating system for a file or a blocking socket, sleeps, or waits to be woken
 by another thread. That is counted, not guessed from durations: inside `step` a profile function sees every C function

@@ -1,9 +1,8 @@
-"""What a syncer costs by itself, and how that grows with the learners: its production core in simulated runs.
+"""`bench syncer --core-only`: measure the syncer's state machine as the number of learners grows.
 
-The learners and the world around them are simulated in the same process; only what is spent inside the syncer's
-`PeerMachine.handle` counts. What is seen over the wire is what the core asks to be sent, as the real shell would sign and pack
-it; the bytes of deltas and updates are not in it, and no time for signing, sockets or merging: those are in
-`bench_crowd.py`.
+The run is simulated in this process, and only time inside the syncer's `PeerMachine.handle` counts. Traffic is the
+signed and packed size of its messages. Deltas, updates and the time for signing, sockets and merging are left to
+`crowd.py`.
 """
 
 from __future__ import annotations
@@ -44,8 +43,8 @@ def measure_syncer(*, num_learners: Sequence[int], seconds: float, say: Callable
         rows.append(row)
         say(
             f"{number:>6} learners: {row['cpu_ms_per_learner_s']:.3f} ms of the syncer's core per learner and second "
-            f"({row['ratio']:.2f} times the first), {row['us_per_event']:.0f} us per event; hears "
-            f"{row['heard_per_learner_s']:.2f} and says {row['said_per_learner_s']:.2f} messages per learner and "
+            f"({row['ratio']:.2f} times the first), {row['us_per_event']:.0f} us per event; receives "
+            f"{row['heard_per_learner_s']:.2f} and sends {row['said_per_learner_s']:.2f} messages per learner and "
             f"second; MB/s: {row['control_bytes_per_s'] / 1e6:.2f} of control messages, "
             f"{row['entry_bytes_per_s'] / 1e6:.2f} of entries; core {row['core_mb']:.1f} MB"
         )
@@ -97,7 +96,7 @@ def _measure(num_learners: int, seconds: float) -> dict[str, Any]:
 
 
 class MeteredPeer(PeerMachine):
-    """Knows what it has spent."""
+    """A state machine that records its CPU time."""
 
     spent_ns = 0
     joining_ns = 0
@@ -114,7 +113,7 @@ class MeteredPeer(PeerMachine):
 
 
 class Traffic(Watch):
-    """What one process hears and says, while it is counted."""
+    """Count the messages and bytes that one process receives and sends."""
 
     def __init__(self, process: Process) -> None:
         self._process = process

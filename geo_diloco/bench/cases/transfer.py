@@ -1,4 +1,4 @@
-"""`geo-diloco bench transfer`: how full a blob keeps a link, what cuts cost, and whether control gets through.
+"""`bench transfer`: measure link utilisation, the cost of disconnects, and control latency during a transfer.
 
 Over the relay (`relay.py`), whose rate is known, both directions and several congestion controls; or from another peer,
 whose newest snapshot is fetched and thrown away. Either way small questions are asked all the while over a connection
@@ -44,7 +44,7 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True, kw_only=True)
 class TransferCase:
-    """What the relay is to be like."""
+    """The emulated link and the sender's rate limit."""
 
     bytes_per_s: float
     round_trip_s: float
@@ -61,17 +61,17 @@ class TransferCase:
         rate, comma, round_trip = text.partition(",")
         try:
             if not comma or not round_trip.strip().endswith("ms"):
-                raise ValueError("two parts are wanted")
+                raise ValueError("expected a rate and milliseconds")
             wait_s = float(round_trip.strip().removesuffix("ms")) / 1000
             if not 0.0 <= wait_s <= 10.0:
-                raise ValueError("a round trip of at most 10000ms is wanted")
+                raise ValueError("the round trip must be from 0ms to 10000ms")
             return cls(bytes_per_s=bytes_per_s(rate), round_trip_s=wait_s, cap=held_below)
         except ValueError as exc:
             raise ConfigError(f"--relay {text[:60]!r}: {exc}; write RATE,RTT, such as 100mbit,100ms") from exc
 
 
 class BlobPeer:
-    """A peer that has nothing but blobs."""
+    """A backend for `HttpServer` that only exchanges blobs."""
 
     def __init__(self) -> None:
         manifest = RunManifest()
@@ -309,6 +309,6 @@ def _line(row: dict[str, Any]) -> str:
     asked = row["congestion"] if row["congestion"] == used else f"{row['congestion']} (the kernel uses {used})"
     parts = [f"{row['direction']:>4} {asked:>6}: {row['mbit_per_s']:.2f} Mbit/s"]
     if "rate_share" in row:
-        parts.append(f"{row['rate_share']:.1%} of the link, {row['resent_share']:.2%} twice after {row['cuts']} cuts")
+        parts.append(f"{row['rate_share']:.1%} of the link, {row['resent_share']:.2%} resent after {row['cuts']} cuts")
     parts.append(f"{row['streams']} streams, control p99 {row['control_rtt_p99_ms']:.0f} ms")
     return ", ".join(parts)

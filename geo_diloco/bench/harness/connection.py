@@ -1,4 +1,4 @@
-"""One connection to a peer in this process, over a relay of a given rate: for what can't be told from bytes alone."""
+"""Send messages through a relay to a receiver in this process, to time their delivery."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _LENGTH_BYTES = 8
 
 
 class Wire:
-    """For one message at a time."""
+    """Send one message at a time, and wait for it to arrive."""
 
     def __init__(self, writer: asyncio.StreamWriter, arrived: asyncio.Queue[bytes]) -> None:
         self._writer = writer

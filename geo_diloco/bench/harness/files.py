@@ -60,12 +60,12 @@ def create_demo_files(root: Path | None) -> DemoFiles:
         root = next(path for path in candidates if not path.exists())
     root = Path(os.path.expanduser(root))
     if str(root).startswith("~"):
-        raise ConfigError(f"--run-dir {root}: nobody's home folder; give a path")
+        raise ConfigError(f"--run-dir {root}: no such user; give a full path")
     files = DemoFiles(root.absolute())
     try:
         files.root.mkdir(parents=True, exist_ok=True)
         if any(files.root.iterdir()):
-            raise ConfigError(f"--run-dir {files.root}: is not empty; a demo wants a new or empty folder")
+            raise ConfigError(f"--run-dir {files.root}: is not empty; choose a new or empty folder")
         files.logs.mkdir()
         files.bootstrap.mkdir()
     except OSError as exc:

@@ -1,4 +1,4 @@
-"""Where a benchmark has its run's files: a folder that goes with it, or one that its person asked for."""
+"""Provide a benchmark's working folder: a temporary one, or the one named by `--keep`."""
 
 from __future__ import annotations
 

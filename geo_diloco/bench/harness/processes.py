@@ -1,4 +1,4 @@
-"""The demo's child processes: started like a person would start them, watched, ended, reaped.
+"""Start, watch and stop the child processes of the demo and the benchmarks.
 
 Each child is `python -m geo_diloco COMMAND` in a session of its own, so a Ctrl-C in the terminal reaches the demo
 alone, which then ends its children in order. All they print goes into one log file each; what a child is ready with is
@@ -83,7 +83,7 @@ class Child:
 
 
 class Children:
-    """All processes of one demo. Used as a context manager: on leaving, whatever still runs is killed and reaped."""
+    """Launch child processes. On leaving the context, any that still run are killed and reaped."""
 
     def __init__(
         self, logs: Path, *, program: Sequence[str] | None = None, interrupted: threading.Event | None = None

@@ -1,4 +1,4 @@
-"""What processes use of this machine, for benchmarks that have several."""
+"""Read the CPU time, memory and sockets of processes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def check_memory(given: str, num_bytes: float) -> None:
     free = psutil.virtual_memory().available
     if num_bytes > free:
         raise ConfigError(
-            f"{given}: needs {num_bytes / 1e9:,.1f} GB of memory, and {free / 1e9:,.1f} GB are free; take less"
+            f"{given}: needs {num_bytes / 1e9:,.1f} GB of memory, and {free / 1e9:,.1f} GB are free; reduce it"
         )
 
 

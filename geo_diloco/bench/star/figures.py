@@ -1,4 +1,4 @@
-"""What `bench star` makes of the chain, the tapes and its own readings of one stretch of a run. Arithmetic only.
+"""Compute the results of `bench star` from the chain, the tapes and counter readings.
 
 All clocks are one, because all processes ran on one machine. A merge is where the syncer sealed its commit.
 """
@@ -28,7 +28,7 @@ LINKS_FULL = 0.8
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """Where a learner is, all since its start."""
+    """A learner's cumulative counters at one moment."""
 
     at_ms: int
     """By the clock that tapes go by."""
@@ -63,7 +63,7 @@ class ObservedRound:
 
 @dataclass(frozen=True, kw_only=True)
 class Reading:
-    """Of everything that is measured from outside, at one moment."""
+    """Traffic and CPU counters at one moment."""
 
     at_ms: int
     passed: Passed
@@ -77,7 +77,7 @@ class Reading:
 
 @dataclass(frozen=True, kw_only=True)
 class Sample:
-    """What a learner handed in."""
+    """A delta that a learner encoded."""
 
     at_ms: int
     """When it was encoded."""
@@ -87,7 +87,7 @@ class Sample:
 
 @dataclass(frozen=True, kw_only=True)
 class LearnerSeen:
-    """One learner."""
+    """Everything observed of one learner."""
 
     name: str
     peer: PeerId
@@ -109,7 +109,7 @@ class LearnerSeen:
 
 @dataclass(frozen=True, kw_only=True)
 class StarObservations:
-    """All that is known of a run."""
+    """Everything observed of one run."""
 
     learners: Sequence[LearnerSeen]
     rounds: Sequence[ObservedRound]

@@ -1,6 +1,6 @@
-"""Is `simulate goodput --fleet` right about rounds? A real run of the same file on this machine tells.
+"""`bench fleet`: check the predictions of `simulate goodput --fleet` against a real run.
 
-The fleet's machines are learners whose compute is simulated (`bench_star_learner.py`), each at its pace and behind a
+The fleet's machines are learners whose compute is simulated (`learner.py`), each at its pace and behind a
 link of its own; a syncer serves them. What fails, and which hours a machine is on, is left out: rounds are compared.
 """
 
@@ -50,7 +50,7 @@ def measure_fleet(path: Path, *, warm_up_s: float, seconds: float, keep: Path | 
     plan = rig_plan_from_fleet(path, fleet, warm_up_s=warm_up_s, seconds=seconds)
     check_memory(f"{path}: parameters = {fleet.params:g}", LEARNER_BYTES * fleet.params * len(fleet.machines))
     by_file = time_rounds(fleet)
-    say(f"by the file: {60 * by_file.rounds_per_s:.1f} rounds a minute with {by_file.participants:.2f} participants")
+    say(f"predicted: {60 * by_file.rounds_per_s:.1f} rounds a minute with {by_file.participants:.2f} participants")
     farthest_s = max(site.round_trip_s for site in plan.sites)  # until links are their own
     with kept_folder(keep, prefix="geo-diloco-fleet-") as folder, RelayNetwork[str](round_trip_s=farthest_s) as network:
         seen = watch_run(plan, folder / "run", network, say)
@@ -138,7 +138,7 @@ def beside_each_other(real: Mapping[Phase, float], predicted: Mapping[str, float
 
 
 def compared(fleet: Fleet, timing: Timing, figures: dict[str, Any], by_file: Timing) -> dict[str, Any]:
-    """`figures`: of `bench_star_figures.star_figures`; `by_file`: with the shell's times that are built in."""
+    """`figures`: of `figures.star_figures`; `by_file`: with the shell's times that are built in."""
     per_minute = 60 * figures["rounds"] / figures["seconds"]
     predicted = 60 * timing.rounds_per_s
     participants = figures["participants_mean"]

@@ -1,4 +1,4 @@
-"""A learner of `bench star`: it computes nothing, and all else that it does is production.
+"""Run a production learner with simulated training steps, for `bench star` and `bench fleet`.
 
 An inner step lasts as long as it is told (`pace_ms`), and moves as many of the parameters as it takes to have moved all
 of them within a part of H inner steps, by noise that no other learner has. So every delta that is sampled is a whole
@@ -28,7 +28,7 @@ _POOL = 1 << 20
 
 
 class Noise(nn.Module):
-    """So many parameters, and nothing to do with them."""
+    """A model that has parameters and no computation."""
 
     def __init__(self, num_rows: int) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class Walk:
 
 @dataclass(frozen=True, kw_only=True)
 class StepPacer:
-    """How long an inner step lasts: `ms`, give or take up to `spread`, a share of it, each step anew."""
+    """Draw each step's duration: `ms`, varied by up to the fraction `spread`."""
 
     ms: int
     spread: float = 0.0

@@ -1,4 +1,4 @@
-"""What `bench star` is to measure, and the run's rules that follow from it."""
+"""Turn the flags of `bench star` into a manifest and link settings."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _FACTORS = {"k": 10**3, "M": 10**6, "G": 10**9}
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """Where one learner is: how fast it steps, and its link."""
+    """One learner's step time and link."""
 
     pace_ms: int
     spread: float = 0.0
@@ -41,7 +41,7 @@ class Site:
 
 @dataclass(frozen=True, kw_only=True)
 class RigPlan:
-    """Who takes part in what, and for how long."""
+    """The manifest, peers and duration of a measured run."""
 
     run: RunManifest
     sites: tuple[Site, ...]
@@ -56,7 +56,7 @@ class RigPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class StarPlan:
-    """What is measured."""
+    """The options of `bench star`."""
 
     learners: int
     parameters: int

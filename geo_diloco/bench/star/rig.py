@@ -1,10 +1,4 @@
-"""The processes of a run whose compute is simulated: a syncer, learners that keep their pace, each behind a link of its
-own, and mirrors.
-
-It stands apart because two benchmarks have it: `bench star` asks what thin links do to a run, `bench fleet` whether
-`simulate goodput --fleet` is right. Learners do everything but compute (`bench_star_learner.py`); the links are made by
-whatever has `RigLinks`.
-"""
+"""Run the syncer, mirrors and simulated learners of `bench star` and `bench fleet` over shaped links."""
 
 from __future__ import annotations
 
@@ -32,7 +26,7 @@ _LOOK_S = 0.2
 
 
 class RigLinks(Protocol):
-    """What joins the processes: `RelayNetwork`, or namespaces in tests."""
+    """The network between the processes: a `RelayNetwork`, or network namespaces."""
 
     def flags(self, name: str, /) -> tuple[str, ...]:
         """Flags for a peer that the others can dial."""
@@ -41,10 +35,10 @@ class RigLinks(Protocol):
         """A process that is started inside is that peer's."""
 
     def started(self, name: str, pid: int, /) -> None:
-        """That process was started. Its link is wide yet."""
+        """Register the peer's process. Its link has no rate limit yet."""
 
     def shape(self, name: str, up_bytes_per_s: float, down_bytes_per_s: float, round_trip_s: float, /) -> None:
-        """From now on its link is that of the site."""
+        """Set the rates and delay of the peer's link."""
 
     def passed(self) -> Passed:
         """So far."""
@@ -54,7 +48,7 @@ class RigLinks(Protocol):
 
 
 class StarRig:
-    """The processes of one run."""
+    """Start, measure and stop the processes of one run."""
 
     def __init__(self, plan: RigPlan, folder: Path, links: RigLinks, children: Children) -> None:
         self._plan = plan
@@ -85,7 +79,7 @@ class StarRig:
                 self._links.shape(name, site.up_bytes_per_s, site.down_bytes_per_s, site.round_trip_s)
             if joining and time.monotonic() > deadline:
                 late = next(iter(joining))
-                raise GeoDilocoError(f"{late} did not get to work in {BEGIN_S:.0f} s; see the logs with --keep")
+                raise GeoDilocoError(f"{late} did not start training in {BEGIN_S:.0f} s; see the logs with --keep")
             self.wait(_LOOK_S)
 
     def _at(self, name: str) -> tuple[str, ...]:

@@ -1,8 +1,7 @@
-"""What a run does where links are thin: real processes, each learner behind a link of its own, compute simulated.
+"""`bench star`: measure a run of real processes, each learner behind its own slow link.
 
-A founder and M learners (and mirrors, if wanted) on this machine; `star_links.py` gives each learner its rate and its
-round trip, `bench_star_learner.py` has them do everything but compute. After a while, when all take part, a stretch of
-the run is watched from outside, and read afterwards from what the processes left on disk (`bench_star_figures.py`).
+Training steps are simulated (`learner.py`). After a warm-up, counters are read at both ends of the measured period, and
+`figures.py` combines them with the chain and the tapes.
 """
 
 from __future__ import annotations
@@ -87,14 +86,14 @@ def watch_run(plan: RigPlan, folder: Path, links: RigLinks, say: Say) -> StarObs
     with Children(folder) as children:
         rig = StarRig(plan, folder, links, children)
         rig.begin()
-        say(f"{len(plan.sites)} learners are at work; {plan.warm_up_s:.0f} s until the watch begins")
+        say(f"{len(plan.sites)} learners are training; warming up for {plan.warm_up_s:.0f} s")
         rig.wait(plan.warm_up_s)
         first = rig.read()
         rig.wait(plan.seconds)
         last = rig.read()
-        say("watched; ending the run")
+        say("measured; stopping the run")
         rig.end()
-    say("adding up what the tapes say")
+    say("reading the tapes")
     return _seen(plan, folder, first, last)
 
 

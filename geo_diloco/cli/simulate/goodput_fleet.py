@@ -1,4 +1,4 @@
-"""`simulate goodput --fleet` and `--from-tape`: what machines of one's own come to, with volunteers and without."""
+"""Report the predicted throughput of a fleet, for `simulate goodput --fleet` and `--from-tape`."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     from geo_diloco.sim.goodput.model import FailureModel
 
 SUGGESTED, UNKNOWN = "as suggested", "?"
-GUESSED = "there is too much between two merges to follow; taken from speeds and lines, as if nobody were ever late"
+GUESSED = "too many events between merges to simulate; estimated from speeds and links, assuming nobody is late"
 CELLS_MAX, FEW_MACHINES = 2.5e8, 24
 """Minutes of machines, and as many are charged for fewer: about a minute of one core."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Presence:
-    """Of machines that are alike, each: the share of rounds that its work is in, and in on time."""
+    """For each kind of machine, the share of rounds that include its work, and that include it on time."""
 
     name: str
     number: int
@@ -53,8 +53,7 @@ class Presence:
 
 @dataclass(frozen=True, kw_only=True)
 class FleetReport:
-    """Columns side by side: the fleet as it is, with volunteers or beside what really was, and under the suggested
-    rules."""
+    """Predictions side by side: as given, with volunteers or the actual run, and with the suggested settings."""
 
     columns: tuple[tuple[str, FleetOutcome], ...]
     advice: tuple[Advice, ...]
@@ -81,7 +80,7 @@ class FleetReport:
                 drawn(headings, rows),
                 *guessed,
                 "",
-                "while all are on, so many rounds have a machine's work in them, and so many have it on time:",
+                "share of rounds that include each machine's work, while all machines are on:",
                 drawn(["machine", "number", "in", "on time", f"in, {SUGGESTED}", f"on time, {SUGGESTED}"], presence),
                 "",
                 advice,
@@ -136,10 +135,7 @@ def report_fleet(path: Path, world: FailureModel) -> FleetReport:
 
 def _report(columns: list[tuple[str, Fleet]], world: FailureModel, *, actual: Actual | None = None) -> FleetReport:
     """The first column is the fleet without volunteers."""
-    say(
-        "following the rounds of these machines, which takes half a minute, or a few minutes with many machines",
-        err=True,
-    )
+    say("simulating rounds; this takes half a minute, or a few minutes with many machines", err=True)
     foretold = [(name, *_foretell(fleet, world)) for name, fleet in columns]
     (_, fleet), (_, outcome, presence) = columns[-1], foretold[-1]
     suggested, advice = advise(fleet, outcome, foretold[0][1])

@@ -1,4 +1,4 @@
-"""`simulate goodput --write-plan`: a fault plan with the failures of many chips, for `simulate train --faults`."""
+"""Write a sampled fault plan for `simulate train --faults` (`simulate goodput --write-plan`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pictures of `simulate goodput`, as the paper draws them; matplotlib is an extra (`plot`)."""
+"""Plot the results of `simulate goodput`. Needs matplotlib, from the `plot` extra."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `simulate goodput` prints: tables for people, objects for programs. Percent; the model has shares of 1."""
+"""Format the results of `simulate goodput` as tables and JSON, with fractions as percentages."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ def bandwidth_text(lines: Sequence[BandwidthCase], pairs: Sequence[tuple[Bandwid
             f"{first.codec}, utilisation {first.utilisation:.0%}",
             drawn(["parameters", "data-parallel", "decoupled", "ratio", "syncer, all learners"], rows),
             "",
-            f"ours / published ({SOURCE}) / difference; model and codec are our reading, not told with the figures",
+            f"ours / published ({SOURCE}) / difference; model and codec are assumed, as the source does not give them",
             drawn(["published for", "read as", "data-parallel", "decoupled"], beside),
         ]
     )

@@ -1,5 +1,4 @@
-"""The picture of `simulate train --plot`: each arm's curve over tokens and over virtual time, with the spread of its
-seeds."""
+"""Plot each arm of `simulate train` against tokens and virtual time, with the spread over seeds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How far `simulate train` is: a bar while an arm trains, on a terminal only, and a line when it is done."""
+"""Show the progress of `simulate train`: a bar on a terminal, and a line for each finished arm."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def on_terminal() -> bool:
 
 
 class ProgressDisplay:
-    """A `comparing.Audience`: bar and lines go to standard error, JSON lines to standard output as results come."""
+    """Write progress to standard error, and JSON results to standard output as they arrive."""
 
     def __init__(self, number: int, *, as_json: bool) -> None:
         """`number` of results in all."""

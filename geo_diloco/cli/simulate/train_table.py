@@ -1,4 +1,4 @@
-"""The table that `simulate train` ends with: a row for each arm, means over its seeds."""
+"""Format the final table of `simulate train`: one row per arm, averaged over seeds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`bench star`'s links between network namespaces: there packets are delayed and lost one by one, and TCP sees it."""
+"""Run `bench star` over network namespaces, where TCP sees real packet delay and loss."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Line:
 
 
 class NamespaceLinks:
-    """A `bench_star_rig.Links`. `hosts`: where each process is; several may share a host, and with it its line."""
+    """A `RigLinks`. `hosts`: where each process is; several may share a host, and with it its line."""
 
     def __init__(self, namespaces: Namespaces, hosts: Mapping[str, int], lines: Mapping[int, Line]) -> None:
         self._namespaces = namespaces

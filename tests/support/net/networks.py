@@ -1,4 +1,4 @@
-"""What a test of cuts needs of a network, whichever kind it is: real namespaces, or relays on loopback."""
+"""The interface that partition tests share between `Namespaces` and `RelayNetwork`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What joins the hosts of `namespaces.py`: a router in user space, because not every kernel can delay or lose a packet.
+"""Route packets between namespaces in user space, because not every kernel can delay or drop them.
 
 It reads IP packets from one TUN device per host and writes them to the one they are for, later or never. A packet from
 i to j waits in i's queue until its rate lets it out, takes the delay of both, is lost by the odds of both, and waits in

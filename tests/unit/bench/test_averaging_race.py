@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.race import run
-from benchmarks.race.figures import Hand, Merge, Turn, Usage, ratio_of, row_of, sweeps_of, within
+from benchmarks.race.figures import LearnerTimes, Merge, Turn, Usage, ratio_of, row_of, sweeps_of, within
 from benchmarks.race.ours import Ours, plan_for
 from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.config.manifests import load_manifest
@@ -42,9 +42,9 @@ def merge(fragment: int, version: int, *peers: str) -> Merge:
     return Merge(fragment=fragment, version=version, fresh=frozenset(f"{peer}{fragment}{version}" for peer in peers))
 
 
-def hand(peer: str, times: dict[tuple[int, int], tuple[int, int]]) -> Hand:
+def hand(peer: str, times: dict[tuple[int, int], tuple[int, int]]) -> LearnerTimes:
     """`times`: (sampled, adopted) by (fragment, version)."""
-    return Hand(
+    return LearnerTimes(
         sampled_ms={f"{peer}{fragment}{version}": begin for (fragment, version), (begin, _) in times.items()},
         adopted_ms={key: end for key, (_, end) in times.items()},
     )

@@ -95,5 +95,5 @@ def test_two_demos_in_one_second_get_two_folders(tmp_path: Path, monkeypatch: py
 
 
 def test_a_home_folder_that_nobody_has_is_a_mistake() -> None:
-    with pytest.raises(ConfigError, match="nobody's home folder"):
+    with pytest.raises(ConfigError, match="no such user"):
         create_demo_files(Path("~no-such-person-here/demo"))

@@ -59,5 +59,5 @@ def test_what_does_not_fit_into_memory_is_refused_before_it_begins(
     command: str, given: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=10**9))
-    with pytest.raises(ConfigError, match=f"{given} of memory, and 1.0 GB are free; take less"):
+    with pytest.raises(ConfigError, match=f"{given} of memory, and 1.0 GB are free; reduce it"):
         CliRunner().invoke(cli.app, ["bench", *command.split()], catch_exceptions=False)

@@ -114,8 +114,7 @@ def test_a_tape_without_a_merge_tells_no_phases(tmp_path: Path) -> None:
 
 
 class Joining:
-    """`Links` and `Children` of a run whose learners come to work one after another, each when the last one's link is
-    thin."""
+    """Fake `RigLinks` and `Children`: each learner starts training once the previous one's link is shaped."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -162,7 +161,7 @@ def test_a_link_is_thin_as_soon_as_its_learner_is_at_work(
     for number in (2, 3):
         (tmp_path / f"learner-{number}.moments").unlink()
     joining.shape = lambda *_: None
-    with pytest.raises(GeoDilocoError, match="learner-2 did not get to work"):
+    with pytest.raises(GeoDilocoError, match="learner-2 did not start training"):
         StarRig(plan, tmp_path, joining, joining).begin()
 
 

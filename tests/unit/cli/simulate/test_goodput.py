@@ -338,7 +338,7 @@ def test_what_is_not_followed_is_not_claimed(
     text = printed(monkeypatch, capsys, "--fleet", str(tmp_path / "fleet.toml"), "--days", "0.2", "--seeds", "1")
     (on_time,) = (line for line in text.splitlines() if line.startswith("of them on time"))
     assert on_time.split()[5::2] == ["?", "?", "?"]
-    assert "the fleet (?): there is too much between two merges to follow" in text
+    assert "the fleet (?): too many events between merges to simulate" in text
 
 
 def test_a_table_can_be_read_where_there_is_only_latin_1(repository: Path) -> None:
