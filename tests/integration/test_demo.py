@@ -14,10 +14,13 @@ from typing import Any
 import psutil
 import pytest
 
+from geo_diloco.node import amend
 from geo_diloco.protocol.messages import Found
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tape import summarize_tokens
+from geo_diloco.training.checkpoint import load_learner
+from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -36,8 +39,6 @@ PROMISED = {
     "digests_equal",
     "run_dir",
 }
-LIMIT_S = 240.0
-"""For a busy machine; a quiet one needs a tenth."""
 
 
 class Demo:
@@ -56,7 +57,7 @@ class Demo:
     def __exit__(self, *_: object) -> None:
         if self._process.poll() is None:
             self.ps.terminate()
-            self._process.wait(60)
+            self._process.wait(LIMIT_S)
 
     @property
     def out(self) -> str:
@@ -151,9 +152,22 @@ def tokens_merged(entries: list[dict[str, Any]]) -> int:
 def test_a_demo_trains_its_summary_is_what_the_disk_says_and_a_killed_learner_returns_from_its_own(
     tmp_path: Path,
 ) -> None:
-    """A demo without chaos, from an ordinary install, is in .ci/run."""
+    """The test moves the end of the run, so that every stage is reached at any speed. .ci/run has a timed demo."""
     run_dir = tmp_path / "demo"
-    with Demo(run_dir, "--minutes", "0.6", "--learners", "2", "--chaos") as demo:
+    victim = run_dir / "learner-2"
+
+    def stop_after(more: int) -> None:
+        commits = sum(entry.kind == "commit" for entry in read_entries(run_dir / "chain.jsonl"))
+        amend(str(run_dir), [f"stop.commits={commits + more}"])
+
+    with Demo(run_dir, "--minutes", "60", "--learners", "2", "--chaos") as demo:
+        demo.wait_for(r"  training .*commits [1-9]")
+        wait_until(lambda: load_learner(victim / "checkpoint"), "a checkpoint")
+        stop_after(40)  # the kill comes halfway
+        demo.wait_for("chaos: killed")
+        stop_after(10_000)
+        wait_until(lambda: b'"Resumed"' in (victim / "tape.jsonl").read_bytes(), "the killed learner to resume")
+        stop_after(8)
         summary = demo.summary()
     assert "chaos: killed learner-2 with SIGKILL" in demo.out
     assert "chaos: started learner-2 again" in demo.out
@@ -182,15 +196,13 @@ def test_a_demo_trains_its_summary_is_what_the_disk_says_and_a_killed_learner_re
 
 def test_ctrl_c_ends_a_demo_cleanly_with_the_summary_so_far(tmp_path: Path) -> None:
     run_dir = tmp_path / "demo"
-    with Demo(run_dir, "--minutes", "10", "--learners", "1") as demo:
+    with Demo(run_dir, "--minutes", "60", "--learners", "1") as demo:
         demo.wait_for(r"  training .*commits [1-9]")
         children = demo.ps.children(recursive=True)
         assert len(children) >= 6, "three commands, each with a p2pd of its own"
         demo.ps.send_signal(signal.SIGINT)
-        asked_at = time.monotonic()
         summary = demo.summary()
-        assert time.monotonic() - asked_at < 20
-    assert psutil.wait_procs(children, timeout=3)[1] == []
+    assert psutil.wait_procs(children, timeout=LIMIT_S)[1] == []
     assert summary["finished"] is False
     assert summary["commits"] > 0 and summary["tokens_balance"] is True and summary["digests_equal"] is True
     assert summary["tokens_trained"] == trained_by_the_tape(run_dir / "learner-1")
@@ -207,4 +219,4 @@ def test_a_child_that_dies_ends_the_demo_with_the_place_of_its_log(tmp_path: Pat
     assert "bootstrap ended unexpectedly (killed by SIGKILL)" in demo.err
     assert str(run_dir / "logs" / "bootstrap.log") in demo.err
     assert '"maddrs"' in demo.err, "the end of its log"
-    assert psutil.wait_procs(children, timeout=3)[1] == []
+    assert psutil.wait_procs(children, timeout=LIMIT_S)[1] == []

@@ -20,7 +20,7 @@ import pytest
 from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import EvalSpec, ModelSpec, StopSpec, SyncSpec
-from geo_diloco.node import replay
+from geo_diloco.node import amend, replay
 from geo_diloco.numerics.outer import outer_update
 from geo_diloco.protocol.messages import Commit, Entry, Found, Open
 from geo_diloco.runtime import outer_state
@@ -29,11 +29,9 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_entry
 from geo_diloco.tape import summarize_tokens
 from geo_diloco.training.presets import demo_manifest
+from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
-
-LIMIT_S = 150.0
-"""For a busy machine that imports torch several times at once; a quiet one needs a tenth."""
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 
 class Run:
@@ -89,6 +87,7 @@ class Run:
 
     def start_learner(self, number: int) -> None:
         flags = ("--run-dir", str(self.learner_dir(number)), "--threads", "1", "--device", "cpu", "--save-every-s", "1")
+        flags += ("--pace", "100")  # leaves the processor to processes that are still starting
         self.learners[number] = self._start(f"learner-{number}", "join", self._ready["invite"], *flags)
 
     def learner_dir(self, number: int) -> Path:
@@ -96,7 +95,7 @@ class Run:
 
     def status(self) -> dict[str, Any]:
         try:
-            with urllib.request.urlopen(f"http://{self._ready['http']}/v1/status", timeout=10) as answer:
+            with urllib.request.urlopen(f"http://{self._ready['http']}/v1/status", timeout=60) as answer:
                 found: dict[str, Any] = json.load(answer)
                 return found
         except OSError:
@@ -111,6 +110,21 @@ class Run:
 
     def wait_ended(self) -> None:
         self.wait(lambda: all(each.poll() is not None for each in self.learners.values()), "the learners to leave")
+
+    def wait_training(self, number: int) -> None:
+        """Until a learner makes its next step."""
+        tape = self.learner_dir(number) / "tape.jsonl"
+
+        def steps() -> int:
+            return tape.read_bytes().count(b"StepDone") if tape.exists() else 0
+
+        before = steps()
+        self.wait(lambda: steps() > before, f"learner {number} to train")
+
+    def finish(self) -> None:
+        """End the run after a few more commits. A fixed length could be over before a slow process has started."""
+        amend(str(self.root / "founder"), [f"stop.commits={max(14, self.status()['commits'] + 4)}"])
+        self.wait_ended()
 
     def _logs(self) -> str:
         return "\n".join(f"== {log.name}\n{log.read_text()[-2000:]}" for log in sorted(self.root.glob("*.log")))
@@ -156,7 +170,7 @@ def _process(pid: int) -> tuple[str, str]:
 
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[Run]:
-    made = Run(tmp_path, num_commits=14)
+    made = Run(tmp_path, num_commits=10_000)  # until `finish`
     yield made
     made.close()
 
@@ -202,7 +216,9 @@ def test_learners_leave_and_come_back_train_agree_and_leave_nothing_behind(run: 
     run.wait(lambda: not any(learner["connected"] for learner in run.status()["learners"]), "the goodbye")
     run.start_learner(1)
     run.start_learner(2)
-    run.wait_ended()
+    run.wait_training(1)
+    run.wait_training(2)
+    run.finish()
     assert [learner.returncode for learner in run.learners.values()] == [0, 0]
     status = run.status()
     run.founder.send_signal(signal.SIGTERM)
@@ -217,12 +233,13 @@ def test_learners_leave_and_come_back_train_agree_and_leave_nothing_behind(run: 
 @pytest.fixture(scope="module")
 def killed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     """A run that is over, of which a learner and then the founder were killed and came back."""
-    run = Run(tmp_path_factory.mktemp("killed"), num_commits=14)
+    run = Run(tmp_path_factory.mktemp("killed"), num_commits=10_000)  # until `finish`
     try:
         run.start_founder("--keep-contributions")
         run.start_learner(1)
         run.start_learner(2)
         run.wait(lambda: run.status()["commits"] >= 3, "the first commits")
+        run.wait_training(1)
         run.learners[1].kill()
         run.learners[1].wait()
         run.start_learner(1)
@@ -230,7 +247,8 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         run.founder.kill()
         run.founder.wait()
         run.start_founder("--keep-contributions")
-        run.wait_ended()
+        run.wait(lambda: sum(each["connected"] for each in run.status()["learners"]) == 2, "both learners to return")
+        run.finish()
         run.founder.send_signal(signal.SIGINT)
         assert run.founder.wait(LIMIT_S) == 0
         yield run
