@@ -13,10 +13,11 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.rundir import disk_failures
 from geo_diloco.node.host.settings import as_before
 from geo_diloco.node.roles.listening import ListeningNode
-from geo_diloco.node.startup.found import FounderInfo, NodeParts, discard_if_never_founded, prepare_founder
+from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
 from geo_diloco.runtime.discovery.dht import load_library
 
 __all__ = ["Founder", "FounderInfo", "ListeningPeer"]
@@ -56,12 +57,12 @@ class ListeningPeer:
     @property
     def serves(self) -> bool:
         """Whether it is the run's syncer now."""
-        return self._node.station.core.serves
+        return self._node.core.serves
 
     @property
     def num_connected(self) -> int:
         """Peers with a control connection."""
-        return self._node.num_connected
+        return self._node.links.num_peers
 
     def wait_finished(self, timeout_s: float | None = None) -> bool:
         """Until the run is finished; False if time is up first. Raises what ended the peer, if something did."""
@@ -76,11 +77,7 @@ class ListeningPeer:
 
     def status(self) -> dict[str, Any]:
         """As `GET /v1/status`."""
-
-        async def ask() -> dict[str, Any]:
-            return self._node.status()
-
-        return self._thread.wait(ask(), timeout_s=10.0)
+        return self._thread.call(self._node.status, timeout_s=10.0)
 
     def close(self) -> None:
         """Leave. May be called again."""
@@ -90,12 +87,12 @@ class ListeningPeer:
         try:
             node = getattr(self, "_node", None)
             if node is not None:
-                self._thread.wait(node.leave("closed by its owner"), check=_stall_check(node.parts))
+                self._thread.wait(node.leave(), check=_stall_check(node.ctx))
         finally:
             self._thread.stop()
-            self._let_go()
+            self._release_folder()
 
-    def _let_go(self) -> None:
+    def _release_folder(self) -> None:
         """Of the folder."""
 
 
@@ -115,12 +112,12 @@ class Founder(ListeningPeer):
         `preparing` is entered while the model is built, when nothing has to be undone yet."""
         with preparing():
             load_library()
-            self._parts = prepare_founder(source, config, quiet=quiet)
+            self._ctx = prepare_founder(source, config, quiet=quiet)
         super().__init__(NodeThread("geo_diloco founder"))
         try:
-            with disk_failures(self._parts.run_dir.root):
-                config = as_before(self._parts.run_dir, config)
-                self._node = self._thread.wait(_make(self._parts, config), check=check)
+            with disk_failures(self._ctx.run_dir.root):
+                self._ctx.config = as_before(self._ctx.run_dir, config)
+                self._node = self._thread.call(lambda: ListeningNode(self._ctx))
                 self.info = self._thread.wait(self._node.start(), check=check)
         except BaseException:
             self.close()
@@ -134,29 +131,25 @@ class Founder(ListeningPeer):
     def run_dir(self) -> Path:
         return self.info.run_dir
 
-    def _let_go(self) -> None:
-        self._parts.log.close()
-        discard_if_never_founded(self._parts)
-        self._parts.run_dir.release()
+    def _release_folder(self) -> None:
+        self._ctx.log.close()
+        discard_if_never_founded(self._ctx)
+        self._ctx.run_dir.release()
 
 
-def _stall_check(parts: NodeParts) -> Callable[[], None]:
+def _stall_check(ctx: NodeContext) -> Callable[[], None]:
     """Return a function that raises SlowError once the last snapshot has stopped making progress."""
-    limit_s = LEAVE_S + 4 * max(parts.layout.num_elements) / SLOW_DISK_BYTES_PER_S
-    seen, since = parts.snapshots.num_stored, time.monotonic()
+    limit_s = LEAVE_S + 4 * max(ctx.layout.num_elements) / SLOW_DISK_BYTES_PER_S
+    seen, since = ctx.snapshots.num_stored, time.monotonic()
 
     def check() -> None:
         nonlocal seen, since
-        if parts.snapshots.num_stored != seen:
-            seen, since = parts.snapshots.num_stored, time.monotonic()
+        if ctx.snapshots.num_stored != seen:
+            seen, since = ctx.snapshots.num_stored, time.monotonic()
         elif time.monotonic() - since > limit_s:
             raise SlowError(
-                f"this peer did not leave in good order: nothing was written to {parts.run_dir.root} for "
+                f"this peer did not leave in good order: nothing was written to {ctx.run_dir.root} for "
                 f"{limit_s:.0f} s; check that disk. The next start resumes from the previous snapshot and the chain"
             )
 
     return check
-
-
-async def _make(parts: NodeParts, config: PeerConfig) -> ListeningNode:
-    return ListeningNode(parts, config)

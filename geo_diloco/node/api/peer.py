@@ -28,14 +28,13 @@ from geo_diloco.node.host.rundir import RunDir, disk_failure, disk_failures, hol
 from geo_diloco.node.roles.outbound import InitialState, OutboundNode
 from geo_diloco.node.startup.consent import record_learner
 from geo_diloco.node.startup.data import PeerData
-from geo_diloco.node.startup.join import JoinContext, enter
+from geo_diloco.node.startup.join import enter
 from geo_diloco.numerics.fragments import Layout, layout_from_module
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.data.streaming import DataSource
 from geo_diloco.training.data.tokens import TokenStream
@@ -60,14 +59,14 @@ class Peer:
         self._signals = StopSignals(self._on_signal)
         self._is_closed = False
         self._layout: Layout | None = None
-        self._companion: Sidecar | None = None
+        self._sidecar: Sidecar | None = None
         self._learner: Learner | None = None
         self._stream: TokenStream | None = None
         self._stream_of: StartTraining | None = None
         self._source: DataSource | None = None
         self._batches: LeasedBatches | None = None
         self._is_checked = False
-        self._member: OutboundNode | None = None
+        self._node: OutboundNode | None = None
         self._run_dir: RunDir = hold_slot(invite.run, config.run_dir)
         self._log = _open_log(self._run_dir, config)
         self._thread = NodeThread("geo_diloco peer")
@@ -76,16 +75,14 @@ class Peer:
             with self._signals.raising():
                 load_library()
             with disk_failures(self._run_dir.root):
-                identity = Identity.load_or_create(self._run_dir.identity_key)
-                self._run_dir.appear_as(identity.peer_id)
                 own = learners_own(config) if config.announce else config
-                lobby = self._thread.wait(enter(invite, self._run_dir, identity, own, self._log), check=self._check)
-                self._member = self._thread.wait(_make(lobby, own))
+                join = self._thread.wait(enter(invite, self._run_dir, own, self._log), check=self._check)
+                self._node = self._thread.call(lambda: OutboundNode(join, own))
                 record_learner(self._run_dir)
-                self._downloader = lobby.downloader()
+                self._downloader = join.downloader()
                 self._downloads = BlobStore(self._run_dir.cache / "downloads")
                 self._downloads.sweep(())
-                self._data = PeerData(lobby.manifest, self._run_dir, config, self._log, self._fetch_chunk)
+                self._data = PeerData(join.manifest, self._run_dir, config, self._log, self._fetch_chunk)
         except BaseException:
             self.close()
             raise
@@ -104,13 +101,13 @@ class Peer:
 
     @property
     def _joined(self) -> OutboundNode:
-        if self._member is None or self._is_closed:
+        if self._node is None or self._is_closed:
             raise UserError("this peer has left the run; join it again for another one")
-        return self._member
+        return self._node
 
     @property
     def manifest(self) -> RunManifest:
-        return self._joined.lobby.manifest
+        return self._joined.join.manifest
 
     @property
     def config(self) -> PeerConfig:
@@ -135,11 +132,7 @@ class Peer:
 
     def status(self) -> dict[str, Any]:
         """This peer's own view of the run."""
-
-        async def ask() -> dict[str, Any]:
-            return dict(self._joined.status())
-
-        return self._thread.wait(ask(), timeout_s=10.0)
+        return self._thread.call(lambda: self._joined.status(), timeout_s=10.0)
 
     # ---- training
 
@@ -166,40 +159,40 @@ class Peer:
         Waits until this peer is admitted. Raises LayoutError if the model is not the run's, RefusedError if the run
         does not admit this peer, UserError if the optimizer is not one of this model.
         """
-        member = self._joined
+        node = self._joined
         if self._learner is not None:
             raise UserError("a peer has one learner, and this one's was made already; keep what peer.learner returned")
         check_given(model, optimizer)
         layout = self._checked_layout(model)
         self._check_resources(layout, sum(p.nbytes for p in model.parameters() if p.device.type == "cpu"))
-        begun = self._begin(layout)
+        initial = self._begin(layout)
         if self._config.announce and not self.finished:
             with disk_failures(self._run_dir.root):
                 folder = self._run_dir.root / "standby"
-                self._companion = Sidecar(self._invite, folder, self._config, self._log)
-        learning = member.learning
-        assert learning is not None
-        if self.finished or learning.allotment is None:
-            learning.mailbox.set_resume(*_counts(begun))
+                self._sidecar = Sidecar(self._invite, folder, self._config, self._log)
+        handler = node.learner
+        assert handler is not None
+        if self.finished or handler.allotment is None:
+            handler.mailbox.set_resume(*_counts(initial))
         else:
-            learning.mailbox.set_resume(learning.allotment.resume_step, _counts(begun)[1])
+            handler.mailbox.set_resume(handler.allotment.resume_step, _counts(initial)[1])
         setup = LearnerSetup(
             manifest=self.manifest,
             layout=layout,
-            theta=begun.theta,
-            checkpoint=begun.checkpoint,
+            theta=initial.theta,
+            checkpoint=initial.checkpoint,
             cursor=self._cursor,
             save_every_s=self._config.save_every_s,
             sets_learning_rate=sets_learning_rate,
             pace_ms=self._config.pace_ms,
         )
-        self._layout, self._learner = layout, Learner(model, optimizer, learning.mailbox, setup)
+        self._layout, self._learner = layout, Learner(model, optimizer, handler.mailbox, setup)
         if not self.finished:
             self._log.note("training", self._begin_text(model))
-        if begun.checkpoint is None and not self.finished:
+        if initial.checkpoint is None and not self.finished:
             # From here on there is always a checkpoint to come back to, so no step is ever merged without a trace.
             self._learner.save()
-            self._thread.wait(learning.wait_saved(learning.mailbox.last_save), check=self._check)
+            self._thread.wait(handler.wait_saved(handler.mailbox.last_save), check=self._check)
         self._signals.raises = False  # from here on `Learner.step` tells
         return self._learner
 
@@ -220,18 +213,18 @@ class Peer:
     def request_stop(self, reason: str) -> None:
         """Have `Learner.step` return True at its next call. From any thread."""
         self._stop.set()
-        if self._member is not None and self._member.learning is not None:
-            self._member.learning.mailbox.finish(reason)
+        if self._node is not None and self._node.learner is not None:
+            self._node.learner.mailbox.finish(reason)
 
     def _begin(self, layout: Layout) -> InitialState:
-        member = self._joined
+        node = self._joined
         with disk_failures(self._run_dir.root):
-            begun = self._thread.wait(member.follow(layout, trains=True), check=self._check)
-        learning = member.learning
-        assert learning is not None
-        self._thread.wait(learning.started.wait(), check=self._check)
+            initial = self._thread.wait(node.start(layout, trains=True), check=self._check)
+        handler = node.learner
+        assert handler is not None
+        self._thread.wait(handler.started.wait(), check=self._check)
         self._check()
-        return begun
+        return initial
 
     def _begin_text(self, model: nn.Module) -> str:
         """What it trains on, which a script may have chosen otherwise than the settings say."""
@@ -241,28 +234,22 @@ class Peer:
         on += f", {threads} thread{'' if threads == 1 else 's'}" if device.type == "cpu" else ""
         return f"on {on}; this peer's files: {self._run_dir.root}; Ctrl-C leaves, join again to go on"
 
-    def _layout_of(self, model: nn.Module) -> Layout:
-        return layout_from_module(model, num_fragments=self.manifest.sync.num_fragments)
-
     def _checked_layout(self, model: nn.Module) -> Layout:
         """The given model's layout. If it can't be the run's, name the first difference."""
         try:
-            layout = self._layout_of(model)
+            layout = layout_from_module(model, num_fragments=self.manifest.sync.num_fragments)
         except ModelError as exc:
             raise LayoutError(f"this model is not the run's: {exc}") from exc
-        self._checked(layout)
-        return layout
-
-    def _checked(self, layout: Layout) -> None:
         difference = None if self._layout is None else layout.first_difference(self._layout)
         if difference is not None:
             raise LayoutError(f"this model is not the run's (here: this model; there: the run): {difference}")
+        return layout
 
     def _cursor(self) -> int:
         if self._stream is not None:
             return self._stream.cursor
-        learning = None if self._member is None else self._member.learning
-        return 0 if learning is None or learning.allotment is None else learning.allotment.cursor
+        handler = None if self._node is None else self._node.learner
+        return 0 if handler is None or handler.allotment is None else handler.allotment.cursor
 
     def _check_resources(self, layout: Layout, allocated: int = 0) -> None:
         if not self._is_checked:
@@ -271,12 +258,12 @@ class Peer:
             self._is_checked = True
 
     def _next_batch(self) -> Tensor | None:
-        learning, spec = self._joined.learning, self.manifest.data
-        if learning is None or (held := learning.allotment) is None:
+        handler, spec = self._joined.learner, self.manifest.data
+        if handler is None or (held := handler.allotment) is None:
             return None
         if spec.leased_shares:
             if self._batches is None:
-                opening = LeasedBatches.open(learning.driver, self._open_source(), spec, self._log)
+                opening = LeasedBatches.open(self._joined.driver, self._open_source(), spec, self._log)
                 self._batches = self._thread.wait(opening)
             return self._batches.next_batch(self._check)
         if self._stream is None or held is not self._stream_of:
@@ -310,7 +297,7 @@ class Peer:
         """Follow the chain until the run is finished or this peer is told to stop."""
         check_resources(self.manifest, self.layout, "follower", self._config, self._run_dir.root)
         with disk_failures(self._run_dir.root):
-            self._thread.wait(self._joined.follow(self.layout, trains=False), check=self._check)
+            self._thread.wait(self._joined.start(self.layout, trains=False), check=self._check)
         self._thread.wait(self._joined.finished.wait(), check=self._check)
 
     # ---- the end
@@ -319,14 +306,14 @@ class Peer:
         """While waiting: leave if told to, raise what ended the peer."""
         if self._stop.is_set():
             raise SystemExit(0)
-        member = self._member
-        if member is not None and member.failure is not None:
-            raise member.failure
+        node = self._node
+        if node is not None and node.failure is not None:
+            raise node.failure
 
     def _on_signal(self, name: str) -> None:
         self._log.note("leave", f"{name}: leaving")
-        if self._companion is not None:
-            self._companion.tell_to_leave()
+        if self._sidecar is not None:
+            self._sidecar.tell_to_leave()
         self.request_stop(name)
 
     def close(self, *, save: bool = False) -> None:
@@ -336,28 +323,28 @@ class Peer:
         self._is_closed = True
         self._signals.raises = False
         self._signals.is_saving = save and self._learner is not None
-        member, companion = self._member, self._companion
-        if companion is not None:
-            companion.tell_to_leave()
+        node, sidecar = self._node, self._sidecar
+        if sidecar is not None:
+            sidecar.tell_to_leave()
         try:
             self._close_data()
-            if member is not None:
-                last_save = self._save_last(member) if save else None
+            if node is not None:
+                last_save = self._save_last(node) if save else None
                 limit_s = LEAVE_S if last_save is None else None  # a checkpoint may take as long as it makes progress
-                self._thread.wait(member.leave(last_save=last_save), timeout_s=limit_s, doing="leave in good order")
-                if member.learning is not None:
-                    member.learning.mailbox.finish("this peer has left")  # for a script that goes on stepping
+                self._thread.wait(node.leave(last_save=last_save), timeout_s=limit_s, doing="leave in good order")
+                if node.learner is not None:
+                    node.learner.mailbox.finish("this peer has left")  # for a script that goes on stepping
         finally:
-            if companion is not None:
-                companion.close()
+            if sidecar is not None:
+                sidecar.close()
             self._thread.stop()
             self._log.close()
             self._run_dir.release()
             self._signals.give_back()
 
-    def _save_last(self, member: OutboundNode) -> int | None:
+    def _save_last(self, node: OutboundNode) -> int | None:
         learner = self._learner
-        if learner is None or member.learning is None or member.failure is not None:
+        if learner is None or node.learner is None or node.failure is not None:
             return None
         try:
             learner.carry_out_orders()
@@ -365,11 +352,11 @@ class Peer:
         except Exception as exc:  # no memory for the copies, a device that is gone: leave all the same
             self._log.failure("leave", exc)
             return None
-        return member.learning.mailbox.last_save
+        return node.learner.mailbox.last_save
 
 
-def _counts(begun: InitialState) -> tuple[int, int]:
-    return (0, 0) if begun.checkpoint is None else (begun.checkpoint.step, begun.checkpoint.tokens)
+def _counts(initial: InitialState) -> tuple[int, int]:
+    return (0, 0) if initial.checkpoint is None else (initial.checkpoint.step, initial.checkpoint.tokens)
 
 
 def _open_log(run_dir: RunDir, config: PeerConfig) -> EventLog:
@@ -378,7 +365,3 @@ def _open_log(run_dir: RunDir, config: PeerConfig) -> EventLog:
     except OSError as exc:
         run_dir.release()
         raise disk_failure(run_dir.root, exc) from exc
-
-
-async def _make(lobby: JoinContext, config: PeerConfig) -> OutboundNode:
-    return OutboundNode(lobby, config)

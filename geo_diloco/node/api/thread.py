@@ -85,6 +85,14 @@ class NodeThread:
             future.cancel()
             raise
 
+    def call(self, function: Callable[[], T], *, timeout_s: float | None = None) -> T:
+        """Call a plain function on the loop and return its result."""
+
+        async def run() -> T:
+            return function()
+
+        return self.wait(run(), timeout_s=timeout_s)
+
     def stop(self, timeout_s: float = 2.0) -> None:
         """End the loop. May be called again."""
         if self._thread.is_alive():

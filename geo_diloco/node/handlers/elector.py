@@ -10,22 +10,20 @@ import asyncio
 import hashlib
 import json
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from geo_diloco.errors import RunDirError, TapeError, TransferError
 from geo_diloco.manifest import Digest, PeerId
 from geo_diloco.node.handlers.links import Links
-from geo_diloco.observability import EventLog
+from geo_diloco.node.host.context import NodeContext
 from geo_diloco.protocol.ballots import VoteRecord
 from geo_diloco.protocol.effects import PersistVote, SendEntries
 from geo_diloco.protocol.events import VotePersisted
 from geo_diloco.protocol.messages import BlobRef, Commit
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
-from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, pack_line
 from geo_diloco.tape import build, plain
@@ -68,26 +66,8 @@ def _digest_of(fields: bytes) -> bytes:
 class ElectorHandler:
     """Interprets what the election asks for. For the event loop's thread."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        path: Path,
-        *,
-        links: Links,
-        chain: ChainCopy,
-        store: BlobStore,
-        donors: SourcePool,
-        log: EventLog,
-        write: Callable[[Path, bytes], None] = atomic_write,
-    ) -> None:
-        self._driver = driver
-        self._path = path
-        self._links = links
-        self._chain = chain
-        self._store = store
-        self._donors = donors
-        self._log = log
-        self._write = write
+    def __init__(self, ctx: NodeContext, driver: Driver, links: Links, sources: SourcePool) -> None:
+        self._ctx, self._driver, self._links, self._sources = ctx, driver, links, sources
         self._to_persist: PersistVote | None = None
         self._is_persisting = False
         self._supply: dict[PeerId, deque[BlobRef]] = {}
@@ -110,9 +90,9 @@ class ElectorHandler:
             self._to_persist = None
             fields = json.dumps(plain(effect.record), separators=(",", ":")).encode()
             try:
-                await asyncio.to_thread(self._write, self._path, fields + b"\n" + _digest_of(fields))
+                await asyncio.to_thread(atomic_write, self._ctx.run_dir.vote, fields + b"\n" + _digest_of(fields))
             except OSError as exc:
-                self._log.note("vote", f"the vote record can't be written, trying again: {exc}", level="error")
+                self._ctx.log.note("vote", f"the vote record can't be written, trying again: {exc}", level="error")
                 self._to_persist = self._to_persist or effect
                 await asyncio.sleep(DISK_RETRY_S)
                 continue
@@ -126,7 +106,7 @@ class ElectorHandler:
         for digest in effect.digests:
             if not self._send_entry(effect.to, digest):
                 return
-            entry = self._chain.entry(digest)
+            entry = self._ctx.chain.entry(digest)
             if isinstance(entry, Commit):
                 updates.append(entry.update)
         if effect.upload:
@@ -134,10 +114,10 @@ class ElectorHandler:
 
     def _send_entry(self, to: PeerId, digest: Digest) -> bool:
         """False if there is no link to that peer: it will ask again."""
-        signed = self._chain.signed(digest)
+        signed = self._ctx.chain.signed(digest)
         line = "" if signed is None else signed.to_line()
         if not line or len(line) > MESSAGE_LINE_BYTES_MAX:
-            self._log.note("ballots", f"entry {digest[:12]} is not here to be sent", level="warning")
+            self._ctx.log.note("ballots", f"entry {digest[:12]} is not here to be sent", level="warning")
             return True
         return self._links.tell(to, pack_line(line))
 
@@ -154,17 +134,17 @@ class ElectorHandler:
         try:
             while self._supply[to]:
                 blob = self._supply[to].popleft()
-                url = self._donors.url_of(to)
+                url = self._sources.url_of(to)
                 if url is None:
                     return
-                if not self._store.has(blob):
+                if not self._ctx.store.has(blob):
                     continue
                 try:
-                    await self._donors.push(blob, url, ask_first=True)
+                    await self._sources.push(blob, url, ask_first=True)
                 except TransferRefused as exc:
-                    self._log.note("ballots", f"update {blob.digest[:12]} for {to[:8]}: {exc}", level="debug")
+                    self._ctx.log.note("ballots", f"update {blob.digest[:12]} for {to[:8]}: {exc}", level="debug")
                 except TransferError as exc:
-                    self._log.note("ballots", f"no updates for {to[:8]}: {exc}", level="debug")
+                    self._ctx.log.note("ballots", f"no updates for {to[:8]}: {exc}", level="debug")
                     return
         finally:
             del self._supply[to]

@@ -11,25 +11,24 @@ import asyncio
 import json
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import FragmentId, Seq
+from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.hardware import pick_device
 from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.node.host.weights import MappedWeights
-from geo_diloco.node.startup.found import NodeParts
 from geo_diloco.numerics.fragments import named_trainable, scatter_
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Evaluate
 from geo_diloco.protocol.events import Evaluated
-from geo_diloco.runtime.driver import Driver, Interpreter, Worker
+from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.training.evaluate import Evaluator, can_measure
 from geo_diloco.training.models.builder import build_model
@@ -51,9 +50,10 @@ class EvaluationHandler:
 
     _model: nn.Module
 
-    def __init__(self, parts: NodeParts, config: PeerConfig, worker: Worker) -> None:
-        self._p, self._config, self._worker = parts, config, worker
-        self._evaluator = Evaluator(parts.manifest, batches=parts.heldout)
+    def __init__(self, ctx: NodeContext, heldout: Callable[[], list[Tensor]]) -> None:
+        """`heldout` reads the held-out batches. It blocks, and raises DataError."""
+        self._ctx = ctx
+        self._evaluator = Evaluator(ctx.manifest, batches=heldout)
         self._mapped: MappedWeights | None = None
         self._foreground = ThreadPoolExecutor(1, thread_name_prefix="evaluator")
         self._background = ThreadPoolExecutor(1, thread_name_prefix="evaluator", initializer=_lower_priority)
@@ -74,14 +74,14 @@ class EvaluationHandler:
         await asyncio.get_running_loop().run_in_executor(self._foreground, self._build)
 
     def _build(self) -> None:
-        p = self._p
-        size = 4 * sum(p.layout.num_elements)
+        ctx = self._ctx
+        size = 4 * sum(ctx.layout.num_elements)
         device = self._device(size)
         release_free_memory()
-        self._model = build_model(p.manifest.model, assets=p.run_dir.assets).to(device)
+        self._model = build_model(ctx.manifest.model, assets=ctx.run_dir.assets).to(device)
         modules = [each for each in self._model.modules() if not isinstance(each, torch.jit.ScriptModule)]
         if device.type == "cpu" and size >= MAPPED_BYTES_MIN:
-            self._mapped = mapped = MappedWeights(self._model, p.layout, p.run_dir.root)
+            self._mapped = mapped = MappedWeights(self._model, ctx.layout, ctx.run_dir.root)
             for module in modules:
                 module.register_forward_hook(lambda *_: mapped.release())
         for module in modules:
@@ -90,10 +90,10 @@ class EvaluationHandler:
 
     def _device(self, size: int) -> torch.device:
         """`auto` stays on the CPU if the GPU is too small, and for a factory's model, which may hold data there."""
-        device = pick_device(self._config.device)
-        if self._config.device != "auto":
+        device = pick_device(self._ctx.config.device)
+        if self._ctx.config.device != "auto":
             return device
-        if self._p.manifest.model.factory or (device.type == "cuda" and torch.cuda.mem_get_info()[0] < 2 * size):
+        if self._ctx.manifest.model.factory or (device.type == "cuda" and torch.cuda.mem_get_info()[0] < 2 * size):
             return torch.device("cpu")
         return device
 
@@ -109,7 +109,7 @@ class EvaluationHandler:
                 self._interrupt.clear()
                 is_first = not (self._results or driver.core.ledger.heldout)
                 self._periodic = None if is_first or driver.core.is_ending else order.seq
-                driver.start(self._answer(driver, order.seq, self._worker.begin(self._thetas)), name="evaluate")
+                driver.start(self._answer(driver, order.seq, self._ctx.worker.begin(self._thetas)), name="evaluate")
             driver.start(self._unblock_end(driver, order), name="evaluation deadline")
 
         return {Evaluate: evaluate}
@@ -134,13 +134,13 @@ class EvaluationHandler:
 
     def _is_outdated(self, ledger: Ledger, seq: Seq) -> bool:
         """Whether a commit follows entry `seq`."""
-        newest = (self._p.chain.entry(head.base) for head in ledger.heads)
+        newest = (self._ctx.chain.entry(head.base) for head in ledger.heads)
         return any(entry is not None and entry.header.seq > seq for entry in newest)
 
     async def finish(self, driver: Driver, late: list[tuple[Seq, float]]) -> None:
         """After the chain's end, add the first and final loss to `late` if the chain lacks them."""
-        p, ledger = self._p, driver.core.ledger
-        if ledger.opened is None or ledger.opened.syncer != p.identity.peer_id:
+        ctx, ledger = self._ctx, driver.core.ledger
+        if ledger.opened is None or ledger.opened.syncer != ctx.identity.peer_id:
             return
 
         def has_final() -> bool:
@@ -149,33 +149,33 @@ class EvaluationHandler:
 
         with suppress(OSError, ValueError, TypeError):
             late += [
-                (Seq(int(seq)), float(loss)) for seq, loss in json.loads((p.run_dir.root / LATE_FILE).read_bytes())
+                (Seq(int(seq)), float(loss)) for seq, loss in json.loads((ctx.run_dir.root / LATE_FILE).read_bytes())
             ]
         if not has_final() and can_measure(self._model):
-            p.log.note("evaluation", "training is over; measuring the final held-out loss")
+            ctx.log.note("evaluation", "training is over; measuring the final held-out loss")
             await self._idle.wait()
             self._keep_late(ledger, late)
             if not has_final():
                 self._interrupt.clear()
                 await driver.wait_until(lambda: driver.core.state_ledger() is not None)
-                await self._measure(ledger.seq, await self._worker.call(self._thetas), urgent=True)
+                await self._measure(ledger.seq, await self._ctx.worker.call(self._thetas), urgent=True)
                 self._keep_late(ledger, late)
         if has_final():
             losses = [loss for _, loss in (*ledger.heldout, *late)]
-            p.log.note("evaluation", f"final held-out loss {losses[-1]:.4f} (first {losses[0]:.4f})")
+            ctx.log.note("evaluation", f"final held-out loss {losses[-1]:.4f} (first {losses[0]:.4f})")
         elif can_measure(self._model):
-            p.log.note("evaluation", "final held-out loss unknown: it failed or was not finite", level="warning")
+            ctx.log.note("evaluation", "final held-out loss unknown: it failed or was not finite", level="warning")
 
     def _keep_late(self, ledger: Ledger, late: list[tuple[Seq, float]]) -> None:
         newest = max((seq for seq, _ in (*ledger.heldout, *late)), default=-1)
         late += [result for result in self._results if result[0] > newest]
         try:
-            atomic_write(self._p.run_dir.root / LATE_FILE, json.dumps(late).encode(), syncs=False)
+            atomic_write(self._ctx.run_dir.root / LATE_FILE, json.dumps(late).encode(), syncs=False)
         except OSError as exc:
-            self._p.log.note("evaluation", f"the final held-out loss is not saved: {exc}", level="warning")
+            self._ctx.log.note("evaluation", f"the final held-out loss is not saved: {exc}", level="warning")
 
     def _thetas(self) -> list[Tensor]:
-        return [self._p.outer.theta(FragmentId(p)) for p in range(self._p.layout.num_fragments)]
+        return [self._ctx.outer.theta(FragmentId(p)) for p in range(self._ctx.layout.num_fragments)]
 
     async def _measure(self, seq: Seq, thetas: list[Tensor], *, urgent: bool) -> float | None:
         run = asyncio.get_running_loop().run_in_executor
@@ -186,7 +186,7 @@ class EvaluationHandler:
             return None
         except Exception as exc:  # the model's code is its author's: what it raises must not end the run
             what = str(exc) if isinstance(exc, DataError) else f"{type(exc).__name__}: {exc}"
-            self._p.log.note("evaluation", f"held-out loss can't be measured: {what}", level="warning")
+            self._ctx.log.note("evaluation", f"held-out loss can't be measured: {what}", level="warning")
             return None
         if loss is not None:
             self._results[1:] = [(seq, loss)]
@@ -198,7 +198,7 @@ class EvaluationHandler:
         for fragment in range(len(thetas) if can_measure(self._model) else 0):
             self._check_interrupt()
             if self._mapped is None:
-                scatter_(thetas.pop(0), tensors, self._p.layout, fragment)
+                scatter_(thetas.pop(0), tensors, self._ctx.layout, fragment)
             else:
                 self._mapped.load(fragment, thetas.pop(0))
 

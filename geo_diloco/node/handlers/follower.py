@@ -11,7 +11,6 @@ import asyncio
 import random
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Protocol
 
 from torch import Tensor
@@ -26,7 +25,7 @@ from geo_diloco.errors import (
     TransferError,
 )
 from geo_diloco.manifest import Digest, FragmentId, Version
-from geo_diloco.observability import EventLog
+from geo_diloco.node.host.context import NodeContext
 from geo_diloco.protocol.effects import (
     ApplyUpdate,
     FetchEntries,
@@ -43,11 +42,8 @@ from geo_diloco.protocol.events import (
     UpdateLost,
 )
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.driver import Driver, Interpreter, Worker
+from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
-from geo_diloco.runtime.outer_state import OuterState
-from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.signed import Signed
 
 FETCHES_MAX = 4
@@ -73,27 +69,11 @@ class FragmentSource(Protocol):
     async def replace(self, fragment: FragmentId, version: Version) -> FragmentReplaced: ...
 
 
-@dataclass(frozen=True, kw_only=True)
-class FollowingParts:
-    """What a follower works with."""
-
-    driver: Driver
-    worker: Worker
-    outer: OuterState
-    chain: ChainCopy
-    store: BlobStore
-    donor: Donor
-    replacing: FragmentSource
-    log: EventLog
-    is_elector: bool = False
-    """Entries are synced before they count as stored."""
-
-
 class FollowerHandler:
     """Interprets what the core asks of everybody who keeps the chain."""
 
-    def __init__(self, parts: FollowingParts) -> None:
-        self._p = parts
+    def __init__(self, ctx: NodeContext, driver: Driver, sources: Donor, resync: FragmentSource) -> None:
+        self._ctx, self._driver, self._sources, self._resync = ctx, driver, sources, resync
         self._slots = asyncio.Semaphore(FETCHES_MAX)
         self._wanted_from: int | None = None
         self._is_fetching = False
@@ -103,7 +83,7 @@ class FollowerHandler:
         self._reached: dict[FragmentId, tuple[Version, Tensor]] = {}
 
     def interpreters(self) -> Mapping[type, Interpreter]:
-        driver = self._p.driver
+        driver = self._driver
         return {
             FetchEntries: self._fetch_entries,
             KeepEntry: self._keep,
@@ -116,13 +96,13 @@ class FollowerHandler:
 
     def take_entry(self, signed: Signed) -> None:
         """An entry came, from anyone. Raises RemoteProtocolError if it is not what it claims."""
-        p = self._p
-        if p.driver.core.election.knows(signed.digest):
+        ctx = self._ctx
+        if self._driver.core.election.knows(signed.digest):
             return
-        entry = p.chain.verify(signed)
-        p.chain.arrives(signed, entry)
-        p.driver.feed(EntryArrived(entry, signed.digest, signed.signer))
-        p.chain.passes(signed.digest)
+        entry = ctx.chain.verify(signed)
+        ctx.chain.arrives(signed, entry)
+        self._driver.feed(EntryArrived(entry, signed.digest, signed.signer))
+        ctx.chain.passes(signed.digest)
 
     def _fetch_entries(self, effect: FetchEntries) -> None:
         wanted = self._wanted_from
@@ -130,7 +110,7 @@ class FollowerHandler:
         self._asked.set()
         if not self._is_fetching:
             self._is_fetching = True
-            self._p.driver.start(self._fetch_wanted_entries(), name="fetch entries")
+            self._driver.start(self._fetch_wanted_entries(), name="fetch entries")
 
     async def _fetch_wanted_entries(self) -> None:
         backoff = Backoff()
@@ -155,7 +135,7 @@ class FollowerHandler:
 
     async def _fetch_entries_once(self, from_seq: int) -> None:
         while True:
-            batch = await self._p.donor.entries(from_seq, ENTRIES_PER_FETCH)
+            batch = await self._sources.entries(from_seq, ENTRIES_PER_FETCH)
             for signed in batch:
                 self.take_entry(signed)
             if not batch:
@@ -165,27 +145,27 @@ class FollowerHandler:
     # ---- onto the disk
 
     def _keep(self, effect: KeepEntry) -> None:
-        self._p.chain.take(effect.digest)
-        self._p.driver.start(self._store(effect), name="keep entry")
+        self._ctx.chain.take(effect.digest)
+        self._driver.start(self._store(effect), name="keep entry")
 
     async def _store(self, effect: KeepEntry) -> None:
         """Record and update. A full disk is waited out."""
         await self._write(effect.digest)
-        if effect.update is not None and not self._p.store.has(effect.update):
+        if effect.update is not None and not self._ctx.store.has(effect.update):
             try:
                 await self._fetch_update(effect.update)
             except TransferRefused as exc:
-                self._p.driver.feed(UpdateLost(effect.digest, str(exc)))
+                self._driver.feed(UpdateLost(effect.digest, str(exc)))
                 return
-        self._p.driver.feed(EntryStored(effect.digest))
+        self._driver.feed(EntryStored(effect.digest))
 
     async def _write(self, digest: Digest) -> None:
-        p = self._p
-        while not p.chain.is_written(digest):
+        ctx = self._ctx
+        while not ctx.chain.is_written(digest):
             try:
-                await p.chain.write(digest, sync=p.is_elector)
+                await ctx.chain.write(digest, sync=ctx.may_elect)
             except RunDirError as exc:
-                p.log.note("chain", f"an entry can't be written, trying again: {exc}", level="error")
+                ctx.log.note("chain", f"an entry can't be written, trying again: {exc}", level="error")
                 await asyncio.sleep(DISK_RETRY_S)
 
     async def _fetch_update(self, update: BlobRef) -> None:
@@ -193,7 +173,7 @@ class FollowerHandler:
         _, brought = self._awaited.setdefault(update.digest, (update, asyncio.Event()))
         arriving = asyncio.ensure_future(brought.wait())
         try:
-            while not self._p.store.has(update):
+            while not self._ctx.store.has(update):
                 fetching = asyncio.ensure_future(self._fetch_once(update))
                 try:
                     await asyncio.wait({fetching, arriving}, return_when=asyncio.FIRST_COMPLETED)
@@ -202,7 +182,7 @@ class FollowerHandler:
                 finally:
                     fetching.cancel()
                     await asyncio.gather(fetching, return_exceptions=True)
-                if brought.is_set() and not self._p.store.has(update):
+                if brought.is_set() and not self._ctx.store.has(update):
                     brought.clear()
                     arriving = asyncio.ensure_future(brought.wait())
         finally:
@@ -211,10 +191,10 @@ class FollowerHandler:
 
     async def _fetch_once(self, update: BlobRef) -> None:
         backoff = Backoff()
-        while not self._p.store.has(update):
+        while not self._ctx.store.has(update):
             try:
                 async with self._slots:
-                    await self._p.donor.blob(update)
+                    await self._sources.blob(update)
             except TransferRefused:
                 raise
             except (TransferError, BlobError):
@@ -233,42 +213,42 @@ class FollowerHandler:
     # ---- into the outer state
 
     async def _apply(self, effect: ApplyUpdate) -> None:
-        p = self._p
+        ctx = self._ctx
         try:
-            theta = await p.worker.call(lambda: p.outer.apply(effect, p.store.get(effect.update)))
+            theta = await ctx.worker.call(lambda: ctx.outer.apply(effect, ctx.store.get(effect.update)))
         except (FrameError, BlobError, DigestMismatch, LocalProtocolError) as exc:
-            p.driver.feed(ApplyFailed(effect.fragment, effect.version, str(exc)))
+            self._driver.feed(ApplyFailed(effect.fragment, effect.version, str(exc)))
             return
         self.keep_theta(effect.fragment, effect.version, theta)
-        p.driver.feed(Applied(effect.fragment, effect.version, effect.state_digest))
+        self._driver.feed(Applied(effect.fragment, effect.version, effect.state_digest))
 
     async def _fetch_fragment(self, effect: FetchFragment) -> None:
-        event = await self._p.replacing.replace(effect.fragment, effect.version)
-        theta = await self._p.worker.call(self._p.outer.theta, effect.fragment)
+        event = await self._resync.replace(effect.fragment, effect.version)
+        theta = await self._ctx.worker.call(self._ctx.outer.theta, effect.fragment)
         self.keep_theta(effect.fragment, event.version, theta)
-        self._p.driver.feed(event)
+        self._driver.feed(event)
 
     # ---- what is not needed any more
 
     def _prune(self, effect: Prune) -> None:
-        self._p.chain.let_go(effect.entries, effect.updates)
+        self._ctx.chain.let_go(effect.entries, effect.updates)
         if effect.updates:
-            self._p.driver.start(self._delete(effect.updates), name="prune")
+            self._driver.start(self._delete(effect.updates), name="prune")
 
     async def _delete(self, updates: Sequence[BlobRef]) -> None:
         def delete() -> None:
             for update in updates:
-                self._p.store.delete(update)
+                self._ctx.store.delete(update)
 
         try:
             await asyncio.to_thread(delete)
         except BlobError as exc:
-            self._p.log.note("prune", f"updates that are not needed any more stay: {exc}", level="warning")
+            self._ctx.log.note("prune", f"updates that are not needed any more stay: {exc}", level="warning")
 
     # ---- reached versions
 
     def keep_theta(self, fragment: FragmentId, version: Version, theta: Tensor) -> None:
-        if self._p.driver.core.role == "learner":
+        if self._driver.core.role == "learner":
             self._reached[fragment] = version, theta
 
     def theta(self, fragment: FragmentId, version: Version) -> Tensor:

@@ -14,19 +14,17 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 from torch import Tensor
 
 from geo_diloco.errors import BlobError, ModelError, NonFiniteFrame, RefusedError, RunDirError, TransferError
-from geo_diloco.manifest import CodecSpec, Digest, FragmentId, RunManifest
+from geo_diloco.manifest import CodecSpec, Digest, FragmentId
 from geo_diloco.node.handlers.follower import Backoff, FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
+from geo_diloco.node.host.context import NodeContext
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.merge import l2_norm
-from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import (
     Adopt,
     ForgetBlob,
@@ -48,10 +46,8 @@ from geo_diloco.protocol.events import (
     UploadSent,
 )
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.driver import Driver, Interpreter, Worker
+from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
-from geo_diloco.runtime.outer_state import OuterState
-from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.tape import to_json
 from geo_diloco.training.checkpoint import KEPT
@@ -60,23 +56,6 @@ from geo_diloco.training.replica import Merge
 from geo_diloco.training.reports import Report
 
 _OF_ONE_BLOB = re.compile(r"[0-9a-f]{64}|[0-9]+")
-
-
-@dataclass(frozen=True, kw_only=True)
-class LearningParts:
-    """What a learner's side works with."""
-
-    driver: Driver
-    worker: Worker
-    outer: OuterState
-    store: BlobStore
-    donor: SourcePool
-    following: FollowerHandler
-    manifest: RunManifest
-    checkpoints: Path
-    log: EventLog
-    connection: Callable[[], int]
-    """A number that changes with every control connection; 0 while there is none."""
 
 
 class _CachedMerge:
@@ -98,15 +77,22 @@ class _CachedMerge:
 class LearnerHandler:
     """Interprets a learner's effects and receives its training thread's reports. For the loop's thread."""
 
-    def __init__(self, parts: LearningParts) -> None:
-        self._p = parts
-        self.driver = parts.driver
-        self.mailbox = Mailbox(asyncio.get_running_loop(), self.receive, parts.checkpoints, parts.log)
+    def __init__(
+        self,
+        ctx: NodeContext,
+        driver: Driver,
+        sources: SourcePool,
+        follower: FollowerHandler,
+        connection: Callable[[], int],
+    ) -> None:
+        """`connection` returns a number that changes with every control connection, or 0 while there is none."""
+        self._ctx, self._driver, self._sources, self._follower = ctx, driver, sources, follower
+        self._connection = connection
+        self.mailbox = Mailbox(asyncio.get_running_loop(), self.receive, ctx.run_dir.checkpoint, ctx.log)
         self.started = asyncio.Event()
         """Admitted, or the run is over."""
         self.finished = asyncio.Event()
         self.allotment: StartTraining | None = None
-        self.refused: RefusedError | None = None
         self._saves: dict[int, Report] = {}
         self._prefetched: weakref.WeakSet[_CachedMerge] = weakref.WeakSet()
         """At most one own delta waits decoded. The others stay on disk until they are adopted."""
@@ -122,7 +108,7 @@ class LearnerHandler:
         self._forgotten: deque[tuple[int, BlobRef]] = deque()
 
     def interpreters(self) -> Mapping[type, Interpreter]:
-        start = self._p.driver.start
+        start = self._driver.start
         return {
             StartTraining: self._start_training,
             TakeSample: lambda effect: self.mailbox.post(SampleOrder(effect.fragment, effect.round)),
@@ -142,23 +128,22 @@ class LearnerHandler:
         self.started.set()
 
     def _adopt(self, effect: Adopt | Reset) -> None:
-        p = self._p
-        theta = p.following.theta(effect.fragment, effect.version)
-        if p.manifest.sync.lockstep:  # each version is adopted at its own step, and the run waits for that
-            p.driver.start(self._adopt_in_lockstep(effect, theta), name="adopt")
+        theta = self._follower.theta(effect.fragment, effect.version)
+        if self._ctx.manifest.sync.lockstep:  # each version is adopted at its own step, and the run waits for that
+            self._driver.start(self._adopt_in_lockstep(effect, theta), name="adopt")
             return
         load: Callable[[], Merge | None] = partial(self._load_merge, effect)
         if isinstance(effect, Adopt) and effect.participant is not None and not self._prefetched:
             load = cached = _CachedMerge(load)
             self._prefetched.add(cached)
-            p.driver.start(self._prefetch(cached), name="decode")
+            self._driver.start(self._prefetch(cached), name="decode")
         self.mailbox.post(CatchUpOrder(effect.fragment, theta, [(effect.version, load)]))
 
     async def _prefetch(self, merge: _CachedMerge) -> None:
-        await self._p.worker.call(merge)
+        await self._ctx.worker.call(merge)
 
     async def _adopt_in_lockstep(self, effect: Adopt | Reset, theta: Tensor) -> None:
-        merge = await self._p.worker.call(self._load_merge, effect)
+        merge = await self._ctx.worker.call(self._load_merge, effect)
         target = effect.fragment, effect.version, theta
         self.mailbox.post(ResetOrder(*target) if merge is None else AdoptOrder(*target, *merge))
 
@@ -172,13 +157,13 @@ class LearnerHandler:
             return self._decode(effect.participant, effect.fragment), effect.rbar
         except BlobError as exc:
             # What was merged can't be subtracted, so nothing may be carried: the work counts once, in the merge.
-            self._p.log.note("adopt", f"own contribution is gone, carrying nothing: {exc}", level="warning")
+            self._ctx.log.note("adopt", f"own contribution is gone, carrying nothing: {exc}", level="warning")
             return None
 
     def _decode(self, blob: BlobRef, fragment: FragmentId) -> Tensor:
-        layout = self._p.outer.layout
+        layout = self._ctx.outer.layout
         return codec.decode(
-            self._p.store.get(blob),
+            self._ctx.store.get(blob),
             num_elements=layout.num_elements[fragment],
             layout_digest=layout.digest,
             fragment=fragment,
@@ -186,90 +171,88 @@ class LearnerHandler:
 
     def _run_finished(self, effect: RunFinished) -> None:
         async def finish() -> None:
-            await self._p.worker.call(lambda: None)  # after the adoptions before it
+            await self._ctx.worker.call(lambda: None)  # after the adoptions before it
             self.mailbox.finish(effect.reason)
             self.finished.set()
             self.started.set()
 
-        self._p.driver.start(finish(), name="finish")
+        self._driver.start(finish(), name="finish")
 
     def _refuse(self, effect: RefusedForGood) -> None:
-        self.refused = RefusedError(effect.reason)
-        self.mailbox.fail(self.refused)
+        self.mailbox.fail(RefusedError(effect.reason))
         self.started.set()
 
     # ---- reports
 
     def receive(self, report: Report) -> None:
         """From the training thread, in order."""
-        p = self._p
         event = report.event
         if isinstance(event, Saved):
             self._saves[event.save] = report
-        p.driver.feed(event)
+        self._driver.feed(event)
         if isinstance(event, SampleTaken) and report.delta is not None:
-            spec = p.driver.core.codec_for(event.fragment)
-            p.driver.start(self._encode(event, report.delta, spec), name="encode")
-        self.mailbox.set_progress(p.driver.core.ledger.progress)
+            spec = self._driver.core.codec_for(event.fragment)
+            self._driver.start(self._encode(event, report.delta, spec), name="encode")
+        self.mailbox.set_progress(self._driver.core.ledger.progress)
 
     async def _encode(self, event: SampleTaken, delta: Tensor, spec: CodecSpec) -> None:
-        p, layout = self._p, self._p.outer.layout
+        ctx, layout = self._ctx, self._ctx.outer.layout
 
         def encode() -> tuple[BlobRef, float]:
             frame = codec.encode(delta, spec, layout_digest=layout.digest, fragment=event.fragment)
-            blob = p.store.put(frame)
+            blob = ctx.store.put(frame)
             return blob, l2_norm(delta)
 
         backoff = Backoff()
         while True:
             try:
-                blob, norm = await p.worker.call(encode)
+                blob, norm = await ctx.worker.call(encode)
                 break
             except BlobError as exc:
-                p.log.note("contribution", f"can't be kept, trying again: {exc}", level="warning")
+                ctx.log.note("contribution", f"can't be kept, trying again: {exc}", level="warning")
                 await backoff.wait()
             except NonFiniteFrame as exc:
                 raise ModelError(
                     f"this learner's model diverged: fragment {event.fragment} has values that are NaN or infinite "
                     f"after step {event.step}, so it can't be merged. Lower the learning rate; to begin again from the "
-                    f"run's state, remove {p.checkpoints}"
+                    f"run's state, remove {ctx.run_dir.checkpoint}"
                 ) from exc
         self._untried.add(blob)
-        p.driver.feed(DeltaEncoded(event.fragment, event.round, blob, norm))
+        self._driver.feed(DeltaEncoded(event.fragment, event.round, blob, norm))
 
     async def _upload(self, effect: Upload) -> None:
         """Until the collector has it or refuses it. A refusal that a broken connection explains is no refusal: the
         syncer may not have heard the announcement."""
-        p, blob = self._p, effect.blob
+        ctx, blob = self._ctx, effect.blob
         backoff = Backoff()
         while True:
-            connection = p.connection()
+            connection = self._connection()
             is_new = blob in self._untried
             self._untried.discard(blob)
             try:
-                rate = await p.donor.upload(
-                    blob, effect.collect_at, is_new=is_new, on_sent=lambda: p.driver.feed(UploadSent(blob))
+                rate = await self._sources.upload(
+                    blob, effect.collect_at, is_new=is_new, on_sent=lambda: self._driver.feed(UploadSent(blob))
                 )
             except TransferRefused as exc:
-                if connection == p.connection() != 0 or not p.store.has(blob):
-                    p.driver.feed(UploadFailed(blob, str(exc)))
+                if connection == self._connection() != 0 or not ctx.store.has(blob):
+                    self._driver.feed(UploadFailed(blob, str(exc)))
                     return
             except TransferError as exc:
                 self._say_not_handed_in(str(exc))
             else:
                 self._not_handed_in = ""
-                p.log.forget("upload")
-                p.driver.feed(UploadDone(blob, rate))
+                ctx.log.forget("upload")
+                self._driver.feed(UploadDone(blob, rate))
                 return
             await backoff.wait()
 
     def _say_not_handed_in(self, why: str) -> None:
         """Once for a reason, though each contribution has a digest and a size of its own."""
         reason = _OF_ONE_BLOB.sub("", why)
-        is_known = self._p.connection() == 0  # that the syncer is lost was said, and is why
+        is_known = self._connection() == 0  # that the syncer is lost was said, and is why
         if is_known or reason != self._not_handed_in:
             text = f"a contribution could not be handed in, trying again: {why}"
-            self._p.log.note("upload", text, level="debug" if is_known else "warning")
+            self._ctx.log.note("upload", text, level="debug" if is_known else "warning")
         if not is_known:
             self._not_handed_in = reason
 
@@ -278,12 +261,12 @@ class LearnerHandler:
     async def _persist(self, effect: PersistAccounts) -> None:
         report = self._saves.pop(effect.save)
         assert report.finish_save is not None
-        books = {"peer": self._p.driver.core.peer} | to_json(effect)
+        books = {"peer": self._driver.core.peer} | to_json(effect)
         accounts_json = json.dumps(books, separators=(",", ":"))
         try:
             await asyncio.to_thread(report.finish_save, accounts_json)
         except RunDirError as exc:
-            self._p.log.note("save", f"no checkpoint now, the one before stays: {exc}", level="warning")
+            self._ctx.log.note("save", f"no checkpoint now, the one before stays: {exc}", level="warning")
             async with self._saved:
                 self._not_saved = effect.save, str(exc)
                 self._saved.notify_all()
@@ -291,9 +274,9 @@ class LearnerHandler:
         finally:
             self.mailbox.save_ended()
         self._num_saved += 1
-        self._p.driver.feed(SnapshotKept(effect.resume_at.seq))
+        self._driver.feed(SnapshotKept(effect.resume_at.seq))
         while self._forgotten and self._forgotten[0][0] + KEPT < self._num_saved:
-            self._p.store.delete(self._forgotten.popleft()[1])
+            self._ctx.store.delete(self._forgotten.popleft()[1])
         async with self._saved:
             self._newest_saved = max(self._newest_saved, effect.save)
             self._saved.notify_all()

@@ -22,7 +22,7 @@ from geo_diloco.observability import EventLog, Level
 from geo_diloco.protocol.effects import SeekSyncer
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.transfer.sources import SourcePool
-from geo_diloco.runtime.wire.signed import url_from_address
+from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
 Place = tuple[PeerId | None, str]
 """Who should be there, and the base URL."""
@@ -217,7 +217,7 @@ class Reconnector:
             self._donors.lost()
         reason = self._ended(dial)
         if reason and not self._is_leaving:
-            whom = dial.place[1].partition("//")[2]
+            whom = address_from_url(dial.place[1])
             text = "the syncer is lost, looking who serves" if dial.has_served else "no syncer there, looking again"
             is_usual = self._is_finished() or (reason == NOT_SERVING and not dial.has_served)
             level: Level = "debug" if is_usual else "warning"

@@ -14,6 +14,7 @@ import torch
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunId
 from geo_diloco.protocol.identity import HelloFacts
+from geo_diloco.version import __version__
 
 
 def hello_facts(
@@ -21,8 +22,6 @@ def hello_facts(
 ) -> HelloFacts:
     """Said to the syncer, for `status`. Whose inner steps are drawn out to `pace_ms` says so, and who holds back its
     line."""
-    from geo_diloco import __version__
-
     name = socket.gethostname()[:64]
     host = name if device is None else f"{name} ({device})"
     host += f", paced to {pace_ms} ms a step" if pace_ms else ""

@@ -10,6 +10,7 @@ from typing import Literal
 
 import torch
 
+from geo_diloco.codecs import CODECS
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import RunManifest
@@ -24,8 +25,6 @@ Role = Literal["learner", "follower", "syncer"]
 
 LIBRARY_BYTES = 500_000_000
 """Python with torch, transformers and hivemind imported."""
-_FRAME_BYTES = {"none": 4.0, "bf16": 2.0, "int8": 1.0, "int4": 0.5}
-"""Approximate size of an encoded update, per parameter."""
 _STATE_DISK_BYTES = {"learner": 3 * 16 + 4, "follower": 4 * 4, "syncer": 4 * 8 + 4}
 """Per parameter: two checkpoints or snapshots, one being written, the one joined with, and the evaluator's file."""
 
@@ -43,7 +42,7 @@ class ResourceEstimate:
 def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig | None = None) -> ResourceEstimate:
     """Estimate a role's needs on the CPU. A founder and a standby have the role "syncer"."""
     count, largest, sync = sum(layout.num_elements), max(layout.num_elements), manifest.sync
-    frames = int(count * _FRAME_BYTES[manifest.codec_down.name])
+    frames = int(count * CODECS[manifest.codec_down.name].bits / 8)
     frozen = sum(asset.size for asset in manifest.assets if asset.name.startswith("model/"))
     host, device = 4 * count + 8 * largest, 0
     if role == "learner":  # weights, gradients and two AdamW moments

@@ -17,6 +17,7 @@ from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.runtime.discovery.records import maddr_of, tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.transfer.context import TransferContext, make_bulk
+from geo_diloco.runtime.wire.urls import host_port, url_from_host
 
 _ANY = ("0.0.0.0", "::", "")
 
@@ -33,11 +34,10 @@ def http_address(config: PeerConfig, bound_port: int) -> str:
     """`host:port` under which others reach this peer's HTTP side. Raises ConfigError if that can't be known."""
     if config.announce:
         host, port = split_announce(config.announce)
-        return f"{f'[{host}]' if ':' in host else host}:{port or bound_port}"
+        return host_port(host, port or bound_port)
     if config.host in _ANY:
         raise ConfigError(f"host = {config.host}: listening everywhere needs --announce HOST, as others reach it")
-    host = f"[{config.host}]" if ":" in config.host else config.host
-    return f"{host}:{bound_port}"
+    return host_port(config.host, bound_port)
 
 
 def directory_addresses(config: PeerConfig) -> DirectoryAddresses:
@@ -89,7 +89,7 @@ class Ports:
     def url(self) -> str:
         """For who is on the same machine; empty if it is not known."""
         host = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}.get(self.host, self.host)
-        return f"http://{f'[{host}]' if ':' in host else host}:{self.http}" if self.http else ""
+        return url_from_host(host, self.http) if self.http else ""
 
 
 def read_ports(run_dir: RunDir) -> Ports:

@@ -12,245 +12,222 @@ the directory names nobody.
 from __future__ import annotations
 
 import asyncio
+import json
 import secrets
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass
 from typing import Any
 
 from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, RunDirError, TransferError
-from geo_diloco.manifest import WIRE_VERSION, BootId, PeerId, RunId, RunManifest, Term
+from geo_diloco.manifest import WIRE_VERSION, BootId, FragmentId, PeerId, Term
 from geo_diloco.node.handlers.elector import ElectorHandler, read_vote_record
-from geo_diloco.node.handlers.follower import FollowerHandler, FollowingParts
+from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.links import Links, Sealer
 from geo_diloco.node.handlers.reconnect import Place, Reconnector
-from geo_diloco.node.handlers.resync import ReplacingParts, ResyncHandler
+from geo_diloco.node.handlers.resync import ResyncHandler
+from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.hardware import machine_name
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.host.rundir import disk_failure
 from geo_diloco.node.roles.progress import ProgressLogger
+from geo_diloco.node.roles.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook, ContactUpdater
-from geo_diloco.observability import EventLog
+from geo_diloco.numerics.fragments import fragment_digest
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
 from geo_diloco.protocol.chain.tail import contained
-from geo_diloco.protocol.effects import TokensMerged
+from geo_diloco.protocol.effects import ReadyToLeave, RefusedForGood, RunFinished, TokensMerged
 from geo_diloco.protocol.events import (
     ChainLoaded,
     EntryArrived,
     EntryLost,
-    Event,
     Resumed,
     Sighted,
     Sighting,
     SnapshotLoaded,
-    StopRequested,
 )
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, Commit, Hello, Message, Welcome
-from geo_diloco.protocol.peer import Role
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.records import MIRROR, SERVES_BLOBS, PeerRecord, by_claim
-from geo_diloco.runtime.driver import Driver, Worker
+from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.net.control import ControlLink, connect_control
-from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.storage.snapshots import SnapshotStore
+from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
-from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.signed import url_from_address
+from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.urls import url_from_address
 from geo_diloco.tape import Boot, TapeWriter
 
 UPDATES_BYTES_KEPT = 256 << 20
 """A small run keeps every update; a large one hardly more than it needs."""
+LEAVE_S = 1.5
+"""Time limit of each shutdown step that waits for other peers or tasks."""
 STRANDED_S = 60.0
 """How long a peer that can't follow the owner's reform waits for what it lacks."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class NodeOptions:
-    """What a peer goes on the air with."""
+class Node(ABC):
+    """Connects a state machine to its handlers, connections and background tasks, and shuts them down in order."""
 
-    run_dir: RunDir
-    run: RunId
-    manifest: RunManifest
-    identity: Identity
-    token: str
-    log: EventLog
-    directory: Directory
-    bulk: TransferContext
-    book: ContactBook
-    worker: Worker
-    outer: OuterState
-    store: BlobStore
-    chain: ChainCopy
-    shelf: SnapshotStore | None
-    """None where no snapshots are kept."""
-    role: Role
-    hello: HelloFacts
-    may_serve: bool
-    may_elect: bool
-    is_mirror: bool = False
-    """Others may fetch blobs here."""
-    updates_bytes_kept: int | None = UPDATES_BYTES_KEPT
-    """What updates may take on the disk beyond those that are needed; none: all of them stay."""
-
-
-class Node:
-    """One peer's process on the air."""
-
-    def __init__(self, parts: NodeOptions, *, on_failure: Callable[[BaseException], None]) -> None:
-        p = self._p = parts
-        self._on_failure = on_failure
-        self.boot = BootId(secrets.token_hex(8))
+    def __init__(self, bulk: TransferContext, book: ContactBook, directory: Directory | None) -> None:
+        self.bulk, self.book = bulk, book
+        self._directory = directory
+        self._ctx: NodeContext | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self.has_followed = False
-        """Somebody who serves has taken this peer."""
-        boot = Boot(
-            peer=p.identity.peer_id,
-            boot=self.boot,
-            role=p.role,
-            run=p.run,
-            layout_digest=p.outer.layout.digest,
-            hello=p.hello,
-            seat=_seat(p),
-            rules=p.manifest.rules(),
-        )
-        self.driver = Driver(boot.fresh_core(), log=p.log, tape=TapeWriter(p.run_dir.tape, boot))
-        self.core = self.driver.core
-        self.whereabouts = PeerLocator(p, self.driver, self.boot)
-        self.donors = SourcePool(p.bulk, p.store, own=p.identity.peer_id, is_mirror=p.may_serve)
-        self.donors.roster_addresses = self.whereabouts.by_chain
-        self.donors.directory_addresses = self.whereabouts.by_directory
-        self.donors.no_mirrors = self.whereabouts.no_mirrors
-        self.following = self._build_following()
-        self.links = Links(
-            self.driver,
-            Sealer(p.identity, run=p.run, boot=self.boot, token=p.token),
-            connect=self._connect,
-            url_of=self.donors.url_of,
-            take_entry=self.following.take_entry,
-            heard=self._heard,
-            log=p.log,
-        )
-        self.electing = ElectorHandler(
-            self.driver,
-            p.run_dir.vote,
-            links=self.links,
-            chain=p.chain,
-            store=p.store,
-            donors=self.donors,
-            log=p.log,
-        )
-        self.seeker = Reconnector(
-            self.driver,
-            self.links,
-            self.donors,
-            own=p.identity.peer_id,
-            look_up=self.whereabouts.look_up,
-            is_final=self._speaks_for_the_run,
-            is_finished=lambda: self.core.ledger.finished is not None,
-            log=p.log,
-        )
-        for hands in (self.following, self.links, self.electing, self.seeker):
-            self.driver.interpret(hands.interpreters())
-        self.telling = ProgressLogger(
-            self.driver,
-            p.log,
-            folder=p.run_dir.root,
-            may_serve=p.may_serve,
-            is_connected=lambda: self.seeker.connection != 0,
-            why_full=p.store.why_full,
-        )
-        self.driver.interpret({TokensMerged: self.telling.merged})
-        p.store.on_damaged = self._blob_damaged
+        self._ready_to_leave = asyncio.Event()
+        self._is_built = False
+        self._has_followed = False
+        """A syncer has admitted this peer at least once."""
+        self.finished = asyncio.Event()
+        self.failure: BaseException | None = None
 
-    def _build_following(self) -> FollowerHandler:
-        p = self._p
-        replacing = ReplacingParts(
-            driver=self.driver,
-            worker=p.worker,
-            run=p.run,
-            outer=p.outer,
-            store=p.store,
-            chain=p.chain,
-            shelf=p.shelf,
-            donor=self.donors,
-            log=p.log,
-        )
-        return FollowerHandler(
-            FollowingParts(
-                driver=self.driver,
-                worker=p.worker,
-                outer=p.outer,
-                chain=p.chain,
-                store=p.store,
-                donor=self.donors,
-                replacing=ResyncHandler(replacing),
-                log=p.log,
-                is_elector=p.may_elect,
-            )
-        )
+    @property
+    def ctx(self) -> NodeContext:
+        assert self._ctx is not None
+        return self._ctx
+
+    @property
+    def directory(self) -> Directory:
+        assert self._directory is not None
+        return self._directory
+
+    @abstractmethod
+    def status(self) -> dict[str, Any]:
+        """Return this peer's view of the run."""
 
     # ---- start
 
-    def load(self, snapshot: SnapshotLoaded, *, away_ms: int, resumed: Resumed | None = None) -> None:
-        """The first events of a peer that has a state: that, what lies on its disk of the chain, and its own books."""
-        events: list[Event] = [snapshot, *entries_on_disk(self._p.chain, self._p.store, snapshot)]
-        events.append(ChainLoaded(away_ms))
-        if resumed is not None:
-            events.append(resumed)
-        for event in events:
+    def _build(self, hello: HelloFacts) -> None:
+        """Create the state machine and its handlers. This begins a new section of the tape."""
+        ctx, peer = self.ctx, self.ctx.identity.peer_id
+        boot = Boot(
+            peer=peer,
+            boot=BootId(secrets.token_hex(8)),
+            role="learner" if ctx.trains else "follower",
+            run=ctx.run,
+            layout_digest=ctx.layout.digest,
+            hello=hello,
+            seat=_local_peer(ctx),
+            rules=ctx.manifest.rules(),
+        )
+        self.driver = driver = Driver(boot.fresh_core(), log=ctx.log, tape=TapeWriter(ctx.run_dir.tape, boot))
+        self.core = driver.core
+        self.locator = PeerLocator(self, boot.boot, hello.address)
+        self.sources = sources = SourcePool(self.bulk, ctx.store, own=peer, is_mirror=ctx.may_serve)
+        sources.roster_addresses = self.locator.by_chain
+        sources.directory_addresses = self.locator.by_directory
+        sources.no_mirrors = self.locator.no_mirrors
+        self.follower = FollowerHandler(ctx, driver, sources, ResyncHandler(ctx, driver, sources))
+        self.links = Links(
+            driver,
+            Sealer(ctx.identity, run=ctx.run, boot=boot.boot, token=ctx.token),
+            connect=self._connect,
+            url_of=sources.url_of,
+            take_entry=self.follower.take_entry,
+            heard=self._heard,
+            log=ctx.log,
+        )
+        self.reconnector = Reconnector(
+            driver,
+            self.links,
+            sources,
+            own=peer,
+            look_up=self.locator.look_up,
+            is_final=self._speaks_for_the_run,
+            is_finished=lambda: self.core.ledger.finished is not None,
+            log=ctx.log,
+        )
+        self.progress = ProgressLogger(
+            driver,
+            ctx.log,
+            folder=ctx.run_dir.root,
+            may_serve=ctx.may_serve,
+            is_connected=lambda: self.reconnector.connection != 0,
+            why_full=ctx.store.why_full,
+        )
+        self.keeper = SnapshotKeeper(driver, ctx.worker, ctx.snapshots, log=ctx.log)
+        ctx.store.on_damaged = self._blob_damaged
+        self._is_built = True
+        for handler in (self.follower, self.links, ElectorHandler(ctx, driver, self.links, sources), self.reconnector):
+            driver.interpret(handler.interpreters())
+        defaults: dict[type, Interpreter] = {
+            TokensMerged: self.progress.merged,
+            RunFinished: lambda effect: self.finished.set(),
+            ReadyToLeave: self._on_ready_to_leave,
+            RefusedForGood: lambda effect: self._fail(RefusedError(effect.reason)),
+        }
+        driver.interpret({**defaults, **self._build_role()})
+
+    @abstractmethod
+    def _build_role(self) -> Mapping[type, Interpreter]:
+        """Create this role's handlers. Their interpreters take precedence over the defaults in `_build`."""
+
+    def _load(self, *, away_ms: int, resumed: Resumed | None = None) -> None:
+        """Feed the state machine the loaded position, the stored chain and a learner's resumed accounts."""
+        ctx = self.ctx
+        assert ctx.loaded is not None
+        for event in (ctx.loaded, *entries_on_disk(ctx.chain, ctx.store, ctx.loaded), ChainLoaded(away_ms)):
             self.driver.feed(event)
+        if resumed is not None:
+            self.driver.feed(resumed)
 
-    def go_on_air(self, *, first: Place | None = None) -> None:
-        """Look for the syncer, be found, and go on until `close`. What it tells of that is for its owner to begin."""
+    def _start_tasks(self, first: Place | None) -> None:
+        """Start the tasks that all roles share. The search for the syncer begins at `first`."""
         if first is not None:
-            self.seeker.begin_at(first)
-        self.run(self._seek(), name="seek")
-        self.run(self.whereabouts.publish(), name="publish")
-        self.run(self.driver.wait_closed(), name="driver")
-        self.run(self.whereabouts.look_around(), name="look around")
-        self.run(self.whereabouts.remembering().run(), name="contacts")
-        self.run(self._end_if_stranded(), name="stranded")
+            self.reconnector.begin_at(first)
+        self._spawn(self._seek(), name="seek")
+        self._spawn(self.locator.publish(), name="publish")
+        self._spawn(self.driver.wait_closed(), name="driver")
+        self._spawn(self.locator.look_around(), name="look around")
+        self._spawn(self.locator.contact_updater().run(), name="contacts")
+        self._spawn(self._end_if_stranded(), name="stranded")
+        if not self.ctx.trains:
+            self._spawn(self.keeper.run(), name="snapshots")
 
-    def run(self, errand: Coroutine[Any, Any, None], *, name: str) -> None:
-        """As long as this peer is on the air; if it fails the peer does."""
-        task = asyncio.create_task(errand, name=name)
+    def _spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
+        """Run a task until shutdown. If it raises, the node fails."""
+        task = asyncio.create_task(coroutine, name=name)
         self._tasks.append(task)
-        task.add_done_callback(self._errand_ended)
+        task.add_done_callback(self._task_ended)
 
-    def _errand_ended(self, task: asyncio.Task[None]) -> None:
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (failure := task.exception()) is not None:
-            self._on_failure(failure)
+            self._fail(failure)
 
-    # ---- who speaks
+    def _fail(self, failure: BaseException) -> None:
+        """Record the first failure, which the caller's thread raises."""
+        if self.failure is None:
+            self.failure = disk_failure(self.ctx.run_dir.root, failure) if isinstance(failure, OSError) else failure
+
+    # ---- messages
 
     def _speaks_for_the_run(self, peer: PeerId | None) -> bool:
         """Whether a refusal by that peer is final. Others may claim to serve and refuse whom they like."""
-        known = {each for each, _ in self.whereabouts.by_chain()} | {self._p.manifest.founder}
+        known = {each for each, _ in self.locator.by_chain()} | {self.ctx.manifest.founder}
         return peer in known
 
     def _heard(self, peer: PeerId, message: Message) -> None:
         if isinstance(message, Hello):
-            self.donors.says(peer, message.address)
+            self.sources.says(peer, message.address)
         elif isinstance(message, Welcome):
             opened = self.core.election.opened
             if opened is not None and opened.syncer == peer:
-                self.seeker.welcomed_by(peer)
+                self.reconnector.welcomed_by(peer)
                 self._tell_syncer(peer, opened.address)
 
     def _tell_syncer(self, peer: PeerId, address: str) -> None:
         """It has taken us: whoever reads of a connection that was lost reads this after it."""
-        again = " again" if self.has_followed else ""
+        again = " again" if self._has_followed else ""
         where = f" ({address})" if address else ""
-        self._p.log.note("syncer", f"following {peer[:8]}{where} in term {self.core.election.record.term}{again}")
-        self.has_followed = True
+        self.ctx.log.note("syncer", f"following {peer[:8]}{where} in term {self.core.election.record.term}{again}")
+        self._has_followed = True
 
-    # ---- errands
+    # ---- background tasks
 
     async def _end_if_stranded(self) -> None:
         """What this disk has does not reach back to where the owner's reform goes on, and what lies between does not
@@ -258,53 +235,88 @@ class Node:
         while self.core.election.stranded is None:
             await self.driver.wait_until(lambda: self.core.election.stranded is not None)
             await asyncio.sleep(STRANDED_S)
-        folder = self._p.run_dir.root
+        folder = self.ctx.run_dir.root
         raise RunDirError(
             f"{self.core.election.stranded}: this peer began after that; move {folder} away, but for the keys in it, "
             "and join again"
         )
 
     async def _seek(self) -> None:
-        await self.seeker.run()
-        if self.seeker.refused is not None:
-            raise self.seeker.refused
+        await self.reconnector.run()
+        if self.reconnector.refused is not None:
+            raise self.reconnector.refused
 
     def _connect(self, url: str, expected: PeerId | None) -> AbstractAsyncContextManager[ControlLink]:
-        p = self._p
-        return connect_control(p.bulk.session, url, p.identity, p.run, expected_peer=expected, counters=p.bulk.counters)
+        ctx, bulk = self.ctx, self.bulk
+        return connect_control(bulk.session, url, ctx.identity, ctx.run, expected_peer=expected, counters=bulk.counters)
 
     def _blob_damaged(self, blob: BlobRef) -> None:
         """Bytes of an entry turned out to be gone, or of a snapshot. From any thread."""
-        entry, shelf = self._p.chain.updates.get(blob.digest), self._p.shelf
-        if shelf is not None and (entry is not None or blob.digest in shelf.named):
-            shelf.hurry()
+        entry, snapshots = self.ctx.chain.updates.get(blob.digest), self.ctx.snapshots
+        if entry is not None or blob.digest in snapshots.named:
+            snapshots.hurry()
         if entry is not None:
             self.driver.feed_from_thread(EntryLost(entry))
 
     # ---- end
 
-    def request_stop(self, reason: str) -> None:
-        self.driver.feed(StopRequested(reason))
-
-    def leave(self) -> None:
-        """All is said: nobody is looked for any more."""
-        self.seeker.leave()
-
-    async def wait_links_closed(self, limit_s: float) -> None:
-        """Until what was said last is on its way, bounded."""
+    async def leave(self) -> None:
+        """Finish pending work, close the network side, then close storage. Also valid after a failed start."""
+        if self._is_built:
+            await self._drain()
         try:
-            async with asyncio.timeout(limit_s):
-                await self.driver.wait_until(lambda: self.links.is_settled)
-        except TimeoutError:
-            return
+            await self._close()
+        finally:
+            if self._ctx is not None:
+                await self._ctx.close()
 
-    async def close(self, limit_s: float) -> None:
-        """End all errands and the driver."""
+    @abstractmethod
+    async def _drain(self) -> None:
+        """Ask the state machine to stop and wait for its pending work, unless the node has failed."""
+
+    def _on_ready_to_leave(self, effect: ReadyToLeave) -> None:
+        self.reconnector.leave()
+        self._ready_to_leave.set()
+
+    async def _wait_ready_to_leave(self, warning: str) -> None:
+        try:
+            async with asyncio.timeout(LEAVE_S):
+                await self._ready_to_leave.wait()
+        except TimeoutError:
+            self.ctx.log.note("leave", warning, level="warning")
+
+    async def _close(self, *concurrently: Coroutine[Any, Any, None]) -> None:
+        async def disconnect() -> None:
+            await self._stop_tasks()
+            await self.bulk.close()  # only after the tasks that transfer through it
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(disconnect())
+            if self._directory is not None:
+                group.create_task(self._directory.close())
+            for step in concurrently:
+                group.create_task(step)
+
+    async def _stop_tasks(self) -> None:
         for task in self._tasks:
             task.cancel()
         if self._tasks:
-            await asyncio.wait(self._tasks, timeout=limit_s)
-        await self.driver.close()
+            await asyncio.wait(self._tasks, timeout=LEAVE_S)
+        if self._is_built:
+            await self.driver.close()
+
+    def _write_summary(self, status: dict[str, Any]) -> None:
+        """Write `summary.json`: the final status, with the version and digest of each fragment."""
+        ctx = self.ctx
+        fragments = [FragmentId(p) for p in range(ctx.layout.num_fragments)]
+        summary = status | {
+            "versions": [ctx.outer.version(p) for p in fragments],
+            "state_digests": [fragment_digest(ctx.outer.theta(p)) for p in fragments],
+        }
+        try:
+            atomic_write(ctx.run_dir.summary, json.dumps(summary).encode())
+        except OSError as exc:
+            ctx.log.note("leave", f"no summary: {exc}", level="warning")
 
 
 def directory_status(directory: Directory) -> dict[str, Any]:
@@ -312,18 +324,18 @@ def directory_status(directory: Directory) -> dict[str, Any]:
     return {"bootstraps": {"count": directory.num_bootstraps, "silent_since": directory.silent_since}}
 
 
-def _seat(p: NodeOptions) -> LocalPeer:
-    record = read_vote_record(p.run_dir.vote) if p.may_elect or p.may_serve else None
+def _local_peer(ctx: NodeContext) -> LocalPeer:
+    record = read_vote_record(ctx.run_dir.vote) if ctx.may_elect else None
     return LocalPeer(
-        may_serve=p.may_serve,
-        may_elect=p.may_elect,
+        may_serve=ctx.may_serve,
+        may_elect=ctx.may_elect,
         record=record,
         fresh_enrolment=secrets.token_hex(8),
-        machine=machine_name(p.run),
+        machine=machine_name(ctx.run),
         jitter=secrets.randbits(32),
-        updates_bytes_kept=p.updates_bytes_kept,
+        updates_bytes_kept=None if ctx.may_serve and ctx.config.keep_contributions else UPDATES_BYTES_KEPT,
         entries_kept=ENTRIES_KEPT,
-        saves_allotment=not p.manifest.data.leased_shares,
+        saves_allotment=not ctx.manifest.data.leased_shares,
     )
 
 
@@ -349,11 +361,10 @@ SIGHTINGS_MAX = 16
 class PeerLocator:
     """For the node thread's loop. `look_around` and `publish` go on until they are cancelled."""
 
-    def __init__(self, parts: NodeOptions, driver: Driver, boot: BootId) -> None:
-        self._p = parts
-        self._driver = driver
-        self._core = driver.core
-        self._boot = boot
+    def __init__(self, node: Node, boot: BootId, address: str) -> None:
+        self._ctx, self._driver, self._core = node.ctx, node.driver, node.core
+        self._directory, self._book, self._bulk = node.directory, node.book, node.bulk
+        self._boot, self._address = boot, address
         self._records: list[PeerRecord] = []
         self._sighted: tuple[Sighting, ...] = ()
         self._has_looked = asyncio.Event()
@@ -385,8 +396,8 @@ class PeerLocator:
             async with asyncio.timeout(LOOK_S):
                 await self._refresh()
         except TimeoutError:
-            self._p.log.note("directory", f"no answer within {LOOK_S:.0f} s", level="debug")
-        return candidates(self._records, self._p.book.known)
+            self._ctx.log.note("directory", f"no answer within {LOOK_S:.0f} s", level="debug")
+        return candidates(self._records, self._book.known)
 
     async def look_around(self) -> None:
         """Tell the core who could serve, if it may vote; everybody needs to know who is a mirror."""
@@ -394,13 +405,13 @@ class PeerLocator:
             await self._refresh()
             await self._end_if_doubled()
             self._has_looked.set()
-            if not self._p.may_elect:
+            if not self._ctx.may_elect:
                 await asyncio.sleep(PUBLISH_EVERY_S)
                 continue
             sightings = tuple(
                 Sighting(record.peer, Rank(record.lineage, record.term, record.head_seq), _served(record))
                 for record in by_claim(self._records)
-                if record.peer != self._p.identity.peer_id
+                if record.peer != self._ctx.identity.peer_id
             )[:SIGHTINGS_MAX]
             if sightings != self._sighted:
                 self._sighted = sightings
@@ -409,35 +420,34 @@ class PeerLocator:
 
     async def _refresh(self) -> None:
         try:
-            self._records = await self._p.directory.find(self._p.run)
+            self._records = await self._directory.find(self._ctx.run)
         except DirectoryError as exc:
-            self._p.log.note("directory", str(exc), level="warning")
+            self._ctx.log.note("directory", str(exc), level="warning")
 
     async def _end_if_doubled(self) -> None:
         """A copy of this folder, or its original, is at work on another machine. Its record is one of ours by the
         signature, as is that of the process before us, which does not answer any more."""
-        p = self._p
+        ctx = self._ctx
         for record in self._records:
-            is_ours = record.peer == p.identity.peer_id and record.boot == self._boot
-            if record.peer != p.identity.peer_id or is_ours or record.address in ("", p.hello.address):
+            is_ours = record.peer == ctx.identity.peer_id and record.boot == self._boot
+            if record.peer != ctx.identity.peer_id or is_ours or record.address in ("", self._address):
                 continue
             with suppress(TimeoutError, TransferError, RefusedError, RemoteProtocolError):
                 async with asyncio.timeout(LOOK_S):
-                    said = await fetch_status(p.bulk.session, url_from_address(record.address))
-                if said.get("peer") == p.identity.peer_id:
-                    whose = f"its folder or {p.run_dir.root} is a copy; end one of them for good"
+                    said = await fetch_status(self._bulk.session, url_from_address(record.address))
+                if RunStatus.parse(said).peer == ctx.identity.peer_id:
+                    whose = f"its folder or {ctx.run_dir.root} is a copy; end one of them for good"
                     raise RunDirError(f"another process has this peer's identity, at {record.address}: {whose}")
 
     # ---- this peer
 
     def own_contacts(self) -> Contacts:
         """Where it can be reached."""
-        return Contacts((self._p.hello.address,), tuple(self._p.directory.visible_maddrs))
+        return Contacts((self._address,), tuple(self._directory.visible_maddrs))
 
-    def remembering(self) -> ContactUpdater:
-        directory = self._p.directory
+    def contact_updater(self) -> ContactUpdater:
         return ContactUpdater(
-            self._p.book, self._p.bulk.session, own=self.own_contacts, named=self.named, learn=directory.learn
+            self._book, self._bulk.session, own=self.own_contacts, named=self.named, learn=self._directory.learn
         )
 
     async def publish(self) -> None:
@@ -449,21 +459,21 @@ class PeerLocator:
             record = self._record()
             pause_s = PUBLISH_EVERY_S
             try:
-                await self._p.directory.publish(self._p.run, record)
+                await self._directory.publish(self._ctx.run, record)
             except DirectoryError as exc:
-                self._p.log.note("directory", f"can't publish: {exc}", level="warning")
+                self._ctx.log.note("directory", f"can't publish: {exc}", level="warning")
                 pause_s = PUBLISH_EVERY_S / 10
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._driver.wait_until(lambda told=record.roles[0]: self._role() != told)  # type: ignore[misc]
 
     def _record(self) -> PeerRecord:
-        p, role, rank = self._p, self._role(), self._core.election.best.rank
+        ctx, role, rank = self._ctx, self._role(), self._core.election.best.rank
         return PeerRecord(
-            run=p.run,
-            peer=p.identity.peer_id,
-            roles=(role, MIRROR) if p.is_mirror else (role,),
-            address=p.hello.address if p.may_serve else "",
+            run=ctx.run,
+            peer=ctx.identity.peer_id,
+            roles=(role, MIRROR) if ctx.may_serve and ctx.config.mirror else (role,),
+            address=self._address if ctx.may_serve else "",
             lineage=rank.lineage,
             term=Term(max(0, rank.term)),
             boot=self._boot,
@@ -475,7 +485,7 @@ class PeerLocator:
         """As others are told."""
         if self._core.serves:
             return "syncer"
-        return "standby" if self._p.may_serve else self._p.role
+        return "standby" if self._ctx.may_serve else self._core.role
 
 
 def candidates(records: Sequence[PeerRecord], contacts: Contacts) -> Sequence[tuple[PeerId | None, str]]:

@@ -12,72 +12,64 @@ The proof of who serves (`runtime/wire/proof.py`), kept in memory as the chain g
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
-from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.settings import http_address
 from geo_diloco.node.roles.base import Node, directory_status
-from geo_diloco.node.roles.snapshots import SnapshotKeeper
-from geo_diloco.node.startup.contacts import ContactBook
-from geo_diloco.node.startup.found import NodeParts
-from geo_diloco.observability import Counters, EventLog, status_json
+from geo_diloco.observability import Counters
 from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
 from geo_diloco.protocol.messages import BlobRef, Envelope, Record, Reform
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.runtime.discovery.contacts import Contacts
-from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.driver import LagProbe
 from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import proof_is_valid
 from geo_diloco.runtime.wire.proof import is_of_proof
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
+from geo_diloco.runtime.wire.status import build_status
 
 
 class AdminHandler:
-    def __init__(self, station: Node, chain: ChainCopy, log: EventLog, *, owner: PeerId) -> None:
-        self._station = station
-        self._chain = chain
-        self._log = log
-        self._owner = owner
+    def __init__(self, node: Node) -> None:
+        self._node, self._ctx = node, node.ctx
 
-    def obey(self, order: Order) -> str:
+    def handle(self, order: Order) -> str:
         """What becomes of it. Raises RefusedError, TransferError."""
         if order.wish == "reform":
             return self._reform(Signed.from_line(order.signed))
-        if not self._station.core.serves:
+        if not self._node.core.serves:
             raise TransferError("this peer is not the syncer now")
         if order.wish == "amend":
             return self._amend(order.signed)
-        self._log.note("handover", "its owner wants this peer to hand over")
-        self._station.driver.feed(HandoverAsked(order.to))
+        self._ctx.log.note("handover", "its owner wants this peer to hand over")
+        self._node.driver.feed(HandoverAsked(order.to))
         return "handing over"
 
     def _reform(self, signed: Signed) -> str:
-        entry = self._chain.verify(signed)
-        if not isinstance(entry, Reform) or signed.signer != self._owner:
+        entry = self._ctx.chain.verify(signed)
+        if not isinstance(entry, Reform) or signed.signer != self._ctx.manifest.founder:
             raise RefusedError("not a reform that the run's owner signed")
-        self._log.note("reform", f"the run's owner goes on with other electors: reform {entry.lineage}")
-        self._station.following.take_entry(signed)
-        if not self._station.core.election.knows(signed.digest):
+        self._ctx.log.note("reform", f"the run's owner goes on with other electors: reform {entry.lineage}")
+        self._node.follower.take_entry(signed)
+        if not self._node.core.election.knows(signed.digest):
             raise RefusedError(f"reform {entry.lineage} can't be taken in here: see this peer's log")
         return f"reform {entry.lineage} is taken in"
 
     def _amend(self, signed: str) -> str:
         asked = AmendmentAsked(*open_amendment(signed), signed)
-        core, number = self._station.core, asked.order.number
+        core, number = self._node.core, asked.order.number
         if any(each.order == signed for each in core.ledger.amended):
             return f"amendment {number} is in force"
         if why_not := core.why_not_amend(asked):
             raise RefusedError(f"amendment {number} is refused: {why_not}")
-        self._log.note("amend", f"the run's owner wants amendment {number}")
-        self._station.driver.feed(asked)
+        self._ctx.log.note("amend", f"the run's owner wants amendment {number}")
+        self._node.driver.feed(asked)
         return f"amendment {number} is being appended"
 
 
@@ -113,25 +105,15 @@ class ProofCache:
                 self._entries.append(signed)
 
 
-@dataclass(frozen=True, kw_only=True)
-class EndpointBackends:
-    """Whom the answers come from."""
-
-    station: Node
-    serving: SyncerHandler
-    keeper: SnapshotKeeper
-    proof: ProofCache
-    obedience: AdminHandler
-    directory: Directory
-
-
 class Endpoints:
     """An `http.ServerPort`, and the server that asks it. Belongs to the node thread's loop."""
 
-    def __init__(self, parts: NodeParts, config: PeerConfig, bulk: TransferContext, book: ContactBook) -> None:
-        self.run = parts.run
-        self.manifest = parts.manifest.canonical_bytes()
-        self.layout = parts.layout.to_json().encode()
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._ctx = ctx = node.ctx
+        self.run = ctx.run
+        self.manifest = ctx.manifest.canonical_bytes()
+        self.layout = ctx.layout.to_json().encode()
         self.address = ""
         """Where others dial; known once it listens."""
         self.counters = Counters()
@@ -139,32 +121,25 @@ class Endpoints:
         self.disk_bytes = 0
         self.late_heldout: list[tuple[Seq, float]] = []
         """Losses measured after the chain ended."""
-        self._p = parts
-        self._config = config
-        self._bulk = bulk
-        self._book = book
         self._heldout_at: dict[int, float] = {}
-        self._server = HttpServer(self, parts.identity, parts.store, lanes=bulk.lanes, assets=parts.assets.blobs)
-        self._on_air: EndpointBackends | None = None
+        self._server = HttpServer(self, ctx.identity, ctx.store, lanes=node.bulk.lanes, assets=ctx.assets.blobs)
+        self.has_begun = False
 
     async def listen(self, port: int) -> int:
         """At the port asked for; one of an earlier process may be taken by now, then any. Returns which."""
-        host = self._config.host
+        host = self._ctx.config.host
         try:
             bound = await self._server.start(host, port)
         except ConfigError:
-            if self._config.port:
+            if self._ctx.config.port:
                 raise
             bound = await self._server.start(host, 0)
-        self.address = http_address(self._config, bound)
+        self.address = http_address(self._ctx.config, bound)
         return bound
 
-    def begin(self, on_air: EndpointBackends) -> None:
-        self._on_air = on_air
-
-    @property
-    def has_begun(self) -> bool:
-        return self._on_air is not None
+    def begin(self, syncer: SyncerHandler, proof: ProofCache) -> None:
+        self._syncer, self._proof = syncer, proof
+        self.has_begun = True
 
     async def stop(self) -> None:
         await self._server.stop()
@@ -179,110 +154,104 @@ class Endpoints:
     def signed_entries(self, from_seq: int, limit: int) -> list[Signed]:
         """Of the chain that counts, as far as it is on this disk; the newest ones may not be durable yet."""
         found: list[Signed] = []
-        if self._on_air is None:
+        if not self.has_begun:
             return found
-        election = self._on_air.station.core.election
+        election = self._node.core.election
         for seq in range(from_seq, from_seq + limit):
             digest = election.digest_at(Seq(seq))
-            signed = None if digest is None else self._p.chain.signed(digest)
+            signed = None if digest is None else self._ctx.chain.signed(digest)
             if signed is None:
                 break
             found.append(signed)
         return found
 
     def proof(self, first: int, limit: int) -> list[Signed]:
-        return [] if self._on_air is None else self._on_air.proof.entries(first, limit)
+        return self._proof.entries(first, limit) if self.has_begun else []
 
     async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None:
-        return None if self._on_air is None else await self._on_air.keeper.newest()
+        return await self._node.keeper.newest() if self.has_begun else None
 
     # ---- this peer
 
     def status(self) -> dict[str, Any]:
-        p, served, asked = self._p, self._server.counters, self._bulk.counters
+        ctx, served, asked = self._ctx, self._server.counters, self._node.bulk.counters
         self.counters.bytes_in = served.bulk_in + served.control_in + asked.bulk_in + asked.control_in
         self.counters.bytes_out = served.bulk_out + served.control_out + asked.bulk_out + asked.control_out
-        if self._on_air is None:
-            return {"run": p.run, "name": p.manifest.name, "peer": p.identity.peer_id}
-        station = self._on_air.station
-        now = station.driver.now()
-        status = station.core.status(now)
+        if not self.has_begun:
+            return {"run": ctx.run, "name": ctx.manifest.name, "peer": ctx.identity.peer_id}
+        node = self._node
+        now = node.driver.now()
+        status = node.core.status(now)
         status = replace(status, heldout=(*status.heldout, *self.late_heldout))
-        if why := p.store.why_full():
+        if why := ctx.store.why_full():
             waiting = tuple(replace(each, reason=f"{why}; {each.reason}", due_ms=None) for each in status.waiting)
             status = replace(status, waiting=waiting)
-        lease_until = station.core.election.lease_until(now)
-        core_status = status_json(
+        lease_until = node.core.election.lease_until(now)
+        return build_status(
             status,
             self.counters,
-            run=p.run,
-            name=p.manifest.name,
-            peer=p.identity.peer_id,
+            run=ctx.run,
+            name=ctx.manifest.name,
+            peer=ctx.identity.peer_id,
             heldout_at=self._heldout_at,
             disk_bytes=self.disk_bytes,
             lease_ms=None if lease_until is None else lease_until - now,
-        )
-        return (
-            core_status
-            | directory_status(self._on_air.directory)
-            | self._bulk.lanes.status()
-            | {"mirror": self.why_no_mirror() or None, "loop": self.lag.status()}
-        )
+            mirror=self.why_no_mirror() or None,
+            loop=self.lag.status(),
+            **directory_status(node.directory),
+            **node.bulk.lanes.status(),
+        ).to_json()
 
     def contacts(self) -> Contacts:
-        if self._on_air is None:
-            return Contacts((self.address,) if self.address else ()).before(self._book.known)
-        whereabouts = self._on_air.station.whereabouts
-        return whereabouts.own_contacts().before(Contacts(whereabouts.named())).before(self._book.known)
+        if not self.has_begun:
+            return Contacts((self.address,) if self.address else ()).before(self._node.book.known)
+        locator = self._node.locator
+        return locator.own_contacts().before(Contacts(locator.named())).before(self._node.book.known)
 
     @property
     def owner(self) -> PeerId:
-        return self._p.manifest.founder
+        return self._ctx.manifest.founder
 
     def order(self, order: Order) -> str:
-        if self._on_air is None:
+        if not self.has_begun:
             raise TransferError("this peer has not begun yet")
-        return self._on_air.obedience.obey(order)
+        return AdminHandler(self._node).handle(order)
 
     # ---- blobs
 
     def accepts(self, digest: Digest) -> BlobRef | None:
-        if self._on_air is None:
+        if not self.has_begun:
             return None
-        return self._on_air.serving.accepts(digest) or self._on_air.station.following.accepts(digest)
+        return self._syncer.accepts(digest) or self._node.follower.accepts(digest)
 
     def must_last(self, digest: Digest) -> bool:
-        return self._on_air is None or self._on_air.station.following.accepts(digest) is not None
+        return not self.has_begun or self._node.follower.accepts(digest) is not None
 
     def blob_arrived(self, ref: BlobRef) -> None:
-        if self._on_air is not None:
-            self._on_air.serving.blob_arrived(ref)
-            self._on_air.station.following.blob_arrived(ref)
+        if self.has_begun:
+            self._syncer.blob_arrived(ref)
+            self._node.follower.blob_arrived(ref)
 
     def why_no_mirror(self) -> str:
-        if self._on_air is not None and self._on_air.station.core.serves:
+        if self.has_begun and self._node.core.serves:
             return ""  # whoever is syncer is where updates come from
-        return self._bulk.lanes.quota.why_used_up() if self._config.mirror else "its owner doesn't want it to"
+        return self._node.bulk.lanes.quota.why_used_up() if self._ctx.config.mirror else "its owner doesn't want it to"
 
     # ---- connections
 
     def verify_token(self, proof: str, nonce: str, peer: PeerId) -> bool:
-        return not self._p.token or proof_is_valid(proof, self._p.token, nonce=nonce, peer=peer)
+        return not self._ctx.token or proof_is_valid(proof, self._ctx.token, nonce=nonce, peer=peer)
 
     def opened(self, link: ControlLink, envelope: Envelope) -> None:
-        if self._on_air is None:
+        if not self.has_begun:
             link.close("this peer has not begun yet")
             return
-        self._on_air.station.links.opened(link, envelope)
+        self._node.links.opened(link, envelope)
 
     def received(self, link: ControlLink, item: Envelope | Signed) -> None:
-        if self._on_air is not None:
-            self._on_air.station.links.received(link, item)
+        if self.has_begun:
+            self._node.links.received(link, item)
 
     def closed(self, link: ControlLink, reason: str) -> None:
-        if self._on_air is not None:
-            self._on_air.station.links.closed(link, reason)
-
-    @property
-    def num_connected(self) -> int:
-        return 0 if self._on_air is None else self._on_air.station.links.num_peers
+        if self.has_begun:
+            self._node.links.closed(link, reason)

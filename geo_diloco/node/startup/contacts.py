@@ -23,7 +23,7 @@ from geo_diloco.observability import EventLog
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.net.client import Session, fetch_contacts, fetch_manifest, fetch_proof
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, read_proof
-from geo_diloco.runtime.wire.signed import url_from_address
+from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
 ANSWER_S = 20.0
 """Longest time for one contact to show what it knows; the others don't wait for it."""
@@ -159,7 +159,7 @@ async def introduction_from(session: Session, run: RunId, address: str) -> Intro
 async def _contacts_at(session: Session, url: str) -> Contacts:
     """What is somebody's own loopback is nobody else's. Raises TransferError or RemoteProtocolError."""
     found = await fetch_contacts(session, url)
-    if is_loopback(url.partition("//")[2]):
+    if is_loopback(address_from_url(url)):
         return found
     return Contacts(
         tuple(each for each in found.addresses if not is_loopback(each)),

@@ -120,7 +120,10 @@ class PeerData:
         has_asset = any(asset.name.startswith("tokenizer/") for asset in self._manifest.assets)
         if self._spec.tokenizer != "bytes" and not has_asset:
             self._require_trust("data.tokenizer", self._spec.tokenizer)
-        return load_encoder(self._spec, self._folder.assets if has_asset else None, vocabulary_of(self._manifest.model))
+        assets = self._folder.assets if has_asset else None
+        encoder = load_encoder(self._spec, assets, vocabulary_of(self._manifest.model))
+        encoder.on_progress = functools.partial(self._log.note, "data")
+        return encoder
 
     def _served(self, index: CorpusIndex, number: int) -> bytes:
         try:

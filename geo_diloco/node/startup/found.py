@@ -13,21 +13,21 @@ import contextlib
 import os
 import secrets
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from torch import Tensor, nn
+from torch import nn
 
 from geo_diloco.config import PeerConfig, changed_manifest, default_root, load_manifest, manifest_from_bytes
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
 from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, RunId, RunManifest, Version
 from geo_diloco.node.handlers.elector import read_vote_record
+from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
 from geo_diloco.node.startup.consent import record_founder
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus
-from geo_diloco.node.startup.data import PeerData
 from geo_diloco.numerics.fragments import Layout, fragment_digest, gather, layout_from_module, named_trainable
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.protocol.ballots import NO_RANK, Opened
@@ -37,8 +37,8 @@ from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.storage.snapshots import SnapshotStore, load_snapshot, loaded_from
-from geo_diloco.runtime.storage.store import BlobStore, ChainStore
+from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from
+from geo_diloco.runtime.storage.store import ChainStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.signed import Signed
@@ -49,31 +49,7 @@ _REPAIR = "restore a backup of this folder, but for its vote.json"
 _OR_ASK_OTHERS = "or move that file away, if another peer can serve the run and bring it"
 
 
-@dataclass
-class NodeParts:
-    """What the process of a founder or a standby holds before it goes on the air."""
-
-    run_dir: RunDir
-    manifest: RunManifest
-    run: RunId
-    identity: Identity
-    token: str
-    assets: AssetStore
-    heldout: Callable[[], list[Tensor]]
-    """Reads the held-out batches. Blocks, and raises DataError."""
-    layout: Layout
-    outer: OuterState
-    store: BlobStore
-    chain: ChainCopy
-    snapshots: SnapshotStore
-    log: EventLog
-    snapshot: SnapshotLoaded | None = None
-    """Where `outer` stands; none while the run is not founded."""
-    kept_blobs: frozenset[Digest] = frozenset()
-    """Named neither on the chain nor on the shelf, and to be kept."""
-
-
-def prepare_founder(source: Path | RunManifest, config: PeerConfig, *, quiet: bool = False) -> NodeParts:
+def prepare_founder(source: Path | RunManifest, config: PeerConfig, *, quiet: bool = False) -> NodeContext:
     """Found (from a manifest or its file) or take up (from a run directory). Raises UserError of some kind."""
     if isinstance(source, Path) and source.is_dir():
         if config.run_dir is not None and os.path.realpath(config.run_dir) != os.path.realpath(source):
@@ -86,7 +62,7 @@ def prepare_founder(source: Path | RunManifest, config: PeerConfig, *, quiet: bo
     return _found(manifest, config, quiet=quiet)
 
 
-def take_up(root: Path, config: PeerConfig, *, quiet: bool = False) -> NodeParts:
+def take_up(root: Path, config: PeerConfig, *, quiet: bool = False) -> NodeContext:
     """Hold a founder's folder and restore a state that its chain can go on from. Raises RunDirError if it can't be."""
     _check_can_resume(RunDir(root))
     run_dir = hold(root)
@@ -110,7 +86,7 @@ def _check_can_resume(folder: RunDir) -> None:
         )
 
 
-def _found(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> NodeParts:
+def _found(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> NodeContext:
     """Prepare everything in the folder. The run's id depends on it, so a default folder gets its name last."""
     root = config.run_dir or _draft_folder()
     is_new = not os.path.lexists(root)
@@ -126,18 +102,18 @@ def _found(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> NodePar
             if manifest.admission == "token":
                 atomic_write(run_dir.token, secrets.token_urlsafe(24).encode(), mode=0o600)
             run_dir.appear_as(manifest.founder)
-            parts = _parts(run_dir, manifest, layout, config, quiet=quiet)
+            ctx = _open(run_dir, manifest, layout, config, quiet=quiet)
             atomic_write(run_dir.layout, layout.to_json().encode())
-            _start_from_theta_0(parts, model)
-            check_served_corpus(manifest, parts.assets, parts.log)
-            record_founder(parts.run)
+            _start_from_theta_0(ctx, model)
+            check_served_corpus(manifest, ctx.assets, ctx.log)
+            record_founder(ctx.run)
             atomic_write(run_dir.manifest, manifest.canonical_bytes())
     except BaseException:
         if is_new:
             shutil.rmtree(run_dir.root, ignore_errors=True)
         run_dir.release()
         raise
-    return parts
+    return ctx
 
 
 def _draft_folder() -> Path:
@@ -179,16 +155,16 @@ def _check_is_free(run_dir: RunDir) -> None:
         raise RunDirError(f"{root} already holds a run; resume it with `geo-diloco start {root}`")
 
 
-def discard_if_never_founded(parts: NodeParts) -> None:
+def discard_if_never_founded(ctx: NodeContext) -> None:
     """A start that failed before the run's first entry leaves nothing to resume: what can mislead is taken away, and
     the whole folder where we chose its name."""
-    if parts.chain.num_entries:
+    if ctx.chain.num_entries:
         return
-    parts.run_dir.manifest.unlink(missing_ok=True)
-    shutil.rmtree(default_root(parts.run), ignore_errors=True)
+    ctx.run_dir.manifest.unlink(missing_ok=True)
+    shutil.rmtree(default_root(ctx.run), ignore_errors=True)
 
 
-def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeParts:
+def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext:
     manifest = read_manifest(run_dir)
     run_dir.appear_as(_identity_of(run_dir).peer_id)
     _check_token(run_dir, manifest)
@@ -196,35 +172,35 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeParts:
         raise RunDirError(f"{run_dir.assets / asset.name} is missing or damaged; copy it from any other peer's folder")
     layout = run_layout(manifest, run_dir.assets)
     check_resources(manifest, layout, "syncer", config, run_dir.root)
-    parts = _parts(run_dir, manifest, layout, config, quiet=quiet)
-    if parts.identity.peer_id != manifest.founder:
+    ctx = _open(run_dir, manifest, layout, config, quiet=quiet)
+    if ctx.identity.peer_id != manifest.founder:
         raise RunDirError(f"{run_dir.key} is not the founder's key: only the founder can resume this run")
-    entries = parts.chain.load()
-    _warn_of_lost_entries(parts)
-    check_served_corpus(manifest, parts.assets, parts.log)
-    record_founder(parts.run)
-    if restore_state(parts):
-        return parts
-    _start_from_theta_0(parts, build_model(manifest.model, with_weights=True))
+    entries = ctx.chain.load()
+    _warn_of_lost_entries(ctx)
+    check_served_corpus(manifest, ctx.assets, ctx.log)
+    record_founder(ctx.run)
+    if restore_state(ctx):
+        return ctx
+    _start_from_theta_0(ctx, build_model(manifest.model, with_weights=True))
     if entries:
         signed, found = entries[0]
         if not isinstance(found, Found):
             raise RunDirError(f"{run_dir.chain} does not begin with `found`; {_REPAIR}")
-        _check_theta_0(parts, found)
-        parts.snapshot = loaded_from_found(found, signed)
-    return parts
+        _check_theta_0(ctx, found)
+        ctx.loaded = loaded_from_found(found, signed)
+    return ctx
 
 
-def _warn_of_lost_entries(parts: NodeParts) -> None:
+def _warn_of_lost_entries(ctx: NodeContext) -> None:
     """Other peers may have them and bring them. A founder that is alone would wait for them, and not say for what."""
-    record = read_vote_record(parts.run_dir.vote)
+    record = read_vote_record(ctx.run_dir.vote)
     if record is None:
         return
-    ranks = [(entry.header.term, entry.header.seq) for _, entry in parts.chain.entries()]
+    ranks = [(entry.header.term, entry.header.seq) for _, entry in ctx.chain.entries()]
     if max(ranks, default=NO_RANK[1:]) < (record.held.term, record.held.seq):
-        parts.log.note(
+        ctx.log.note(
             "start",
-            f"{parts.run_dir.chain} lacks entries that this disk has held. If no other peer of the run can serve it "
+            f"{ctx.run_dir.chain} lacks entries that this disk has held. If no other peer of the run can serve it "
             f"and bring them, {_REPAIR}; the model can be exported as it is",
             level="warning",
         )
@@ -239,19 +215,19 @@ def _check_token(run_dir: RunDir, manifest: RunManifest) -> None:
         )
 
 
-def restore_state(parts: NodeParts) -> bool:
+def restore_state(ctx: NodeContext) -> bool:
     """From this disk: its newest snapshot, or the one it joined with. False if there is none that can be used."""
-    snapshot = parts.snapshots.restore()
-    joined = None if snapshot is not None else joined_snapshot(parts.run_dir)
-    if joined is not None and joined.run == parts.run:
+    snapshot = ctx.snapshots.restore()
+    joined = None if snapshot is not None else joined_snapshot(ctx.run_dir)
+    if joined is not None and joined.run == ctx.run:
         try:
-            load_snapshot(joined, parts.outer, parts.store.get)
+            load_snapshot(joined, ctx.outer, ctx.store.get)
             snapshot = joined
         except (BlobError, DigestMismatch) as exc:
-            parts.log.note("join", f"the snapshot this peer joined with can't be used: {exc}", level="warning")
+            ctx.log.note("join", f"the snapshot this peer joined with can't be used: {exc}", level="warning")
     if snapshot is None:
         return False
-    parts.snapshot = loaded_from(snapshot, whole_chain=True)
+    ctx.loaded = loaded_from(snapshot, whole_chain=True)
     return True
 
 
@@ -277,9 +253,8 @@ def loaded_from_found(found: Found, signed: Signed) -> SnapshotLoaded:
     )
 
 
-def _parts(run_dir: RunDir, manifest: RunManifest, layout: Layout, config: PeerConfig, *, quiet: bool) -> NodeParts:
+def _open(run_dir: RunDir, manifest: RunManifest, layout: Layout, config: PeerConfig, *, quiet: bool) -> NodeContext:
     identity = _identity_of(run_dir)
-    run = manifest.run_id()
     if run_dir.layout.exists():
         try:
             difference = layout.first_difference(Layout.from_json(run_dir.layout.read_text("utf-8")))
@@ -287,27 +262,10 @@ def _parts(run_dir: RunDir, manifest: RunManifest, layout: Layout, config: PeerC
             raise RunDirError(f"{run_dir.layout} is damaged: {exc}; remove it and start again") from exc
         if difference is not None:
             raise RunDirError(f"{run_dir.root}: the manifest builds another model here than when founded: {difference}")
-    kept = manifest.sync.staleness_max if manifest.sync.late_form == "paper" else 0
-    outer = OuterState(layout, with_momentum=True, with_residual=True, updates_kept=kept)
-    store = BlobStore(run_dir.blobs)
-    run_dir.state.mkdir(exist_ok=True)
-    assets = AssetStore(run_dir.assets)
     log = EventLog(run_dir.log, level=config.log_level) if quiet else stderr_log(run_dir.log, level=config.log_level)
-    return NodeParts(
-        run_dir=run_dir,
-        manifest=manifest,
-        run=run,
-        identity=identity,
-        token=_read_token(run_dir),
-        assets=assets,
-        heldout=PeerData(manifest, run_dir, config, log, assets.blobs.get).heldout,
-        layout=layout,
-        outer=outer,
-        store=store,
-        chain=ChainCopy(ChainStore(run_dir.chain, repair=f"{_REPAIR}; {_OR_ASK_OTHERS}"), run=run),
-        snapshots=SnapshotStore(run_dir.state, run=run, outer=outer, store=store, identity=identity),
-        log=log,
-    )
+    token = _read_token(run_dir)
+    chain = ChainCopy(ChainStore(run_dir.chain, repair=f"{_REPAIR}; {_OR_ASK_OTHERS}"), run=manifest.run_id())
+    return NodeContext("syncer", run_dir, manifest, layout, config, identity, token, log, chain)
 
 
 def _identity_of(run_dir: RunDir) -> Identity:
@@ -326,18 +284,18 @@ def _read_token(run_dir: RunDir) -> str:
         raise RunDirError(f"{run_dir.token} is damaged: restore it; the token is in every invite of this run") from exc
 
 
-def _start_from_theta_0(parts: NodeParts, model: nn.Module) -> None:
+def _start_from_theta_0(ctx: NodeContext, model: nn.Module) -> None:
     tensors = named_trainable(model)
-    for p in range(parts.layout.num_fragments):
-        parts.outer.start_fragment(FragmentId(p), gather(tensors, parts.layout, p))
+    for p in range(ctx.layout.num_fragments):
+        ctx.outer.start_fragment(FragmentId(p), gather(tensors, ctx.layout, p))
 
 
-def _check_theta_0(parts: NodeParts, found: Found) -> None:
+def _check_theta_0(ctx: NodeContext, found: Found) -> None:
     """A rebuilt Theta_0 must be the one that was founded; later versions are checked by their commits."""
-    if found.layout_digest != parts.layout.digest:
+    if found.layout_digest != ctx.layout.digest:
         raise RunDirError("the chain was founded with another layout")
     for p, digest in enumerate(found.state_digests):
-        if parts.outer.version(FragmentId(p)) == 0 and fragment_digest(parts.outer.theta(FragmentId(p))) != digest:
+        if ctx.outer.version(FragmentId(p)) == 0 and fragment_digest(ctx.outer.theta(FragmentId(p))) != digest:
             raise RunDirError(f"Theta_0 of fragment {p} can't be built again here; restore a snapshot")
 
 
@@ -371,17 +329,17 @@ class FounderInfo:
     """Why, of a run that is over."""
 
 
-def info_of(parts: NodeParts, config: PeerConfig, *, maddrs: Sequence[str], http: str) -> FounderInfo:
+def info_of(ctx: NodeContext, *, maddrs: Sequence[str], http: str) -> FounderInfo:
     """Of a founder or a standby whose DHT side has these `maddrs`; writes `invite.txt`."""
-    bootstraps = tuple(dict.fromkeys((*config.bootstraps, *maddrs)))
-    invite = Invite(run=parts.run, bootstraps=bootstraps, token=parts.token, name=parts.manifest.name).to_string()
-    atomic_write(parts.run_dir.invite, (invite + "\n").encode(), mode=0o600 if parts.token else 0o644)
+    bootstraps = tuple(dict.fromkeys((*ctx.config.bootstraps, *maddrs)))
+    invite = Invite(run=ctx.run, bootstraps=bootstraps, token=ctx.token, name=ctx.manifest.name).to_string()
+    atomic_write(ctx.run_dir.invite, (invite + "\n").encode(), mode=0o600 if ctx.token else 0o644)
     return FounderInfo(
-        run=parts.run,
-        name=parts.manifest.name,
-        peer=parts.identity.peer_id,
+        run=ctx.run,
+        name=ctx.manifest.name,
+        peer=ctx.identity.peer_id,
         invite=invite,
         http=http,
         maddrs=tuple(maddrs),
-        run_dir=parts.run_dir.root,
+        run_dir=ctx.run_dir.root,
     )

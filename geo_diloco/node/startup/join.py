@@ -31,7 +31,9 @@ from geo_diloco.errors import (
 from geo_diloco.manifest import Digest, RunId, RunManifest
 from geo_diloco.node.handlers.follower import Backoff
 from geo_diloco.node.handlers.reconnect import Place
-from geo_diloco.node.host.finished import ended_status, folders_of, over_text
+from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.finished import finished_message, folders_of
+from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot
 from geo_diloco.node.host.settings import bulk_of, directory_addresses
 from geo_diloco.node.startup.assets import Downloader
@@ -39,12 +41,10 @@ from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_an
 from geo_diloco.node.startup.download import SnapshotDownload, begun_snapshot, blobs_of, goes_on_with
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import EventLog
-from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.protocol.messages import Snapshot
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord, by_claim
-from geo_diloco.runtime.driver import Worker
 from geo_diloco.runtime.net.client import (
     ByteCounters,
     Session,
@@ -53,17 +53,17 @@ from geo_diloco.runtime.net.client import (
     fetch_proof,
     fetch_snapshot,
 )
-from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from, snapshots_in
-from geo_diloco.runtime.storage.store import BlobStore, ChainStore
+from geo_diloco.runtime.storage.store import ChainStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, check_snapshot, read_proof
-from geo_diloco.runtime.wire.signed import Signed, open_snapshot, url_from_address
+from geo_diloco.runtime.wire.signed import Signed, open_snapshot
+from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
 CLAIMS_MAX = 64
 OVER_S = 10.0
@@ -99,12 +99,21 @@ class JoinContext:
     def downloader(self) -> Downloader:
         return Downloader(self.bulk, self.log, self.url, self._find_mirrors)
 
-    async def _find_mirrors(self) -> list[str]:
-        """Return base URLs from the directory, then from the contacts."""
-        records: list[PeerRecord] = []
+    def open_node(self, kind: Role, layout: Layout, config: PeerConfig) -> NodeContext:
+        """Load this peer's chain and open its stores. Blocks."""
+        chain, token = chain_of(self.run_dir, self.invite.run), self.invite.token
+        return NodeContext(kind, self.run_dir, self.manifest, layout, config, self.identity, token, self.log, chain)
+
+    async def find_records(self) -> list[PeerRecord]:
+        """Return the run's directory records, or none if the directory is slow or unreachable."""
         with suppress(DirectoryError, TimeoutError):
             async with asyncio.timeout(HEAD_START_S):
-                records = await self.directory.find(self.invite.run)
+                return await self.directory.find(self.invite.run)
+        return []
+
+    async def _find_mirrors(self) -> list[str]:
+        """Return base URLs from the directory, then from the contacts."""
+        records = await self.find_records()
         listed = [record.address for record in by_claim(records) if SERVES_BLOBS & set(record.roles)]
         urls = []
         for address in (*listed[:CLAIMS_MAX], *(await self.book.read()).addresses):
@@ -118,12 +127,14 @@ class JoinContext:
             group.create_task(self.directory.close())
 
 
-async def enter(invite: Invite, run_dir: RunDir, identity: Identity, config: PeerConfig, log: EventLog) -> JoinContext:
+async def enter(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog) -> JoinContext:
     """Find somebody of the run and fetch the manifest and its assets; waits for ever, with the reason told.
 
     Raises RefusedError if the run can't be understood here, DirectoryError if p2pd can't be started, RunOverError if
     nobody is found and the run is known to be finished.
     """
+    identity = Identity.load_or_create(run_dir.identity_key)
+    run_dir.appear_as(identity.peer_id)
     where = directory_addresses(config)
     directory = await Directory.start(
         initial_peers=[*invite.bootstraps, *config.bootstraps],
@@ -134,61 +145,61 @@ async def enter(invite: Invite, run_dir: RunDir, identity: Identity, config: Pee
         on_status=lambda status: log.note("directory", status),
     )
     book = ContactBook(invite.run, log, own=run_dir.contacts, given=config.contacts)
-    lobby = JoinContext(invite, run_dir, identity, log, directory, bulk_of(config, run_dir), book)
+    join = JoinContext(invite, run_dir, identity, log, directory, bulk_of(config, run_dir), book)
     try:
-        await _find_run_or_its_end(lobby)
-        await lobby.downloader().fetch_assets(lobby.manifest.assets, AssetStore(run_dir.assets))
+        await _find_run_or_its_end(join)
+        await join.downloader().fetch_assets(join.manifest.assets, AssetStore(run_dir.assets))
     except BaseException:
-        await lobby.close()
+        await join.close()
         raise
-    return lobby
+    return join
 
 
-async def _find_run_or_its_end(lobby: JoinContext) -> None:
-    run = lobby.invite.run
-    ended = await asyncio.to_thread(ended_status, run, [lobby.run_dir, *folders_of(run)])
-    if ended is None or not ended["end_is_durable"]:
-        return await _find_run(lobby)
+async def _find_run_or_its_end(join: JoinContext) -> None:
+    run = join.invite.run
+    message = await asyncio.to_thread(finished_message, run, [join.run_dir, *folders_of(run)])
+    if not message:
+        return await _find_run(join)
     try:
         async with asyncio.timeout(OVER_S):
-            await _find_run(lobby)
+            await _find_run(join)
     except TimeoutError as exc:
-        raise RunOverError(over_text(ended)) from exc
+        raise RunOverError(message) from exc
 
 
-async def _find_run(lobby: JoinContext) -> None:
+async def _find_run(join: JoinContext) -> None:
     """By the directory or by a contact, whichever is first."""
-    ways = [asyncio.ensure_future(way(lobby)) for way in (_by_directory, _by_contacts)]
+    ways = [asyncio.ensure_future(way(join)) for way in (_by_directory, _by_contacts)]
     try:
         done, _ = await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
-        _take_manifest(lobby, *done.pop().result())
+        _take_manifest(join, *done.pop().result())
     finally:
         for task in ways:
             task.cancel()
         await asyncio.gather(*ways, return_exceptions=True)
 
 
-async def _by_contacts(lobby: JoinContext) -> tuple[bytes, str]:
+async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
     """From whichever contact shows the run and who serves it. The directory is joined by what it knows, meanwhile."""
-    directory, backoff = lobby.directory, Backoff()
+    directory, backoff = join.directory, Backoff()
     with suppress(TimeoutError):
         async with asyncio.timeout(HEAD_START_S):
             await directory.wait_tried()
     while True:
         if directory.num_contacts:
             await asyncio.sleep(HEAD_START_S)
-        known = await lobby.book.read()
+        known = await join.book.read()
         directory.learn(known.maddrs)
-        found = await first_introduction(lobby.session, lobby.invite.run, known.addresses)
+        found = await first_introduction(join.session, join.invite.run, known.addresses)
         if isinstance(found, Introduction):
             is_silent = directory.silent_since is not None or not directory.num_contacts
             why = "no bootstrap answers" if is_silent else "the directory shows nobody of the run"
-            lobby.log.note("join", f"{why}: joining through {found.address}, {lobby.book.origin(found.address)}")
-            await lobby.book.remember(Contacts((found.address,)), found.contacts)
+            join.log.note("join", f"{why}: joining through {found.address}, {join.book.origin(found.address)}")
+            await join.book.remember(Contacts((found.address,)), found.contacts)
             directory.learn(found.contacts.maddrs)
             return found.manifest, found.url
         if not directory.num_contacts:
-            lobby.log.note("contacts", _why_no_way(found), level="warning")
+            join.log.note("contacts", _why_no_way(found), level="warning")
         await backoff.wait()
 
 
@@ -200,141 +211,116 @@ def _why_no_way(problems: dict[str, str]) -> str:
     return f"{waiting}: none that is known from before, or by --contact, answers ({len(problems)} asked): {reasons}"
 
 
-async def _by_directory(lobby: JoinContext) -> tuple[bytes, str]:
+async def _by_directory(join: JoinContext) -> tuple[bytes, str]:
     """From whichever claimed syncer serves bytes that hash to the run id: until the manifest is here nobody knows who
     the founder is, and anyone can claim to be syncer. All are asked at once, so that none of them can hold us up."""
     backoff = Backoff()
-    await lobby.directory.wait_joined()
+    await join.directory.wait_joined()
     while True:
-        claims = (await claimed_syncers(lobby))[:CLAIMS_MAX]
-        found = await first_answer(_manifest_from(lobby, record) for record in claims)
+        claims = (await claimed_syncers(join))[:CLAIMS_MAX]
+        found = await first_answer(_manifest_from(join, record) for record in claims)
         if found is not None:
             return found
         await backoff.wait()
 
 
-async def _manifest_from(lobby: JoinContext, record: PeerRecord) -> tuple[bytes, str] | None:
+async def _manifest_from(join: JoinContext, record: PeerRecord) -> tuple[bytes, str] | None:
     """(canonical bytes, base URL), or none with the reason told."""
     try:
         url = url_from_address(record.address, peer=record.peer)
-        return await fetch_manifest(lobby.session, url, lobby.invite.run, counters=lobby.counters), url
+        return await fetch_manifest(join.session, url, join.invite.run, counters=join.counters), url
     except (TransferError, RefusedError, RemoteProtocolError) as exc:
-        lobby.log.note("join", f"no manifest from {record.address}: {exc}", level="warning")
+        join.log.note("join", f"no manifest from {record.address}: {exc}", level="warning")
         return None
 
 
-def _take_manifest(lobby: JoinContext, canonical: bytes, url: str) -> None:
+def _take_manifest(join: JoinContext, canonical: bytes, url: str) -> None:
     try:
-        lobby.manifest = manifest_from_bytes(canonical)
+        join.manifest = manifest_from_bytes(canonical)
     except ManifestError as exc:
         raise RefusedError(f"this software can't take part in the run: {exc}") from exc
-    atomic_write(lobby.run_dir.manifest, canonical)
-    lobby.url = url
-    lobby.log.note("join", f"found run {lobby.invite.run[:12]} ({lobby.manifest.name}) at {url.partition('//')[2]}")
+    atomic_write(join.run_dir.manifest, canonical)
+    join.url = url
+    join.log.note("join", f"found run {join.invite.run[:12]} ({join.manifest.name}) at {address_from_url(url)}")
 
 
-async def claimed_syncers(lobby: JoinContext) -> list[PeerRecord]:
+async def claimed_syncers(join: JoinContext) -> list[PeerRecord]:
     """Whoever claims to be syncer, highest term first, then the standbys, who know the way. Claims are free: what they
     serve is checked."""
     try:
-        records = await lobby.directory.find(lobby.invite.run)
+        records = await join.directory.find(join.invite.run)
     except DirectoryError as exc:
-        lobby.log.note("directory", str(exc), level="warning")
+        join.log.note("directory", str(exc), level="warning")
         return []
     claims = by_claim(records)
     if not claims:
-        lobby.log.note(
-            "join", f"waiting for whoever serves run {lobby.invite.run[:12]}: nobody in the directory does yet"
+        join.log.note(
+            "join", f"waiting for whoever serves run {join.invite.run[:12]}: nobody in the directory does yet"
         )
     return claims
 
 
-@dataclass
-class Position:
-    """Where a peer stands when its core begins."""
-
-    outer: OuterState
-    snapshot: SnapshotLoaded
-    place: Place | None = None
-    """Where it came from; the first place to look for the syncer."""
-
-
-async def catch_up(
-    lobby: JoinContext, outer: OuterState, store: BlobStore, worker: Worker, *, whole_chain: bool
-) -> Position:
-    """A snapshot's state, from whoever is proven to serve. Raises LayoutError on another layout."""
+async def catch_up(join: JoinContext, ctx: NodeContext) -> Place:
+    """Load the proven syncer's snapshot into `ctx` and return where that syncer is. Raises LayoutError."""
     backoff = Backoff()
-    urls = [lobby.url]
+    urls = [join.url]
     while True:
         for url in urls:
             try:
-                return await _catch_up_from(lobby, url, outer, store, worker, whole_chain=whole_chain)
+                return await _catch_up_from(join, url, ctx)
             except (TransferError, RemoteProtocolError, BlobError, DigestMismatch) as exc:
-                lobby.log.note("join", f"fetching the state, trying again: {exc}", level="warning")
+                join.log.note("join", f"fetching the state, trying again: {exc}", level="warning")
         await backoff.wait()
-        urls = [lobby.url]
-        for record in (await claimed_syncers(lobby))[:CLAIMS_MAX]:
+        urls = [join.url]
+        for record in (await claimed_syncers(join))[:CLAIMS_MAX]:
             with suppress(RemoteProtocolError):
                 urls.append(url_from_address(record.address, peer=record.peer))
-        urls += [url_from_address(address) for address in (await lobby.book.read()).addresses]
+        urls += [url_from_address(address) for address in (await join.book.read()).addresses]
         urls = list(dict.fromkeys(urls[1:])) or urls
 
 
-async def _catch_up_from(
-    lobby: JoinContext,
-    url: str,
-    outer: OuterState,
-    store: BlobStore,
-    worker: Worker,
-    *,
-    whole_chain: bool,
-    followed: bool = False,
-) -> Position:
+async def _catch_up_from(join: JoinContext, url: str, ctx: NodeContext, *, followed: bool = False) -> Place:
     """From there, or from the one who is proven there to serve."""
-    session, counters = lobby.session, lobby.counters
+    session, counters = join.session, join.counters
     lines = await fetch_proof(session, url, entries_max=PROOF_ENTRIES_MAX, counters=counters)
-    authority = read_proof(lines, run=lobby.invite.run, founder=lobby.manifest.founder)
+    authority = read_proof(lines, run=join.invite.run, founder=join.manifest.founder)
     found = authority.found
-    await check_same_layout(lobby, url, found.layout_digest, found.num_elements, outer.layout)
+    await check_same_layout(join, url, found.layout_digest, found.num_elements, ctx.layout)
     serving = url_from_address(authority.opened[authority.term].address) if authority.opened else url
     if serving != url and not followed:
-        return await _catch_up_from(lobby, serving, outer, store, worker, whole_chain=whole_chain, followed=True)
+        return await _catch_up_from(join, serving, ctx, followed=True)
     signed = await fetch_snapshot(session, url, counters=counters)
     if signed is None:
         raise TransferError("the syncer has no snapshot yet")
     check_snapshot(signed, snapshot := open_snapshot(signed), authority)
-    _check_sizes(snapshot, outer.layout)
+    _check_sizes(snapshot, ctx.layout)
     serves = snapshot.opened.syncer
-    others = await _donors(lobby, snapshot)
-    gathering = SnapshotDownload(lobby.bulk, store, syncer=url, others=others, log=lobby.log)
-    signed, snapshot = await _gather(lobby, gathering, (signed, snapshot), authority, outer, store)
-    await worker.call(load_snapshot, snapshot, outer, store.get)
-    atomic_write(lobby.run_dir.joined, signed.to_line().encode())
-    lobby.run_dir.joining.unlink(missing_ok=True)
-    return Position(outer, loaded_from(snapshot, whole_chain=whole_chain), (serves, url))
+    others = await _donors(join, snapshot)
+    download = SnapshotDownload(join.bulk, ctx.store, syncer=url, others=others, log=join.log)
+    signed, snapshot = await _download_snapshot(ctx, download, (signed, snapshot), authority)
+    await ctx.worker.call(load_snapshot, snapshot, ctx.outer, ctx.store.get)
+    atomic_write(join.run_dir.joined, signed.to_line().encode())
+    join.run_dir.joining.unlink(missing_ok=True)
+    ctx.loaded = loaded_from(snapshot, whole_chain=ctx.may_serve)
+    return serves, url
 
 
-async def _gather(
-    lobby: JoinContext,
-    gathering: SnapshotDownload,
-    newest: tuple[Signed, Snapshot],
-    authority: Authority,
-    outer: OuterState,
-    store: BlobStore,
+async def _download_snapshot(
+    ctx: NodeContext, download: SnapshotDownload, newest: tuple[Signed, Snapshot], authority: Authority
 ) -> tuple[Signed, Snapshot]:
     """A snapshot whose blobs are here: the one begun, if that is less to fetch and can be had, or the newest."""
-    with_momentum, file = outer.with_momentum, lobby.run_dir.joining
-    begun = _begun(file, authority, outer.layout)
+    with_momentum, file = ctx.outer.with_momentum, ctx.run_dir.joining
+    begun = _begun(file, authority, ctx.layout)
     if begun is not None and await asyncio.to_thread(
-        goes_on_with, begun[1], newest[1], store, with_momentum=with_momentum
+        goes_on_with, begun[1], newest[1], ctx.store, with_momentum=with_momentum
     ):
         try:
-            await gathering.fetch(blobs_of(begun[1], with_momentum=with_momentum))
+            await download.fetch(blobs_of(begun[1], with_momentum=with_momentum))
             return begun
         except TransferError as exc:
-            lobby.log.note("join", f"the snapshot that was begun can't be had any more, taking a newer one: {exc}")
+            ctx.log.note("join", f"the snapshot that was begun can't be had any more, taking a newer one: {exc}")
     atomic_write(file, newest[0].to_line().encode())
-    await gathering.fetch(blobs_of(newest[1], with_momentum=with_momentum))
+    await download.fetch(blobs_of(newest[1], with_momentum=with_momentum))
     return newest
 
 
@@ -351,25 +337,22 @@ def _begun(file: Path, authority: Authority, layout: Layout) -> tuple[Signed, Sn
     return signed, snapshot
 
 
-async def _donors(lobby: JoinContext, snapshot: Snapshot) -> list[str]:
+async def _donors(join: JoinContext, snapshot: Snapshot) -> list[str]:
     """Where its blobs may be beside the syncer: at whom the directory names, or the roster."""
-    records: list[PeerRecord] = []
-    with suppress(DirectoryError, TimeoutError):
-        async with asyncio.timeout(HEAD_START_S):
-            records = await lobby.directory.find(lobby.invite.run)
+    records = await join.find_records()
     gives_none = {record.peer for record in records if record.roles and not SERVES_BLOBS & set(record.roles)}
     named = [(record.peer, record.address) for record in by_claim(records)]
     named += [(elector.peer, elector.address) for elector in snapshot.roster]
     urls: list[str] = []
     for peer, address in named:
         with suppress(RemoteProtocolError):
-            if address and peer not in gives_none | {lobby.identity.peer_id}:
+            if address and peer not in gives_none | {join.identity.peer_id}:
                 urls.append(url_from_address(address, peer=peer))
     return urls
 
 
 async def check_same_layout(
-    lobby: JoinContext, url: str, digest: Digest, num_elements: tuple[int, ...], layout: Layout
+    join: JoinContext, url: str, digest: Digest, num_elements: tuple[int, ...], layout: Layout
 ) -> None:
     """Raises LayoutError if this peer's model is not cut like the run's; with the first difference, which the peer at
     `url` is asked for."""
@@ -378,10 +361,10 @@ async def check_same_layout(
     here = f"{sum(layout.num_elements)} parameters in {layout.num_fragments} fragments (layout {layout.digest[:12]})"
     there = f"{sum(num_elements)} in {len(num_elements)} ({digest[:12]})"
     try:
-        theirs = Layout.from_json(await fetch_layout(lobby.session, url, digest, counters=lobby.counters))
+        theirs = Layout.from_json(await fetch_layout(join.session, url, digest, counters=join.counters))
         difference = f" {layout.first_difference(theirs)};"
     except (TransferError, RemoteProtocolError, LayoutError) as exc:
-        lobby.log.note("join", f"what differs can't be told: {exc}", level="warning")
+        join.log.note("join", f"what differs can't be told: {exc}", level="warning")
         difference = ""
     raise LayoutError(
         f"this model is not the run's (here: this model; there: the run):{difference} {here} here, {there} there; "

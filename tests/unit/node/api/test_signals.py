@@ -48,6 +48,7 @@ def test_where_nothing_has_begun_the_first_signal_ends_it() -> None:
 
 
 def test_a_signal_that_comes_twice_is_one_and_a_later_one_interrupts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "AGAIN_S", 1e9)
     with StopSignals() as signals:
         told()
         told()

@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from geo_diloco.errors import RunDirError, TransferError
 from geo_diloco.manifest import BootId, BranchId, Digest, PeerId, Seq, Term
-from geo_diloco.node.handlers import elector as electing_module
+from geo_diloco.node.handlers import elector as elector_module
 from geo_diloco.node.handlers.elector import ElectorHandler, read_vote_record
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.ballots import PeerBoot, Rank, VoteRecord
@@ -52,7 +54,7 @@ class Core:
 class Elector:
     """The hands under test; what they work with is this object, too."""
 
-    def __init__(self, path: Path, write: Callable[[Path, bytes], None]) -> None:
+    def __init__(self, path: Path) -> None:
         self.core = Core()
         self.driver = Driver(self.core, log=EventLog())  # type: ignore[arg-type]
         self.told: list[str] = []
@@ -63,11 +65,8 @@ class Elector:
         entries = [commit(ME.peer_id), record(4, Digest("d" * 64))]
         self._entries = {signed.digest: (signed, entry) for entry in entries for signed in [seal_entry(entry, ME)]}
         self.digests = tuple(self._entries)
-        around: Any = self
-        self.hands = ElectorHandler(
-            self.driver, path, links=around, chain=around, store=around, donors=around, log=EventLog(), write=write
-        )
-        self._do = self.hands.interpreters()
+        ctx = SimpleNamespace(run_dir=SimpleNamespace(vote=path), chain=self, store=self, log=EventLog())
+        self._do = ElectorHandler(ctx, self.driver, self, self).interpreters()
 
     def do(self, effect: Any) -> None:
         self._do[type(effect)](effect)
@@ -106,12 +105,13 @@ def with_elector(
     path: Path, talk: Callable[[Elector], Awaitable[None]], write: Callable[[Path, bytes], None] = atomic_write
 ) -> None:
     async def scenario() -> None:
-        it = Elector(path, write)
+        it = Elector(path)
         await talk(it)
         await it.driver.close()
         assert it.driver.failure is None
 
-    asyncio.run(scenario())
+    with patch.object(elector_module, "atomic_write", write):
+        asyncio.run(scenario())
 
 
 def test_a_record_is_read_back_as_it_was_written(tmp_path: Path) -> None:
@@ -145,7 +145,7 @@ def test_records_that_wait_are_one_write_of_the_newest(tmp_path: Path) -> None:
 
 
 def test_a_full_disk_holds_the_elector_up_and_is_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(electing_module, "DISK_RETRY_S", 0.01)
+    monkeypatch.setattr(elector_module, "DISK_RETRY_S", 0.01)
     tries = 0
 
     def write(path: Path, data: bytes) -> None:

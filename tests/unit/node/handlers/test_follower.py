@@ -15,9 +15,9 @@ import torch
 
 from geo_diloco.errors import RemoteProtocolError, RunDirError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, Digest, FragmentId, RunId, RunManifest, Seq, Term, Version
-from geo_diloco.node.handlers import follower as following_module
-from geo_diloco.node.handlers.follower import FollowerHandler, FollowingParts
-from geo_diloco.node.handlers.resync import ReplacingParts, ResyncHandler, apply_of
+from geo_diloco.node.handlers import follower as follower_module
+from geo_diloco.node.handlers.follower import FollowerHandler
+from geo_diloco.node.handlers.resync import ResyncHandler, apply_of
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
 from geo_diloco.observability import EventLog
@@ -80,41 +80,27 @@ class Peer:
         self.outer = OuterState(LAYOUT, with_momentum=True, with_residual=False)
         self.outer.start_fragment(P0, torch.zeros(N))
         self.store = BlobStore(root / "blobs")
-        (root / "state").mkdir()
+        if keeps_snapshots:
+            (root / "state").mkdir()
         self.shelf = SnapshotStore(root / "state", run=RUN, outer=self.outer, store=self.store, identity=ME)
         self.chain = ChainCopy(ChainStore(root / "chain.jsonl"), run=RUN)
         self.answer: Exception | bytes | None = None
         self.asked = 0
         self.often = asyncio.Event()
         self.snapshots: list[Signed] = []
-        around: Any = self
-        self.replacing = ResyncHandler(
-            ReplacingParts(
-                driver=self.driver,
-                worker=self.worker,
-                run=RUN,
-                outer=self.outer,
-                store=self.store,
-                chain=self.chain,
-                shelf=self.shelf if keeps_snapshots else None,
-                donor=around,
-                log=EventLog(),
-            )
+        ctx = SimpleNamespace(
+            run=RUN,
+            worker=self.worker,
+            outer=self.outer,
+            store=self.store,
+            chain=self.chain,
+            snapshots=self.shelf,
+            log=EventLog(),
+            may_elect=True,
         )
-        self.following = FollowerHandler(
-            FollowingParts(
-                driver=self.driver,
-                worker=self.worker,
-                outer=self.outer,
-                chain=self.chain,
-                store=self.store,
-                donor=around,
-                replacing=self.replacing,
-                log=EventLog(),
-                is_elector=True,
-            )
-        )
-        self.driver.interpret(self.following.interpreters())
+        self.resync = ResyncHandler(ctx, self.driver, self)
+        self.follower = FollowerHandler(ctx, self.driver, self, self.resync)
+        self.driver.interpret(self.follower.interpreters())
 
     async def blob(self, blob: BlobRef) -> None:
         self.asked += 1
@@ -161,7 +147,7 @@ class Peer:
     def know(self, commits: list[Commit]) -> None:
         """They are on the chain, and durable."""
         for each in commits:
-            self.following.take_entry(seal_entry(each, ME))
+            self.follower.take_entry(seal_entry(each, ME))
         self.core.ledger.seq = len(commits) - 1
         self.core.ledger.heads[0] = SimpleNamespace(
             version=len(commits), state_digest=commits[-1].state_digest, momentum_digest=commits[-1].momentum_digest
@@ -208,17 +194,17 @@ def test_an_entry_is_stored_once_record_and_update_are_here(tmp_path: Path) -> N
     async def talk(it: Peer) -> None:
         (only,) = it.commits(1, held=False)
         signed = seal_entry(only, ME)
-        it.following.take_entry(signed)
+        it.follower.take_entry(signed)
         await becomes(
-            lambda: it.chain.is_written(signed.digest) and it.following.accepts(only.update.digest) is not None
+            lambda: it.chain.is_written(signed.digest) and it.follower.accepts(only.update.digest) is not None
         )
         assert it.core.told(EntryStored) == []
-        assert it.following.accepts(only.update.digest) == only.update
+        assert it.follower.accepts(only.update.digest) == only.update
         it.store.put(codec.encode(torch.full((N,), 0.5), SPEC, layout_digest=LAYOUT.digest, fragment=0))
-        it.following.blob_arrived(only.update)  # an elector brought it, while the donor says nothing
+        it.follower.blob_arrived(only.update)  # an elector brought it, while the donor says nothing
         assert await it.wait_for(EntryStored) == [EntryStored(signed.digest)]
-        assert it.following.accepts(only.update.digest) is None
-        it.following.take_entry(signed)
+        assert it.follower.accepts(only.update.digest) is None
+        it.follower.take_entry(signed)
         assert len(it.core.told(EntryArrived)) == 1, "what is known is not told again"
 
     with_peer(tmp_path, talk)
@@ -227,13 +213,13 @@ def test_an_entry_is_stored_once_record_and_update_are_here(tmp_path: Path) -> N
 def test_an_update_that_the_syncer_does_not_have_is_lost_and_one_out_of_reach_is_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following_module.Backoff.__init__, "__defaults__", (0.001, 0.002))
+    monkeypatch.setattr(follower_module.Backoff.__init__, "__defaults__", (0.001, 0.002))
 
     async def talk(it: Peer) -> None:
         (only,) = it.commits(1, held=False)
         signed = seal_entry(only, ME)
         it.answer = TransferError("away")
-        it.following.take_entry(signed)
+        it.follower.take_entry(signed)
         await it.often.wait()
         assert it.core.told(UpdateLost) == []
         it.answer = TransferRefused("no such blob")
@@ -247,19 +233,19 @@ def test_what_the_core_does_not_want_is_not_kept(tmp_path: Path) -> None:
     async def talk(it: Peer) -> None:
         it.core.wants = False
         signed = seal_entry(it.commits(1)[0], ME)
-        it.following.take_entry(signed)
+        it.follower.take_entry(signed)
         assert not it.chain.knows(signed.digest)
         with pytest.raises(RemoteProtocolError, match="signature"):
-            it.following.take_entry(replace(signed, signature="0" * 128))
+            it.follower.take_entry(replace(signed, signature="0" * 128))
         other = seal_entry(commit(ME.peer_id, header=replace(header(), run=RunId("9" * 40))), ME)
         with pytest.raises(RemoteProtocolError, match="of run"):
-            it.following.take_entry(other)
+            it.follower.take_entry(other)
 
     with_peer(tmp_path, talk)
 
 
 def test_a_full_disk_is_waited_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(following_module, "DISK_RETRY_S", 0.01)
+    monkeypatch.setattr(follower_module, "DISK_RETRY_S", 0.01)
 
     async def talk(it: Peer) -> None:
         honest, tries = it.chain.write, 0
@@ -273,7 +259,7 @@ def test_a_full_disk_is_waited_out(tmp_path: Path, monkeypatch: pytest.MonkeyPat
             await honest(digest, sync=sync)
 
         monkeypatch.setattr(it.chain, "write", write)
-        it.following.take_entry(seal_entry(it.commits(1)[0], ME))
+        it.follower.take_entry(seal_entry(it.commits(1)[0], ME))
         await it.wait_for(EntryStored)
         assert tries == 3
 
@@ -282,7 +268,7 @@ def test_a_full_disk_is_waited_out(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 def test_being_asked_again_ends_the_wait_for_the_next_try(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a syncer's death the last try was of the dead one; the next is of another."""
-    monkeypatch.setattr(following_module.Backoff.__init__, "__defaults__", (3600.0, 3600.0))
+    monkeypatch.setattr(follower_module.Backoff.__init__, "__defaults__", (3600.0, 3600.0))
 
     async def talk(it: Peer) -> None:
         tries: list[int] = []
@@ -294,7 +280,7 @@ def test_being_asked_again_ends_the_wait_for_the_next_try(tmp_path: Path, monkey
             return []
 
         it.entries = entries  # type: ignore[attr-defined]
-        fetch = it.following.interpreters()[FetchEntries]
+        fetch = it.follower.interpreters()[FetchEntries]
         fetch(FetchEntries(Seq(7)))
         await becomes(lambda: tries == [7])
         fetch(FetchEntries(Seq(5)))
@@ -312,12 +298,12 @@ def test_what_the_core_lets_go_of_is_deleted_and_the_record_stays(tmp_path: Path
         it.know(commits)
         await it.driver.wait_until(lambda: len(it.core.told(EntryStored)) == 3)
         digests = tuple(it.core.chain[:2])
-        it.following.interpreters()[Prune](Prune(tuple(each.update for each in commits[:2]), digests))
+        it.follower.interpreters()[Prune](Prune(tuple(each.update for each in commits[:2]), digests))
         await asyncio.gather(*it.driver._jobs)
         assert [it.store.has(each.update) for each in commits] == [False, False, True]
         assert len(it.chain.entries()) == 1 and list(it.chain.updates) == [commits[2].update.digest]
         assert [it.chain.entry(digest) for digest in digests] == commits[:2]
-        it.following.interpreters()[Prune](Prune((commits[0].update,), ()))  # not here, after a restart: no harm
+        it.follower.interpreters()[Prune](Prune((commits[0].update,), ()))  # not here, after a restart: no harm
 
     with_peer(tmp_path, talk)
 
@@ -333,7 +319,7 @@ def test_far_back_commits_are_found_where_memory_has_let_go_of_them(tmp_path: Pa
         await it.driver.wait_until(lambda: len(it.core.told(EntryStored)) == 3)
         it.chain.let_go(it.core.chain[:2], [])
         it.outer.start_fragment(P0, torch.full((N,), 9.0))
-        assert (await it.replacing.replace(P0, Version(3))).state_digest == commits[-1].state_digest
+        assert (await it.resync.replace(P0, Version(3))).state_digest == commits[-1].state_digest
 
     with_peer(tmp_path, talk)
 
@@ -348,7 +334,7 @@ def test_who_takes_a_donors_snapshot_soon_has_one_of_its_own(tmp_path: Path) -> 
         it.store.delete(commits[0].update)
         it.know(commits)
         assert not it.shelf.is_due(3)
-        await it.replacing.replace(P0, Version(3))
+        await it.resync.replace(P0, Version(3))
         assert it.shelf.is_due(3)
 
     with_peer(tmp_path, talk)
@@ -385,7 +371,7 @@ def test_our_own_snapshot_and_the_updates_on_disk_bring_it_back(tmp_path: Path) 
         commits = it.commits(3)
         it.know(commits)
         it.outer.start_fragment(P0, torch.full((N,), 9.0))  # what we merged ourselves
-        event = await it.replacing.replace(P0, Version(3))
+        event = await it.resync.replace(P0, Version(3))
         assert event == FragmentReplaced(P0, Version(3), commits[-1].state_digest)
         assert fragment_digest(it.outer.theta(P0)) == commits[-1].state_digest
 
@@ -440,11 +426,11 @@ def test_a_donors_snapshot_is_loaded_when_the_ledger_has_got_there(tmp_path: Pat
         commits = it.commits(3)
         it.snapshots = [seal_snapshot(snapshot_of(it, commits), Identity.generate())]
         it.know(commits[:2])
-        replacing = asyncio.ensure_future(it.replacing.replace(P0, Version(2)))
+        resync = asyncio.ensure_future(it.resync.replace(P0, Version(2)))
         await asyncio.sleep(0.1)
-        assert not replacing.done(), "the snapshot is beyond what is durable here"
+        assert not resync.done(), "the snapshot is beyond what is durable here"
         it.know(commits)
-        event = await replacing
+        event = await resync
         assert (event.version, event.state_digest) == (3, commits[-1].state_digest)
         assert fragment_digest(it.outer.theta(P0)) == commits[-1].state_digest
 
@@ -452,7 +438,7 @@ def test_a_donors_snapshot_is_loaded_when_the_ledger_has_got_there(tmp_path: Pat
 
 
 def test_a_snapshot_of_another_chain_is_not_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(following_module.Backoff.__init__, "__defaults__", (0.001, 0.002))
+    monkeypatch.setattr(follower_module.Backoff.__init__, "__defaults__", (0.001, 0.002))
 
     async def talk(it: Peer) -> None:
         fork = it.commits(2, prefix="another")
@@ -460,11 +446,11 @@ def test_a_snapshot_of_another_chain_is_not_loaded(tmp_path: Path, monkeypatch: 
         commits = it.commits(2)
         it.know(commits)
         it.snapshots = [forged]
-        replacing = asyncio.ensure_future(it.replacing.replace(P0, Version(2)))
+        resync = asyncio.ensure_future(it.resync.replace(P0, Version(2)))
         await asyncio.sleep(0.1)
-        assert not replacing.done()
+        assert not resync.done()
         it.snapshots = [seal_snapshot(snapshot_of(it, commits), ME)]
-        assert (await replacing).state_digest == commits[-1].state_digest
+        assert (await resync).state_digest == commits[-1].state_digest
 
     with_peer(tmp_path, talk, keeps_snapshots=False)
 
@@ -473,7 +459,7 @@ def test_a_peer_that_does_not_train_frees_old_versions(tmp_path: Path) -> None:
     async def talk(it: Peer) -> None:
         versions = []
         for each in it.commits(5):
-            await it.following._apply(apply_of(each))
+            await it.follower._apply(apply_of(each))
             versions.append(weakref.ref(it.outer.theta(P0)))
         assert [version() for version in versions[:3]] == [None] * 3
 

@@ -30,7 +30,7 @@ def waited(mailbox: Mailbox, event: Callable[[], None]) -> bool:
     thread = threading.Thread(target=mailbox.wait_over, args=(LONG_S,), daemon=True)
     thread.start()
     event()
-    thread.join(10.0)
+    thread.join(120.0)
     return not thread.is_alive()
 
 

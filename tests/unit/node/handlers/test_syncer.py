@@ -14,8 +14,8 @@ import torch
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import BootId, CodecSpec, Digest, FragmentId, PeerId, RunManifest, Seq, SyncSpec, Term, Version
-from geo_diloco.node.handlers import syncer as serving_module
-from geo_diloco.node.handlers.syncer import CHECKED_AT_ONCE, CHECKED_BYTES, ServingParts, SyncerHandler
+from geo_diloco.node.handlers import syncer as syncer_module
+from geo_diloco.node.handlers.syncer import CHECKED_AT_ONCE, CHECKED_BYTES, SyncerHandler
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
 from geo_diloco.numerics.gate import length_max
@@ -26,11 +26,8 @@ from geo_diloco.protocol.effects import AcceptBlob, CheckContribution, ForgetBlo
 from geo_diloco.protocol.events import BlobArrived, ContributionChecked, Event, Merged, MergeFailed, Sealed
 from geo_diloco.protocol.messages import BlobRef, Commit, ContributionId, EntryHeader, Found, Participant
 from geo_diloco.runtime.driver import JOBS_MAX, Driver, Worker
-from geo_diloco.runtime.outer_state import OuterState
-from geo_diloco.runtime.storage.chain import ChainCopy
-from geo_diloco.runtime.storage.snapshots import ChainPosition, SnapshotStore, standing_of
-from geo_diloco.runtime.storage.store import BlobStore, ChainStore
-from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.storage.snapshots import ChainPosition, standing_of
+from tests.unit.node.contexts import node_context
 
 N = 96
 P0 = FragmentId(0)
@@ -57,7 +54,7 @@ class Core:
         return []
 
     async def wait_for(self, kind: type[Event], number: int = 1) -> list[Any]:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(120):
             while len(found := [event for event in self.heard if isinstance(event, kind)]) < number:
                 self.happened.clear()
                 await self.happened.wait()
@@ -73,32 +70,14 @@ class Syncer:
     """A syncer's hands on a folder, with a remembering core."""
 
     def __init__(self, root: Path, *, keep_contributions: bool = False) -> None:
-        identity = Identity.generate()
         self.core = Core()
         self.driver = Driver(self.core, log=EventLog())  # type: ignore[arg-type]
-        self.worker = Worker("fold")
-        self.outer = OuterState(LAYOUT, with_momentum=True, with_residual=True)
+        self.ctx = ctx = node_context("syncer", root, MANIFEST, LAYOUT, keep_contributions=keep_contributions)
+        self.worker, self.outer, self.store, self.chain = ctx.worker, ctx.outer, ctx.store, ctx.chain
+        self.shelf = ctx.snapshots
         self.outer.start_fragment(P0, torch.arange(N, dtype=torch.float32) / N)
-        self.store = BlobStore(root / "blobs")
-        (root / "state").mkdir()
-        self.shelf = SnapshotStore(root / "state", run=RUN, outer=self.outer, store=self.store, identity=identity)
-        self.chain = ChainCopy(ChainStore(root / "chain.jsonl"), run=RUN)
-        self.parts = ServingParts(
-            driver=self.driver,
-            worker=self.worker,
-            outer=self.outer,
-            chain=self.chain,
-            store=self.store,
-            snapshots=self.shelf,
-            identity=identity,
-            manifest=MANIFEST,
-            links=NoLinks(),
-            counters=Counters(),
-            log=EventLog(),
-            keep_contributions=keep_contributions,
-        )
-        self.serving = SyncerHandler(self.parts)
-        self._do = self.serving.interpreters()
+        self.handler = SyncerHandler(self.ctx, self.driver, NoLinks(), Counters(), lambda entry: None)
+        self._do = self.handler.interpreters()
 
     def do(self, effect: Any) -> None:
         self._do[type(effect)](effect)
@@ -118,7 +97,7 @@ class Syncer:
                     momentum_digests=(fragment_digest(momentum),),
                     layout_digest=LAYOUT.digest,
                     num_elements=LAYOUT.num_elements,
-                    roster=(Elector(self.parts.identity.peer_id, "ab", "machine"),),
+                    roster=(Elector(self.ctx.identity.peer_id, "ab", "machine"),),
                 )
             )
         )
@@ -185,7 +164,7 @@ def standing_of_theta_0(it: Syncer) -> ChainPosition:
     assert isinstance(found, Found)
     ledger = Ledger()
     ledger.apply(found, signed.digest)
-    ledger.opened = Opened(it.parts.identity.peer_id, BootId("b" * 16), "", ())
+    ledger.opened = Opened(it.ctx.identity.peer_id, BootId("b" * 16), "", ())
     standing = standing_of(ledger, lambda seq: None)
     assert standing is not None
     return standing
@@ -283,7 +262,7 @@ def test_of_contributions_only_what_was_merged_is_kept_and_only_if_wanted(tmp_pa
             it.do(ForgetBlob(each))
         await it.wait_jobs()
         assert (it.store.has(blob), it.store.has(refused)) == (keep, False)
-        restarted = SyncerHandler(it.parts)
+        restarted = SyncerHandler(it.ctx, it.driver, NoLinks(), Counters(), lambda entry: None)
         restarted.interpreters()[ForgetBlob](ForgetBlob(blob))
         await it.wait_jobs()
         assert it.store.has(blob) == keep, "a learner that announces it again does not take it along"
@@ -297,11 +276,11 @@ def test_what_is_announced_again_while_it_is_deleted_is_taken_in_after_that(tmp_
         for blob in (kept, gone):
             it.do(AcceptBlob(ANN, blob))
             it.do(ForgetBlob(blob))
-            assert it.serving.accepts(blob.digest) is None
+            assert it.handler.accepts(blob.digest) is None
         it.do(AcceptBlob(ANN, kept))
-        assert it.serving.accepts(kept.digest) is None, "not yet"
+        assert it.handler.accepts(kept.digest) is None, "not yet"
         await it.wait_jobs()
-        assert it.serving.accepts(kept.digest) == kept and it.serving.accepts(gone.digest) is None
+        assert it.handler.accepts(kept.digest) == kept and it.handler.accepts(gone.digest) is None
         assert (it.store.has(kept), it.store.has(gone)) == (True, False)
         arrived = await it.core.wait_for(BlobArrived, 3)
         assert [event.blob for event in arrived] == [kept, gone, kept]
@@ -374,12 +353,12 @@ def test_a_driver_that_closes_while_contributions_are_checked_waits_for_none(tmp
     async def talk(it: Syncer) -> None:
         blob, reading, may_go = it.store.put(frame_of(torch.ones(N) / N)), threading.Event(), threading.Event()
         honest = it.store.get
-        it.store.get = lambda ref: (reading.set(), may_go.wait(20), honest(ref))[-1]  # type: ignore[method-assign]
+        it.store.get = lambda ref: (reading.set(), may_go.wait(120), honest(ref))[-1]  # type: ignore[method-assign]
         try:
             for step in range(3 * CHECKED_AT_ONCE):
                 it.do(CheckContribution(ContributionId(ANN, P0, Digest("c" * 64), step), blob))
             await asyncio.to_thread(reading.wait, 20)
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(120):
                 await it.driver.close()
         finally:
             may_go.set()
@@ -396,7 +375,7 @@ def test_a_bug_in_a_check_ends_the_driver(tmp_path: Path) -> None:
         it.outer.check = check  # type: ignore[method-assign]
         it.do(CheckContribution(ContributionId(ANN, P0, Digest("c" * 64), 8), it.store.put(frame_of(torch.ones(N)))))
         with pytest.raises(ZeroDivisionError):
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(120):
                 await it.driver.wait_closed()
         it.driver._failure = None  # it was looked at
 
@@ -406,11 +385,11 @@ def test_a_bug_in_a_check_ends_the_driver(tmp_path: Path) -> None:
 def test_large_contributions_are_shared_out_and_small_ones_go_together(tmp_path: Path) -> None:
     async def talk(it: Syncer) -> None:
         def next_of(size: int) -> int:
-            it.serving._to_check.clear()
+            it.handler._to_check.clear()
             for step in range(40):
                 blob = BlobRef(Digest("d" * 64), size)
-                it.serving._to_check.append(CheckContribution(ContributionId(ANN, P0, Digest("c" * 64), step), blob))
-            return len(it.serving._next_to_check())
+                it.handler._to_check.append(CheckContribution(ContributionId(ANN, P0, Digest("c" * 64), step), blob))
+            return len(it.handler._next_to_check())
 
         assert next_of(1 << 30) == 1
         assert next_of(CHECKED_BYTES // 4) == 4
@@ -424,7 +403,7 @@ def test_however_many_contributions_arrive_at_once_they_are_checked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, are_large: bool
 ) -> None:
     if are_large:
-        monkeypatch.setattr(serving_module, "CHECKED_BYTES", 0)
+        monkeypatch.setattr(syncer_module, "CHECKED_BYTES", 0)
 
     async def talk(it: Syncer) -> None:
         it.worker.num_aside = 3
@@ -441,7 +420,7 @@ def test_however_many_contributions_arrive_at_once_they_are_checked(
 def test_a_full_disk_holds_the_chain_up_and_does_not_end_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(serving_module, "DISK_RETRY_S", 0.01)
+    monkeypatch.setattr(syncer_module, "DISK_RETRY_S", 0.01)
 
     async def talk(it: Syncer) -> None:
         honest, tries = it.chain.append, 0

@@ -6,7 +6,6 @@ import asyncio
 import json
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -34,15 +33,12 @@ def test_a_reason_is_said_once_for_all_contributions_and_again_after_one_got_thr
 
     async def hand_in() -> None:
         log = EventLog(tmp_path / "log.jsonl")
-        parts: Any = SimpleNamespace(
-            log=log, connection=lambda: 1, donor=SimpleNamespace(upload=upload), driver=SimpleNamespace(feed=list)
-        )
-        parts.driver.feed = lambda event: None
-        parts.checkpoints = tmp_path
-        hands = LearnerHandler(parts)
+        ctx = SimpleNamespace(log=log, run_dir=SimpleNamespace(checkpoint=tmp_path))
+        driver = SimpleNamespace(feed=lambda event: None)
+        handler = LearnerHandler(ctx, driver, SimpleNamespace(upload=upload), None, lambda: 1)
         blobs = [BlobRef(Digest(f"{i:064x}"), 1000 + i) for i in range(4)]
         for pair in (blobs[:2], blobs[2:]):
-            await asyncio.gather(*(hands._upload(Upload(blob, "")) for blob in pair))
+            await asyncio.gather(*(handler._upload(Upload(blob, "")) for blob in pair))
         log.close()
 
     asyncio.run(hand_in())

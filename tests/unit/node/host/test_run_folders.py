@@ -41,11 +41,11 @@ FOUNDED = replace(MANIFEST, founder=PeerId("ab" * 32), nonce="cd" * 16)
 
 
 def prepare(source: Any, folder: Path | None) -> Any:
-    parts = prepare_founder(source, PeerConfig(run_dir=folder), quiet=True)
-    parts.log.close()
-    parts.chain.close()
-    parts.run_dir.release()
-    return parts
+    ctx = prepare_founder(source, PeerConfig(run_dir=folder), quiet=True)
+    ctx.log.close()
+    ctx.chain.close()
+    ctx.run_dir.release()
+    return ctx
 
 
 def names(folder: Path) -> list[str]:
@@ -60,12 +60,12 @@ def joined_folder(folder: Path) -> Path:
 
 
 def test_a_founding_that_failed_can_be_tried_again_in_the_same_folder_with_another_model(tmp_path: Path) -> None:
-    parts = prepare(MANIFEST, tmp_path / "run")
-    discard_if_never_founded(parts)
+    ctx = prepare(MANIFEST, tmp_path / "run")
+    discard_if_never_founded(ctx)
     other = replace(MANIFEST, model=ModelSpec(factory=FACTORY, factory_arguments={"width": 5}))
     again = prepare(other, tmp_path / "run")
     assert again.layout.num_elements == (12,)
-    assert again.identity.peer_id == parts.identity.peer_id
+    assert again.identity.peer_id == ctx.identity.peer_id
 
 
 def test_a_founding_that_failed_leaves_no_folder_where_we_chose_the_name(
@@ -86,9 +86,9 @@ def test_a_scripts_own_manifest_is_checked_and_kept_as_a_file_would_say_it(tmp_p
     with pytest.raises(ManifestError, match=r"the manifest given: sync\.quorum = 0; allowed"):
         prepare(replace(MANIFEST, sync=SyncSpec(num_fragments=1, quorum=0)), tmp_path / "wrong")
     assert names(tmp_path) == []
-    parts = prepare(replace(MANIFEST, evaluation=EvalSpec(every_seconds=0)), tmp_path / "run")  # 0.0 in a file
+    ctx = prepare(replace(MANIFEST, evaluation=EvalSpec(every_seconds=0)), tmp_path / "run")  # 0.0 in a file
     written = (tmp_path / "run" / "manifest.json").read_bytes()
-    assert manifest_from_bytes(written) == parts.manifest
+    assert manifest_from_bytes(written) == ctx.manifest
 
 
 def test_a_copied_folder_does_not_start_beside_its_original(tmp_path: Path) -> None:
@@ -268,9 +268,9 @@ def test_a_founder_that_lost_its_vote_record_says_how_its_run_goes_on(roster: tu
         status=lambda now: SimpleNamespace(candidacy="the disk is slow"),
     )
     node: Any = SimpleNamespace(
-        station=SimpleNamespace(core=SimpleNamespace(election=election)),
+        core=SimpleNamespace(election=election),
         driver=SimpleNamespace(now=lambda: 0),
-        _p=SimpleNamespace(run_dir=RunDir(Path("/run"))),
+        ctx=SimpleNamespace(run_dir=RunDir(Path("/run"))),
     )
     assert said in ListeningNode._why_not_open(node)
 

@@ -12,9 +12,8 @@ import pytest
 
 from geo_diloco.errors import GeoDilocoError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BranchId, Digest, EvalSpec, PeerId, RunId, RunRules, Seq, Term
-from geo_diloco.node.handlers.follower import FollowerHandler, FollowingParts
+from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.roles.endpoints import AdminHandler
-from geo_diloco.observability import EventLog
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes
 from geo_diloco.protocol.effects import Effect, Evaluate, KeepEntry, Seal
 from geo_diloco.protocol.events import AmendmentAsked, EntryArrived, EntryStored, Evaluated, Event, HandoverAsked
@@ -61,24 +60,10 @@ class Obeying(Single):
         )
         self.load(chain.snapshot(whole_chain=True), chain.events)
         self.copy = ChainCopy(ChainStore(folder / "chain.jsonl"), run=RUN)
-        self.following = FollowerHandler(self._parts())
-        station: Any = SimpleNamespace(core=self.core, driver=self, following=self.following)
-        log: Any = SimpleNamespace(note=lambda about, text, level="info": self.notes.append(text))
-        self.obedience = AdminHandler(station, self.copy, log, owner=OWNER.peer_id)
-
-    def _parts(self) -> FollowingParts:
-        none: Any = None
-        driver: Any = self
-        return FollowingParts(
-            driver=driver,
-            worker=none,
-            outer=none,
-            chain=self.copy,
-            store=none,
-            donor=none,
-            replacing=none,
-            log=EventLog(),
-        )
+        log = SimpleNamespace(note=lambda about, text, level="info": self.notes.append(text))
+        ctx = SimpleNamespace(chain=self.copy, log=log, manifest=SimpleNamespace(founder=OWNER.peer_id))
+        self.follower = FollowerHandler(ctx, self, None, None)
+        self.admin = AdminHandler(SimpleNamespace(ctx=ctx, core=self.core, driver=self, follower=self.follower))
 
     def feed(self, event: Event) -> None:
         self.fed.append(event)
@@ -103,10 +88,10 @@ class Obeying(Single):
 
     def reform(self, signed: Signed | str) -> str:
         line = signed if isinstance(signed, str) else signed.to_line()
-        return self.obedience.obey(Order(run=RUN, nonce="n", wish="reform", signed=line))
+        return self.admin.handle(Order(run=RUN, nonce="n", wish="reform", signed=line))
 
     def amend(self, order: AmendmentOrder, key: Identity = OWNER) -> str:
-        return self.obedience.obey(Order(run=RUN, nonce="n", wish="amend", signed=seal_amendment(order, key)))
+        return self.admin.handle(Order(run=RUN, nonce="n", wish="amend", signed=seal_amendment(order, key)))
 
     def wish(self, number: int = 1, **changed: Any) -> AmendmentOrder:
         branch = self.core.ledger.branch
@@ -228,14 +213,14 @@ def test_who_does_not_serve_sends_the_owner_elsewhere(it: Obeying) -> None:
         Order(run=RUN, nonce="n", wish="amend", signed=seal_amendment(it.wish(), OWNER)),
     ):
         with pytest.raises(TransferError, match="this peer is not the syncer now"):
-            it.obedience.obey(order)
+            it.admin.handle(order)
     assert it.fed == [] == it.notes
 
 
 def test_a_syncer_is_told_to_hand_over_to_whom_its_owner_names(it: Obeying) -> None:
     it.serving()
     to = PeerId("7" * 64)
-    assert it.obedience.obey(Order(run=RUN, nonce="n", wish="hand_over", to=to)) == "handing over"
+    assert it.admin.handle(Order(run=RUN, nonce="n", wish="hand_over", to=to)) == "handing over"
     assert it.fed == [HandoverAsked(to)]
     assert it.notes == ["its owner wants this peer to hand over"]
 

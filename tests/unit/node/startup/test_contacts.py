@@ -276,7 +276,7 @@ class ShutDirectory:
         return []
 
 
-def lobby_in(folder: Path, session: Session, log: EventLog, *given: str) -> JoinContext:
+def joiner_in(folder: Path, session: Session, log: EventLog, *given: str) -> JoinContext:
     folder.mkdir(exist_ok=True)
     run_dir = RunDir(folder)
     book = ContactBook(RUN, log, own=run_dir.contacts, given=given)
@@ -289,11 +289,11 @@ def test_a_joiner_goes_by_a_contact_says_so_and_enters_the_directory_by_what_it_
     async def go(session: Session) -> None:
         log = EventLog(tmp_path / "log.jsonl")
         async with peer_at(tmp_path, honest(Contacts(maddrs=(MADDR,)))) as good:
-            lobby = lobby_in(tmp_path / "peer", session, log, "127.0.0.1:1", good)
-            await join._find_run(lobby)
-            assert lobby.manifest == MANIFEST and lobby.url == f"http://{good}"
-            assert lobby.directory.learned == [MADDR]  # type: ignore[attr-defined]
-            assert read_contacts(lobby.run_dir.contacts) == Contacts((good,), (MADDR,))
+            joiner = joiner_in(tmp_path / "peer", session, log, "127.0.0.1:1", good)
+            await join._find_run(joiner)
+            assert joiner.manifest == MANIFEST and joiner.url == f"http://{good}"
+            assert joiner.directory.learned == [MADDR]  # type: ignore[attr-defined]
+            assert read_contacts(joiner.run_dir.contacts) == Contacts((good,), (MADDR,))
         log.close()
         said = [line["text"] for line in lines_of(tmp_path / "log.jsonl")]
         assert said[0] == f"no bootstrap answers: joining through {good}, given by --contact"
@@ -308,8 +308,8 @@ def test_it_asks_for_ever_with_the_reason_and_sees_what_others_on_this_machine_l
 
     async def go(session: Session) -> None:
         log = EventLog(tmp_path / "log.jsonl")
-        lobby = lobby_in(tmp_path / "peer", session, log)
-        looking = asyncio.ensure_future(join._find_run(lobby))
+        joiner = joiner_in(tmp_path / "peer", session, log)
+        looking = asyncio.ensure_future(join._find_run(joiner))
         texts: list[str] = []
         while not any("--contact HOST:PORT names one" in text for text in texts):
             await asyncio.sleep(0)
@@ -338,7 +338,7 @@ def test_if_the_state_does_not_come_from_one_the_next_contact_is_asked(
     monkeypatch.setattr(Backoff.__init__, "__defaults__", (0.01, 0.02))
     asked: list[str] = []
 
-    async def state_from(lobby: JoinContext, url: str, *unused: Any, **more: Any) -> None:
+    async def state_from(joiner: JoinContext, url: str, *unused: Any, **more: Any) -> None:
         asked.append(url)
         if url == "http://good.example:1":
             raise Arrived
@@ -347,11 +347,10 @@ def test_if_the_state_does_not_come_from_one_the_next_contact_is_asked(
     monkeypatch.setattr(join, "_catch_up_from", state_from)
 
     async def go(session: Session) -> None:
-        lobby = lobby_in(tmp_path / "peer", session, EventLog(), "liar.example:1", "good.example:1")
-        lobby.url = "http://liar.example:1"
-        nothing: Any = None
+        joiner = joiner_in(tmp_path / "peer", session, EventLog(), "liar.example:1", "good.example:1")
+        joiner.url = "http://liar.example:1"
         with pytest.raises(Arrived):
-            await join.catch_up(lobby, nothing, nothing, nothing, whole_chain=False)
+            await join.catch_up(joiner, None)
 
     with_session(go)
     assert asked == ["http://liar.example:1", "http://liar.example:1", "http://good.example:1"]

@@ -5,26 +5,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import Tensor, nn
 
+from geo_diloco.config import PeerConfig
 from geo_diloco.errors import TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq, Term, Version
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.download import BEHIND_MAX, goes_on_with
-from geo_diloco.node.startup.join import JoinContext, Position, _catch_up_from, blobs_at_hand, joined_blobs
+from geo_diloco.node.startup.join import JoinContext, _catch_up_from, blobs_at_hand, joined_blobs
 from geo_diloco.numerics.fragments import bytes_from_vector, fragment_digest, layout_from_module
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.ballots import Elector
 from geo_diloco.protocol.messages import BlobRef, Found, FragmentHead, Open, Snapshot
-from geo_diloco.runtime.driver import Worker
 from geo_diloco.runtime.net.client import make_session
-from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
@@ -64,9 +64,8 @@ class Run:
     servers: list[Served]
     authority: Authority
     roster: tuple[Elector, ...]
-    lobby: JoinContext
+    joiner: JoinContext
     store: BlobStore
-    worker: Worker = field(default_factory=lambda: Worker("join"))
 
     def snapshot(self, seq: int, *states: int) -> Snapshot:
         def blob(vector: Tensor) -> BlobRef:
@@ -107,10 +106,13 @@ class Run:
                 it.store.put(BlobStore(self.folder / "all").get(blob))
         it.port.newest_snapshot = seal_snapshot(snapshot, PEERS[who])
 
-    async def join(self, *, with_momentum: bool = False) -> Position:
-        outer = OuterState(LAYOUT, with_momentum=with_momentum, with_residual=False)
-        lobby, url = self.lobby, self.servers[0].url
-        return await _catch_up_from(lobby, url, outer, self.store, self.worker, whole_chain=False)
+    async def join(self, *, with_momentum: bool = False) -> SimpleNamespace:
+        ctx = self.joiner.open_node("follower" if with_momentum else "learner", LAYOUT, PeerConfig())
+        try:
+            place = await _catch_up_from(self.joiner, self.servers[0].url, ctx)
+        finally:
+            await ctx.close()
+        return SimpleNamespace(outer=ctx.outer, snapshot=ctx.loaded, place=place)
 
     def sent(self) -> list[float]:
         """By each peer since it was asked last, in blobs of theta."""
@@ -121,7 +123,7 @@ class Run:
 
     def restart(self) -> None:
         """Of the joiner's process: what it does not keep is gone."""
-        run_dir = self.lobby.run_dir
+        run_dir = self.joiner.run_dir
         self.store = BlobStore(run_dir.blobs)
         self.store.sweep(joined_blobs(run_dir) | blobs_at_hand(run_dir))
 
@@ -141,9 +143,8 @@ def with_run(folder: Path, go: Callable[[Run], Awaitable[None]], *, uplink: int 
                 it.port.entries = chain.entries
             authority = read_proof(chain.entries, run=RUN, founder=FOUNDER.peer_id)
             session = await stack.enter_async_context(make_session())
-            lobby = lobby_at(folder / "joiner", TransferContext(session))
-            run = Run(folder, servers, authority, roster, lobby, BlobStore(lobby.run_dir.blobs))
-            stack.callback(run.worker.close)
+            joiner = joiner_at(folder / "joiner", TransferContext(session))
+            run = Run(folder, servers, authority, roster, joiner, BlobStore(joiner.run_dir.blobs))
             async with asyncio.timeout(60):
                 await go(run)
 
@@ -180,7 +181,7 @@ def chain_at(addresses: Sequence[str]) -> tuple[Chain, tuple[Elector, ...]]:
     return chain.add(opened, FOUNDER), roster
 
 
-def lobby_at(folder: Path, bulk: TransferContext) -> JoinContext:
+def joiner_at(folder: Path, bulk: TransferContext) -> JoinContext:
     folder.mkdir(exist_ok=True)
     run_dir = RunDir(folder)
     log = EventLog(run_dir.log)
@@ -200,7 +201,7 @@ def test_a_snapshot_comes_from_all_who_have_it_at_once_and_nothing_twice(tmp_pat
         sent = run.sent()
         assert 3.0 <= sum(sent) < 3.0 + TWICE, "two of theta, one of momentum, which both fragments share"
         assert all(each > 0.3 for each in sent), "one each, more or less"
-        assert "fetching the run's state: 0.0 of " in run.lobby.run_dir.log.read_text(), "it may take long"
+        assert "fetching the run's state: 0.0 of " in run.joiner.run_dir.log.read_text(), "it may take long"
 
     with_run(tmp_path, go, uplink=UPLINK)
 
@@ -259,7 +260,7 @@ def test_a_join_that_broke_off_goes_on_with_what_it_began(tmp_path: Path) -> Non
         position = await run.join()
         assert position.snapshot.seq == 10 and sum(run.sent()) == pytest.approx(1.0, rel=0.01)
         assert position.place == (FOUNDER.peer_id, run.servers[0].url), "who serves is looked for where it is now"
-        assert not run.lobby.run_dir.joining.exists()
+        assert not run.joiner.run_dir.joining.exists()
 
     with_run(tmp_path, go)
 
@@ -294,7 +295,7 @@ def test_what_was_begun_long_ago_or_in_another_branch_is_not_gone_on_with(tmp_pa
 
 def test_nobody_is_asked_who_is_the_joiner_itself(tmp_path: Path) -> None:
     async def go(run: Run) -> None:
-        run.lobby.identity = SECOND
+        run.joiner.identity = SECOND
         for who in range(3):
             run.offer(who, run.snapshot(10, 1, 2))
         await run.join()

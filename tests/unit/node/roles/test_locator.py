@@ -10,13 +10,11 @@ from typing import Any
 
 import pytest
 
-from geo_diloco.config import PeerConfig
 from geo_diloco.errors import RunDirError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BootId, PeerId, RunId, Seq, Term
 from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.roles import base as whereabouts_module
+from geo_diloco.node.roles import base
 from geo_diloco.node.roles.base import PeerLocator
-from geo_diloco.node.roles.outbound import OutboundNode
 from geo_diloco.runtime.discovery.records import PeerRecord
 
 ME, OTHER = PeerId("ab" * 32), PeerId("cd" * 32)
@@ -41,17 +39,14 @@ def look(records: list[PeerRecord], said: dict[str, Any] | None, monkeypatch: py
             raise TransferError("connection refused")
         return said
 
-    monkeypatch.setattr(whereabouts_module, "fetch_status", fetch_status)
-    parts: Any = SimpleNamespace(
-        identity=SimpleNamespace(peer_id=ME),
-        hello=SimpleNamespace(address=OURS.address),
-        bulk=SimpleNamespace(session=None),
-        run_dir=RunDir(Path("runs/mine")),
+    monkeypatch.setattr(base, "fetch_status", fetch_status)
+    ctx = SimpleNamespace(identity=SimpleNamespace(peer_id=ME), run_dir=RunDir(Path("runs/mine")))
+    node = SimpleNamespace(
+        ctx=ctx, bulk=SimpleNamespace(session=None), driver=None, core=None, directory=None, book=None
     )
-    driver: Any = SimpleNamespace(core=None)
-    whereabouts = PeerLocator(parts, driver, BOOT)
-    whereabouts._records = records
-    asyncio.run(whereabouts._end_if_doubled())
+    locator = PeerLocator(node, BOOT, OURS.address)
+    locator._records = records
+    asyncio.run(locator._end_if_doubled())
 
 
 def test_a_double_that_answers_elsewhere_ends_this_peer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,32 +70,3 @@ def test_what_is_no_double_does_not(
     record: PeerRecord, said: dict[str, Any] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     look([OURS, record], said, monkeypatch)
-
-
-def test_bulk_is_closed_after_those_who_fetch_by_it(tmp_path: Path) -> None:
-    closed: list[str] = []
-
-    def closing(name: str, *, turns: int = 1) -> Any:
-        async def close(*_: object) -> None:
-            for _ in range(turns):
-                await asyncio.sleep(0)
-            closed.append(name)
-
-        return close
-
-    async def leave() -> None:
-        bulk, directory = SimpleNamespace(close=closing("bulk")), SimpleNamespace(close=closing("directory"))
-
-        async def close() -> None:
-            await bulk.close()
-
-        lobby: Any = SimpleNamespace(run_dir=RunDir(tmp_path), bulk=bulk, directory=directory, close=close)
-        member = OutboundNode(lobby, PeerConfig())
-        member.failure = RunDirError("it ends")
-        station: Any = SimpleNamespace(close=closing("station", turns=20))
-        member._station = station
-        member._write_summary = lambda: None  # type: ignore[method-assign]
-        await member.leave(last_save=None)
-
-    asyncio.run(leave())
-    assert closed.index("station") < closed.index("bulk")

@@ -1,0 +1,67 @@
+"""The identity, storage and model state that all handlers of one node share."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from functools import cached_property
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.host.resources import Role
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.numerics.fragments import Layout
+from geo_diloco.observability import EventLog
+from geo_diloco.protocol.events import SnapshotLoaded
+from geo_diloco.runtime.driver import Worker
+from geo_diloco.runtime.outer_state import OuterState
+from geo_diloco.runtime.storage.assets import AssetStore
+from geo_diloco.runtime.storage.chain import ChainCopy
+from geo_diloco.runtime.storage.snapshots import SnapshotStore
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.wire.identity import Identity
+
+
+@dataclass(eq=False, repr=False)
+class NodeContext:
+    """Opens a node's stores and an empty outer state, which `node.startup` then fills."""
+
+    kind: Role
+    """Founders and standbys are both "syncer": either can be elected."""
+    run_dir: RunDir
+    manifest: RunManifest
+    layout: Layout
+    config: PeerConfig
+    identity: Identity
+    token: str
+    log: EventLog
+    chain: ChainCopy
+    loaded: SnapshotLoaded | None = None
+    """The chain position at which `outer` was loaded; None for a run that is not founded yet."""
+
+    def __post_init__(self) -> None:
+        self.run = self.manifest.run_id()
+        self.trains = self.kind == "learner"
+        self.may_serve = self.kind == "syncer"
+        self.may_elect = self.may_serve or self.config.elector
+        sync = self.manifest.sync
+        kept = sync.staleness_max if self.may_serve and sync.late_form == "paper" else 0
+        self.outer = OuterState(
+            self.layout, with_momentum=not self.trains, with_residual=self.may_serve, updates_kept=kept
+        )
+        self.store = BlobStore(self.run_dir.blobs)
+        if not self.trains:
+            self.run_dir.state.mkdir(exist_ok=True)
+        self.snapshots = SnapshotStore(
+            self.run_dir.state, run=self.run, outer=self.outer, store=self.store, identity=self.identity
+        )
+        """Stays empty on a learner, which writes checkpoints instead."""
+        self.worker = Worker("fold")
+
+    @cached_property
+    def assets(self) -> AssetStore:
+        return AssetStore(self.run_dir.assets)
+
+    async def close(self) -> None:
+        self.worker.close()
+        await asyncio.to_thread(self.chain.close)

@@ -1,0 +1,98 @@
+"""What each kind of node holds, and the order in which it shuts down."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import weakref
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import LayoutError
+from geo_diloco.manifest import RunManifest, SyncSpec
+from geo_diloco.node.roles import outbound
+from geo_diloco.node.roles.listening import ListeningNode
+from geo_diloco.node.roles.outbound import OutboundNode
+from geo_diloco.numerics.fragments import fragment_digest, layout_from_module
+from geo_diloco.protocol.identity import HelloFacts
+from tests.unit.node.contexts import node_context
+
+MANIFEST = RunManifest(sync=SyncSpec(num_fragments=1))
+LAYOUT = layout_from_module(torch.nn.ParameterList([torch.zeros(8)]), num_fragments=1)
+
+
+def outbound_node(**join: Any) -> OutboundNode:
+    return OutboundNode(SimpleNamespace(bulk=None, book=None, directory=None, **join), PeerConfig())
+
+
+@pytest.mark.parametrize(
+    ("kind", "momentum", "residual"), [("learner", False, False), ("follower", True, False), ("syncer", True, True)]
+)
+def test_each_kind_holds_only_the_tensors_it_needs(tmp_path: Path, kind: str, momentum: bool, residual: bool) -> None:
+    ctx = node_context(kind, tmp_path, MANIFEST, LAYOUT)
+    assert (ctx.outer.with_momentum, ctx.outer.with_residual) == (momentum, residual)
+    assert ctx.snapshots.newest_for(0, 0) is None, "a resync asks even a learner, which has no snapshot folder"
+    asyncio.run(ctx.close())
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        ("follower", ["directory", "driver", "summary", "bulk", "storage"]),
+        ("syncer", ["directory", "snapshot", "server", "driver", "evaluation", "bulk", "summary", "storage"]),
+    ],
+)
+def test_shutdown_order(tmp_path: Path, kind: str, expected: list[str]) -> None:
+    steps: list[str] = []
+
+    def step(name: str, turns: int = 0, then: Any = None) -> Any:
+        async def run() -> None:
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            steps.append(name)
+            if then is not None:
+                await then()
+
+        return run
+
+    async def leave() -> None:
+        ctx = node_context(kind, tmp_path, MANIFEST, LAYOUT)
+        ctx.outer.start_fragment(0, torch.ones(8))
+        node = ListeningNode(ctx) if ctx.may_serve else outbound_node()
+        node._ctx, node._directory = ctx, SimpleNamespace(close=step("directory"))
+        node._build(HelloFacts())
+        node._ready_to_leave.set()
+        node.bulk = SimpleNamespace(close=step("bulk", then=node.bulk and node.bulk.close))
+        node.driver.close = step("driver", 20, node.driver.close)
+        node.keeper.save_last = step("snapshot")
+        node.status = lambda: steps.append("summary") or {}
+        node._endpoints = SimpleNamespace(stop=step("server", 40), has_begun=True)
+        node._evaluation = SimpleNamespace(close=lambda: steps.append("evaluation"))
+        ctx.close = step("storage", then=ctx.close)
+        await node.leave()
+
+    asyncio.run(leave())
+    assert steps == expected
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert summary == {"versions": [0], "state_digests": [fragment_digest(torch.ones(8))]}
+
+
+def test_a_failed_start_keeps_no_tensors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    states = []
+
+    async def catch_up(join: object, ctx: Any) -> None:
+        states.append(weakref.ref(ctx.outer))
+        raise LayoutError("another model")
+
+    monkeypatch.setattr(outbound, "catch_up", catch_up)
+    node = outbound_node(open_node=lambda kind, layout, config: node_context(kind, tmp_path, MANIFEST, layout))
+    with pytest.raises(LayoutError):
+        asyncio.run(node.start(LAYOUT, trains=True))
+    gc.collect()
+    assert [state() for state in states] == [None]
