@@ -1,7 +1,7 @@
-"""The composition root: builds adapters and core, supervises them, shuts them down in order.
+"""The composition root: builds the adapters and the state machine, supervises them and shuts them down.
 
-This is the only layer that knows both the runtime and the training side. Its names are looked up when first used, for
-what only asks a peer (`fetch_status`, `hand_over`) needs no torch, and torch takes seconds to import.
+This is the only layer that knows both the runtime and the training code. Its public names are imported on first use,
+because `fetch_status` and `hand_over` do not need torch, which takes seconds to import.
 """
 
 from __future__ import annotations

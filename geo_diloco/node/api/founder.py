@@ -1,4 +1,4 @@
-"""A peer that others can reach as its owner sees it, from the owner's thread, and the founder among them."""
+"""Synchronous handles for peers that accept connections: `Founder` and the base class it shares with `Standby`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SLOW_DISK_BYTES_PER_S = 5e6
 
 
 class ListeningPeer:
-    """A founder or a standby, on its way up, on the air or gone; a context manager."""
+    """Controls a `ListeningNode` from the caller's thread. A context manager."""
 
     _node: ListeningNode
 
@@ -93,7 +93,7 @@ class ListeningPeer:
             self._release_folder()
 
     def _release_folder(self) -> None:
-        """Of the folder."""
+        """Close the log and unlock the run directory."""
 
 
 class Founder(ListeningPeer):

@@ -1,14 +1,4 @@
-"""Starting a peer and staying with it: `found` and `join` for scripts, `run_founder` and its like for the command line.
-
-A founder and a peer each own one node thread; everything in it is wired in this package and nowhere else.
-
-The garbage collector of a process that others depend on: it must not stop all of it for long.
-
-A full collection goes through everything that lives: what was imported alone is 400,000 objects, and with a thousand
-learners connected it takes a fifth of a second, each time, in which nobody is heard. What has outlived one mostly stays
-for as long as this process does. So when one took long, all that is left is spared from then on; once in a while it is
-gone through after all, for the sake of links and tasks that are over.
-"""
+"""Entry points that start a peer: `found` and `join` for scripts, the `run_*` functions for the command line."""
 
 from __future__ import annotations
 
@@ -35,14 +25,19 @@ THOROUGH_EVERY_S = 1800.0
 
 
 def spare_collector() -> None:
-    """Call once, when all is imported. For the rest of this process."""
+    """Install `CollectorPolicy` for the rest of the process. Call once, after all imports."""
     gc.collect()
     gc.freeze()
     gc.callbacks.append(CollectorPolicy())
 
 
 class CollectorPolicy:
-    """A callback of the collector."""
+    """A `gc` callback that keeps full collections from stalling a founder or standby.
+
+    A full collection visits every live object (400,000 from imports alone) and blocks the event loop for about 0.2 s
+    with a thousand learners connected. Most survivors live as long as the process, so they are frozen after a slow
+    collection. They are unfrozen periodically to free closed links and finished tasks.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock

@@ -1,8 +1,8 @@
-"""`geo_diloco.join`: the public face of a peer, for a training script or for the command line's own learner.
+"""The `Peer` that `geo_diloco.join` returns to a training script or to the built-in learner.
 
-The script keeps its main thread; the node runs beside it. SIGINT and SIGTERM are taken over while inside (in the main
-thread only): the first one makes `Learner.step` return True, so that a script's loop ends by itself and leaving is
-clean. Before there is a learner it raises SystemExit, which leaves as well.
+The script keeps its thread and the node runs in another. In the main thread, the peer handles SIGINT and SIGTERM: the
+first signal makes `Learner.step` return True, so the training loop ends and the peer leaves cleanly. Before a learner
+exists, the signal raises SystemExit.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ LEAVE_S = 30.0
 
 
 class Peer:
-    """A peer of a run; a context manager. Made by `join`. For the thread that made it."""
+    """Trains in a run or follows it. A context manager, created by `join` and used from the creating thread."""
 
     def __init__(self, invite: Invite, config: PeerConfig) -> None:
         self._invite = invite

@@ -1,9 +1,8 @@
-"""The standby beside a learner: a peer that trains and can be reached gives the run another peer that can be syncer.
+"""Runs a standby process next to a reachable learner, which gives the run another candidate for syncer.
 
-It is a process of its own, the same as `join --no-train --announce` would be, with its own identity and folder below
-the learner's: merging must not take the interpreter's lock from training, and whoever serves must not stand still
-while a script does. It lives as long as the learner: `runtime/discovery/watchdog.py` holds it, so that it ends within seconds
-also if the learner is killed, and leaves in good order (handing over, if it is syncer) when the learner leaves.
+The process is equivalent to `join --no-train --announce`, with its own identity and a folder inside the learner's. It
+is separate so that merging and the training script never block each other on the GIL. When the learner leaves, the
+standby hands over and leaves too; if the learner is killed, `runtime/discovery/watchdog.py` ends it.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ SETTINGS_OF_BOTH = {
     "allow_private_urls",
     "resource_check",
 }
-"""What is about neither training nor being reached. A limit on the line is one for both together: each has half."""
+"""What is about neither training nor being reached. A bandwidth limit is one for both together: each has half."""
 RATES = ("max_up", "max_down")
 
 
@@ -81,7 +80,7 @@ def _text(name: str, value: object) -> str:
 
 
 class Sidecar:
-    """A running standby. For the thread that made it, which must live as long; `tell_to_leave` is for signals, too."""
+    """Starts and stops the standby process. The creating thread must outlive it; `tell_to_leave` is signal-safe."""
 
     def __init__(self, invite: Invite, folder: Path, config: PeerConfig, log: EventLog) -> None:
         self._log = log

@@ -1,8 +1,8 @@
-"""SIGINT and SIGTERM in a process that takes part in a run: leave in good order, and soon.
+"""Turns SIGINT and SIGTERM into a clean shutdown.
 
-The first one is told to the owner, who leaves when it can; where the main thread may be busy for seconds with nothing
-begun yet (importing, building a model, reading data), it also raises SystemExit there. A second one interrupts the
-leaving, but not at once: a Ctrl-C often comes twice, from the terminal and from a parent process that hands it on.
+The first signal asks the peer to leave. During slow steps that need no cleanup (imports, building a model, reading
+data) it also raises SystemExit. A second signal interrupts the shutdown, unless it follows immediately: one Ctrl-C
+often arrives twice, from the terminal and from a parent process that forwards it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ AGAIN_S = 1.0
 
 
 class StopSignals:
-    """Taken over in the main thread (elsewhere this does nothing) and given back."""
+    """Installs and restores the signal handlers. Does nothing outside the main thread."""
 
     def __init__(self, on_told: Callable[[str], None] = lambda name: None) -> None:
         self.raises = False

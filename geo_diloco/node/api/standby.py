@@ -1,7 +1,7 @@
-"""A standby as its owner sees it: a peer that does not train, can be reached, and takes over when the syncer is gone.
+"""Synchronous handle for a standby, a reachable peer that does not train and can replace the syncer.
 
-It joins with the invite as anybody, and from then on keeps what a founder keeps: the whole chain, updates,
-momentum and snapshots of its own. What it resumes from is its own newest snapshot, or the one it joined with.
+A standby joins with the invite and then stores what a founder stores: the whole chain, updates, momentum and snapshots.
+It resumes from its newest snapshot, or from the one it joined with.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ REPAIR_S = 60.0
 
 
 class Standby(ListeningPeer):
-    """A context manager. Safe from the caller's thread."""
+    """Joins a run as a standby. A context manager, used from the caller's thread."""
 
     def __init__(
         self,

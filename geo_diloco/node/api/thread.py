@@ -1,11 +1,9 @@
-"""The node's own thread: an asyncio loop beside a training loop that stays its owner's.
+"""Runs the node's event loop in a background thread, so that the script keeps its own training loop.
 
-The caller's thread starts it, asks it things and ends it; every wait on this side is in short stretches, so that a
-Ctrl-C is heard at once.
+Callers wait in short slices to stay responsive to Ctrl-C.
 
-Both threads share one interpreter lock, and a thread that has it keeps it for a whole switch interval while another
-waits. Python's 5 ms is a fifth of the inner step of a small model, lost each time this thread wakes in the midst of
-one; so the interval is shorter, for the whole process, while a node thread runs.
+While a node thread runs, the process uses a shorter GIL switch interval. Python's default of 5 ms is a fifth of a small
+model's inner step, and training would lose it whenever the node thread wakes up.
 """
 
 from __future__ import annotations

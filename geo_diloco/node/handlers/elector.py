@@ -1,7 +1,7 @@
-"""An elector's hands: its record on disk before anything that depends on it is said, and its chain for who needs it.
+"""Handles an elector's effects: persists its vote record and sends chain entries to peers that lack them.
 
-The record is one small file that is replaced whole and synced. Several that wait are one write: the newest says all.
-It belongs to this disk alone: in a copy of the folder it would let one vote be given twice, so no backup has it.
+The record is replaced atomically and synced before any message that depends on it is sent. Of several pending records
+only the newest is written. It must never be backed up or copied, or a vote could be cast twice.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def _digest_of(fields: bytes) -> bytes:
 
 
 class ElectorHandler:
-    """Interprets what the election asks for. For the event loop's thread."""
+    """Handles `PersistVote` and `SendEntries` on the event loop."""
 
     def __init__(self, ctx: NodeContext, driver: Driver, links: Links, sources: SourcePool) -> None:
         self._ctx, self._driver, self._links, self._sources = ctx, driver, links, sources

@@ -1,8 +1,8 @@
-"""The hands of a peer that keeps the chain: entries and updates onto its disk, and updates into the outer state.
+"""Handles the effects of following the chain: stores entries and updates, and applies them to the outer state.
 
-Fetches are tried for as long as the core wants them: a broken connection is waited out, and only the word of a syncer
-that has the chain and not the blob makes an update lost. An update may also be brought by an elector while we wait.
-A learner keeps the newest Theta of each fragment for the adoption that the core orders when it is reached.
+Downloads are retried for as long as the state machine needs them. An update counts as lost only when a syncer has the
+chain but not the blob; an elector may also push it in the meantime. On a learner, the newest Theta of each fragment is
+kept for adoption.
 """
 
 from __future__ import annotations
@@ -64,13 +64,13 @@ class Donor(Protocol):
 
 
 class FragmentSource(Protocol):
-    """Brings a fragment to a version by other means than the next update (`replacing.py`)."""
+    """Brings a fragment to a version when the next update cannot be applied (`resync.py`)."""
 
     async def replace(self, fragment: FragmentId, version: Version) -> FragmentReplaced: ...
 
 
 class FollowerHandler:
-    """Interprets what the core asks of everybody who keeps the chain."""
+    """Fetches, stores, applies and prunes chain entries. Every node has one."""
 
     def __init__(self, ctx: NodeContext, driver: Driver, sources: Donor, resync: FragmentSource) -> None:
         self._ctx, self._driver, self._sources, self._resync = ctx, driver, sources, resync
@@ -160,6 +160,7 @@ class FollowerHandler:
         self._driver.feed(EntryStored(effect.digest))
 
     async def _write(self, digest: Digest) -> None:
+        """Write an entry. On an elector it is synced before it counts as stored."""
         ctx = self._ctx
         while not ctx.chain.is_written(digest):
             try:

@@ -1,8 +1,7 @@
-"""The learner's hands: turns the core's effects into orders for the training thread, and its reports into events.
+"""Handles a learner's effects: sends orders to the training thread, and encodes and uploads its deltas.
 
-Orders of a fragment reach the training thread in the order in which the core asked for them. A contribution's blob
-outlives its decision by two checkpoints: a process that dies resumes from a checkpoint that may still need it, to
-subtract what the merge has taken.
+Orders for a fragment arrive in the order that the state machine issued them. A contribution's blob is kept for two
+checkpoints after it is decided: a process that resumes from an older checkpoint needs it to subtract the merged work.
 """
 
 from __future__ import annotations
@@ -103,7 +102,7 @@ class LearnerHandler:
         """The text only: an exception's traceback would keep the checkpoint's tensors."""
         self._untried: set[BlobRef] = set()
         """Contributions that nobody can have any of yet."""
-        self._not_handed_in = ""
+        self._upload_error = ""
         """Why, as last said; empty since a contribution got through."""
         self._forgotten: deque[tuple[int, BlobRef]] = deque()
 
@@ -238,31 +237,31 @@ class LearnerHandler:
                     self._driver.feed(UploadFailed(blob, str(exc)))
                     return
             except TransferError as exc:
-                self._say_not_handed_in(str(exc))
+                self._log_upload_error(str(exc))
             else:
-                self._not_handed_in = ""
+                self._upload_error = ""
                 ctx.log.forget("upload")
                 self._driver.feed(UploadDone(blob, rate))
                 return
             await backoff.wait()
 
-    def _say_not_handed_in(self, why: str) -> None:
+    def _log_upload_error(self, why: str) -> None:
         """Once for a reason, though each contribution has a digest and a size of its own."""
         reason = _OF_ONE_BLOB.sub("", why)
         is_known = self._connection() == 0  # that the syncer is lost was said, and is why
-        if is_known or reason != self._not_handed_in:
+        if is_known or reason != self._upload_error:
             text = f"a contribution could not be handed in, trying again: {why}"
             self._ctx.log.note("upload", text, level="debug" if is_known else "warning")
         if not is_known:
-            self._not_handed_in = reason
+            self._upload_error = reason
 
     # ---- checkpoints
 
     async def _persist(self, effect: PersistAccounts) -> None:
         report = self._saves.pop(effect.save)
         assert report.finish_save is not None
-        books = {"peer": self._driver.core.peer} | to_json(effect)
-        accounts_json = json.dumps(books, separators=(",", ":"))
+        accounts = {"peer": self._driver.core.peer} | to_json(effect)
+        accounts_json = json.dumps(accounts, separators=(",", ":"))
         try:
             await asyncio.to_thread(report.finish_save, accounts_json)
         except RunDirError as exc:

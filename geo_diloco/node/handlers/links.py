@@ -1,10 +1,9 @@
-"""Control connections as the core means them: `Send`, `CloseConnection` and `Announce` one way, events the other.
+"""Manages control connections: sends the state machine's messages and turns received ones into events.
 
-Any two peers may talk, and either may have dialed: links that others dialed come from the HTTP server, those we dial
-are held here. Between two peers there may be one of each; what is sent takes the newest that is open, and a peer is
-gone when its last one is. Nobody dials a peer twice at a time, because the second would replace the first there. All
-messages go in signed envelopes of the connection's nonce with a number that counts up. The admission proof belongs to
-a connection, so it is put into Hello here, not by the core.
+Two peers can have two links, one dialed by each. Messages use the newest open link, and a peer is disconnected when its
+last link closes. A peer is never dialed twice at once, because the second link would replace the first at the other
+end. Each message travels in a signed envelope with the connection's nonce and a counter. The admission proof also
+depends on the connection, so it is added to Hello here.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ DIAL_PAUSE_S = 1.0
 
 
 class Sealer:
-    """Makes this process's envelopes."""
+    """Wraps outgoing messages in signed envelopes."""
 
     def __init__(self, identity: Identity, *, run: RunId, boot: BootId, token: str = "") -> None:
         self._identity = identity
@@ -74,7 +73,7 @@ Connect = Callable[[str, PeerId | None], AbstractAsyncContextManager[ControlLink
 
 
 class Links:
-    """All control connections of a process. For the event loop's thread."""
+    """Tracks a process's inbound and outbound control connections on the event loop."""
 
     def __init__(
         self,
@@ -129,7 +128,7 @@ class Links:
     def _open_link(self, peer: PeerId) -> ControlLink | None:
         return next((link for link in reversed(self._links.get(peer, [])) if not link.is_closing), None)
 
-    # ---- links that others dialed: `http.ServerPort`
+    # ---- links that others dialed: `ServerPort`
 
     def opened(self, link: ControlLink, envelope: Envelope) -> None:
         if not self._is_fine(link, envelope):

@@ -1,8 +1,7 @@
-"""Where the training thread and the node thread meet.
+"""Passes orders from the node thread to the training thread, and reports back.
 
-Orders go one way, reports the other; neither side ever waits for the other (lockstep excepted, where waiting is the
-point). Reports wake the loop once for as many as have gathered. If the loop should be busy for long, consecutive
-reports of inner steps are folded into the newest: counts are cumulative, so nothing is lost.
+Neither side blocks on orders or reports, except in lockstep mode. A batch of reports wakes the event loop once. If the
+loop falls behind, consecutive step reports collapse into the newest; their counts are cumulative.
 
 At most one Theta per fragment and one checkpoint wait here, however long the other side is busy.
 """

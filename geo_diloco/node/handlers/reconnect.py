@@ -1,10 +1,9 @@
-"""Looking for the syncer, for ever: the one control connection that a peer needs whatever its role.
+"""Finds the syncer and keeps a control connection to it, unless this peer is the syncer.
 
-The core says whom to try first, if it knows; else those are asked that the chain names, then those that the directory
-names. Who answers and does not serve is turned away from by the core. Whoever was tried or lost is tried again only
-after the others: one that is cut off takes a dial's whole time limit, and the others tell in an instant who serves. So
-the next one is dialed as soon as a dial takes long; the first connection that is made ends the dials beside it. While
-this peer serves itself it looks for nobody.
+Candidates come from the state machine's hint, then the chain, then the directory. The state machine closes a link to a
+peer that is not the syncer. An unreachable peer costs a full timeout while the others can name the syncer at once, so
+recently tried peers go last and a slow dial runs in parallel with the next. The first connection cancels the other
+dials.
 """
 
 from __future__ import annotations
@@ -51,13 +50,13 @@ class _Dial:
 
 
 class Reconnector:
-    """For the event loop's thread."""
+    """Dials candidates until it reaches the syncer, and again after each disconnect. Runs on the event loop."""
 
     def __init__(
         self,
         driver: Driver,
         links: Links,
-        donors: SourcePool,
+        sources: SourcePool,
         *,
         own: PeerId,
         look_up: Callable[[], Awaitable[Sequence[tuple[PeerId | None, str]]]],
@@ -69,7 +68,7 @@ class Reconnector:
         whether a refusal of that peer is the run's own. `is_finished`: nobody is missed any more."""
         self._driver = driver
         self._links = links
-        self._donors = donors
+        self._sources = sources
         self._own = own
         self._look_up = look_up
         self._is_final = is_final
@@ -110,7 +109,7 @@ class Reconnector:
             url = None
             with suppress(RemoteProtocolError):
                 url = url_from_address(effect.address, peer=effect.peer) if effect.address else None
-            url = url or self._donors.url_of(effect.peer)
+            url = url or self._sources.url_of(effect.peer)
             self._hint = None if url is None else (effect.peer, url)
         self._cancel_dials()
         self._news.set()
@@ -162,7 +161,7 @@ class Reconnector:
             place, self._hint = self._hint, None
             yield place
         tried: set[str] = set()
-        for known in (self._donors.roster_addresses, self._look_up):
+        for known in (self._sources.roster_addresses, self._look_up):
             found = known()
             addresses = await found if isinstance(found, Awaitable) else found
             for place in sorted(self._dialable(addresses), key=lambda each: self._tried.get(each[0] or each[1], -1)):
@@ -214,7 +213,7 @@ class Reconnector:
         self._dials.remove(dial)
         if dial.is_up:
             self._is_up = False
-            self._donors.lost()
+            self._sources.lost()
         reason = self._ended(dial)
         if reason and not self._is_leaving:
             whom = address_from_url(dial.place[1])
@@ -236,7 +235,7 @@ class Reconnector:
         await asyncio.gather(*(dial.task for dial in self._dials if dial.task is not None), return_exceptions=True)
         if self._is_up:
             self._is_up = False
-            self._donors.lost()
+            self._sources.lost()
         self._dials.clear()
 
     def _up(self, dial: _Dial, peer: PeerId) -> None:
@@ -248,12 +247,12 @@ class Reconnector:
         dial.is_up = True
         dial.place = self._at = (peer, dial.place[1])
         self._is_up = True
-        self._donors.found_at(dial.place[1])
+        self._sources.found_at(dial.place[1])
 
     def welcomed_by(self, peer: PeerId) -> None:
         """It serves: work may be handed in there."""
         if self._is_up and self._at[0] == peer:
-            self._donors.serves_at(self._at[1])
+            self._sources.serves_at(self._at[1])
             for dial in self._dials:
                 dial.has_served |= dial.is_up
 

@@ -1,8 +1,8 @@
-"""Brings one fragment of the outer state to a version by other means than the next update.
+"""Restores a fragment of the outer state from a snapshot when the next update cannot be applied.
 
-Needed by a peer that is far behind, whose update nobody holds any more, or that merged something which did not become
-durable. Its own newest snapshot and the updates on its disk come first; else a snapshot of anyone's does. Whose does
-not matter: the chain says which bits a version has, and nothing is loaded that is beyond what is durable here.
+This happens when a peer is far behind, an update is lost, or a local merge never became durable. Local snapshots and
+updates are tried first, then any peer's snapshot. The source need not be trusted: the chain gives each version's
+digest, and only versions known to be durable are loaded.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class SnapshotDonor(Protocol):
 
 
 class ResyncHandler:
-    """For the event loop's thread."""
+    """Rebuilds or downloads a fragment for `FetchFragment`. Runs on the event loop."""
 
     def __init__(self, ctx: NodeContext, driver: Driver, sources: SnapshotDonor) -> None:
         self._ctx, self._driver, self._sources = ctx, driver, sources

@@ -1,11 +1,11 @@
-"""The syncer's hands: signs and stores entries, takes contributions in, and merges.
+"""Handles the syncer's effects: checks and merges contributions, and signs and stores entries.
 
-The order on disk is the point of this file: a merged update's bytes are in the blob store before the core hears
-`Merged`; an entry is signed, appended and fsynced before the core hears `Sealed`; only then does the visible state move
-and anybody else learn of it. So a process that dies at any moment has shown nothing that its disk can't show again.
-What the worker thread does is merge, and move the state: checks and disks don't take it, and a commit doesn't wait for
-it. The move is in line there when `Sealed` is said, before whatever is asked for because of that.
-Every peer that could be elected has these hands; they rest while it does not serve.
+The write order ensures that a crash loses nothing that another peer has seen. An update is in the blob store before
+`Merged` is fed, and an entry is signed, appended and fsynced before `Sealed`. Only then does the visible state advance
+and the entry go out.
+
+Merges and state changes use the worker's main thread; checks and disk writes do not. A commit does not wait for its
+state change, which is queued before `Sealed` and so precedes any work that the event causes.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Broadcast(Protocol):
 
 
 class SyncerHandler:
-    """Interprets a syncer's effects."""
+    """Interprets the syncer's effects. Every electable peer has one, idle until it is elected."""
 
     def __init__(
         self, ctx: NodeContext, driver: Driver, links: Broadcast, counters: Counters, on_sealed: Callable[[Entry], None]

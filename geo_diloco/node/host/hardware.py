@@ -1,4 +1,4 @@
-"""What this machine is called, and what it computes on."""
+"""Identifies this machine and selects its device and dtype."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ from geo_diloco.version import __version__
 def hello_facts(
     address: str = "", device: torch.device | None = None, *, pace_ms: int = 0, limits: str = ""
 ) -> HelloFacts:
-    """Said to the syncer, for `status`. Whose inner steps are drawn out to `pace_ms` says so, and who holds back its
-    line."""
+    """Describe this machine, its pacing and its bandwidth limits for the syncer's `status`."""
     name = socket.gethostname()[:64]
     host = name if device is None else f"{name} ({device})"
     host += f", paced to {pace_ms} ms a step" if pace_ms else ""

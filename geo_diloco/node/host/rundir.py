@@ -1,15 +1,7 @@
-"""A peer's folder: what lies where, and that only one process at a time has it.
+"""Defines the files of a run directory and locks it for one process.
 
-A founder's folder is the run; a learner's is one of several slots, so that four learners on one machine are four
-peers with four identities. The lock is the kernel's: it is gone with its process, however that ends.
-
-That no other process on this machine is the same peer, from a copy of its folder.
-
-A folder's lock tells nothing of its copies, and two processes with one key are one peer to everybody else: each would
-vote and sign with what it alone knows, and a founder that is its own only elector would found two futures of its run.
-So whoever goes on the air says so on this machine, under its peer id, by a name that the kernel gives to one process
-only and takes back when that ends. Where there are no such names (they are Linux's, one space for each network
-namespace), and on other machines, a double is noticed by what it says to others (`runtime/README.md`).
+A founder's folder holds the run. Other peers take one of several slots, so learners on one machine get separate
+identities. Both locks here belong to the kernel, which releases them however the process ends.
 """
 
 from __future__ import annotations
@@ -41,7 +33,13 @@ _taken: set[socket.socket] = set()
 
 
 class IdentityLock:
-    """This process is that peer, until `end` or its own end."""
+    """Prevents two processes on this machine from using one peer identity.
+
+    The folder lock does not cover copies of the folder. Two processes with one key could vote twice, and a founder that
+    is the only elector would fork its run. The lock is an abstract socket named after the peer id, so it works only on
+    Linux and within one network namespace. Other duplicates are detected over the network, for example by
+    `PeerLocator`.
+    """
 
     def __init__(self, peer: PeerId, root: Path) -> None:
         """Raises RunDirError if another process of this user is that peer already; `root` is our folder."""
@@ -107,11 +105,11 @@ SLOTS_MAX = 256
 
 @dataclass
 class RunDir:
-    """A folder that this process holds. `release` lets go of it."""
+    """The paths in a peer's folder, and the locks held on it until `release`."""
 
     root: Path
     _lock_fd: int = field(default=-1, repr=False)
-    _presence: IdentityLock | None = field(default=None, repr=False)
+    _identity_lock: IdentityLock | None = field(default=None, repr=False)
 
     @property
     def manifest(self) -> Path:
@@ -236,15 +234,14 @@ class RunDir:
         return sum(_num_bytes(part) for part in parts)
 
     def appear_as(self, peer: PeerId) -> None:
-        """Before it goes on the air: this process, and no other one here, is that peer until `release`. Raises
-        RunDirError if another is it, which has a copy of this folder, or the original."""
-        if self._presence is None:
-            self._presence = IdentityLock(peer, self.root)
+        """Lock the identity until `release`. Raises RunDirError if a process with a copy of this folder has it."""
+        if self._identity_lock is None:
+            self._identity_lock = IdentityLock(peer, self.root)
 
     def release(self) -> None:
-        if self._presence is not None:
-            self._presence.end()
-            self._presence = None
+        if self._identity_lock is not None:
+            self._identity_lock.end()
+            self._identity_lock = None
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1

@@ -1,7 +1,4 @@
-"""Where this machine listens and how others reach it, from the settings.
-
-This machine's wishes about its line, as what its bulk goes through.
-"""
+"""Derives addresses and bandwidth limits from the peer configuration, and stores them for the next start."""
 
 from __future__ import annotations
 
@@ -59,10 +56,7 @@ it, within the same limits, and must not delete what it was told to keep."""
 
 
 def as_before(run_dir: RunDir, config: PeerConfig) -> PeerConfig:
-    """These settings, and where nothing was said this time what was said last time; kept for the next time.
-
-    Raises ConfigError if what was kept can't be used.
-    """
+    """Fill unset settings from the previous start, and store the result. Raises ConfigError if the file is invalid."""
     kept: dict[str, object] = {}
     with contextlib.suppress(OSError):
         try:
@@ -114,13 +108,13 @@ def free_port(host: str) -> int:
 
 
 def limits_text(config: PeerConfig) -> str:
-    """What this machine's owner allows on its line, for others to read; empty if that is everything."""
+    """Describe the configured bandwidth limits; empty if there are none."""
     rates = (("up", config.max_up), ("down", config.max_down))
     return " and ".join(f"at most {8 * rate / 1e6:g} Mbit/s {way}" for way, rate in rates if rate)
 
 
 def bulk_of(config: PeerConfig, run_dir: RunDir) -> TransferContext:
-    """To be made in the event loop."""
+    """Build the transfer context with the configured limits. Call on the event loop."""
     return make_bulk(
         max_up=config.max_up,
         max_down=config.max_down,

@@ -1,12 +1,7 @@
-"""A peer on the air: its core, and the hands, links and errands that every role needs, wired together.
+"""The lifecycle that all nodes share (`Node`), and how a running node finds other peers (`PeerLocator`).
 
-What differs by role is added by its owner: a learner's hands (`learning.py`), a syncer's hands and the HTTP side
-(`standby.py`). Everything here belongs to the node thread's loop. Whatever ends one of the errands ends the peer.
-
-Who is where, as far as a peer on the air knows: by the chain, by the directory, by contacts. And its own record.
-
-The chain names whoever serves and the electors, the directory everybody who has a record there. Contacts are for when
-the directory names nobody.
+`outbound.py` adds the learner's handler; `listening.py` adds the syncer's handler and the HTTP server. Everything here
+runs on the node thread's event loop.
 """
 
 from __future__ import annotations
@@ -359,7 +354,11 @@ SIGHTINGS_MAX = 16
 
 
 class PeerLocator:
-    """For the node thread's loop. `look_around` and `publish` go on until they are cancelled."""
+    """Looks up other peers' addresses and publishes this peer's directory record.
+
+    The chain names the syncer and the electors, and the directory names every peer with a record. Stored contacts are
+    the fallback when the directory is empty.
+    """
 
     def __init__(self, node: Node, boot: BootId, address: str) -> None:
         self._ctx, self._driver, self._core = node.ctx, node.driver, node.core

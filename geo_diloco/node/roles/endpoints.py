@@ -1,14 +1,4 @@
-"""What a reachable peer answers those who dial it: its side of the HTTP server.
-
-The port is bound before the chain is read, because the core's first words name it. Until `begin` there is nothing to
-give, and whoever wants a connection is sent away.
-
-What the run's owner may order of a peer that others can reach: to hand over, to amend, to reform.
-
-The HTTP door has checked who orders; here it is decided whether this peer can do it, and the owner reads the answer.
-
-The proof of who serves (`runtime/wire/proof.py`), kept in memory as the chain grows: whoever joins asks for it.
-"""
+"""Supplies a listening node's responses to the HTTP routes in `runtime/server/app.py`."""
 
 from __future__ import annotations
 
@@ -36,11 +26,13 @@ from geo_diloco.runtime.wire.status import build_status
 
 
 class AdminHandler:
+    """Carries out the owner's handover, amend and reform orders, which the HTTP server has authenticated."""
+
     def __init__(self, node: Node) -> None:
         self._node, self._ctx = node, node.ctx
 
     def handle(self, order: Order) -> str:
-        """What becomes of it. Raises RefusedError, TransferError."""
+        """Return the outcome as text for the owner. Raises RefusedError or TransferError."""
         if order.wish == "reform":
             return self._reform(Signed.from_line(order.signed))
         if not self._node.core.serves:
@@ -74,8 +66,10 @@ class AdminHandler:
 
 
 class ProofCache:
-    """Of the chain that counts, as far as it is durable. A reform counts before anything on top of it is durable: the
-    owner who reforms once more asks for a proof of it."""
+    """Caches the durable entries that prove to a joining peer who the syncer is (`runtime/wire/proof.py`).
+
+    A reform is included before any entry after it is durable, because the owner needs its proof to reform again.
+    """
 
     def __init__(self, core: PeerMachine, chain: ChainCopy) -> None:
         self._core = core
@@ -106,7 +100,11 @@ class ProofCache:
 
 
 class Endpoints:
-    """An `http.ServerPort`, and the server that asks it. Belongs to the node thread's loop."""
+    """Owns the HTTP server and implements its `ServerPort` on the event loop.
+
+    The port is bound before the state machine is built, because its first messages contain the address. Until `begin`,
+    chain requests return nothing and control connections are closed.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node

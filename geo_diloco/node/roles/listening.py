@@ -1,7 +1,6 @@
-"""A peer that others can reach, in its node thread: a founder or a standby, who may be syncer today and not tomorrow.
+"""Runs a founder or standby: a node that accepts connections and can be elected syncer.
 
-The station that every peer has, and beside it the hands of a syncer, the evaluator, the HTTP side and snapshots. What
-it is right now is the core's business; all of it stays wired whether it serves or follows.
+The state machine decides whether it serves or follows. The handlers for both stay connected throughout.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ FIND_S = 3.0
 
 
 class ListeningNode(Node):
-    """Everything here belongs to the node thread's loop."""
+    """Adds the syncer's handler, held-out evaluation and the HTTP server to `Node`."""
 
     def __init__(self, ctx: NodeContext, *, directory: Directory | None = None, first: Place | None = None) -> None:
         """A standby passes the `directory` that it has already joined, and where it found the syncer."""

@@ -1,8 +1,7 @@
-"""A peer that did not found the run, in its node thread: follows the chain, and if it is a learner, hands in work.
+"""Runs a learner or follower: a node that only makes outbound connections.
 
-The first half (`enter`) needs only the invite; the second (`follow`) needs the model's layout, which a script brings
-late. What a learner resumes from is its own checkpoint: Theta at its anchors, its books, and by its own tape the count
-of steps that died with the process before.
+It is created once the run is found, and started once the script has supplied the model's layout. A learner resumes from
+the anchors and accounts in its checkpoint; its tape tells how many later steps were lost.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class InitialState:
 
 
 class OutboundNode(Node):
-    """Everything here belongs to the node thread's loop, except where said."""
+    """Adds resuming, joining and, if it trains, the learner's handler to `Node`."""
 
     def __init__(self, join: JoinContext, config: PeerConfig) -> None:
         super().__init__(join.bulk, join.book, join.directory)

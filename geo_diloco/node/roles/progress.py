@@ -1,6 +1,6 @@
-"""What a peer tells whoever started it while all is well: what has changed, and once a minute how it gets on.
+"""Logs changes and a progress line every minute, so that a healthy peer does not look stuck.
 
-Silence and trouble look the same from a chair. Nothing here is for programs: they ask for the status.
+These lines are for people. Programs should read the status instead.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ NAMED_MAX = 4
 
 
 class ProgressLogger:
-    """Of one process, to its log. For the event loop's thread."""
+    """Polls the state machine on the event loop and writes progress to the log."""
 
     def __init__(
         self,

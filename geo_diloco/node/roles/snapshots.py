@@ -1,8 +1,8 @@
-"""Snapshots of a peer that others can reach: one on disk every so many commits, and one for whoever asks.
+"""Schedules snapshots of the outer state: periodically, on request and at shutdown.
 
-Facts and tensors must be of one moment (`runtime/storage/snapshots.py`), and only moments that are durable count: a syncer's
-state runs ahead of that. So one is made when the outer state stands somewhere exactly, and waits until the chain has
-got there, or until it is clear that it never will.
+A snapshot's metadata and tensors must describe the same durable chain position, but a syncer's state runs ahead of what
+is durable. A snapshot is therefore captured at an exact position and held until that position becomes durable, or
+dropped if it never will.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ REST_FACTOR = 4
 
 
 class SnapshotKeeper:
-    """For the event loop's thread."""
+    """Decides when `SnapshotStore` captures, writes and hands out snapshots. Runs on the event loop."""
 
-    def __init__(self, driver: Driver, worker: Worker, shelf: SnapshotStore, *, log: EventLog) -> None:
+    def __init__(self, driver: Driver, worker: Worker, snapshots: SnapshotStore, *, log: EventLog) -> None:
         self._driver = driver
         self._worker = worker
-        self._shelf = shelf
+        self._snapshots = snapshots
         self._log = log
         self._making = asyncio.Lock()
         self._refreshed: asyncio.Event | None = None
@@ -45,7 +45,7 @@ class SnapshotKeeper:
     async def run(self) -> None:
         """One on disk every so many commits; a full disk leaves it out and the one before stays."""
         while True:
-            await self._driver.wait_until(lambda: self._is_due() and self._standing() is not None)
+            await self._driver.wait_until(lambda: self._is_due() and self._position() is not None)
             try:
                 pause_s = self._rest_s if await self.save() else RETRY_S
             except (BlobError, OSError) as exc:
@@ -60,7 +60,7 @@ class SnapshotKeeper:
                 kept = await self._make()
                 if kept is None:
                     return False
-                await self._worker.call_writer(self._shelf.write, kept)
+                await self._worker.call_writer(self._snapshots.write, kept)
                 self._driver.feed(SnapshotKept(kept.snapshot.seq))
         await self._worker.call_writer(release_free_memory)
         return True
@@ -76,7 +76,7 @@ class SnapshotKeeper:
                     await self._refreshed.wait()
         ledger = self._driver.core.ledger
         term = (ledger.before_the_end or ledger).term
-        kept = self._shelf.hand_out(lambda snapshot: snapshot.term == term and self._is_durable(snapshot))
+        kept = self._snapshots.hand_out(lambda snapshot: snapshot.term == term and self._is_durable(snapshot))
         return None if kept is None else kept.signed
 
     async def _refresh(self, done: asyncio.Event) -> None:
@@ -92,16 +92,16 @@ class SnapshotKeeper:
 
     async def save_last(self) -> None:
         """On leaving, if there is a moment to be saved; else the next start folds in a little more."""
-        standing = self._standing()
-        if standing is None or self._driver.core.ledger.seq < standing.seq:
+        position = self._position()
+        if position is None or self._driver.core.ledger.seq < position.seq:
             return
         try:
-            kept = await self._store(standing)
-            await self._worker.call_writer(self._shelf.write, kept)
+            kept = await self._store(position)
+            await self._worker.call_writer(self._snapshots.write, kept)
         except (BlobError, OSError) as exc:
             self._log.note("leave", f"no last snapshot, the next start redoes more: {exc}", level="warning")
 
-    def _standing(self) -> ChainPosition | None:
+    def _position(self) -> ChainPosition | None:
         """Where the outer state stands exactly, if it does."""
         core = self._driver.core
         ledger = core.state_ledger()
@@ -109,29 +109,29 @@ class SnapshotKeeper:
 
     def _is_due(self) -> bool:
         ledger = self._driver.core.ledger
-        return ledger.opened is not None and self._shelf.is_due(ledger.num_commits)
+        return ledger.opened is not None and self._snapshots.is_due(ledger.num_commits)
 
     def _young(self) -> StoredSnapshot | None:
-        standing = self._standing()
-        young = None if standing is None else self._shelf.young(standing, age_s_max=AGE_S_MAX + self._rest_s)
+        position = self._position()
+        young = None if position is None else self._snapshots.young(position, age_s_max=AGE_S_MAX + self._rest_s)
         return young if young is not None and self._is_durable(young.snapshot) else None
 
     async def _make(self) -> StoredSnapshot | None:
         """None if its moment came to be of a chain that does not count."""
-        while (standing := self._standing()) is None:
-            await self._driver.wait_until(lambda: self._standing() is not None)
-        kept = await self._store(standing)
-        await self._driver.wait_until(lambda: self._is_durable(kept.snapshot) or not self._may_become_durable(standing))
+        while (position := self._position()) is None:
+            await self._driver.wait_until(lambda: self._position() is not None)
+        kept = await self._store(position)
+        await self._driver.wait_until(lambda: self._is_durable(kept.snapshot) or not self._may_become_durable(position))
         if self._is_durable(kept.snapshot):
             return kept
-        await self._worker.call_writer(self._shelf.drop, kept)
+        await self._worker.call_writer(self._snapshots.drop, kept)
         return None
 
-    async def _store(self, standing: ChainPosition) -> StoredSnapshot:
-        capture = await self._worker.call(self._shelf.capture, standing)
+    async def _store(self, position: ChainPosition) -> StoredSnapshot:
+        capture = await self._worker.call(self._snapshots.capture, position)
         began = time.monotonic()
         try:
-            kept = await self._worker.call_writer(self._shelf.store, capture)
+            kept = await self._worker.call_writer(self._snapshots.store, capture)
         finally:
             capture.is_cancelled = True  # stops the writer if this task is cancelled
         self._rest_s = REST_FACTOR * max(0.0, time.monotonic() - began - 1.0)
@@ -141,6 +141,6 @@ class SnapshotKeeper:
         core = self._driver.core
         return core.ledger.seq >= snapshot.seq and core.election.digest_at(snapshot.seq) == snapshot.head_digest
 
-    def _may_become_durable(self, standing: ChainPosition) -> bool:
+    def _may_become_durable(self, position: ChainPosition) -> bool:
         election = self._driver.core.election
-        return election.role == "syncer" and election.digest_at(standing.seq) == standing.head_digest
+        return election.role == "syncer" and election.digest_at(position.seq) == position.head_digest

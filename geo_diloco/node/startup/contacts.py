@@ -1,8 +1,8 @@
-"""Contacts at work: remembered while a run goes well, asked when it can't be found by its bootstraps.
+"""Remembers other peers' addresses, and uses them to find a run whose bootstraps are unreachable.
 
-They are kept twice, in the peer's own folder and once for all peers of this machine, so that a peer that begins here
-profits from what another has seen. All of them are asked at once. The first counts that shows the run's manifest and a
-proof of who serves it; so one that is gone or lies takes nobody's time.
+Contacts are stored in the peer's folder and in a file shared by all peers on the machine, so new peers benefit too. All
+are queried at once. The first to return the run's manifest and a valid proof of its syncer wins, so dead or dishonest
+contacts cause no delay.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ ANSWER_S = 20.0
 """Longest time for one contact to show what it knows; the others don't wait for it."""
 FIRST_S = 1.0
 CHECK_S = 5.0
-"""How often a peer on the air looks whether others are named now than before."""
+"""How often a running peer looks whether others are named now than before."""
 LOOK_EVERY_S = 600.0
 """How often it asks them though they are the same."""
 LOOK_S = 5.0
@@ -171,7 +171,7 @@ async def _contacts_at(session: Session, url: str) -> Contacts:
 
 
 class ContactUpdater:
-    """The errand of a peer on the air: who of those that are named answers, and how the DHT is entered there."""
+    """A background task that records which known peers respond, and their DHT addresses."""
 
     def __init__(
         self,

@@ -1,10 +1,8 @@
-"""A snapshot's bytes, from everybody who has them.
+"""Downloads a snapshot's blobs in parallel from the peers that have them.
 
-Who joins believes one snapshot, that of the proven syncer. Its blobs are named by digest, so they may come from
-anyone: a standby that stands at the same version of a fragment holds the same bits. Each of them is asked what it has,
-and blobs that the syncer's snapshot names are fetched from all that have them at once, piece by piece, as updates are.
-What is here already, of an earlier snapshot or of a try that broke off, is not fetched again. A try that broke off goes
-on with the snapshot that it began with, as long as that is less to fetch than the newest and is not too far behind.
+Only the proven syncer's snapshot is trusted, but its blobs are addressed by digest and can come from any peer with the
+same fragment version. Pieces already on disk are not fetched again. An interrupted download continues with its original
+snapshot if that leaves less to fetch and is not too far behind.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ BEHIND_MAX = SAVE_EVERY_COMMITS
 
 
 class SnapshotDownload:
-    """For the event loop's thread."""
+    """Asks mirrors which blobs they have, then fetches from them and the syncer. Runs on the event loop."""
 
     def __init__(
         self, bulk: TransferContext, store: BlobStore, *, syncer: str, others: Sequence[str], log: EventLog
@@ -81,19 +79,19 @@ class SnapshotDownload:
                     rest.clear()
                     raise
 
-        tasks = [asyncio.create_task(fetch_in_turn(), name="gather") for _ in range(BLOBS_AT_ONCE)]
-        telling = asyncio.create_task(self._tell(missing), name="tell")
+        tasks = [asyncio.create_task(fetch_in_turn(), name="download") for _ in range(BLOBS_AT_ONCE)]
+        progress = asyncio.create_task(self._log_progress(missing), name="progress")
         try:
             await asyncio.wait(tasks)
             await asyncio.gather(*tasks)
         finally:
-            telling.cancel()
-            await asyncio.gather(telling, return_exceptions=True)
+            progress.cancel()
+            await asyncio.gather(progress, return_exceptions=True)
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _tell(self, missing: Sequence[BlobRef]) -> None:
+    async def _log_progress(self, missing: Sequence[BlobRef]) -> None:
         """Until cancelled: on a thin link this takes long, and silence looks like trouble."""
         total_mb = sum(blob.size for blob in missing) / 1e6
         while True:

@@ -1,10 +1,8 @@
-"""Founding a run, or taking one up again from its folder: everything before the first event.
+"""Prepares a founder's folder and state, for a new or a resumed run, and writes the invite.
 
-A new run's manifest gets the founder's key and a nonce, which make its id. What resumes stands at the newest snapshot
-on disk, and the core has the updates after it folded in once they are durable again; if no snapshot can be used,
-Theta_0 is built again from the manifest's seed.
-
-What a person is told once a run can be joined, the invite above all, which is also kept in the run's folder.
+A new manifest gets the founder's public key and a nonce, which make the run id unique. A resumed run loads its newest
+snapshot, and the state machine applies later updates once they are durable again. Without a usable snapshot, Theta_0 is
+rebuilt from the manifest.
 """
 
 from __future__ import annotations
@@ -310,7 +308,7 @@ def state_digests(outer: OuterState) -> tuple[tuple[Digest, ...], tuple[Digest, 
 
 @dataclass(frozen=True, kw_only=True)
 class FounderInfo:
-    """What a person needs once the run is open."""
+    """The invite, addresses and current syncer of a run that has started."""
 
     run: RunId
     name: str

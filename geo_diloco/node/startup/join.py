@@ -1,12 +1,10 @@
-"""From an invite to a peer that follows the run: find the syncer, check what it serves, get the state.
+"""Joins a run from an invite: finds the syncer, verifies what it serves and downloads the state.
 
-The way in is the directory, which the invite's bootstraps open. If they don't answer soon, contacts are asked as well,
-and whichever way leads to the run first is taken (`contacting.py`).
+The invite's bootstraps lead to the directory. If they are slow, stored contacts are tried in parallel (`contacts.py`).
 
-Nothing is believed for being in the directory: the manifest must hash to the invite's run id, whoever signs the
-snapshot must be proven to serve its term (`runtime/wire/proof.py`), and every byte of state must have the digest that it
-says. What is slow or away is waited for, with the reason in the log; what differs (another wire version, layout, run)
-is refused by name.
+Directory records are not trusted. The manifest must hash to the run id, the snapshot's signer must be the proven syncer
+of its term (`runtime/wire/proof.py`), and all state must match its digests. Slow or unreachable peers are retried, with
+the reason logged. A different wire version, layout or run is an error that names the difference.
 """
 
 from __future__ import annotations
@@ -75,7 +73,7 @@ REASONS_MAX = 3
 
 @dataclass
 class JoinContext:
-    """A peer that has found its run and knows the manifest, and nothing of the state yet."""
+    """The connections and manifest of a peer that has found its run but has no model state yet."""
 
     invite: Invite
     run_dir: RunDir
