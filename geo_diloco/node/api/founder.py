@@ -148,7 +148,7 @@ def _stall_check(ctx: NodeContext) -> Callable[[], None]:
             seen, since = ctx.snapshots.num_stored, time.monotonic()
         elif time.monotonic() - since > limit_s:
             raise SlowError(
-                f"this peer did not leave in good order: nothing was written to {ctx.run_dir.root} for "
+                f"this peer did not shut down: nothing was written to {ctx.run_dir.root} for "
                 f"{limit_s:.0f} s; check that disk. The next start resumes from the previous snapshot and the chain"
             )
 

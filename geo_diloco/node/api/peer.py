@@ -232,7 +232,7 @@ class Peer:
         threads = torch.get_num_threads()
         on = f"{device} ({str(self.dtype).removeprefix('torch.')})"
         on += f", {threads} thread{'' if threads == 1 else 's'}" if device.type == "cpu" else ""
-        return f"on {on}; this peer's files: {self._run_dir.root}; Ctrl-C leaves, join again to go on"
+        return f"on {on}; this peer's files: {self._run_dir.root}; Ctrl-C leaves, join again to resume"
 
     def _checked_layout(self, model: nn.Module) -> Layout:
         """The given model's layout. If it can't be the run's, name the first difference."""
@@ -331,7 +331,7 @@ class Peer:
             if node is not None:
                 last_save = self._save_last(node) if save else None
                 limit_s = LEAVE_S if last_save is None else None  # a checkpoint may take as long as it makes progress
-                self._thread.wait(node.leave(last_save=last_save), timeout_s=limit_s, doing="leave in good order")
+                self._thread.wait(node.leave(last_save=last_save), timeout_s=limit_s, doing="shut down")
                 if node.learner is not None:
                     node.learner.mailbox.finish("this peer has left")  # for a script that goes on stepping
         finally:

@@ -114,7 +114,7 @@ class Sidecar:
         """Training goes on without it, but not silently."""
         status = self._process.wait()
         if not self._may_end:
-            text = f"the standby beside this learner ended (exit status {status}): see console.log in its folder"
+            text = f"this learner's standby exited (exit status {status}): see console.log in its folder"
             self._log.note("standby", text, level="warning")
 
     def tell_to_leave(self) -> None:

@@ -48,11 +48,11 @@ def read_vote_record(path: Path) -> VoteRecord | None:
         if len(text) > RECORD_BYTES_MAX:
             raise TapeError("too long")
         if digest and digest != _digest_of(fields):  # earlier releases wrote none
-            raise TapeError("not as it was written")
+            raise TapeError("checksum mismatch")
         record = build(VoteRecord, json.loads(fields), path.name)
     except (ValueError, RecursionError, TapeError) as exc:
         raise RunDirError(
-            f"vote record {path} is damaged: {exc}; remove it, and this peer is a new elector, as if its disk were new"
+            f"vote record {path} is damaged: {exc}; remove it to start this peer as a new elector"
         ) from exc
     assert isinstance(record, VoteRecord)
     return record
@@ -117,7 +117,7 @@ class ElectorHandler:
         signed = self._ctx.chain.signed(digest)
         line = "" if signed is None else signed.to_line()
         if not line or len(line) > MESSAGE_LINE_BYTES_MAX:
-            self._ctx.log.note("ballots", f"entry {digest[:12]} is not here to be sent", level="warning")
+            self._ctx.log.note("ballots", f"entry {digest[:12]} is not available to send", level="warning")
             return True
         return self._links.tell(to, pack_line(line))
 

@@ -244,7 +244,7 @@ class FollowerHandler:
         try:
             await asyncio.to_thread(delete)
         except BlobError as exc:
-            self._ctx.log.note("prune", f"updates that are not needed any more stay: {exc}", level="warning")
+            self._ctx.log.note("prune", f"old updates could not be deleted: {exc}", level="warning")
 
     # ---- reached versions
 

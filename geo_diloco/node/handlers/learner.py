@@ -156,7 +156,7 @@ class LearnerHandler:
             return self._decode(effect.participant, effect.fragment), effect.rbar
         except BlobError as exc:
             # What was merged can't be subtracted, so nothing may be carried: the work counts once, in the merge.
-            self._ctx.log.note("adopt", f"own contribution is gone, carrying nothing: {exc}", level="warning")
+            self._ctx.log.note("adopt", f"own contribution is missing; resetting the fragment: {exc}", level="warning")
             return None
 
     def _decode(self, blob: BlobRef, fragment: FragmentId) -> Tensor:
@@ -208,7 +208,7 @@ class LearnerHandler:
                 blob, norm = await ctx.worker.call(encode)
                 break
             except BlobError as exc:
-                ctx.log.note("contribution", f"can't be kept, trying again: {exc}", level="warning")
+                ctx.log.note("contribution", f"can't be stored, retrying: {exc}", level="warning")
                 await backoff.wait()
             except NonFiniteFrame as exc:
                 raise ModelError(
@@ -250,7 +250,7 @@ class LearnerHandler:
         reason = _OF_ONE_BLOB.sub("", why)
         is_known = self._connection() == 0  # that the syncer is lost was said, and is why
         if is_known or reason != self._upload_error:
-            text = f"a contribution could not be handed in, trying again: {why}"
+            text = f"a contribution could not be uploaded, retrying: {why}"
             self._ctx.log.note("upload", text, level="debug" if is_known else "warning")
         if not is_known:
             self._upload_error = reason
@@ -265,7 +265,7 @@ class LearnerHandler:
         try:
             await asyncio.to_thread(report.finish_save, accounts_json)
         except RunDirError as exc:
-            self._ctx.log.note("save", f"no checkpoint now, the one before stays: {exc}", level="warning")
+            self._ctx.log.note("save", f"checkpoint failed; keeping the previous one: {exc}", level="warning")
             async with self._saved:
                 self._not_saved = effect.save, str(exc)
                 self._saved.notify_all()

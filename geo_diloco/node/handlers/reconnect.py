@@ -29,7 +29,7 @@ BACKOFF_S_MAX = 2.0
 """Kept short: a learner that is no elector hears of a new syncer by asking, and its work waits."""
 SLOW_S = 2.0
 """A dial that takes longer goes on beside the next one."""
-NOT_SERVING = "it does not serve (any more)"
+NOT_SERVING = "that peer is not the syncer"
 """As a standby says that is asked while nobody serves yet, or by one who is looking."""
 LASTED_S = 5.0
 """A connection that lasted so long was worth it: the next look begins without a wait."""
@@ -217,7 +217,9 @@ class Reconnector:
         reason = self._ended(dial)
         if reason and not self._is_leaving:
             whom = address_from_url(dial.place[1])
-            text = "the syncer is lost, looking who serves" if dial.has_served else "no syncer there, looking again"
+            text = (
+                "lost the syncer, searching for it" if dial.has_served else "no syncer at this address, still searching"
+            )
             is_usual = self._is_finished() or (reason == NOT_SERVING and not dial.has_served)
             level: Level = "debug" if is_usual else "warning"
             self._log.note(f"link {whom}", f"{text}: {reason}", level=level)

@@ -50,7 +50,9 @@ class ResyncHandler:
             try:
                 event = await self._from_donor(fragment, version)
             except (TransferError, RemoteProtocolError, BlobError, DigestMismatch) as exc:
-                self._ctx.log.note("chain", f"fragment {fragment} is not replaced yet: {exc}", level="warning")
+                self._ctx.log.note(
+                    "chain", f"fragment {fragment} could not be restored, retrying: {exc}", level="warning"
+                )
                 await backoff.wait()
         return event
 
@@ -70,7 +72,7 @@ class ResyncHandler:
         try:
             await self._ctx.worker.call(self._redo, snapshot, fragment, commits)
         except (BlobError, DigestMismatch, FrameError, LocalProtocolError) as exc:
-            self._ctx.log.note("chain", f"fragment {fragment} can't be made again from this disk: {exc}")
+            self._ctx.log.note("chain", f"fragment {fragment} can't be rebuilt from local files: {exc}")
             return None
         state_digest = commits[-1].state_digest if commits else snapshot.heads[fragment].state_digest
         return FragmentReplaced(fragment, version, state_digest)

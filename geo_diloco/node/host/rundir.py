@@ -73,8 +73,8 @@ def _refuse_double(peer: PeerId, root: Path) -> None:
         return
     who = f"process {process}" if process > 0 else "another process"
     raise RunDirError(
-        f"run directory {root} and the folder of {who} are copies of each other, and that one is in the run with their "
-        "identity; end it first, or give this peer a folder of its own"
+        f"run directory {root} and the folder of {who} are copies of each other, and that process already uses their "
+        "identity; stop it first, or give this peer a folder of its own"
     )
 
 
@@ -222,7 +222,7 @@ class RunDir:
         for path in ours:
             if path.exists() and not (path.is_dir() if path in folders else path.is_file()):
                 wanted = "folder" if path in folders else "file"
-                raise RunDirError(f"{path} is no {wanted}; put back the one that belongs there, or move this away")
+                raise RunDirError(f"{path} is not a {wanted}; restore the original or move this one away")
         within = (Path(at, name) for folder in folders for at, _, names in os.walk(folder) for name in names)
         for path in within:
             if path.exists() and not path.is_file():
@@ -281,7 +281,7 @@ def disk_failure(root: Path, failure: OSError) -> RunDirError:
     reason = failure.strerror or str(failure) or type(failure).__name__
     where = f" ({failure.filename})" if failure.filename and str(failure.filename) != str(root) else ""
     is_full = failure.errno in (errno.ENOSPC, errno.EDQUOT)
-    hint = "free some space and go on" if is_full else "see that it can be written"
+    hint = "free some space and retry" if is_full else "make it writable"
     return RunDirError(f"run directory {root}: {reason.lower()}{where}; {hint}, or give another --run-dir")
 
 
@@ -311,7 +311,7 @@ def hold(root: Path) -> RunDir:
         if exc.errno not in (errno.EWOULDBLOCK, errno.EACCES):
             reason = exc.strerror or str(exc)
             raise RunDirError(f"run directory {root} can't be locked: {reason}; give a folder on another disk") from exc
-        raise RunDirError(f"run directory {root} is in use by another process; wait for its end, or end it") from exc
+        raise RunDirError(f"run directory {root} is in use by another process; stop it or wait for it to exit") from exc
     run_dir = RunDir(root, handle)
     for folder in (root, run_dir.state):
         with contextlib.suppress(OSError):

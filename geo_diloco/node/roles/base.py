@@ -232,7 +232,7 @@ class Node(ABC):
             await asyncio.sleep(STRANDED_S)
         folder = self.ctx.run_dir.root
         raise RunDirError(
-            f"{self.core.election.stranded}: this peer began after that; move {folder} away, but for the keys in it, "
+            f"{self.core.election.stranded}: this peer joined after that; move everything but the keys out of {folder} "
             "and join again"
         )
 
@@ -311,7 +311,7 @@ class Node(ABC):
         try:
             atomic_write(ctx.run_dir.summary, json.dumps(summary).encode())
         except OSError as exc:
-            ctx.log.note("leave", f"no summary: {exc}", level="warning")
+            ctx.log.note("leave", f"the summary could not be written: {exc}", level="warning")
 
 
 def directory_status(directory: Directory) -> dict[str, Any]:
@@ -435,7 +435,7 @@ class PeerLocator:
                 async with asyncio.timeout(LOOK_S):
                     said = await fetch_status(self._bulk.session, url_from_address(record.address))
                 if RunStatus.parse(said).peer == ctx.identity.peer_id:
-                    whose = f"its folder or {ctx.run_dir.root} is a copy; end one of them for good"
+                    whose = f"its folder or {ctx.run_dir.root} is a copy; stop one and do not restart it"
                     raise RunDirError(f"another process has this peer's identity, at {record.address}: {whose}")
 
     # ---- this peer

@@ -39,7 +39,7 @@ class AdminHandler:
             raise TransferError("this peer is not the syncer now")
         if order.wish == "amend":
             return self._amend(order.signed)
-        self._ctx.log.note("handover", "its owner wants this peer to hand over")
+        self._ctx.log.note("handover", "the run's owner requested a handover")
         self._node.driver.feed(HandoverAsked(order.to))
         return "handing over"
 
@@ -47,11 +47,11 @@ class AdminHandler:
         entry = self._ctx.chain.verify(signed)
         if not isinstance(entry, Reform) or signed.signer != self._ctx.manifest.founder:
             raise RefusedError("not a reform that the run's owner signed")
-        self._ctx.log.note("reform", f"the run's owner goes on with other electors: reform {entry.lineage}")
+        self._ctx.log.note("reform", f"the run's owner replaced the electors: reform {entry.lineage}")
         self._node.follower.take_entry(signed)
         if not self._node.core.election.knows(signed.digest):
-            raise RefusedError(f"reform {entry.lineage} can't be taken in here: see this peer's log")
-        return f"reform {entry.lineage} is taken in"
+            raise RefusedError(f"reform {entry.lineage} was rejected: see this peer's log")
+        return f"reform {entry.lineage} is accepted"
 
     def _amend(self, signed: str) -> str:
         asked = AmendmentAsked(*open_amendment(signed), signed)
@@ -60,7 +60,7 @@ class AdminHandler:
             return f"amendment {number} is in force"
         if why_not := core.why_not_amend(asked):
             raise RefusedError(f"amendment {number} is refused: {why_not}")
-        self._ctx.log.note("amend", f"the run's owner wants amendment {number}")
+        self._ctx.log.note("amend", f"the run's owner requested amendment {number}")
         self._node.driver.feed(asked)
         return f"amendment {number} is being appended"
 
@@ -212,7 +212,7 @@ class Endpoints:
 
     def order(self, order: Order) -> str:
         if not self.has_begun:
-            raise TransferError("this peer has not begun yet")
+            raise TransferError("this peer is still starting")
         return AdminHandler(self._node).handle(order)
 
     # ---- blobs
@@ -233,7 +233,7 @@ class Endpoints:
     def why_no_mirror(self) -> str:
         if self.has_begun and self._node.core.serves:
             return ""  # whoever is syncer is where updates come from
-        return self._node.bulk.lanes.quota.why_used_up() if self._ctx.config.mirror else "its owner doesn't want it to"
+        return self._node.bulk.lanes.quota.why_used_up() if self._ctx.config.mirror else "mirroring is turned off"
 
     # ---- connections
 
@@ -242,7 +242,7 @@ class Endpoints:
 
     def opened(self, link: ControlLink, envelope: Envelope) -> None:
         if not self.has_begun:
-            link.close("this peer has not begun yet")
+            link.close("this peer is still starting")
             return
         self._node.links.opened(link, envelope)
 

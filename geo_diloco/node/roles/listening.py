@@ -190,7 +190,7 @@ class ListeningNode(Node):
             return election.status(self.driver.now()).candidacy
         again = f"geo-diloco reform {shlex.quote(str(self.ctx.run_dir.root))} --electors all-live"
         return (
-            f"its only elector was this peer with another vote.json; while this goes on, `{again}` makes it one again"
+            f"this peer is the only elector, but its vote.json was lost or replaced; leave it running and run `{again}`"
         )
 
     def _blobs_in_use(self) -> set[str]:
@@ -234,7 +234,9 @@ class ListeningNode(Node):
     def _parting_text(self, *, has_served: bool) -> str:
         """How the run goes on without this peer, and how this peer comes back."""
         core, folder = self.core, self.ctx.run_dir
-        back = f"`geo-diloco start {shlex.quote(str(folder.root))}`" if folder.key.exists() else "it joins again"
+        back = (
+            f"`geo-diloco start {shlex.quote(str(folder.root))}`" if folder.key.exists() else "repeat the join command"
+        )
         if self._why_finished() is not None:
             return "the run is finished: this peer is not needed any more"
         if core.serves:
@@ -242,8 +244,8 @@ class ListeningNode(Node):
         if core.election.owes_vote:
             return f"handed over, but nobody can be elected without this peer's vote: the run waits for it: {back}"
         if has_served:
-            return f"handed over: the run goes on without this peer; it comes back as a standby: {back}"
-        return f"left; this peer comes back as it was: {back}"
+            return f"handed over: the run continues without this peer; to return as a standby: {back}"
+        return f"left the run; to return: {back}"
 
     def _why_finished(self) -> str | None:
         """By what is durable, or else by this disk alone: when all have left nobody is there to say that it is."""

@@ -96,7 +96,7 @@ class OutboundNode(Node):
         await check_same_layout(self.join, self.join.url, newest.layout_digest, newest.num_elements, ctx.layout)
         snapshot = await ctx.worker.call(ctx.snapshots.restore)
         if snapshot is not None:
-            ctx.log.note("resume", f"going on after entry {snapshot.seq} from this peer's own snapshot")
+            ctx.log.note("resume", f"resuming after entry {snapshot.seq} from this peer's own snapshot")
             ctx.loaded = loaded_from(snapshot, whole_chain=False)
 
     async def _restore_checkpoint(self, ctx: NodeContext, saved: LearnerCheckpoint, at: SnapshotLoaded) -> None:
@@ -123,10 +123,10 @@ class OutboundNode(Node):
         try:
             lost_steps, lost_tokens = tokens_lost_after(self.ctx.run_dir.tape, steps, tokens)
         except TapeError as exc:
-            self.ctx.log.note("resume", f"the tape can't tell what was lost: {exc}", level="warning")
+            self.ctx.log.note("resume", f"lost steps can't be counted from the tape: {exc}", level="warning")
             lost_steps = lost_tokens = 0
         self.ctx.log.note(
-            "resume", f"going on after step {steps} from this peer's own checkpoint, {lost_steps} steps were lost"
+            "resume", f"resuming after step {steps} from this peer's own checkpoint, {lost_steps} steps were lost"
         )
         return Resumed(steps, tokens, accounts.accounts, lost_steps, lost_tokens, accounts.holds, accounts.shares)
 
@@ -159,7 +159,7 @@ class OutboundNode(Node):
             self.learner.mailbox.close()
         if self.failure is None:
             self.driver.feed(StopRequested("leaving"))
-            await asyncio.gather(self._wait_saved(), self._wait_ready_to_leave("not everything was handed in"))
+            await asyncio.gather(self._wait_saved(), self._wait_ready_to_leave("some contributions were not uploaded"))
             with suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_S):
                     await self.driver.wait_until(lambda: self.links.is_settled)
@@ -181,7 +181,7 @@ class OutboundNode(Node):
                 log.note("leave", "still writing the last checkpoint; Ctrl-C stops waiting for it")
             saving.result()
             if self.core.ledger.finished is None:
-                log.note("leave", f"saved in {self.ctx.run_dir.root}: join with the same invite to go on from there")
+                log.note("leave", f"saved in {self.ctx.run_dir.root}: join with the same invite to resume")
         except RunDirError as exc:
             log.note("leave", f"the last checkpoint could not be written: {exc}", level="warning")
         finally:
@@ -236,9 +236,9 @@ def _accounts_of(saved: LearnerCheckpoint | None, peer: PeerId) -> PersistAccoun
         owner = fields.pop("peer", peer)
         accounts = from_json(fields, where="accounts.json")
     except (ValueError, AttributeError, TapeError) as exc:
-        raise RunDirError(f"the checkpoint's books can't be read: {exc}") from exc
+        raise RunDirError(f"the checkpoint's accounts.json can't be read: {exc}") from exc
     if not isinstance(accounts, PersistAccounts):
-        raise RunDirError("the checkpoint's books are something else")
+        raise RunDirError("the checkpoint's accounts.json has the wrong record type")
     if owner != peer:
         raise RunDirError(
             f"the checkpoint is of peer {str(owner)[:8]}, and the key here makes this one {peer[:8]}: restore "

@@ -82,7 +82,7 @@ class ProgressLogger:
         if self._serves != was:
             self._here = None
             if self._serves and was is False:
-                self._say("syncer", f"this peer serves the run now, in term {core.election.record.term}")
+                self._say("syncer", f"this peer is now the syncer, in term {core.election.record.term}")
         if self._serves:
             self._tell_learners(status.learners)
             self._tell_first_commit(status)
@@ -101,12 +101,11 @@ class ProgressLogger:
         here: dict[str, str] = {each.peer: f"{each.peer[:8]} ({each.host})" for each in learners if each.connected}
         before, self._here = self._here or {}, here
         for changed, verb in (
-            ([here[peer] for peer in here if peer not in before], "trains here"),
-            ([before[peer] for peer in before if peer not in here], "has gone"),
+            ([here[peer] for peer in here if peer not in before], "joined"),
+            ([before[peer] for peer in before if peer not in here], "left"),
         ):
             names = [*changed[:NAMED_MAX], f"{len(changed) - NAMED_MAX} more"][: len(changed)]
             if names:
-                verb = verb if len(changed) == 1 else {"trains here": "train here", "has gone": "have gone"}[verb]
                 self._say("learners", f"{', '.join(names)} {verb}; {_num(len(here), 'learner')} now")
 
     def _tell_first_commit(self, status: PeerStatus) -> None:
@@ -128,13 +127,13 @@ class ProgressLogger:
             return f"following; {run}; {self._syncer_text(status)}"
         if self._is_connected() or status.election is None:
             return f"a standby, ready to take over; {run}; {self._syncer_text(status)}"
-        return f"a standby, and nobody serves now: {status.election.candidacy}; {run}"
+        return f"a standby, and the run has no syncer: {status.election.candidacy}; {run}"
 
     def _learners_text(self, status: PeerStatus) -> str:
         here = [each for each in status.learners if each.connected]
         if not here:
             invite = shlex.quote(str(self._folder / "invite.txt"))
-            return f"no learners are here: they join with the invite in {invite}"
+            return f"no learners are connected: they can join with the invite in {invite}"
         rate = sum(each.tokens_per_s or 0 for each in here)
         return f"{_num(len(here), 'learner')}{f' at {rate} tokens/s' if rate else ''}"
 
@@ -156,8 +155,8 @@ class ProgressLogger:
     def _syncer_text(self, status: PeerStatus) -> str:
         opened = self._driver.core.election.opened
         if opened is None or not self._is_connected():
-            return "no syncer is there now" + ("" if status.training is None else ", training goes on")
-        return f"{opened.syncer[:8]} serves"
+            return "not connected to a syncer" + ("" if status.training is None else ", training continues")
+        return f"{opened.syncer[:8]} is the syncer"
 
     # ---- the end ----
 

@@ -49,7 +49,7 @@ class SnapshotKeeper:
             try:
                 pause_s = self._rest_s if await self.save() else RETRY_S
             except (BlobError, OSError) as exc:
-                self._log.note("snapshot", f"none is saved, the one before stays: {exc}", level="warning")
+                self._log.note("snapshot", f"saving failed; keeping the previous one: {exc}", level="warning")
                 pause_s = RETRY_S
             await asyncio.sleep(pause_s)
 
@@ -85,7 +85,7 @@ class SnapshotKeeper:
                 if self._young() is None:
                     await self._make()
         except (BlobError, OSError) as exc:
-            self._log.note("snapshot", f"none for who asks: {exc}", level="warning")
+            self._log.note("snapshot", f"a requested snapshot could not be saved: {exc}", level="warning")
         finally:
             self._refreshed = None
             done.set()
@@ -99,7 +99,9 @@ class SnapshotKeeper:
             kept = await self._store(position)
             await self._worker.call_writer(self._snapshots.write, kept)
         except (BlobError, OSError) as exc:
-            self._log.note("leave", f"no last snapshot, the next start redoes more: {exc}", level="warning")
+            self._log.note(
+                "leave", f"the last snapshot failed, so the next start will take longer: {exc}", level="warning"
+            )
 
     def _position(self) -> ChainPosition | None:
         """Where the outer state stands exactly, if it does."""

@@ -96,7 +96,7 @@ class SnapshotDownload:
         total_mb = sum(blob.size for blob in missing) / 1e6
         while True:
             here_mb = total_mb - await asyncio.to_thread(bytes_left, missing, self._store) / 1e6
-            self._log.note("download", f"fetching the run's state: {here_mb:.1f} of {total_mb:.1f} MB are here")
+            self._log.note("download", f"fetching the run's state: {here_mb:.1f} of {total_mb:.1f} MB")
             await asyncio.sleep(TOLD_EVERY_S)
 
     async def _ask(self, url: str) -> None:
@@ -107,7 +107,7 @@ class SnapshotDownload:
                 snapshot = open_snapshot(signed)
                 self._having[url] = {blob.digest for blob in (*snapshot.theta, *snapshot.momentum)}
         except (TransferError, RemoteProtocolError) as exc:
-            self._log.note("download", f"no donor: {exc}", level="debug")
+            self._log.note("download", f"skipping a mirror: {exc}", level="debug")
 
     def _sources(self, blob: BlobRef) -> list[Source]:
         """Those that have it in an order drawn by their rates, and the syncer, all at once."""

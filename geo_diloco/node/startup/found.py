@@ -44,7 +44,7 @@ from geo_diloco.training.models.builder import build_model, run_layout
 from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
 
 _REPAIR = "restore a backup of this folder, but for its vote.json"
-_OR_ASK_OTHERS = "or move that file away, if another peer can serve the run and bring it"
+_OR_ASK_OTHERS = "or move that file away, if another peer can become syncer and supply the chain"
 
 
 def prepare_founder(source: Path | RunManifest, config: PeerConfig, *, quiet: bool = False) -> NodeContext:
@@ -75,7 +75,7 @@ def take_up(root: Path, config: PeerConfig, *, quiet: bool = False) -> NodeConte
 def _check_can_resume(folder: RunDir) -> None:
     """Before anything is written there."""
     if not folder.root.is_dir():
-        raise RunDirError(f"{folder.root} is no folder; give the run directory that `geo-diloco start` named")
+        raise RunDirError(f"{folder.root} is not a folder; give the run directory that `geo-diloco start` named")
     if not folder.manifest.exists():
         raise RunDirError(f"{folder.root} is not a run directory: no manifest.json")
     if not folder.key.exists():
@@ -198,8 +198,8 @@ def _warn_of_lost_entries(ctx: NodeContext) -> None:
     if max(ranks, default=NO_RANK[1:]) < (record.held.term, record.held.seq):
         ctx.log.note(
             "start",
-            f"{ctx.run_dir.chain} lacks entries that this disk has held. If no other peer of the run can serve it "
-            f"and bring them, {_REPAIR}; the model can be exported as it is",
+            f"{ctx.run_dir.chain} has lost entries. If no other peer can become syncer "
+            f"and supply them, {_REPAIR}; the model can be exported as it is",
             level="warning",
         )
 
@@ -208,7 +208,7 @@ def _check_token(run_dir: RunDir, manifest: RunManifest) -> None:
     """Without it everybody would be admitted."""
     if manifest.admission == "token" and not _read_token(run_dir):
         raise RunDirError(
-            f"{run_dir.token} is missing or empty, and the run admits only who knows the token: restore the "
+            f"{run_dir.token} is missing or empty, and the run requires an admission token: restore the "
             "file; the token is in every invite of this run"
         )
 
@@ -294,7 +294,7 @@ def _check_theta_0(ctx: NodeContext, found: Found) -> None:
         raise RunDirError("the chain was founded with another layout")
     for p, digest in enumerate(found.state_digests):
         if ctx.outer.version(FragmentId(p)) == 0 and fragment_digest(ctx.outer.theta(FragmentId(p))) != digest:
-            raise RunDirError(f"Theta_0 of fragment {p} can't be built again here; restore a snapshot")
+            raise RunDirError(f"the initial weights of fragment {p} can't be reproduced here; restore a snapshot")
 
 
 def state_digests(outer: OuterState) -> tuple[tuple[Digest, ...], tuple[Digest, ...]]:

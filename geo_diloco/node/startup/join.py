@@ -191,7 +191,7 @@ async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
         found = await first_introduction(join.session, join.invite.run, known.addresses)
         if isinstance(found, Introduction):
             is_silent = directory.silent_since is not None or not directory.num_contacts
-            why = "no bootstrap answers" if is_silent else "the directory shows nobody of the run"
+            why = "no bootstrap answers" if is_silent else "the directory lists no peer of the run"
             join.log.note("join", f"{why}: joining through {found.address}, {join.book.origin(found.address)}")
             await join.book.remember(Contacts((found.address,)), found.contacts)
             directory.learn(found.contacts.maddrs)
@@ -204,9 +204,9 @@ async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
 def _why_no_way(problems: dict[str, str]) -> str:
     waiting = "waiting for a peer of the run, which may be over"
     if not problems:
-        return f"{waiting}: none is known from an earlier time; --contact HOST:PORT names one"
+        return f"{waiting}: no contacts are stored; --contact HOST:PORT names one"
     reasons = "; ".join(list(problems.values())[:REASONS_MAX])
-    return f"{waiting}: none that is known from before, or by --contact, answers ({len(problems)} asked): {reasons}"
+    return f"{waiting}: no stored contact or --contact address answers ({len(problems)} asked): {reasons}"
 
 
 async def _by_directory(join: JoinContext) -> tuple[bytes, str]:
@@ -252,9 +252,7 @@ async def claimed_syncers(join: JoinContext) -> list[PeerRecord]:
         return []
     claims = by_claim(records)
     if not claims:
-        join.log.note(
-            "join", f"waiting for whoever serves run {join.invite.run[:12]}: nobody in the directory does yet"
-        )
+        join.log.note("join", f"waiting for the syncer of run {join.invite.run[:12]}: the directory lists none yet")
     return claims
 
 
@@ -267,7 +265,7 @@ async def catch_up(join: JoinContext, ctx: NodeContext) -> Place:
             try:
                 return await _catch_up_from(join, url, ctx)
             except (TransferError, RemoteProtocolError, BlobError, DigestMismatch) as exc:
-                join.log.note("join", f"fetching the state, trying again: {exc}", level="warning")
+                join.log.note("join", f"the run's state could not be fetched, retrying: {exc}", level="warning")
         await backoff.wait()
         urls = [join.url]
         for record in (await claimed_syncers(join))[:CLAIMS_MAX]:
@@ -316,7 +314,7 @@ async def _download_snapshot(
             await download.fetch(blobs_of(begun[1], with_momentum=with_momentum))
             return begun
         except TransferError as exc:
-            ctx.log.note("join", f"the snapshot that was begun can't be had any more, taking a newer one: {exc}")
+            ctx.log.note("join", f"the partly downloaded snapshot is gone; fetching a newer one: {exc}")
     atomic_write(file, newest[0].to_line().encode())
     await download.fetch(blobs_of(newest[1], with_momentum=with_momentum))
     return newest
@@ -362,7 +360,7 @@ async def check_same_layout(
         theirs = Layout.from_json(await fetch_layout(join.session, url, digest, counters=join.counters))
         difference = f" {layout.first_difference(theirs)};"
     except (TransferError, RemoteProtocolError, LayoutError) as exc:
-        join.log.note("join", f"what differs can't be told: {exc}", level="warning")
+        join.log.note("join", f"the run's layout could not be fetched for comparison: {exc}", level="warning")
         difference = ""
     raise LayoutError(
         f"this model is not the run's (here: this model; there: the run):{difference} {here} here, {there} there; "

@@ -55,8 +55,6 @@ def test_time_that_is_up_is_a_timeout(thread: NodeThread) -> None:
 
 
 def test_who_waits_too_long_reads_what_for(thread: NodeThread) -> None:
-    with pytest.raises(
-        SlowError, match=r"^this peer did not leave in good order within 0\.05 s: this machine, or"
-    ) as told:
-        thread.wait(asyncio.sleep(60), timeout_s=0.05, doing="leave in good order")
+    with pytest.raises(SlowError, match=r"^this peer did not shut down within 0\.05 s: this machine, or") as told:
+        thread.wait(asyncio.sleep(60), timeout_s=0.05, doing="shut down")
     assert told.value.code == "GD-206"

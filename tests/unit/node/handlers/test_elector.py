@@ -181,7 +181,7 @@ def test_a_record_with_one_digit_changed_is_damaged_too(tmp_path: Path) -> None:
     with_elector(path, talk)
     written = path.read_bytes()
     path.write_bytes(written.replace(b'"term":6', b'"term":7'))
-    with pytest.raises(RunDirError, match="is damaged: not as it was written"):
+    with pytest.raises(RunDirError, match="is damaged: checksum mismatch"):
         read_vote_record(path)
     path.write_bytes(written.partition(b"\n")[0])  # as earlier releases wrote it
     assert read_vote_record(path) == replace(RECORD, term=Term(6))

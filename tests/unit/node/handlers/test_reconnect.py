@@ -144,8 +144,8 @@ def test_only_a_syncer_can_be_lost_and_nobody_is_missed_after_the_end(monkeypatc
         it.directory = [(EVE, "c:1")]
         ends.set_result("connection lost")
         await it.wait_until(lambda: it.dialed.count("c:1") == 2)
-        assert "link a:1: the syncer is lost, looking who serves: connection lost" in it.said.getvalue()
-        assert "link c:1: no syncer there, looking again: nobody is there" in it.said.getvalue()
+        assert "link a:1: lost the syncer, searching for it: connection lost" in it.said.getvalue()
+        assert "link c:1: no syncer at this address, still searching: nobody is there" in it.said.getvalue()
         it.up("http://b:1")
         it.do(BOB, "b:1")
         await it.wait_dialed("b:1")

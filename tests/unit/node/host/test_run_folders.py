@@ -94,9 +94,7 @@ def test_a_scripts_own_manifest_is_checked_and_kept_as_a_file_would_say_it(tmp_p
 def test_a_copied_folder_does_not_start_beside_its_original(tmp_path: Path) -> None:
     at_work = prepare_founder(MANIFEST, PeerConfig(run_dir=tmp_path / "run"), quiet=True)
     shutil.copytree(tmp_path / "run", tmp_path / "copy")
-    with pytest.raises(
-        RunDirError, match=rf"copy and the folder of process {os.getpid()} are copies of each other, and that one"
-    ):
+    with pytest.raises(RunDirError, match=rf"copy and the folder of process {os.getpid()} are copies of each other"):
         prepare(tmp_path / "copy", None)
     at_work.log.close()
     at_work.chain.close()
@@ -191,10 +189,10 @@ def test_an_empty_learners_folder_is_neither_resumed_nor_exported_and_stays_unto
 
 
 def test_export_says_what_is_wrong_with_its_arguments_before_the_long_part(tmp_path: Path) -> None:
-    with pytest.raises(RunDirError, match="is no folder"):
+    with pytest.raises(RunDirError, match=r"is (no|not a) folder"):
         export(tmp_path / "none", tmp_path / "out")
     (tmp_path / "file").write_text("mine")
-    with pytest.raises(RunDirError, match="is no folder"):
+    with pytest.raises(RunDirError, match=r"is (no|not a) folder"):
         export(tmp_path / "file", tmp_path / "out")
     with pytest.raises(ConfigError, match=r"--to .*not an empty folder"):
         export(tmp_path, tmp_path / "file")
@@ -237,7 +235,7 @@ def test_a_pipe_where_a_file_or_folder_belongs_is_named_and_never_waited_for(tmp
 def test_a_folder_where_a_file_belongs_is_named(tmp_path: Path) -> None:
     folder = joined_folder(tmp_path / "peer")
     (folder / "vote.json").mkdir()
-    with pytest.raises(RunDirError, match=r"vote\.json is no file; put back the one that belongs there"):
+    with pytest.raises(RunDirError, match=r"vote\.json is not a file; restore the original"):
         hold(folder)
 
 
@@ -257,7 +255,7 @@ def test_a_founder_without_the_chain_that_it_held_says_what_it_waits_for(
     (tmp_path / "vote.json").write_text(json.dumps(vote))
     prepare(tmp_path, None)
     said = (tmp_path / "log.jsonl").read_text()
-    assert ("lacks entries that this disk has held" in said) == is_told
+    assert ("has lost entries" in said) == is_told
 
 
 @pytest.mark.parametrize(("roster", "said"), [((), "slow"), (("ab",), "slow"), (("cd",), "geo-diloco reform /run ")])
@@ -285,7 +283,7 @@ def test_a_torn_manifest_of_a_peer_that_joined_is_not_taken_for_another_run(tmp_
 def test_what_the_disk_says_becomes_one_line_with_the_folder_and_what_to_do(tmp_path: Path) -> None:
     full = disk_failure(tmp_path, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(tmp_path / "tape.jsonl")))
     assert str(full) == (
-        f"run directory {tmp_path}: no space left on device ({tmp_path / 'tape.jsonl'}); free some space and go on, "
+        f"run directory {tmp_path}: no space left on device ({tmp_path / 'tape.jsonl'}); free some space and retry, "
         "or give another --run-dir"
     )
 

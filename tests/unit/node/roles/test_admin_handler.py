@@ -129,23 +129,23 @@ def reform_entry(it: Obeying, after: int = 2, lineage: int = 1, **header: Any) -
 
 def test_the_owners_reform_is_taken_in(it: Obeying) -> None:
     signed = seal_entry(reform_entry(it), OWNER)
-    assert it.reform(signed) == "reform 1 is taken in"
+    assert it.reform(signed) == "reform 1 is accepted"
     assert (it.core.election.record.lineage, it.core.election.branch) == (1, signed.digest)
-    assert it.notes == ["the run's owner goes on with other electors: reform 1"]
+    assert it.notes == ["the run's owner replaced the electors: reform 1"]
     (arrived,) = [event for event in it.fed if isinstance(event, EntryArrived)]
     assert (arrived.digest, arrived.signer) == (signed.digest, OWNER.peer_id)
 
 
 def test_twice_it_happens_once(it: Obeying) -> None:
     signed = seal_entry(reform_entry(it), OWNER)
-    assert it.reform(signed) == it.reform(signed) == "reform 1 is taken in"
+    assert it.reform(signed) == it.reform(signed) == "reform 1 is accepted"
     assert len(it.fed) == 1, "the owner's command gives it again until somebody serves"
 
 
 def test_an_earlier_one_is_not_gone_back_to(it: Obeying) -> None:
     """As replayed by somebody who heard it, or because the owner's command was started twice."""
     first, second = (seal_entry(reform_entry(it, lineage=number), OWNER) for number in (1, 2))
-    assert it.reform(second) == "reform 2 is taken in"
+    assert it.reform(second) == "reform 2 is accepted"
     it.reform(first)
     assert (it.core.election.record.lineage, it.core.election.branch) == (2, second.digest)
 
@@ -190,7 +190,7 @@ def test_one_that_is_damaged_is_refused(it: Obeying, damage: str) -> None:
 def test_one_on_top_of_what_is_not_known_here_is_not_said_to_be_taken_in(it: Obeying) -> None:
     """It is the owner's, so it is asked for; but he reads that it has not come about here."""
     unknown = reform_entry(it, after=2, branch=BranchId("e" * 64), prev=Digest("d" * 64))
-    with pytest.raises(RefusedError, match="reform 1 can't be taken in here: see this peer's log"):
+    with pytest.raises(RefusedError, match="reform 1 was rejected: see this peer's log"):
         it.reform(seal_entry(unknown, OWNER))
     assert it.core.election.branch == it.chain.branch
 
@@ -198,7 +198,7 @@ def test_one_on_top_of_what_is_not_known_here_is_not_said_to_be_taken_in(it: Obe
 @pytest.mark.parametrize("change", [{"roster": ()}, {"roster": (OWN_SEAT, OWN_SEAT)}, {"lineage": 0}])
 def test_one_that_makes_no_sense_is_not_said_to_be_taken_in(it: Obeying, change: dict[str, Any]) -> None:
     entry: Entry = replace(reform_entry(it), **change)
-    with pytest.raises(RefusedError, match="can't be taken in here"):
+    with pytest.raises(RefusedError, match="was rejected"):
         it.reform(seal_entry(entry, OWNER))
     assert it.core.election.record.lineage == 0
 
@@ -222,7 +222,7 @@ def test_a_syncer_is_told_to_hand_over_to_whom_its_owner_names(it: Obeying) -> N
     to = PeerId("7" * 64)
     assert it.admin.handle(Order(run=RUN, nonce="n", wish="hand_over", to=to)) == "handing over"
     assert it.fed == [HandoverAsked(to)]
-    assert it.notes == ["its owner wants this peer to hand over"]
+    assert it.notes == ["the run's owner requested a handover"]
 
 
 def test_an_amendment_is_appended_once(it: Obeying) -> None:
@@ -231,7 +231,7 @@ def test_an_amendment_is_appended_once(it: Obeying) -> None:
     assert [type(event) for event in it.fed] == [AmendmentAsked]
     assert it.core.rules.outer.eta == 0.5
     assert it.amend(it.wish()) == "amendment 1 is in force"
-    assert len(it.fed) == 1 and it.notes == ["the run's owner wants amendment 1"]
+    assert len(it.fed) == 1 and it.notes == ["the run's owner requested amendment 1"]
 
 
 @pytest.mark.parametrize(

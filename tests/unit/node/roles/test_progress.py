@@ -95,13 +95,17 @@ def test_a_learner_says_once_a_minute_how_it_gets_on(peer: Peer) -> None:
     training = SimpleNamespace(step=7, tokens=7168, loss=2.25)
     assert peer.look() == []
     peer.telling.merged(MERGED)
-    said = "step 7, loss 2.2500, 7168 tokens, took part in 1 round; 25% of the run is done, 3 commits; cccccccc serves"
+    said = (
+        "step 7, loss 2.2500, 7168 tokens, took part in 1 round; "
+        "25% of the run is done, 3 commits; cccccccc is the syncer"
+    )
     assert peer.look(FIRST_S, training=training, num_commits=3) == [f"run: {said}"]
     training.step = 8
     assert peer.look(EVERY_S - 1) == []
     peer.is_connected = False
     assert peer.look(1, uplink="takes part in 1 of 2 rounds")[0].endswith(
-        "(takes part in 1 of 2 rounds); 25% of the run is done, 3 commits; no syncer is there now, training goes on"
+        "(takes part in 1 of 2 rounds); 25% of the run is done, 3 commits; "
+        "not connected to a syncer, training continues"
     )
 
 
@@ -115,14 +119,14 @@ def test_rounds_that_a_reform_left_behind_are_not_counted(peer: Peer) -> None:
 def test_a_syncer_tells_of_learners_as_they_come_and_go_and_of_the_first_commit(peer: Peer) -> None:
     peer.serves = True
     assert peer.look() == [], "whoever started it was told that it is open"
-    assert peer.look(5, learners=(learner(ANN),)) == ["learners: aaaaaaaa (box) trains here; 1 learner now"]
+    assert peer.look(5, learners=(learner(ANN),)) == ["learners: aaaaaaaa (box) joined; 1 learner now"]
     both = (learner(ANN), learner(BEN))
     assert peer.look(1, learners=both, num_commits=1) == [
-        "learners: bbbbbbbb (box) trains here; 2 learners now",
+        "learners: bbbbbbbb (box) joined; 2 learners now",
         "run: 1 commit: learners' work is being merged",
     ]
     gone = (learner(ANN, connected=False), learner(BEN))
-    assert peer.look(1, learners=gone, num_commits=2) == ["learners: aaaaaaaa (box) has gone; 1 learner now"]
+    assert peer.look(1, learners=gone, num_commits=2) == ["learners: aaaaaaaa (box) left; 1 learner now"]
     said = "run: 25% of the run is done, 3 commits; 1 learner at 900 tokens/s; held-out loss 2.5000"
     assert peer.look(FIRST_S, num_commits=3) == [said]
 
@@ -131,12 +135,12 @@ def test_many_learners_at_once_are_one_line(peer: Peer) -> None:
     peer.serves = True
     many = tuple(learner(PeerId(f"{number:x}" * 64)) for number in range(NAMED_MAX + 5))
     (said,) = peer.look(1, learners=many)
-    assert said.endswith(f", 5 more train here; {NAMED_MAX + 5} learners now") and said.count("(box)") == NAMED_MAX
+    assert said.endswith(f", 5 more joined; {NAMED_MAX + 5} learners now") and said.count("(box)") == NAMED_MAX
 
 
 def test_a_syncer_without_learners_or_commits_says_what_it_waits_for(peer: Peer) -> None:
     peer.serves = True
-    assert "no learners are here: they join with the invite in " in peer.look(FIRST_S)[0]
+    assert "no learners are connected: they can join with the invite in " in peer.look(FIRST_S)[0]
     soon = (
         Waiting(fragment=FragmentId(0), reason="", due_ms=97_000),
         Waiting(fragment=FragmentId(1), reason="", due_ms=90_000),
@@ -157,14 +161,18 @@ def test_a_syncer_without_learners_or_commits_says_what_it_waits_for(peer: Peer)
 def test_a_standby_says_that_it_is_one_and_when_it_takes_over(peer: Peer) -> None:
     assert peer.look() == []
     peer.serves = True
-    assert peer.look(5) == ["syncer: this peer serves the run now, in term 2"], "soon after it began, too"
+    assert peer.look(5) == ["syncer: this peer is now the syncer, in term 2"], "soon after it began, too"
     peer.serves = False
-    assert peer.look(5) == ["run: a standby, ready to take over; 25% of the run is done, 0 commits; cccccccc serves"]
+    assert peer.look(5) == [
+        "run: a standby, ready to take over; 25% of the run is done, 0 commits; cccccccc is the syncer"
+    ]
 
 
 def test_a_standby_that_can_not_take_over_says_why(peer: Peer) -> None:
     peer.is_connected = False
-    said = "a standby, and nobody serves now: 1 of the 2 electors needed are here; 25% of the run is done, 0 commits"
+    said = (
+        "a standby, and the run has no syncer: 1 of the 2 electors needed are here; 25% of the run is done, 0 commits"
+    )
     assert peer.look(FIRST_S) == [f"run: {said}"]
 
 

@@ -210,7 +210,7 @@ def test_who_stands_elsewhere_gives_what_is_the_same_there(tmp_path: Path) -> No
     async def go(run: Run) -> None:
         run.offer(0, run.snapshot(10, 1, 2))
         run.offer(1, run.snapshot(11, 1, 3))
-        run.servers[2].port.no_mirror = "its owner doesn't want it to"
+        run.servers[2].port.no_mirror = "mirroring is turned off"
         run.offer(2, run.snapshot(10, 1, 2))
         position = await run.join()
         assert position.snapshot.seq == 10 and position.place == (FOUNDER.peer_id, run.servers[0].url)

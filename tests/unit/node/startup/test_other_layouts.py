@@ -62,7 +62,7 @@ def test_a_layout_that_is_not_the_runs_is_not_believed(shown: bytes, tmp_path: P
     said = refusal(tmp_path, THERE, shown=shown)
     assert "tensor" not in said
     assert "16 parameters" in said and "20 in 1" in said
-    assert "what differs can't be told" not in said
+    assert "the run's layout could not be fetched for comparison" not in said
 
 
 def test_the_same_layout_is_no_news(tmp_path: Path) -> None:
