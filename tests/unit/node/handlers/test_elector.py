@@ -28,6 +28,8 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import seal_entry
 from tests.unit.runtime.samples import commit, record
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 ANN = PeerId("a" * 64)
 ME = Identity.generate()
 RECORD = VoteRecord(

@@ -35,6 +35,8 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, seal_entry, seal_snapshot
 from tests.unit.runtime.samples import BOOT, RUN, commit, header
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 N = 64
 P0 = FragmentId(0)
 LAYOUT = Layout((TensorSpec("w", (8, 8), "float32", 0, 0, N, False),))

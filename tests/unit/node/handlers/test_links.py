@@ -23,6 +23,8 @@ from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 ANN, SYNCER = PeerId("a" * 64), PeerId("b" * 64)
 RUN = RunId("1" * 40)
 BALLOT = Send(ANN, BranchId(""), Term(1), Serving(term=Term(1), syncer=SYNCER), dial=True)

@@ -20,6 +20,8 @@ from geo_diloco.protocol.effects import SeekSyncer
 from geo_diloco.protocol.events import Event, Tick
 from geo_diloco.runtime.driver import Driver
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 ME, ANN, BOB, EVE = (PeerId(letter * 64) for letter in "eabc")
 
 

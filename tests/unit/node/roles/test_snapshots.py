@@ -27,6 +27,8 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import open_snapshot
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 LAYOUT = Layout((TensorSpec("w", (2, 4), "float32", 0, 0, 8, False),))
 ME = Identity.generate()
 

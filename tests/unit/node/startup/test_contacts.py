@@ -42,6 +42,8 @@ from geo_diloco.runtime.wire.signed import Signed, seal_entry
 from geo_diloco.training.presets import demo_manifest
 from tests.unit.runtime.samples import BOOT, D1, PEER, RememberingPort, served
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 FOUNDER = Identity.generate()
 MANIFEST = replace(demo_manifest(), nonce="00" * 16, founder=FOUNDER.peer_id)
 RUN = MANIFEST.run_id()

@@ -38,6 +38,8 @@ from tests.unit.node.startup.test_contacts import ShutDirectory
 from tests.unit.runtime.samples import RUN, RememberingPort, Served, served
 from tests.unit.runtime.storage.test_chain import BOOTS, FOUNDER, SECOND, THIRD, Chain
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 ELEMENTS = 12 * PIECE_BYTES // 4
 """Of each of the two fragments: some pieces."""
 LAYOUT = layout_from_module(nn.ParameterList([torch.zeros(ELEMENTS), torch.zeros(ELEMENTS)]), num_fragments=2)
