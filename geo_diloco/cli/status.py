@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from geo_diloco.cli import options
 from geo_diloco.cli.options import answer
 from geo_diloco.cli.status_text import status_text
-from geo_diloco.errors import RemoteProtocolError
 
 
 def status(
@@ -31,12 +30,4 @@ def status(
     place = place_of(run)
     known = contacts or ()
     found = folder_status(place, known) if isinstance(place, Path) else fetch_status(place, known)
-    answer(json.dumps(found) if as_json else _readable(found))
-
-
-def _readable(found: dict[str, Any]) -> str:
-    """Anybody may answer at an address that was a peer's once. Raises RemoteProtocolError for what is no status."""
-    try:
-        return status_text(found)
-    except (KeyError, TypeError, ValueError, AttributeError, IndexError) as exc:
-        raise RemoteProtocolError(f"what was answered is not a run's status: {type(exc).__name__}: {exc}") from exc
+    answer(json.dumps(found) if as_json else status_text(found))

@@ -6,135 +6,126 @@ A status that was read from a folder, when the run is over and nobody serves it,
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-Json = Mapping[str, Any]
+from geo_diloco.errors import RemoteProtocolError
+
+if TYPE_CHECKING:
+    from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus, SeatInfo, WaitInfo
+
+_REQUIRED = ("run", "name", "term", "seq", "finished", "progress", "commits", "tokens_total", "heldout", "learners")
 
 
-def status_text(status: Json) -> str:
-    """All of it, line by line."""
-    return "\n".join("".join(c if c.isprintable() else "?" for c in line) for line in _lines(status))
+def status_text(raw: Mapping[str, Any]) -> str:
+    """Format the result of `fetch_status`. Raises RemoteProtocolError if it is not a status."""
+    from geo_diloco.observability import printable
+    from geo_diloco.runtime.wire.status import RunStatus
+
+    status = RunStatus.parse(raw, _REQUIRED)
+    try:
+        lines = _lines(status)
+    except OverflowError as exc:
+        raise RemoteProtocolError(f"the response is not a run's status: {exc}") from exc
+    if skipped := sorted(raw.keys() & RunStatus.model_fields.keys() - status.model_fields_set):
+        lines.append(f"warning: could not read {', '.join(skipped)}; the peer may run another release (see --json)")
+    return "\n".join(map(printable, lines))
 
 
-def _lines(status: Json) -> list[str]:
-    lines = [f"run {status['run']} ({_plain(status['name'])}): {_state(status)}"]
-    lines += _folder_lines(status)
-    counts = f"{status['tokens_total']} tokens merged"
-    counts = counts if status["commits"] is None else f"{status['commits']} commits, {counts}"
-    lines.append(f"term {status['term']}, seq {status['seq']}: {counts}")
-    if status.get("lineage"):
-        lines.append(f"in the branch of the owner's reform {status['lineage']}")
-    lines += _election_lines(status)
-    lines += amended_lines(status.get("rules", {}))
+def _lines(status: RunStatus) -> list[str]:
+    lines = [f"run {status.run} ({plain_text(status.name)}): {_state(status)}"]
+    if status.from_folder:
+        lines.append(f"nobody serves it any more: this is what {plain_text(status.from_folder)} holds")
+    counts = f"{status.tokens_total} tokens merged"
+    counts = counts if status.commits is None else f"{status.commits} commits, {counts}"
+    lines.append(f"term {status.term}, seq {status.seq}: {counts}")
+    if status.lineage:
+        lines.append(f"in the branch of the owner's reform {status.lineage}")
+    lines += _election_lines(status, status.election) if status.election else []
+    lines += amended_lines({name: dict(rule) for name, rule in status.rules.items()})
     lines += _bootstrap_lines(status)
-    if status["heldout"]:
-        seq, loss, _ = status["heldout"][-1]
-        first = "" if status["commits"] is None else f" (first {status['heldout'][0][1]:.4f})"
+    if status.heldout:
+        seq, loss, _ = status.heldout[-1]
+        first = "" if status.commits is None else f" (first {status.heldout[0][1]:.4f})"
         lines.append(f"held-out loss {loss:.4f} nats per token at seq {seq}{first}")
-    if status.get("from_folder"):
+    if status.from_folder:
         from geo_diloco.node.host.finished import model_text
 
         return [*lines, model_text(status)]
     lines.append(_bytes_text(status))
-    if status.get("disk_bytes"):
-        lines.append(f"{status['disk_bytes'] / 1e6:.1f} MB on {_whose_disk(status)} disk")
+    if status.disk_bytes:
+        whose = "the syncer" if status.role == "syncer" else status.peer[:8]
+        lines.append(f"{status.disk_bytes / 1e6:.1f} MB on {whose}'s disk")
     lines += [*_learner_lines(status), *_round_lines(status)]
     return [*lines, *_bulk_lines(status)]
 
 
-def _bytes_text(status: Json) -> str:
-    moved = f"in {status['bytes_in'] / 1e6:.1f} MB, out {status['bytes_out'] / 1e6:.1f} MB"
-    if not (status["bytes_per_param_up"] or status["bytes_per_param_down"]):
+def _bytes_text(status: RunStatus) -> str:
+    moved = f"in {status.bytes_in / 1e6:.1f} MB, out {status.bytes_out / 1e6:.1f} MB"
+    if not (status.bytes_per_param_up or status.bytes_per_param_down):
         return moved  # of a peer that has not served: only who merges knows
     return (
-        f"{moved}; per parameter and contribution {status['bytes_per_param_up']:.3f} bytes up, "
-        f"{status['bytes_per_param_down']:.3f} down"
+        f"{moved}; per parameter and contribution {status.bytes_per_param_up:.3f} bytes up, "
+        f"{status.bytes_per_param_down:.3f} down"
     )
 
 
-def _state(status: Json) -> str:
-    if not status["finished"]:
-        return f"{status['progress']:.0%} done"
-    return f"finished: {_plain(status['finish_reason'])}" if status.get("finish_reason") else "finished"
-
-
-def _whose_disk(status: Json) -> str:
-    return "the syncer's" if status.get("role", "syncer") == "syncer" else f"{status['peer'][:8]}'s"
-
-
-def _folder_lines(status: Json) -> list[str]:
-    folder = status.get("from_folder")
-    return [f"nobody serves it any more: this is what {_plain(folder)} holds"] if folder else []
+def _state(status: RunStatus) -> str:
+    if not status.finished:
+        return f"{status.progress:.0%} done"
+    return f"finished: {plain_text(status.finish_reason)}" if status.finish_reason else "finished"
 
 
 # ---- who serves, and who could -----------------------------------------------------------------------------------
 
 
-def _election_lines(status: Json) -> list[str]:
-    election, over = status.get("election"), bool(status["finished"])
-    if not election:
-        return []
-    names = ", ".join(_elector_text(peer, status) for peer in election["roster"])
-    lines = _served_lines(status, election)
-    if over:
-        return [*lines, _electors_text(election, names)]
-    lines.append(f"{_electors_text(election, names)}{_plan_text(election)}")
+def _election_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
+    roles = {each.peer: " (standby)" for each in election.standbys or ()}
+    roles |= {each.peer: " (learner)" for each in status.learners}
+    roles |= {status.served_by.peer: " (syncer)"} if status.served_by else {}
+    names = ", ".join(peer[:8] + roles.get(peer, "") for peer in election.roster)
+    count = "1 elector" if len(election.roster) == 1 else f"{len(election.roster)} electors"
+    lines = [*_served_lines(status, election), f"{count}: {names}"]
+    if status.finished:
+        return lines
+    if election.role == "syncer" and election.roster_plan and not election.append:
+        lines[-1] += f"; {plain_text(election.roster_plan)}"
     return [*lines, *_missing_lines(election), *_standby_lines(status, election)]
 
 
-def _electors_text(election: Json, names: str) -> str:
-    number = len(election["roster"])
-    return f"1 elector: {names}" if number == 1 else f"{number} electors: {names}"
-
-
-def _served_lines(status: Json, election: Json) -> list[str]:
-    served = status.get("served_by")
-    who = "" if not served else f"served by {_plain(served['peer'])[:8]}{_at(served)}"
-    if election["role"] == "syncer":
-        if status["finished"]:  # whoever serves tells of the end, and needs nobody for that
-            return [f"{who or 'syncer'}: term {election['term']}"]
-        lease = "no lease" if election["lease_ms"] is None else _lease_text(election["lease_ms"])
-        durable = "-" if election["durable_seq"] is None else election["durable_seq"]
-        lines = [f"{who or 'syncer'}: term {election['term']}, {lease}, durable up to seq {durable}"]
-        return lines + ([f"nothing is appended: {_plain(election['append'])}"] if election["append"] else [])
-    asked = f"{_plain(status.get('peer', 'a peer'))[:8]}, a standby"
+def _served_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
+    served = status.served_by
+    who = "" if not served else f"served by {served.peer[:8]}{_at(served.address)}"
+    if election.role == "syncer":
+        if status.finished:  # whoever serves tells of the end, and needs nobody for that
+            return [f"{who or 'syncer'}: term {election.term}"]
+        lease = "no lease" if election.lease_ms is None else _lease_text(election.lease_ms)
+        durable = "-" if election.durable_seq is None else election.durable_seq
+        lines = [f"{who or 'syncer'}: term {election.term}, {lease}, durable up to seq {durable}"]
+        return lines + ([f"nothing is appended: {plain_text(election.append)}"] if election.append else [])
+    asked = f"{status.peer[:8]}, a standby"
     if who:
-        return [f"{who}, says {asked} that follows it: the syncer itself did not answer ({_plain(election['vote'])})"]
-    follows = election["follows"]
+        return [f"{who}, says {asked} that follows it: the syncer itself did not answer ({plain_text(election.vote)})"]
+    follows = election.follows
     if follows is not None:
-        return [f"{asked}, follows {_plain(follows)[:8]}, which did not answer: {_plain(election['vote'])}"]
-    return [f"nobody serves the run now, says {asked}: {_plain(election['candidacy'])}"]
+        return [f"{asked}, follows {follows[:8]}, which did not answer: {plain_text(election.vote)}"]
+    return [f"nobody serves the run now, says {asked}: {plain_text(election.candidacy)}"]
 
 
 def _lease_text(lease_ms: int) -> str:
     return f"lease {lease_ms / 1000:.1f} s" if lease_ms >= 0 else f"no lease for {-lease_ms / 1000:.1f} s"
 
 
-def _at(place: Json) -> str:
-    return f" at {_plain(place['address'])}" if place.get("address") else ""
+def _at(address: str) -> str:
+    return f" at {plain_text(address)}" if address else ""
 
 
-def _elector_text(peer: str, status: Json) -> str:
-    """With what it is beside that, for who knows peers by what they do."""
-    served, election = status.get("served_by") or {}, status["election"]
-    roles = {each["peer"]: "standby" for each in election.get("standbys", [])}
-    roles |= {each["peer"]: "learner" for each in status.get("learners", [])}
-    roles |= {served["peer"]: "syncer"} if served else {}
-    return f"{_plain(peer)[:8]} ({roles[peer]})" if peer in roles else _plain(peer)[:8]
-
-
-def _plan_text(election: Json) -> str:
-    plan = _plain(election["roster_plan"])
-    return f"; {plan}" if election["role"] == "syncer" and plan and not election["append"] else ""
-
-
-def _missing_lines(election: Json) -> list[str]:
+def _missing_lines(election: ElectionInfo) -> list[str]:
     """Who votes and is not here, as far as whoever was asked can tell: to one that follows nobody says so."""
-    seats = election.get("electors", [])
-    if not seats or (election["role"] != "syncer" and election["follows"] is not None):
+    seats = election.electors
+    if not seats or (election.role != "syncer" and election.follows is not None):
         return []
-    is_syncer = election["role"] == "syncer"
-    gone = [_absence_text(each, " in this term" if is_syncer else "") for each in seats if not each["here"]]
+    is_syncer = election.role == "syncer"
+    gone = [_absence_text(each, " in this term" if is_syncer else "") for each in seats if not each.here]
     needed = len(seats) // 2 + 1
     if not gone:
         return []
@@ -150,98 +141,95 @@ def _missing_lines(election: Json) -> list[str]:
     ]
 
 
-def _absence_text(seat: Json, never: str) -> str:
-    heard = seat["heard_ms"]
+def _absence_text(seat: SeatInfo, never: str) -> str:
+    heard = seat.heard_ms
     since = f"not heard of{never}" if heard is None else f"not heard of for {heard / 1000:.0f} s"
-    return f"{_plain(seat['peer'])[:8]} ({since}{', was' + _at(seat) if seat.get('address') else ''})"
+    return f"{seat.peer[:8]} ({since}{', was' + _at(seat.address) if seat.address else ''})"
 
 
-def _standby_lines(status: Json, election: Json) -> list[str]:
-    serving = (status.get("served_by") or {}).get("peer")
-    found = [each for each in election.get("standbys", []) if each["peer"] != serving]
+def _standby_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
+    serving = status.served_by.peer if status.served_by else None
+    found = [each for each in election.standbys or () if each.peer != serving]
     if found:
-        names = ", ".join(f"{_plain(each['peer'])[:8]}{_at(each)}" for each in found)
+        names = ", ".join(f"{each.peer[:8]}{_at(each.address)}" for each in found)
         return [f"{'standby' if len(found) == 1 else 'standbys'}, who can take over: {names}"]
-    if "standbys" not in election or election["role"] != "syncer":
+    if election.standbys is None or election.role != "syncer":
         return []
     return ["no standby: nobody can take over from the syncer (join ... --announce HOST:PORT brings one)"]
 
 
-def _bootstrap_lines(status: Json) -> list[str]:
+def _bootstrap_lines(status: RunStatus) -> list[str]:
     from geo_diloco.runtime.discovery.directory import silence_text
 
-    since = (status.get("bootstraps") or {}).get("silent_since")
-    return [silence_text(since)] if isinstance(since, int | float) and 0 < since < 1e11 else []
+    since = status.bootstraps.silent_since
+    return [silence_text(since)] if since is not None and 0 < since < 1e11 else []
 
 
 # ---- learners and rounds -----------------------------------------------------------------------------------------
 
 
-def _learner_lines(status: Json) -> list[str]:
-    if not status["learners"] and status.get("role", "syncer") != "syncer":
+def _learner_lines(status: RunStatus) -> list[str]:
+    if not status.learners and status.role != "syncer":
         return []  # only the syncer knows them
-    lines = ["learners:" if status["learners"] else "no learners yet"]
-    for learner in status["learners"]:
-        loss = "-" if learner["loss"] is None else f"{learner['loss']:.4f}"
-        pace = f"{learner['tokens_per_s']:.0f} tokens/s, loss {loss}, {_plain(learner['doing'])}"
+    lines = ["learners:" if status.learners else "no learners yet"]
+    for learner in status.learners:
+        loss = "-" if learner.loss is None else f"{learner.loss:.4f}"
+        pace = f"{learner.tokens_per_s:.0f} tokens/s, loss {loss}, {plain_text(learner.doing)}"
         lines.append(
-            f"  {learner['peer'][:8]}  {_plain(learner['host'])}  {'' if learner['connected'] else 'away, '}"
-            f"step {learner['step']}, {pace if learner['connected'] else f'loss {loss}'}"
+            f"  {learner.peer[:8]}  {plain_text(learner.host)}  {'' if learner.connected else 'away, '}"
+            f"step {learner.step}, {pace if learner.connected else f'loss {loss}'}"
         )
-        lines += [f"    {_plain(learner['uplink'])}"] if learner.get("uplink") else []
+        lines += [f"    {plain_text(learner.uplink)}"] if learner.uplink else []
     return lines
 
 
-def _round_lines(status: Json) -> list[str]:
+def _round_lines(status: RunStatus) -> list[str]:
     lines = [
-        f"  round {item['round']}, fragment {item['fragment']}: {item['participants']} of {item['live']} learners, "
-        f"quorum after {item['quorum_wait_ms']} ms, grace {item['grace_ms']} ms: {_plain(item['reason'])}"
-        for item in status["rounds"][-4:]
+        f"  round {item.round}, fragment {item.fragment}: {item.participants} of {item.live} learners, "
+        f"quorum after {item.quorum_wait_ms} ms, grace {item.grace_ms} ms: {plain_text(item.reason)}"
+        for item in status.rounds[-4:]
     ]
-    return lines + _waiting_lines(status["waiting"])
+    return lines + _waiting_lines(status.waiting)
 
 
-def _waiting_lines(waiting: Sequence[Json]) -> list[str]:
+def _waiting_lines(waiting: Sequence[WaitInfo]) -> list[str]:
     """A line for each reason; of those that are only not due yet, the next one."""
-    due = [item for item in waiting if item.get("due_ms") is not None]
+    due = [(item.due_ms, item.fragment) for item in waiting if item.due_ms is not None]
     fragments: dict[str, list[str]] = {}
     for item in waiting:
-        if item not in due:
-            fragments.setdefault(_plain(item["reason"]), []).append(str(item["fragment"]))
+        if item.due_ms is None:
+            fragments.setdefault(plain_text(item.reason), []).append(str(item.fragment))
     lines = [
         f"  fragment {each[0]} waits: {reason}" if len(each) == 1 else f"  fragments {', '.join(each)} wait: {reason}"
         for reason, each in fragments.items()
     ]
     if due:
-        first = min(due, key=lambda item: int(item["due_ms"]))
-        lines.append(f"  the next round, of fragment {first['fragment']}, is due in {first['due_ms'] / 1000:.1f} s")
+        due_ms, fragment = min(due)
+        lines.append(f"  the next round, of fragment {fragment}, is due in {due_ms / 1000:.1f} s")
     return lines
 
 
 # ---- the line ----------------------------------------------------------------------------------------------------
 
 
-def _bulk_lines(status: Mapping[str, Any]) -> list[str]:
+def _bulk_lines(status: RunStatus) -> list[str]:
     """Transfers of the peer that was asked, and the limits that its owner set."""
-    limits = status.get("limits", {})
-    said = [
-        f"{name.replace('_', ' ')} {limits[name] * 8 / 1e6:g} Mbit/s"
-        for name in ("max_up", "max_down")
-        if name in limits
-    ]
-    if "quota" in limits:
-        said.append(f"{limits['quota_used'] / 1e9:.2f} of {limits['quota'] / 1e9:g} GB used today")
-    if status.get("mirror"):
-        said.append(f"no mirror: {_plain(status['mirror'])}")
-    whose = _plain(status.get("peer", "the peer"))[:8]
+    limits = status.limits
+    rates = {"up": limits.max_up, "down": limits.max_down}
+    said = [f"max {direction} {rate * 8 / 1e6:g} Mbit/s" for direction, rate in rates.items() if rate]
+    if limits.quota:
+        said.append(f"{limits.quota_used / 1e9:.2f} of {limits.quota / 1e9:g} GB used today")
+    if status.mirror:
+        said.append(f"no mirror: {plain_text(status.mirror)}")
+    whose = status.peer[:8]
     lines = [f"limits of {whose}, who was asked: {', '.join(said)}"] if said else []
-    for item in status.get("transfers", []):
-        left = "stands still" if item["left_s"] is None else f"{item['left_s']:.0f} s left"
-        resumed = f", resumed {item['resumed']} times" if item["resumed"] else ""
-        moved = f"{item['bytes'] / 1e6:.1f} of {item['bytes_total'] / 1e6:.1f} MB"
+    for item in status.transfers:
+        left = "stands still" if item.left_s is None else f"{item.left_s:.0f} s left"
+        resumed = f", resumed {item.resumed} times" if item.resumed else ""
+        moved = f"{item.bytes / 1e6:.1f} of {item.bytes_total / 1e6:.1f} MB"
         lines.append(
-            f"  {item['direction']} {_plain(item['what'])}: {moved}, {item['bytes_per_s'] * 8 / 1e6:.2f} Mbit/s, "
-            f"{left}, with {_plain(', '.join(item['with']))}{resumed}"
+            f"  {item.direction} {plain_text(item.what)}: {moved}, {item.bytes_per_s * 8 / 1e6:.2f} Mbit/s, "
+            f"{left}, with {plain_text(', '.join(item.addresses))}{resumed}"
         )
     return lines
 
@@ -249,7 +237,7 @@ def _bulk_lines(status: Mapping[str, Any]) -> list[str]:
 def amended_lines(rules: Mapping[str, Any]) -> list[str]:
     """What is not as the manifest says, each with the entry since which."""
     return [
-        f"{name} {_plain(value_text(rule['value']))} (amended at seq {rule['amended_at']})"
+        f"{name} {plain_text(value_text(rule['value']))} (amended at seq {rule['amended_at']})"
         for name, rule in rules.items()
         if rule["amended_at"] is not None
     ]
@@ -262,5 +250,5 @@ def value_text(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def _plain(text: object) -> str:
+def plain_text(text: object) -> str:
     return "".join(c if c.isprintable() else "?" for c in str(text))[:200]

@@ -12,50 +12,18 @@ of them needs torch or hivemind.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import math
-import signal
-import threading
-from collections.abc import Iterator
-from dataclasses import dataclass, field
 from pathlib import Path
-from types import FrameType
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from geo_diloco.cli.options import STATE
 from geo_diloco.errors import ConfigError
 
-if TYPE_CHECKING:
-    from geo_diloco.bench.harness.processes import ChildFailed
-
 _LEARNERS_MAX = 64
 _MINUTES_MAX = 24 * 60
-
-
-@dataclass(frozen=True, kw_only=True)
-class DemoOptions:
-    """The command's flags."""
-
-    minutes: float = 2.0
-    num_learners: int = 4
-    run_dir: Path | None = None
-    chaos: bool = False
-    plain: bool = False
-    json: bool = False
-
-
-@dataclass(frozen=True)
-class Interruption:
-    """Ctrl-C or SIGTERM: the first asks everyone to leave, the second stops waiting for them."""
-
-    asked: threading.Event = field(default_factory=threading.Event)
-    again: threading.Event = field(default_factory=threading.Event)
-
-    def on_signal(self, number: int, where: FrameType | None) -> None:
-        (self.again if self.asked.is_set() else self.asked).set()
 
 
 def demo(
@@ -74,63 +42,39 @@ def demo(
     ] = None,
 ) -> None:
     """Train a small language model with several learners on this machine, over a real DHT and HTTP."""
-    options = DemoOptions(
-        minutes=minutes, num_learners=learners, run_dir=run_dir, chaos=chaos, plain=plain, json=as_json
-    )
-    raise typer.Exit(run_demo(options))
-
-
-def run_demo(options: DemoOptions) -> int:
-    """Run it and print the summary; returns the exit status. Raises UserError for flags that can't be used."""
-    _check(options)
+    _check(minutes, learners)
     from rich.console import Console
     from rich.text import Text
 
     from geo_diloco.bench.harness.files import create_demo_files
     from geo_diloco.bench.harness.processes import ChildFailed, Children
-    from geo_diloco.cli.demo.director import Director
+    from geo_diloco.cli.demo.director import DemoOptions, Director, Interruption
     from geo_diloco.cli.demo.summary import print_summary, summarize
     from geo_diloco.cli.demo.view import DemoView, LiveView, PlainView
 
-    files = create_demo_files(options.run_dir)
+    options = DemoOptions(minutes=minutes, num_learners=learners, chaos=chaos)
+    files = create_demo_files(run_dir)
     console = Console(highlight=False)
-    view: DemoView = PlainView(console) if options.plain or not console.is_terminal else LiveView(console)
-    with _interruptible() as interruption:
+    view: DemoView = PlainView(console) if plain or not console.is_terminal else LiveView(console)
+    with Interruption().installed() as interruption:
         try:
             with Children(files.logs, interrupted=interruption.asked) as children, view:
                 director = Director(options, files, children, view, interruption)
                 director.run()
         except ChildFailed as failed:
-            _explain(failed)
-            return 1
+            lines = "".join(f"    {line}\n" for line in failed.child.last_lines())
+            typer.echo(f"{lines}demo: {failed}", err=True)
+            raise typer.Exit(1) from None
         summary = summarize(files, status=director.last_status, elapsed_s=director.elapsed_s)
     ending = "Interrupted; this is the run so far." if interruption.asked.is_set() else "The run is finished."
     console.print(Text(ending))
     print_summary(console, summary)
-    if options.json:
+    if as_json:
         print(json.dumps(summary.to_json()), flush=True)
-    return 0
 
 
-def _check(options: DemoOptions) -> None:
-    if not (math.isfinite(options.minutes) and 0 < options.minutes <= _MINUTES_MAX):
-        raise ConfigError(f"--minutes {options.minutes:g}: wanted more than 0 and at most {_MINUTES_MAX}")
-    if not 1 <= options.num_learners <= _LEARNERS_MAX:
-        raise ConfigError(f"--learners {options.num_learners}: wanted 1 to {_LEARNERS_MAX}")
-
-
-@contextlib.contextmanager
-def _interruptible() -> Iterator[Interruption]:
-    interruption = Interruption()
-    numbers = (signal.SIGINT, signal.SIGTERM)
-    before = {number: signal.signal(number, interruption.on_signal) for number in numbers}
-    try:
-        yield interruption
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
-def _explain(failed: ChildFailed) -> None:
-    lines = "".join(f"    {line}\n" for line in failed.child.last_lines())
-    typer.echo(f"{lines}demo: {failed}", err=True)
+def _check(minutes: float, learners: int) -> None:
+    if not (math.isfinite(minutes) and 0 < minutes <= _MINUTES_MAX):
+        raise ConfigError(f"--minutes {minutes:g}: wanted more than 0 and at most {_MINUTES_MAX}")
+    if not 1 <= learners <= _LEARNERS_MAX:
+        raise ConfigError(f"--learners {learners}: wanted 1 to {_LEARNERS_MAX}")

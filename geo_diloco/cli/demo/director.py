@@ -7,14 +7,19 @@ the demo, by name and with the end of its log.
 from __future__ import annotations
 
 import signal
+import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from types import FrameType
 from typing import Any
 
 from geo_diloco.bench.harness.files import DemoFiles, demo_run, toml_from_manifest
 from geo_diloco.bench.harness.processes import Child, ChildFailed, Children
-from geo_diloco.cli.demo.command import DemoOptions, Interruption
-from geo_diloco.cli.demo.status import RunStatus, StatusPoller
+from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.cli.demo.view import DemoFrame, DemoView
+from geo_diloco.runtime.wire.status import RunStatus
 
 _FRAME_S = 0.25
 _LEAVE_S = 45.0
@@ -24,6 +29,35 @@ _JOIN_S = 180.0
 """Bound on the time until some learner trains."""
 _FINISH_S = 90.0
 """How long after its time the run may take to be finished: the last rounds, the last measurement."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DemoOptions:
+    """The command's flags."""
+
+    minutes: float = 2.0
+    num_learners: int = 4
+    chaos: bool = False
+
+
+@dataclass(frozen=True)
+class Interruption:
+    """Ctrl-C or SIGTERM: the first asks everyone to leave, the second stops waiting for them."""
+
+    asked: threading.Event = field(default_factory=threading.Event)
+    again: threading.Event = field(default_factory=threading.Event)
+
+    def on_signal(self, number: int, where: FrameType | None) -> None:
+        (self.again if self.asked.is_set() else self.asked).set()
+
+    @contextmanager
+    def installed(self) -> Iterator[Interruption]:
+        before = {number: signal.signal(number, self.on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+        try:
+            yield self
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
 
 
 class Director:

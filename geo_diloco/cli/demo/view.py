@@ -18,7 +18,8 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from geo_diloco.cli.demo.status import RunStatus
+from geo_diloco.cli.status_text import plain_text
+from geo_diloco.runtime.wire.status import RunStatus
 
 _BARS = "▁▂▃▄▅▆▇█"
 _BARS_ASCII = "_.-=+*%#"
@@ -154,13 +155,13 @@ def _learners_table(status: RunStatus) -> Table:
     table.add_column("doing", ratio=1, no_wrap=True, overflow="ellipsis")
     for learner in status.learners[:_LEARNERS_SHOWN]:
         table.add_row(
-            Text(f"{learner.peer[:8]}"),
+            Text(plain_text(learner.peer[:8])),
             f"{learner.step:,}",
             count(learner.tokens),
             count(learner.tokens_per_s),
             f"{learner.step_time_ms:.0f}",
             _loss(learner.loss),
-            Text(learner.doing if learner.connected else "away"),
+            Text(plain_text(learner.doing) if learner.connected else "away"),
             style="" if learner.connected else "dim",
         )
     if len(status.learners) > _LEARNERS_SHOWN:
@@ -184,8 +185,8 @@ def _run_panel(status: RunStatus, ascii_only: bool) -> Panel:
         f"up {size(status.bytes_in)} ({status.bytes_per_param_up:.2f} per parameter)   "
         f"down {size(status.bytes_out)} ({status.bytes_per_param_down:.2f} per parameter)",
     )
-    for fragment, reason in status.waiting[:3]:
-        facts.add_row("waiting", Text(f"fragment {fragment}: {reason}"))
+    for wait in status.waiting[:3]:
+        facts.add_row("waiting", Text(f"fragment {wait.fragment}: {plain_text(wait.reason)}"))
     return Panel(Group(facts, _rounds_table(status)), title="Run", title_align="left")
 
 
@@ -202,7 +203,7 @@ def _rounds_table(status: RunStatus) -> Table:
             f"{last.participants} of {last.live}",
             f"{last.quorum_wait_ms} ms",
             f"{last.grace_ms} ms",
-            Text(last.reason),
+            Text(plain_text(last.reason)),
         )
     return table
 

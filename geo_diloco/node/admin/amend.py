@@ -18,17 +18,11 @@ from geo_diloco.config import changed_manifest
 from geo_diloco.config.validation import named as printable
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, RunManifest
-from geo_diloco.node.admin.locate import FIND_S, LOOK_S, LocatedPeer, OwnedRun, PeerFinder, finding, owned, wait_syncer
-from geo_diloco.protocol.amendments import (
-    AMENDABLE,
-    CODECS,
-    SECTIONS,
-    AmendmentOrder,
-    Changes,
-    why_not_changes,
-)
-from geo_diloco.runtime.net.client import Session, give_order
-from geo_diloco.runtime.wire.signed import Order, seal_amendment, seal_order
+from geo_diloco.node.admin.locate import POLL_S
+from geo_diloco.node.admin.owner import FIND_S, OwnedRun, VerifyingFinder, finding, owned, send_order, wait_syncer
+from geo_diloco.protocol.amendments import AMENDABLE, CODECS, SECTIONS, AmendmentOrder, Changes, why_not_changes
+from geo_diloco.runtime.wire.signed import seal_amendment
+from geo_diloco.runtime.wire.status import RuleInfo, RunStatus
 
 DURABLE_S = 120.0
 """A hand-over or an election may be under way."""
@@ -57,18 +51,14 @@ async def _amend(run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s:
     wanted = _wanted(settings)
     async with finding(run) as finder:
         syncer = await wait_syncer(finder, limit_s=limit_s)
-        assert finder.manifest is not None
-        if run.identity.peer_id != finder.manifest.founder:
-            raise ConfigError(f"the key given is not that of the run's owner, {finder.manifest.founder[:8]}")
-        if syncer.status.get("finished"):
-            raise ConfigError(
-                f"the run is finished ({syncer.status.get('finish_reason')}) and can't be amended any more"
-            )
+        finder.check_owner(run.identity)
+        if syncer.status.finished:
+            raise ConfigError(f"the run is finished ({syncer.status.finish_reason}) and can't be amended any more")
         changes = _changes(wanted, syncer.status, finder.manifest)
         order = _order(run, syncer.status, changes)
         signed = seal_amendment(order, run.identity)
         try:
-            await _give(finder.session, syncer, run, signed)
+            await send_order(finder.session, syncer.url, run, "amend", signed)
         except TransferError:
             if not wait:  # else whoever serves instead is given it, too
                 raise
@@ -101,11 +91,11 @@ def _named(setting: str) -> tuple[str, str]:
     return name, text.strip()
 
 
-def _changes(wanted: Sequence[tuple[str, str]], status: Mapping[str, Any], manifest: RunManifest) -> Changes:
+def _changes(wanted: Sequence[tuple[str, str]], status: RunStatus, manifest: RunManifest) -> Changes:
     """Checked as if the manifest had been written so. Raises ConfigError or ManifestError."""
-    rules = status["rules"]
+    rules = status.rules
     values = {name: _value(name, text, rules) for name, text in wanted}
-    in_force = {name: _value(name, _text(rule["value"]), rules) for name, rule in rules.items()}
+    in_force = {name: _value(name, _text(rule.value), rules) for name, rule in rules.items()}
     sections: dict[str, dict[str, Any]] = {
         section: {name: (in_force | values)[name] for name in names} for section, names in SECTIONS.items()
     }
@@ -126,16 +116,16 @@ def _text(value: object) -> str:
     return {True: "on", False: "off"}[value] if isinstance(value, bool) else str(value)
 
 
-def _value(name: str, text: str, rules: Mapping[str, Any]) -> Any:
+def _value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
     kinds = {"commits": int, "tokens": int, "quorum": int}
     try:
         if name == "grace":
             return SWITCHES[text.lower()]
         if name == "codec_up_choices":
-            usual = str(rules["codec_up"]["value"])
+            usual = str(rules["codec_up"].value)
             return tuple(_codec(each.strip(), usual) for each in text.split(",") if each.strip())
         if name in CODECS:
-            return _codec(text, str(rules[name]["value"]))
+            return _codec(text, str(rules[name].value))
         return kinds.get(name, float)(text)
     except (ValueError, KeyError) as exc:
         wanted = "on or off" if name == "grace" else "a whole number" if name in kinds else "a number"
@@ -150,17 +140,14 @@ def _codec(text: str, usual: str) -> CodecSpec:
     return CodecSpec(name=name, block=int(block or usual.partition(":")[2]))  # type: ignore[arg-type]
 
 
-def _order(run: OwnedRun, status: Mapping[str, Any], changes: Changes) -> AmendmentOrder:
-    amended = status.get("amended") or [{"number": 0}]
-    return AmendmentOrder(
-        run=run.run, branch=BranchId(status["branch"]), number=int(amended[-1]["number"]) + 1, changes=changes
-    )
+def _order(run: OwnedRun, status: RunStatus, changes: Changes) -> AmendmentOrder:
+    number = status.amended[-1].number + 1 if status.amended else 1
+    return AmendmentOrder(run=run.run, branch=BranchId(status.branch), number=number, changes=changes)
 
 
-def _warnings(changes: Changes, status: Mapping[str, Any]) -> list[str]:
+def _warnings(changes: Changes, status: RunStatus) -> list[str]:
     """Allowed, and hardly what was meant."""
-    learners = status.get("learners") or ()
-    here = sum(isinstance(each, dict) and each.get("connected") is True for each in learners)
+    here = sum(each.connected for each in status.learners)
     if changes.quorum is None or changes.quorum <= here:
         return []
     is_are = "learner is" if here == 1 else "learners are"
@@ -173,31 +160,23 @@ def _warnings(changes: Changes, status: Mapping[str, Any]) -> list[str]:
 # ---- until it is in force ----------------------------------------------------------------------------------------
 
 
-async def _give(session: Session, to: LocatedPeer, run: OwnedRun, signed: str) -> None:
-    def order(nonce: str) -> str:
-        return seal_order(Order(run=run.run, nonce=nonce, wish="amend", signed=signed), run.identity)
-
-    await give_order(session, to.url, order)
-
-
-async def _wait_durable(finder: PeerFinder, run: OwnedRun, order: AmendmentOrder, signed: str) -> Mapping[str, Any]:
+async def _wait_durable(
+    finder: VerifyingFinder, run: OwnedRun, order: AmendmentOrder, signed: str
+) -> Mapping[str, Any]:
     """What is in force then. Whoever serves next is given the order again, if it does not know it."""
     deadline = time.monotonic() + DURABLE_S
     while time.monotonic() < deadline:
-        syncer = await finder.syncer()
-        status = {} if syncer is None else syncer.status
-        amended = {int(each["number"]): each["order"] for each in status.get("amended", ())}
-        if amended.get(order.number) == signed:
-            rules: Mapping[str, Any] = status["rules"]
-            return rules
-        if max(amended, default=0) >= order.number:
-            raise RefusedError(f"another amendment of number {order.number} is in force: see `geo-diloco status`")
-        if status.get("finished"):
-            raise RefusedError(f"the run finished before amendment {order.number} was in force")
-        if syncer is not None:
-            with contextlib.suppress(TransferError):  # it may have it already, or serve no more: the next look tells
-                await _give(finder.session, syncer, run, signed)
-        await asyncio.sleep(LOOK_S)
+        if syncer := await finder.syncer():
+            amended = {each.number: each.order for each in syncer.status.amended}
+            if amended.get(order.number) == signed:
+                return dict(syncer.raw_status["rules"])
+            if max(amended, default=0) >= order.number:
+                raise RefusedError(f"another amendment of number {order.number} is in force: see `geo-diloco status`")
+            if syncer.status.finished:
+                raise RefusedError(f"the run finished before amendment {order.number} was in force")
+            with contextlib.suppress(TransferError):  # it may have the order already, or no longer be the syncer
+                await send_order(finder.session, syncer.url, run, "amend", signed)
+        await asyncio.sleep(POLL_S)
     raise TransferError(
         f"amendment {order.number} is not durable after {DURABLE_S:.0f} s: a majority of the electors does not answer, "
         "see `geo-diloco status`; it may still come into force"

@@ -10,30 +10,23 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from geo_diloco.config import manifest_from_bytes
-from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, ResourceError, TransferError
+from geo_diloco.errors import DirectoryError, RemoteProtocolError, ResourceError, TransferError
 from geo_diloco.manifest import Asset, Digest, RunManifest
-from geo_diloco.node.admin.status import ASKED_MAX, known_contacts, visited_directory
+from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder, fetch_authority, known_contacts
 from geo_diloco.node.admin.weights import Chain, StoredWeights, check_layout, from_snapshot
 from geo_diloco.node.host.memory import available_memory
 from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.startup.contacts import first_answer
 from geo_diloco.node.startup.download import SnapshotDownload
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Finished, Snapshot
-from geo_diloco.runtime.discovery.records import by_claim
-from geo_diloco.runtime.net.client import (
-    Session,
-    fetch_entries,
-    fetch_manifest,
-    fetch_proof,
-    fetch_snapshot,
-    fetch_status,
-)
+from geo_diloco.runtime.net.client import Session, fetch_entries, fetch_snapshot, fetch_status
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import make_bulk
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, check_entry, check_snapshot, read_proof
-from geo_diloco.runtime.wire.signed import open_entry, open_snapshot, url_from_address
+from geo_diloco.runtime.wire.proof import Authority, check_entry, check_snapshot
+from geo_diloco.runtime.wire.signed import open_entry, open_snapshot
+from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.urls import url_from_address
 from geo_diloco.training.models.builder import run_layout
 
 SEARCH_S = 45.0
@@ -65,7 +58,7 @@ async def download(invite: Invite, contacts: Sequence[str], folder: RunDir, log:
     try:
         for _ in range(ATTEMPTS):
             log.note("export", f"looking for run {invite.run[:12]}")
-            syncer = await _Search(bulk.session, invite, contacts).find()
+            syncer = await _find_syncer(bulk.session, invite, contacts)
             assets = {each.name: BlobRef(Digest(each.digest), each.size) for each in model_assets(syncer.manifest)}
             await asyncio.to_thread(_check_fits, syncer, folder)
             try:
@@ -87,67 +80,31 @@ async def download(invite: Invite, contacts: Sequence[str], folder: RunDir, log:
         await bulk.close()
 
 
-class _Search:
-    """Finds the proven syncer through contacts or the DHT, whichever is first."""
+async def _find_syncer(session: Session, invite: Invite, contacts: Sequence[str]) -> _Syncer:
+    """Find the peer that its election proof names as syncer, through contacts or the DHT."""
+    known = known_contacts(invite.run, contacts)
+    finder = PeerFinder(session, invite, map(url_from_address, known.addresses), timeout_s=ANSWER_S)
 
-    def __init__(self, session: Session, invite: Invite, contacts: Sequence[str]) -> None:
-        self._session, self._invite = session, invite
-        self._known = known_contacts(invite.run, contacts)
-        self._problem = "no peer answered"
-
-    async def find(self) -> _Syncer:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SEARCH_S):
-                if found := await first_answer((self._by_contacts(), self._by_directory())):
-                    return found
-        raise DirectoryError(
-            f"nobody serves run {self._invite.run[:12]} ({self._problem}); if it is live, name a peer with --contact "
-            "HOST:PORT; if it is stopped or over, export the folder of any of its peers"
-        )
-
-    async def _by_contacts(self) -> _Syncer | None:
-        while self._known.addresses:
-            if found := await first_answer(map(self._ask, self._known.addresses)):
-                return found
-            await asyncio.sleep(PAUSE_S)
+    async def if_elected(peer: LocatedPeer) -> _Syncer | None:
+        manifest = manifest_from_bytes(finder.manifest_bytes)
+        authority = await fetch_authority(session, peer.url, run=invite.run, founder=manifest.founder)
+        if opened := authority.opened.get(authority.term):
+            if opened.syncer == peer.status.peer:
+                return _Syncer(peer.url, manifest, authority)
+            finder.learn(opened.address)
+        finder.why_not = f"{peer.url} is not the syncer"
         return None
 
-    async def _by_directory(self) -> _Syncer | None:
-        if self._known.addresses:
-            await asyncio.sleep(PAUSE_S)  # a contact usually answers before a DHT client has started
-        try:
-            async with visited_directory(self._invite, self._known, lambda status: None) as directory:
-                while True:
-                    with suppress(DirectoryError):
-                        records = by_claim(await directory.find(self._invite.run))[:ASKED_MAX]
-                        if found := await first_answer(self._ask(record.address) for record in records):
-                            return found
-                    await asyncio.sleep(PAUSE_S)
-        except DirectoryError as error:
-            self._problem = str(error)
-            return None
-
-    async def _ask(self, address: str, *, follow: bool = True) -> _Syncer | None:
-        session, run = self._session, self._invite.run
-        try:
-            async with asyncio.timeout(ANSWER_S):
-                url = url_from_address(address)
-                manifest = manifest_from_bytes(await fetch_manifest(session, url, run))
-                peer = (await fetch_status(session, url)).get("peer")
-                authority = await _fetch_authority(session, url, manifest)
-        except (TransferError, RefusedError, RemoteProtocolError, TimeoutError) as error:
-            self._problem = str(error) or f"{address} did not answer in time"
-            return None
-        opened = authority.opened.get(authority.term)
-        if opened is not None and opened.syncer == peer:
-            return _Syncer(url, manifest, authority)
-        self._problem = f"{address} is not the syncer"
-        return await self._ask(opened.address, follow=False) if follow and opened is not None else None
-
-
-async def _fetch_authority(session: Session, url: str, manifest: RunManifest) -> Authority:
-    proof = await fetch_proof(session, url, entries_max=PROOF_ENTRIES_MAX)
-    return read_proof(proof, run=manifest.run_id(), founder=manifest.founder)
+    with suppress(TimeoutError):
+        async with finder.discovering(known, after_s=PAUSE_S if known.addresses else 0.0), asyncio.timeout(SEARCH_S):
+            while True:
+                if syncer := await finder.first(if_elected):
+                    return syncer
+                await asyncio.sleep(PAUSE_S)
+    raise DirectoryError(
+        f"nobody serves run {invite.run[:12]} ({finder.why_not}); if it is live, name a peer with --contact "
+        "HOST:PORT; if it is stopped or over, export the folder of any of its peers"
+    )
 
 
 def _check_fits(syncer: _Syncer, folder: RunDir) -> None:
@@ -171,12 +128,15 @@ async def _newest_state(session: Session, syncer: _Syncer, log: EventLog) -> tup
             raise TransferError(f"{syncer.url} has no snapshot")
         log.note("export", "waiting for the syncer to write a snapshot")
         await asyncio.sleep(PAUSE_S)
-    authority = await _fetch_authority(session, syncer.url, syncer.manifest)  # the roster may have changed meanwhile
+    # The roster may have changed meanwhile.
+    authority = await fetch_authority(
+        session, syncer.url, run=syncer.manifest.run_id(), founder=syncer.manifest.founder
+    )
     check_snapshot(signed, snapshot := open_snapshot(signed), authority)
     if [blob.size for blob in snapshot.theta] != [4 * size for size in authority.found.num_elements]:
         raise RemoteProtocolError("a snapshot of another size than the model", peer=signed.signer)
     tail: list[tuple[Digest, Entry]] = []
-    is_finished = (await fetch_status(session, syncer.url)).get("finished")
+    is_finished = RunStatus.parse(await fetch_status(session, syncer.url)).finished
     while is_finished and len(tail) < TAIL_ENTRIES_MAX:
         if not (page := await fetch_entries(session, syncer.url, snapshot.seq + len(tail) + 1)):
             break

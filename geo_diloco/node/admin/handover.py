@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from geo_diloco.errors import ConfigError, RunDirError, TransferError
 from geo_diloco.manifest import PeerId, RunId
@@ -15,6 +13,7 @@ from geo_diloco.node.host.settings import read_ports
 from geo_diloco.runtime.net.client import Session, fetch_status, give_order, make_session
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, seal_order
+from geo_diloco.runtime.wire.status import RunStatus
 
 LOOK_S = 0.2
 ELECTED_S = 10.0
@@ -40,18 +39,17 @@ def hand_over(run_dir: Path, *, to: str = "", limit_s: float = 60.0) -> str:
 
 
 async def _hand_over(root: Path, identity: Identity, url: str, run: RunId, *, to: str, limit_s: float) -> str:
-    session = make_session()
-    try:
+    async with make_session() as session:
         try:
-            status = await fetch_status(session, url)
+            status = RunStatus.parse(await fetch_status(session, url))
         except TransferError as exc:
             raise RunDirError(f"the peer of {root} does not run, so it has nothing to hand over: {exc}") from exc
-        if status.get("peer") != identity.peer_id:
+        if status.peer != identity.peer_id:
             raise RunDirError(f"at {url} is another peer than the one of this folder: it does not run")
-        if status.get("role") != "syncer":
+        if status.role != "syncer":
             raise ConfigError("this peer is not the syncer now, so it has nothing to hand over")
         target = _named(to, status)
-        if (status.get("election") or {}).get("standbys") == []:
+        if status.election and status.election.standbys == []:
             raise ConfigError(
                 "nobody is here who could take over: a standby is wanted (join --no-train --announce HOST:PORT); this "
                 "peer goes on serving"
@@ -62,18 +60,16 @@ async def _hand_over(root: Path, identity: Identity, url: str, run: RunId, *, to
 
         answer = await give_order(session, url, order)
         return await _wait_handed_over(session, url, answer, limit_s)
-    finally:
-        await session.close()
 
 
-def _named(to: str, status: Mapping[str, Any]) -> PeerId | None:
+def _named(to: str, status: RunStatus) -> PeerId | None:
     if not to:
         return None
-    electors = [str(peer) for peer in (status.get("election") or {}).get("roster", [])]
+    electors = status.election.roster if status.election else []
     found = [peer for peer in electors if peer.startswith(to)]
     if len(found) != 1:
         raise ConfigError(f"--to {to}: names {len(found)} of the electors {', '.join(peer[:8] for peer in electors)}")
-    if found[0] == status.get("peer"):
+    if found[0] == status.peer:
         raise ConfigError(f"--to {to}: that is this peer itself, which serves already; name another elector")
     return PeerId(found[0])
 
@@ -81,14 +77,13 @@ def _named(to: str, status: Mapping[str, Any]) -> PeerId | None:
 async def _wait_handed_over(session: Session, url: str, answer: str, limit_s: float) -> str:
     deadline, is_over = time.monotonic() + limit_s, False
     while time.monotonic() < deadline:
-        status = await fetch_status(session, url)
-        if status.get("role") != "syncer":
+        status = RunStatus.parse(await fetch_status(session, url))
+        if status.role != "syncer":
             if not is_over:
                 is_over, deadline = True, time.monotonic() + ELECTED_S
-            served = status.get("served_by") or {}
-            if peer := str(served.get("peer") or "")[:8]:
-                where = f" at {served['address']}" if served.get("address") else ""
-                return f"handed over: {peer} serves{where}"
+            if served := status.served_by:
+                where = f" at {served.address}" if served.address else ""
+                return f"handed over: {served.peer[:8]} serves{where}"
         await asyncio.sleep(LOOK_S)
     if is_over:
         return "handed over, and nobody serves yet: see `geo-diloco status`"

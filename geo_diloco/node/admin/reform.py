@@ -12,29 +12,29 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from geo_diloco.errors import ConfigError, DirectoryError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BranchId, Digest, PeerId, Seq, Term
-from geo_diloco.node.admin import locate
-from geo_diloco.node.admin.locate import (
+from geo_diloco.node.admin.locate import POLL_S, LocatedPeer
+from geo_diloco.node.admin.owner import (
     DOUBT_S,
     FIND_S,
-    LOOK_S,
     SHOW_S,
     KeyNotShown,
     OwnedRun,
-    PeerFinder,
+    VerifyingFinder,
     check_head,
     finding,
     owned,
+    send_order,
 )
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Elector, Rank
 from geo_diloco.protocol.messages import EntryHeader, Found, Reform
-from geo_diloco.runtime.net.client import fetch_entries, give_order
-from geo_diloco.runtime.wire.signed import Order, Signed, open_entry, seal_entry, seal_order
+from geo_diloco.runtime.net.client import fetch_entries
+from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_entry
+from geo_diloco.runtime.wire.status import ElectionInfo, ElectorInfo, HeadRow, OfferInfo
 
 LOOK_AROUND_S = 12.0
 OFFERED_S = 6.0
@@ -49,8 +49,16 @@ LINEAGE_LEAP_MAX = 1000
 that counts from it could be the last one, because numbers end."""
 
 
-Offers = dict[str, tuple[float, Any]]
+Offers = dict[str, tuple[float, OfferInfo]]
 """By peer: what it has offered to somebody, and when that was seen last."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeerReport(LocatedPeer):
+    """A reachable peer's view of the election. `_shown` replaces the roster with the one in its verified chain."""
+
+    election: ElectionInfo
+    enrolments: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,39 +128,37 @@ async def _reform(
 ) -> str:
     async with finding(run) as finder:
         offers: Offers = {}
-        statuses = await _look_around(finder, offers)
-        assert finder.manifest is not None
-        if run.identity.peer_id != finder.manifest.founder:
-            raise ConfigError(f"the key given is not that of the run's owner, {finder.manifest.founder[:8]}")
-        believed = await _believed(finder, run, statuses)
-        if (ended := next((url for url, status in believed.items() if status.get("finished")), "")) and not force:
+        reports = await _look_around(finder, offers)
+        finder.check_owner(run.identity)
+        believed = await _believed(finder, run, reports)
+        if (ended := next((url for url, report in believed.items() if report.status.finished), "")) and not force:
             raise ConfigError(f"the run is finished, says {ended}: there is nothing to go on with; --force tries it")
         if (served := await _served(finder, believed)) and not force:
             if dry_run:
                 return f"{served}: there is nothing to reform"
             raise ConfigError(f"{served}: a reform would abandon what is durable; --force does it all the same")
-        intended = await _caught_up(finder, run, electors, offers)
-        present = intended.num_old - len(intended.gone)
-        if 2 * present > intended.num_old and not force:
+        plan = await _caught_up(finder, run, electors, offers)
+        present = plan.num_old - len(plan.gone)
+        if 2 * present > plan.num_old and not force:
             raise ConfigError(
-                f"{present} of {intended.num_old} electors are here, which is a majority: the run elects without a "
+                f"{present} of {plan.num_old} electors are here, which is a majority: the run elects without a "
                 "reform, which would abandon what is durable; --force does it all the same"
             )
         if dry_run:
-            return intended.text()
-        if not await asyncio.to_thread(confirm, intended.text()):
+            return plan.text()
+        if not await asyncio.to_thread(confirm, plan.text()):
             return "nothing is reformed"
-        signed = await _signed(finder, run, intended)
-        await _give(finder, run, intended, signed)
-        return await _wait_served(finder, run, intended, signed)
+        signed = await _signed(finder, run, plan)
+        await _give(finder, run, plan, signed)
+        return await _wait_served(finder, run, plan, signed)
 
 
-async def _served(finder: PeerFinder, statuses: Mapping[str, Mapping[str, Any]]) -> str:
+async def _served(finder: VerifyingFinder, reports: Mapping[str, PeerReport]) -> str:
     """How the run is served, if it is: then it needs no reform. Empty if it is not."""
-    for url, status in statuses.items():
-        if not (text := _claim(status)):
+    for report in reports.values():
+        if not (text := _claim(report)):
             continue
-        doubt = await finder.doubt(locate.LocatedPeer(url=url, status=dict(status)))
+        doubt = await finder.doubt(report)
         if doubt is None:
             return text
         if isinstance(doubt, TransferError):  # the network's fault, perhaps: it may serve all the same
@@ -160,72 +166,74 @@ async def _served(finder: PeerFinder, statuses: Mapping[str, Mapping[str, Any]])
     return ""
 
 
-def _claim(status: Mapping[str, Any]) -> str:
+def _claim(report: PeerReport) -> str:
     """That a peer serves, in its own words; empty if it does not say so."""
-    election = status["election"]
-    lease_ms = election.get("lease_ms")
-    if status.get("role") != "syncer" or not isinstance(lease_ms, int) or lease_ms <= 0:
+    election = report.election
+    lease_ms = election.lease_ms
+    if report.status.role != "syncer" or lease_ms is None or lease_ms <= 0:
         return ""
-    here, num = len(_told_here(status)), len(election["roster"])
-    return f"{str(status['peer'])[:8]} serves the run, and {here} of {num} electors answer it, a majority"
+    here, num = len(_told_here(report)), len(election.roster)
+    return f"{report.status.peer[:8]} serves the run, and {here} of {num} electors answer it, a majority"
 
 
-def _told_here(status: Mapping[str, Any]) -> set[str]:
+def _told_here(report: PeerReport) -> set[str]:
     """Electors that are here by the word of the one who was asked."""
-    return {str(each["peer"]) for each in status["election"].get("electors", ()) if each["here"]}
+    return {each.peer for each in report.election.electors if each.here}
 
 
 # ---- who is here -------------------------------------------------------------------------------------------------
 
 
 async def _look_around(
-    finder: PeerFinder, offers: Offers, *, for_s: float = LOOK_AROUND_S
-) -> dict[str, dict[str, Any]]:
+    finder: VerifyingFinder, offers: Offers, *, for_s: float = LOOK_AROUND_S
+) -> dict[str, PeerReport]:
     """Status by URL of everybody who answers; what they have been offered is noted in `offers`. Raises DirectoryError
     if nobody does."""
     begun = time.monotonic()
     while True:
-        statuses = {each.url: each.status for each in await finder.answers() if each.status.get("election")}
-        for status in statuses.values():
-            offers |= {str(each["peer"]): (time.monotonic(), each) for each in status["election"]["offers"]}
+        reports = {
+            each.url: PeerReport(url=each.url, status=each.status, election=each.status.election)
+            for each in await finder.answers()
+            if each.status.election
+        }
+        for report in reports.values():
+            offers |= {each.peer: (time.monotonic(), each) for each in report.election.offers}
         waited_s = time.monotonic() - begun
-        if statuses and waited_s >= for_s:
-            return statuses
+        if reports and waited_s >= for_s:
+            return reports
         if waited_s >= FIND_S + for_s:
             raise DirectoryError(f"no peer of this run that could serve answers: {finder.why_not}")
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
-def _present(statuses: Mapping[str, Mapping[str, Any]], offers: Mapping[str, Any]) -> dict[PeerId, LiveElector]:
+def _present(reports: Mapping[str, PeerReport], offers: Mapping[str, OfferInfo]) -> dict[PeerId, LiveElector]:
     """Everybody, those who can be reached first."""
     found: dict[PeerId, LiveElector] = {}
-    for url, status in sorted(statuses.items()):
-        election = status["election"]
-        elector, best = _elector(election["seat"]), election["best"]
-        head = (Rank(best[0], Term(best[1]), Seq(best[2])), Digest(best[3]))
-        found[elector.peer] = LiveElector(elector=elector, held=_rank(election["held"]), url=url, head=head)
+    for url, report in sorted(reports.items()):
+        election = report.election
+        elector, best = _elector(election.seat), election.best
+        head = (_rank(best[:3]), Digest(best[3]))
+        found[elector.peer] = LiveElector(elector=elector, held=_rank(election.held), url=url, head=head)
     for _, offer in sorted(offers.items()):
         elector = _elector(offer)
         if elector.peer not in found:
-            found[elector.peer] = LiveElector(elector=elector, held=_rank(offer["held"]), url="")
+            found[elector.peer] = LiveElector(elector=elector, held=_rank(offer.held), url="")
     return found
 
 
-def _elector(said: Mapping[str, Any]) -> Elector:
-    return Elector(PeerId(said["peer"]), str(said["enrolment"]), str(said["host"]), str(said["address"]))
+def _elector(said: ElectorInfo) -> Elector:
+    return Elector(PeerId(said.peer), said.enrolment, said.host, said.address)
 
 
 def _rank(said: Sequence[int]) -> Rank:
-    return Rank(int(said[0]), Term(int(said[1])), Seq(int(said[2])))
+    return Rank(said[0], Term(said[1]), Seq(said[2]))
 
 
-async def _believed(
-    finder: PeerFinder, run: OwnedRun, statuses: Mapping[str, Mapping[str, Any]]
-) -> dict[str, Mapping[str, Any]]:
+async def _believed(finder: VerifyingFinder, run: OwnedRun, reports: Mapping[str, PeerReport]) -> dict[str, PeerReport]:
     """Without those who show something else than they say: what they say of electors would count, too."""
     async with asyncio.TaskGroup() as group:
-        tasks = {url: group.create_task(_shown(finder, run, url, status)) for url, status in statuses.items()}
-    believed: dict[str, Mapping[str, Any]] = {}
+        tasks = {url: group.create_task(_shown(finder, run, url, report)) for url, report in reports.items()}
+    believed: dict[str, PeerReport] = {}
     for url, task in tasks.items():
         shown = task.result()
         if isinstance(shown, RemoteProtocolError | RefusedError):
@@ -236,27 +244,28 @@ async def _believed(
 
 
 async def _shown(
-    finder: PeerFinder, run: OwnedRun, url: str, status: Mapping[str, Any]
-) -> Mapping[str, Any] | RemoteProtocolError | RefusedError:
+    finder: VerifyingFinder, run: OwnedRun, url: str, report: PeerReport
+) -> PeerReport | RemoteProtocolError | RefusedError:
     """Its status, with the roster that its chain shows; or what contradicts it. Asked twice, because a chain may move
     on between two questions. What can't be told it is believed."""
     for pause_s in (0.0, DOUBT_S):
         await asyncio.sleep(pause_s)
         try:
-            if _claim(status):
-                doubt = await finder.doubt(locate.LocatedPeer(url=url, status=dict(status)))
+            if _claim(report):
+                doubt = await finder.doubt(report)
                 if isinstance(doubt, RemoteProtocolError | RefusedError):
                     raise doubt
-            roster = await _roster_shown(finder, run, url, status["election"]["best"])
+            roster = await _roster_shown(finder, run, url, report.election.best)
         except (RemoteProtocolError, RefusedError) as exc:
             lie = exc
             continue
-        seats: dict[str, Any] = {"enrolments": roster or {}} | ({} if roster is None else {"roster": list(roster)})
-        return {**status, "election": {**status["election"], **seats}}
+        if roster is None:
+            return report
+        return replace(report, election=report.election.model_copy(update={"roster": list(roster)}), enrolments=roster)
     return lie
 
 
-async def _roster_shown(finder: PeerFinder, run: OwnedRun, url: str, best: Sequence[Any]) -> dict[str, str] | None:
+async def _roster_shown(finder: VerifyingFinder, run: OwnedRun, url: str, best: HeadRow) -> dict[str, str] | None:
     """Electors and their disks, in force at the head that it claims; none if it shows another head by now, or nothing.
     Raises RemoteProtocolError if that head is none of this run, or not of that rank: the highest is gone on with."""
     try:
@@ -265,7 +274,7 @@ async def _roster_shown(finder: PeerFinder, run: OwnedRun, url: str, best: Seque
             if signed is None or signed.digest != best[3]:
                 return None
             founder = run.identity.peer_id
-            authority = await check_head(finder.session, url, signed, Rank(*best[:3]), run=run.run, founder=founder)
+            authority = await check_head(finder.session, url, signed, _rank(best[:3]), run=run.run, founder=founder)
     except (TimeoutError, TransferError):
         return None
     return {elector.peer: elector.enrolment for elector in authority.rosters[-1][1]}
@@ -274,23 +283,22 @@ async def _roster_shown(finder: PeerFinder, run: OwnedRun, url: str, best: Seque
 # ---- what is intended --------------------------------------------------------------------------------------------
 
 
-async def _caught_up(finder: PeerFinder, run: OwnedRun, electors: Sequence[str], offers: Offers) -> ReformPlan:
+async def _caught_up(finder: VerifyingFinder, run: OwnedRun, electors: Sequence[str], offers: Offers) -> ReformPlan:
     """As soon as no new elector's disk goes further than the best that can be served, or time is up."""
-    assert finder.manifest is not None
     one_machine = finder.manifest.election.one_machine
     deadline = time.monotonic() + CATCH_UP_S
     while True:
-        statuses = await _believed(finder, run, await _look_around(finder, offers, for_s=0.0))
+        reports = await _believed(finder, run, await _look_around(finder, offers, for_s=0.0))
         recent = {peer: said for peer, (at, said) in offers.items() if time.monotonic() - at < OFFERED_S}
-        intended = _intended(statuses, _present(statuses, recent), electors, one_machine=one_machine)
-        behind = any(each.held > intended.parent[0] for each in intended.roster)
+        plan = _intended(reports, _present(reports, recent), electors, one_machine=one_machine)
+        behind = any(each.held > plan.parent[0] for each in plan.roster)
         if not behind or time.monotonic() >= deadline:
-            return intended
+            return plan
         await asyncio.sleep(1.0)
 
 
 def _intended(
-    statuses: Mapping[str, Mapping[str, Any]],
+    reports: Mapping[str, PeerReport],
     present: Mapping[PeerId, LiveElector],
     electors: Sequence[str],
     *,
@@ -301,12 +309,12 @@ def _intended(
     if not heads:
         raise ConfigError("no elector named can serve: at least one must be reachable (a founder or standby)")
     parent = max(heads)
-    newest = max(statuses.values(), key=lambda status: tuple(status["election"]["best"][:3]))
-    old = [str(peer) for peer in newest["election"]["roster"]]
+    newest = max(reports.values(), key=lambda report: report.election.best[:3])
+    old = newest.election.roster
     number = parent[0].lineage
     lineages = [each.held.lineage for each in present.values() if each.held.lineage <= number + LINEAGE_LEAP_MAX]
-    told_here = {peer for status in statuses.values() for peer in _told_here(status)}
-    disks = newest["election"].get("enrolments", {})
+    told_here = {peer for report in reports.values() for peer in _told_here(report)}
+    disks = newest.enrolments
     missing = [peer for peer in old if not _has_its_seat(present.get(PeerId(peer)), disks.get(peer))]
     return ReformPlan(
         parent=parent,
@@ -349,10 +357,10 @@ def _named(electors: Sequence[str], present: Mapping[PeerId, LiveElector]) -> li
 # ---- signed and given --------------------------------------------------------------------------------------------
 
 
-async def _signed(finder: PeerFinder, run: OwnedRun, intended: ReformPlan) -> Signed:
+async def _signed(finder: VerifyingFinder, run: OwnedRun, plan: ReformPlan) -> Signed:
     """On the parent itself, read from whoever holds it, not on what anybody says of it."""
-    rank, digest = intended.parent
-    for each in intended.roster:
+    rank, digest = plan.parent
+    for each in plan.roster:
         entry = await _entry_at(finder, each.url, rank.seq)
         if entry is None or entry.digest != digest:
             continue
@@ -366,15 +374,15 @@ async def _signed(finder: PeerFinder, run: OwnedRun, intended: ReformPlan) -> Si
         begins = isinstance(parent, Found | Reform)
         branch = BranchId(digest) if begins else parent.header.branch
         header = EntryHeader(run=run.run, branch=branch, term=Term(1), seq=Seq(rank.seq + 1), prev=digest)
-        roster = tuple(elector.elector for elector in intended.roster)
-        return seal_entry(Reform(header=header, lineage=intended.lineage, roster=roster), run.identity)
+        roster = tuple(elector.elector for elector in plan.roster)
+        return seal_entry(Reform(header=header, lineage=plan.lineage, roster=roster), run.identity)
     raise TransferError(
         f"nobody shows entry {rank.seq} as one of this run: {finder.why_not or 'try again'}; --electors may name "
         "those who are left without whoever claims it"
     )
 
 
-async def _entry_at(finder: PeerFinder, url: str, seq: int) -> Signed | None:
+async def _entry_at(finder: VerifyingFinder, url: str, seq: int) -> Signed | None:
     if not url:
         return None
     try:
@@ -385,30 +393,25 @@ async def _entry_at(finder: PeerFinder, url: str, seq: int) -> Signed | None:
     return found[0] if found else None
 
 
-async def _give(finder: PeerFinder, run: OwnedRun, intended: ReformPlan, signed: Signed) -> None:
+async def _give(finder: VerifyingFinder, run: OwnedRun, plan: ReformPlan, signed: Signed) -> None:
     """To those who hold its parent: others would not know what it follows, and hear of it from these."""
-
-    def order(nonce: str) -> str:
-        return seal_order(Order(run=run.run, nonce=nonce, wish="reform", signed=signed.to_line()), run.identity)
-
-    rank, digest = intended.parent
-    for each in intended.roster:
+    rank, digest = plan.parent
+    for each in plan.roster:
         entry = await _entry_at(finder, each.url, rank.seq)
         if entry is not None and entry.digest == digest:
             with contextlib.suppress(TransferError):
-                await give_order(finder.session, each.url, order)
+                await send_order(finder.session, each.url, run, "reform", signed.to_line())
 
 
-async def _wait_served(finder: PeerFinder, run: OwnedRun, intended: ReformPlan, signed: Signed) -> str:
+async def _wait_served(finder: VerifyingFinder, run: OwnedRun, plan: ReformPlan, signed: Signed) -> str:
     """Until somebody serves the new branch, and that is durable."""
     deadline = time.monotonic() + SERVES_S
     while time.monotonic() < deadline:
         for each in await finder.answers():
-            status = each.status
-            serves = int(status.get("lineage", 0)) >= intended.lineage and status.get("role") == "syncer"
+            serves = each.status.lineage >= plan.lineage and each.status.role == "syncer"
             if serves and isinstance(await finder.doubt(each), KeyNotShown | None):
-                return f"reformed: {str(status['peer'])[:8]} serves the run from entry {intended.parent[0].seq} on"
-        await _give(finder, run, intended, signed)
+                return f"reformed: {each.status.peer[:8]} serves the run from entry {plan.parent[0].seq} on"
+        await _give(finder, run, plan, signed)
         await asyncio.sleep(1.0)
     raise TransferError(
         f"the reform is signed and given, and nobody serves after {SERVES_S:.0f} s: {finder.why_not}; "

@@ -8,40 +8,29 @@ a peer of the DHT, which takes seconds to start, only after that.
 from __future__ import annotations
 
 import asyncio
-import tempfile
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.config import checked_contacts, default_root
-from geo_diloco.errors import (
-    DirectoryError,
-    InviteError,
-    RefusedError,
-    RemoteProtocolError,
-    RunDirError,
-    TransferError,
-)
+from geo_diloco.config import checked_contacts
+from geo_diloco.errors import DirectoryError, InviteError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import RunId
+from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder, known_contacts, likely_urls, visited_directory
 from geo_diloco.node.host.finished import ended_status, folders_of
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.node.host.settings import read_ports
-from geo_diloco.runtime.discovery.bootstrap import DEFAULT_HTTP_PORT
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts
-from geo_diloco.runtime.discovery.dht import Directory
-from geo_diloco.runtime.discovery.directory import OnStatus
-from geo_diloco.runtime.discovery.records import by_claim, maddr_of, tcp_of_maddr
-from geo_diloco.runtime.net.client import Session, fetch_manifest, make_session
-from geo_diloco.runtime.net.client import fetch_status as ask_status
+from geo_diloco.runtime.discovery.records import by_claim
+from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, Invite
-from geo_diloco.runtime.wire.signed import url_from_address
+from geo_diloco.runtime.wire.urls import url_from_address
 
 LIMIT_S = 30.0
 """A person waits for this; it is no transfer."""
 LIKELY_S = 2.0
 """For the likely places, all at once. Who is not there mostly says so at once."""
-ASKED_MAX = 64
 WITH_STANDBY_S = 10.0
 """For the directory, where somebody of the run has answered who does not serve."""
 PAUSE_S = 0.5
@@ -83,151 +72,58 @@ def _invite_of(folder: RunDir, run: RunId, known: Contacts) -> Invite:
 
 
 async def _fetch(invite: Invite, known: Contacts, *, folders: Sequence[RunDir] = ()) -> dict[str, Any]:
-    """`folders`: of this run, on this machine, beside those that are among this user's state."""
-    session = make_session()
-    try:
-        syncer, standby = await _from_likely(session, invite, known, [read_ports(each).url for each in folders])
-        if syncer is None and standby is None:
-            ended = ended_status(invite.run, folders or folders_of(invite.run))
-            if ended is not None and ended["end_is_durable"]:
-                return ended
-            try:
-                return await _from_directory(session, invite, known, standby)
-            except DirectoryError as exc:
-                if ended is not None:
-                    return ended
-                more = "where a peer of it has been, `geo-diloco status RUN_DIR` tells of a run that is over"
-                if folders:
-                    more = f"{folders[0].root} has not heard of its end"
-                raise DirectoryError(f"{exc}; {more}") from exc
-        return syncer or await _from_directory(session, invite, known, standby)
-    finally:
-        await session.close()
-
-
-def known_contacts(run: RunId, given: Sequence[str]) -> Contacts:
-    """Those given by hand, and those that peers of this machine have kept."""
-    kept = Contacts()
-    with suppress(OSError, RemoteProtocolError):  # damaged: the next peer that joins here says so
-        kept = read_contacts(RunDir(default_root(run)).contacts)
-    return Contacts(tuple(given)).before(kept)
-
-
-def likely_urls(invite: Invite, known: Contacts) -> list[str]:
-    """Where the syncer may well be: at a contact, where this machine's own founder of the run listened, and at the
-    default port of the invite's machines, of which one is the founder's."""
-    contacts = [url_from_address(address) for address in known.addresses]
-    places = [place for maddr in invite.bootstraps if (place := tcp_of_maddr(maddr)) is not None]
-    hosts = [f"[{host}]" if ":" in host else host for host, _ in places]
-    urls = [read_ports(RunDir(default_root(invite.run))).url, *(f"http://{host}:{DEFAULT_HTTP_PORT}" for host in hosts)]
-    return [url for url in dict.fromkeys((*contacts, *urls)) if url]
-
-
-def named_in(status: Mapping[str, Any]) -> list[str]:
-    """Addresses of others that a status names: the syncer, and who offers a vote. They are what that peer says."""
-    election = status.get("election")
-    if not isinstance(election, dict):
-        return []
-    syncer, offers = election.get("syncer"), election.get("offers")
-    addresses = [syncer[1]] if isinstance(syncer, list) and len(syncer) == 2 else []
-    addresses += [each.get("address") for each in offers if isinstance(each, dict)] if isinstance(offers, list) else []
-    return list(Contacts(tuple(str(address) for address in addresses)).addresses)
-
-
-Status = dict[str, Any] | None
-
-
-async def _from_likely(
-    session: Session, invite: Invite, known: Contacts, more: Sequence[str] = ()
-) -> tuple[Status, Status]:
-    """The syncer's, if it is found so, else that of somebody else in the run, if one is found. `more`: URLs to ask
-    beside the likely ones."""
-
-    async def ask(url: str) -> Status:
+    """Try known addresses, then `folders` (by default the run's folders in the state directory), then the DHT."""
+    async with make_session() as session:
+        urls = [*(read_ports(each).url for each in folders), *likely_urls(invite, known)]
+        finder, standbys = PeerFinder(session, invite, urls, timeout_s=LIMIT_S), list[dict[str, Any]]()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LIKELY_S):
+                if syncer := await finder.first(partial(_if_syncer, standbys)):
+                    return syncer
+        if standbys:
+            return await _from_directory(finder, known, standbys[0])
+        ended = ended_status(invite.run, folders or folders_of(invite.run))
+        if ended is not None and ended.end_is_durable:
+            return ended.to_json()
         try:
-            return await _status_at(session, url, invite.run)
-        except (TransferError, RefusedError, RemoteProtocolError):
-            return None
-
-    urls = dict.fromkeys([*(url for url in more if url), *likely_urls(invite, known)])
-    asked = {url: asyncio.ensure_future(ask(url)) for url in urls}
-    waiting, other = set(asked.values()), None
-    try:
-        async with asyncio.timeout(LIKELY_S):
-            while waiting:
-                done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-                for status in [answer for task in done if (answer := task.result()) is not None]:
-                    if status.get("role") == "syncer":
-                        return status, None
-                    other = other or status
-                    named = [url_from_address(address) for address in named_in(status)]
-                    for url in [url for url in named if url not in asked][: ASKED_MAX - len(asked)]:
-                        asked[url] = asyncio.ensure_future(ask(url))
-                        waiting.add(asked[url])
-    except TimeoutError:
-        pass
-    finally:
-        for task in asked.values():
-            task.cancel()
-        await asyncio.gather(*asked.values(), return_exceptions=True)
-    return None, other
+            return await _from_directory(finder, known, None)
+        except DirectoryError as exc:
+            if ended is not None:
+                return ended.to_json()
+            hint = "if the run has finished, use `geo-diloco status RUN_DIR` on a machine that took part"
+            if folders:
+                hint = f"{folders[0].root} has no record that the run finished"
+            raise DirectoryError(f"{exc}; {hint}") from exc
 
 
-async def _status_at(session: Session, url: str, run: RunId) -> dict[str, Any]:
-    await fetch_manifest(session, url, run)  # it is the run's, or refused
-    return await ask_status(session, url)
+async def _if_syncer(others: list[dict[str, Any]], peer: LocatedPeer) -> dict[str, Any] | None:
+    if peer.status.role == "syncer":
+        return peer.raw_status
+    others.append(peer.raw_status)
+    return None
 
 
-async def _from_directory(session: Session, invite: Invite, known: Contacts, standby: Status) -> dict[str, Any]:
-    """`standby`: who will do if nobody is found by the directory."""
-    said = ["no bootstrap has answered yet"]
+async def _from_directory(finder: PeerFinder, known: Contacts, fallback: dict[str, Any] | None) -> dict[str, Any]:
+    """Return the syncer's status, else that of the most advanced standby, which explains why there is no syncer."""
+    run, standbys = finder.invite.run, list[dict[str, Any]]()
+    reasons = ["no bootstrap has answered yet"]
     try:
         async with (
-            asyncio.timeout(LIMIT_S if standby is None else WITH_STANDBY_S),
-            visited_directory(invite, known, said.append) as directory,
+            asyncio.timeout(LIMIT_S if fallback is None else WITH_STANDBY_S),
+            visited_directory(finder.invite, known, reasons.append) as directory,
         ):
-            return await _ask(session, directory, invite, said)
+            while True:
+                for record in by_claim(await directory.find(run)):  # in order, so that a deposed syncer can't win
+                    with suppress(RemoteProtocolError):
+                        if syncer := await finder.ask(url_from_address(record.address), partial(_if_syncer, standbys)):
+                            return syncer
+                        reasons.append(finder.why_not)
+                if standbys:
+                    return standbys[0]
+                reasons.append("no syncer of that run is in the directory")
+                await asyncio.sleep(PAUSE_S)
     except TimeoutError as exc:
-        if standby is not None:
-            return standby
-        hint = "" if known.addresses else "; --contact HOST:PORT names a peer to be asked"
-        raise DirectoryError(f"no status of run {invite.run[:12]} in {LIMIT_S:.0f} s: {said[-1]}{hint}") from exc
-
-
-@asynccontextmanager
-async def visited_directory(invite: Invite, known: Contacts, on_status: OnStatus) -> AsyncIterator[Directory]:
-    """The directory as one who only looks sees it."""
-    with tempfile.TemporaryDirectory(prefix="geo-diloco-visit-") as folder:
-        directory = await Directory.start(
-            initial_peers=invite.bootstraps,
-            listen=(maddr_of("127.0.0.1", 0),),
-            client_mode=True,
-            state_dir=Path(folder),
-            on_status=on_status,
-        )
-        try:
-            directory.learn(known.maddrs)
-            await directory.wait_joined()
-            yield directory
-        finally:
-            await directory.close()
-
-
-async def _ask(session: Session, directory: Directory, invite: Invite, said: list[str]) -> dict[str, Any]:
-    """The syncer's; while nobody serves, that of the standby who knows most, which says why."""
-    while True:
-        standby: dict[str, Any] | None = None
-        for record in by_claim(await directory.find(invite.run)):
-            try:
-                url = url_from_address(record.address, peer=record.peer)
-                status = await _status_at(session, url, invite.run)
-            except (TransferError, RefusedError, RemoteProtocolError) as exc:
-                said.append(str(exc))
-                continue
-            if status.get("role") == "syncer":
-                return status
-            standby = standby or status
-        if standby is not None:
-            return standby
-        said.append("no syncer of that run is in the directory")
-        await asyncio.sleep(PAUSE_S)
+        if fallback is not None:
+            return fallback
+        hint = "" if known.addresses else "; --contact HOST:PORT names a peer to ask directly"
+        raise DirectoryError(f"no status of run {run[:12]} in {LIMIT_S:.0f} s: {reasons[-1]}{hint}") from exc

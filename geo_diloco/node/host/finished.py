@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any
 
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
@@ -14,6 +13,7 @@ from geo_diloco.manifest import RunId
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.protocol.messages import Commit, Entry, Finished, Found, Record
 from geo_diloco.runtime.storage.chain import counting_chain, read_log
+from geo_diloco.runtime.wire.status import LossRow, RunStatus
 
 
 def folders_of(run: RunId) -> list[RunDir]:
@@ -24,40 +24,32 @@ def folders_of(run: RunId) -> list[RunDir]:
     return [RunDir(each) for each in found if each.is_dir()]
 
 
-def ended_status(run: RunId, folders: Iterable[RunDir]) -> dict[str, Any] | None:
+def ended_status(run: RunId, folders: Iterable[RunDir]) -> RunStatus | None:
     """As far as it can be told without a process, in the form of `GET /v1/status`; none where no folder knows of the
     end. `from_folder` says that it is of this kind; `end_is_durable`, that the peer of that folder had it so: else, if
     it was cut off then, a reform may have left that end behind. The best of the folders is the one with the model."""
-    found: dict[str, Any] | None = None
+    found: list[RunStatus] = []
     for folder in folders:
-        with suppress(RunDirError, OSError):  # damaged, or somebody else's: it does not tell
-            status = _of_folder(run, folder)
-            if status is not None and (found is None or _worth(status) > _worth(found)):
-                found = status
-    return found
+        with suppress(RunDirError, OSError):  # skip a folder that is damaged or belongs to another user
+            if status := _of_folder(run, folder):
+                found.append(status)
+    return max(found, key=lambda each: (each.end_is_durable, each.holds_model), default=None)
 
 
 def finished_message(run: RunId, folders: Iterable[RunDir]) -> str:
     """Explain that the run can no longer be joined. Empty unless a folder holds its durable end."""
     status = ended_status(run, folders)
-    return over_text(status) if status is not None and status["end_is_durable"] else ""
+    if status is None or not status.end_is_durable:
+        return ""
+    return f"the run is finished ({status.finish_reason}), and nobody serves it any more; {model_text(status)}"
 
 
-def over_text(status: Mapping[str, Any]) -> str:
-    """For whoever wants to join it."""
-    return f"the run is finished ({status['finish_reason']}), and nobody serves it any more; {model_text(status)}"
-
-
-def model_text(status: Mapping[str, Any]) -> str:
+def model_text(status: RunStatus) -> str:
     """Where the model of a run is that is over."""
-    return f"the model: geo-diloco export {shlex.quote(status['from_folder'])} --to my-model"
+    return f"the model: geo-diloco export {shlex.quote(status.from_folder)} --to my-model"
 
 
-def _worth(status: dict[str, Any]) -> tuple[bool, bool]:
-    return status["end_is_durable"], status["holds_model"]
-
-
-def _of_folder(run: RunId, folder: RunDir) -> dict[str, Any] | None:
+def _of_folder(run: RunId, folder: RunDir) -> RunStatus | None:
     if not folder.chain.exists():
         return None
     manifest = read_manifest(folder)
@@ -65,27 +57,29 @@ def _of_folder(run: RunId, folder: RunDir) -> dict[str, Any] | None:
     finished = next((each for each in reversed(entries) if isinstance(each, Finished)), None)
     if manifest.run_id() != run or finished is None:
         return None
-    heldout = [[each.measured_seq, each.heldout_loss, 0.0] for each in entries if isinstance(each, Record)]
-    return {
-        "run": run,
-        "name": manifest.name,
-        "role": "",
-        "term": finished.header.term,
-        "seq": finished.header.seq,
-        "finished": True,
-        "finish_reason": finished.reason,
-        "heldout": heldout,
-        "tokens_total": finished.tokens_total,
-        "commits": _num_commits(entries),
-        "progress": 1.0,
-        "served_by": None,
-        "learners": [],
-        "rounds": [],
-        "waiting": [],
-        "from_folder": str(folder.root),
-        "end_is_durable": left_at_the_end(folder),
-        "holds_model": folder.key.exists() or folder.state.is_dir(),
-    }
+    heldout: list[LossRow] = [
+        (each.measured_seq, each.heldout_loss, 0.0) for each in entries if isinstance(each, Record)
+    ]
+    return RunStatus(
+        run=run,
+        name=manifest.name,
+        role="",
+        term=finished.header.term,
+        seq=finished.header.seq,
+        finished=True,
+        finish_reason=finished.reason,
+        heldout=heldout,
+        tokens_total=finished.tokens_total,
+        commits=_num_commits(entries),
+        progress=1.0,
+        served_by=None,
+        learners=[],
+        rounds=[],
+        waiting=[],
+        from_folder=str(folder.root),
+        end_is_durable=left_at_the_end(folder),
+        holds_model=folder.key.exists() or folder.state.is_dir(),
+    )
 
 
 def left_at_the_end(folder: RunDir) -> bool:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from geo_diloco.cli.status_text import status_text
+from geo_diloco.errors import RemoteProtocolError
 from tests.unit.cli.test_cli_commands import STATUS
 
 A, B, C = ("ab" * 32, "cd" * 32, "ef" * 32)
@@ -26,6 +29,10 @@ def election(**changed: Any) -> dict[str, Any]:
     return {
         "role": "syncer",
         "term": 1,
+        "held": [0, 1, 84],
+        "best": [0, 1, 84, A],
+        "seat": seat(A),
+        "offers": [],
         "lease_ms": 4900,
         "durable_seq": 84,
         "roster": [A, B, C],
@@ -135,7 +142,9 @@ def test_a_run_that_is_over_misses_nobody() -> None:
 
 
 def test_what_a_folder_holds_of_a_run_that_is_over_is_told_with_the_way_to_its_model() -> None:
-    held = {key: STATUS[key] for key in ("run", "name", "term", "seq", "heldout", "tokens_total", "commits")}
+    held = {
+        key: STATUS[key] for key in ("run", "name", "term", "seq", "heldout", "tokens_total", "commits", "progress")
+    }
     held |= {"finished": True, "finish_reason": "done", "learners": [], "rounds": [], "waiting": []}
     lines = status_text(held | {"from_folder": "/a b", "holds_model": True}).splitlines()
     assert "nobody serves it any more: this is what /a b holds" in lines
@@ -153,3 +162,19 @@ def test_fragments_that_wait_for_the_same_are_one_line_and_of_those_not_due_yet_
         "  fragment 0 waits: no learner is here",
         "  the next round, of fragment 4, is due in 97.0 s",
     ]
+
+
+@pytest.mark.parametrize("bad", [{"seq": "7"}, {"learners": [3]}, {"heldout": [[1]]}, {"bytes_in": 10**400}])
+def test_a_malformed_status_is_a_protocol_error(bad: dict[str, Any]) -> None:
+    with pytest.raises(RemoteProtocolError, match="not a run's status"):
+        status_text(STATUS | bad)
+
+
+def test_an_unreadable_section_is_named_and_the_rest_is_shown() -> None:
+    *lines, warning = status_text(STATUS | {"transfers": 3, "new_key": 1}).splitlines()
+    assert lines == status_text(STATUS).splitlines()
+    assert warning.startswith("warning: could not read transfers;")
+
+
+def test_a_quota_is_shown_before_any_of_it_is_used() -> None:
+    assert "0.00 of 5 GB used today" in status_text(STATUS | {"limits": {"quota": 5 * 10**9}})

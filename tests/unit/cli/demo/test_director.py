@@ -13,11 +13,10 @@ import pytest
 
 from geo_diloco.bench.harness.files import DemoFiles, create_demo_files
 from geo_diloco.bench.harness.processes import ChildFailed, Children
-from geo_diloco.cli.demo.command import DemoOptions, Interruption
-from geo_diloco.cli.demo.director import Director, _Stages
-from geo_diloco.cli.demo.status import read_status
+from geo_diloco.cli.demo.director import DemoOptions, Director, Interruption, _Stages
 from geo_diloco.cli.demo.view import DemoFrame
 from geo_diloco.manifest import RunManifest
+from geo_diloco.runtime.wire.status import RunStatus
 
 FAKE = Path(__file__).with_name("fake_program.py")
 
@@ -162,11 +161,11 @@ def test_every_stage_of_a_run_has_a_bound() -> None:
     assert stages.phase == "learners are joining"
     assert stages.overdue(began + 100) == ""
     assert "no learner train" in stages.overdue(began + 181)
-    stages.see(read_status(b'{"learners": [{"step": 1}]}'), began + 20)
+    stages.see(RunStatus.model_validate_json(b'{"learners": [{"step": 1}]}'), began + 20)
     assert stages.phase == "training"
     assert stages.overdue(began + 181) == ""
     assert "did not finish" in stages.overdue(began + 1000)
-    stages.see(read_status(b'{"finished": true}'), began + 80)
+    stages.see(RunStatus.model_validate_json(b'{"finished": true}'), began + 80)
     assert stages.phase == "finished, learners are leaving"
     assert stages.overdue(began + 124) == ""
     assert "did not leave" in stages.overdue(began + 126)
@@ -178,8 +177,8 @@ def test_nothing_of_the_demo_needs_torch_or_hivemind() -> None:
         "light = set(sys.modules)\n"
         "for path in pathlib.Path(demo.__file__).parent.glob('*.py'):\n"
         "    importlib.import_module('geo_diloco.cli.demo.' + path.stem)\n"
-        "heavy = {'torch', 'hivemind', 'transformers', 'aiohttp', 'numpy'}\n"
-        "raise SystemExit(' '.join(sorted(heavy & set(sys.modules) | {'rich.live', 'urllib.request'} & light)) or 0)"
+        "heavy = {'torch', 'hivemind', 'transformers', 'numpy'}\n"
+        "raise SystemExit(' '.join(sorted(heavy & set(sys.modules) | {'rich.live', 'aiohttp'} & light)) or 0)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")

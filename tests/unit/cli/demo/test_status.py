@@ -10,9 +10,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from geo_diloco.cli.demo import status as demo_status
-from geo_diloco.cli.demo.status import StatusPoller, read_status
+from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.errors import RemoteProtocolError
+from geo_diloco.runtime.net import client
+from geo_diloco.runtime.wire.status import RunStatus
 from tests.unit.cli.demo.status_example import STATUS
 
 
@@ -42,46 +43,27 @@ def http_status(*bodies: bytes) -> Iterator[tuple[str, list[str]]]:
 
 
 def test_a_status_is_read_whole() -> None:
-    status = read_status(json.dumps(STATUS).encode())
+    status = RunStatus.parse(STATUS)
     assert (status.seq, status.term, status.commits, status.tokens_total) == (42, 1, 39, 1234567)
-    assert status.heldout == ((1, 5.6, 0.1), (30, 3.25, 20.0))
+    assert status.heldout == [(1, 5.6, 0.1), (30, 3.25, 20.0)]
     assert [(learner.step, learner.connected, learner.loss) for learner in status.learners] == [
         (120, True, 3.5),
         (7, False, None),
     ]
     assert status.rounds[0].quorum_wait_ms == 210 and status.rounds[0].reason == "all expected are here"
-    assert status.waiting == ((3, "not due for 4 steps"),)
+    assert status.to_json() == STATUS
 
 
-def test_missing_figures_read_as_nothing() -> None:
-    status = read_status(b"{}")
-    assert (status.seq, status.finished, status.learners, status.heldout) == (0, False, (), ())
+@pytest.mark.parametrize("raw", [{}, {"seq": "many"}, {"learners": 3}, {"learners": [3]}, {"heldout": [[1]]}])
+def test_missing_and_malformed_figures_read_as_nothing(raw: dict[str, object]) -> None:
+    status = RunStatus.parse(raw | {"term": 2})
+    assert (status.term, status.seq, status.finished, status.learners, status.heldout) == (2, 0, False, [], [])
 
 
-@pytest.mark.parametrize(
-    "data",
-    [
-        b"",
-        b"[]",
-        b"{",
-        b"\xff\xfe",
-        b'{"seq": "many"}',
-        b'{"learners": 3}',
-        b'{"learners": [3]}',
-        b'{"heldout": [[1]]}',
-        b"[" * 100_000,
-    ],
-)
-def test_what_isnt_a_status_is_refused(data: bytes) -> None:
-    with pytest.raises(RemoteProtocolError, match="status can't be read"):
-        read_status(data)
-
-
-def test_text_of_others_carries_no_control_characters_and_has_a_bound() -> None:
-    learner = {"host": "a\x1b[2Jb\n", "doing": "x" * 10_000}
-    found = read_status(json.dumps({"learners": [learner]}).encode()).learners[0]
-    assert found.host == "a [2Jb "
-    assert len(found.doing) == 300
+@pytest.mark.parametrize("body", [b"[]", b"{", b"\xff\xfe", b"[" * 100_000], ids=len)
+def test_what_isnt_a_json_object_is_refused(body: bytes) -> None:
+    with http_status(body) as (address, _), pytest.raises(RemoteProtocolError, match="JSON"):
+        client.poll_status(f"http://{address}")
 
 
 def test_a_poll_asks_the_status_route_and_keeps_the_answer() -> None:
@@ -97,23 +79,23 @@ def test_a_failed_poll_keeps_the_last_status_and_says_why() -> None:
         poller = StatusPoller(address)
         first = poller.poll()
         assert poller.poll() is None and "500" in poller.failure
-        assert poller.poll() is None and "can't be read" in poller.failure
+        assert poller.poll() is None and "JSON" in poller.failure
         assert poller.latest is first
         assert poller.poll() is not None and poller.failure == ""
     assert poller.poll() is None and poller.failure != ""
 
 
 def test_an_endless_status_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(demo_status, "STATUS_BYTES_MAX", 10)
+    monkeypatch.setattr(client, "STATUS_BYTES_MAX", 10)
     with http_status(json.dumps(STATUS).encode()) as (address, _):
         poller = StatusPoller(address)
         assert poller.poll() is None
-        assert "more than 10 bytes" in poller.failure
+        assert "at most 10" in poller.failure
 
 
 def test_a_proxy_in_the_environment_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
-    with http_status(json.dumps(STATUS).encode()) as (address, _):
+    with http_status(b"") as (proxy, _), http_status(json.dumps(STATUS).encode()) as (address, _):
+        monkeypatch.setenv("http_proxy", f"http://{proxy}")
         assert StatusPoller(address).poll() is not None
 
 
@@ -122,7 +104,7 @@ def test_the_thread_polls_by_itself_and_ends_with_the_block() -> None:
         seen = threading.Event()
 
         class Watched(StatusPoller):
-            def poll(self) -> demo_status.RunStatus | None:
+            def poll(self) -> RunStatus | None:
                 status = super().poll()
                 seen.set()
                 return status

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import io
-import json
 from typing import Any
 
 import pytest
 from rich.console import Console
 
-from geo_diloco.cli.demo.status import RunStatus, read_status
 from geo_diloco.cli.demo.view import DemoFrame, LiveView, PlainView, count, frame, plain_line, size, sparkline
+from geo_diloco.runtime.wire.status import RunStatus
 from tests.unit.cli.demo.status_example import STATUS
 
 
 def status(**changes: Any) -> RunStatus:
-    return read_status(json.dumps(STATUS | changes).encode())
+    return RunStatus.model_validate(STATUS | changes)
 
 
 def moment(found: RunStatus | None, *, phase: str = "training", failure: str = "") -> DemoFrame:
@@ -122,3 +121,11 @@ def test_counts_are_short(number: float, wanted: str) -> None:
 @pytest.mark.parametrize(("number", "wanted"), [(0, "0 B"), (999, "999 B"), (2_400_000, "2.4 MB"), (1e9, "1.0 GB")])
 def test_sizes_have_units(number: float, wanted: str) -> None:
     assert size(number) == wanted
+
+
+def test_text_from_peers_is_bounded_and_has_no_control_characters() -> None:
+    text = "\x1b[2J" + "x" * 10_000
+    learner, reason = {"peer": text, "doing": text, "connected": True}, {"reason": text}
+    found = status(learners=[learner], waiting=[reason], rounds=[reason])
+    shown = drawn(found) + plain_line(moment(found))
+    assert "\x1b[2J" not in shown and 0 < shown.count("x") < 1000

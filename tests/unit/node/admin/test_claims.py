@@ -12,10 +12,11 @@ import pytest
 
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BootId, Digest, PeerId, RunManifest, Seq, Term
-from geo_diloco.node.admin import locate
+from geo_diloco.node.admin import locate, owner
 from geo_diloco.node.admin import reform as reforming
-from geo_diloco.node.admin.locate import Doubt, KeyNotShown, LocatedPeer, OwnedRun, PeerFinder, check_head, check_syncer
-from geo_diloco.node.admin.reform import LiveElector, ReformPlan
+from geo_diloco.node.admin.locate import LocatedPeer
+from geo_diloco.node.admin.owner import Doubt, KeyNotShown, OwnedRun, VerifyingFinder, check_head, check_syncer
+from geo_diloco.node.admin.reform import LiveElector, PeerReport, ReformPlan
 from geo_diloco.protocol.ballots import Rank, Refuse
 from geo_diloco.protocol.messages import Envelope, Hello, Reform
 from geo_diloco.runtime.net.control import ControlLink, greeting
@@ -24,6 +25,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity, admission_proof
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_envelope
+from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
 from tests.unit.runtime.samples import RUN, RememberingPort, Served, served
 from tests.unit.runtime.storage.test_chain import (
     BOOTS,
@@ -148,7 +150,7 @@ def test_a_peer_without_a_proof_is_no_liar(tmp_path: Path) -> None:
 
     async def go(it: Served) -> None:
         it.port.entries = []
-        with pytest.raises(TransferError, match="shows no proof"):
+        with pytest.raises(TransferError, match="no election proof"):
             await check(it)
 
     with_peer(tmp_path, go)
@@ -158,7 +160,7 @@ def test_who_claims_to_be_the_syncer_that_is_dead_can_not_sign_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The chain is right, and anybody can show it."""
-    monkeypatch.setattr(locate, "SHOW_S", 1.0)
+    monkeypatch.setattr(owner, "SHOW_S", 1.0)
 
     async def go(it: Served) -> None:
         it.port.entries = proof(handed_over())
@@ -221,15 +223,15 @@ def test_a_liar_with_a_higher_term_keeps_nobody_from_the_syncer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manifest = replace(RunManifest(nonce="00" * 16), founder=FOUNDER.peer_id)
-    monkeypatch.setattr(locate, "manifest_from_bytes", lambda canonical: manifest)
-    monkeypatch.setattr(locate, "_check_status", lambda status, url: None)
+    monkeypatch.setattr(owner, "manifest_from_bytes", lambda canonical: manifest)
+    monkeypatch.setattr(owner, "_checked_status", lambda raw, url: RunStatus.parse(raw))
 
     async def go(it: Served) -> None:
         async with served(BlobStore(tmp_path / "liar"), SpeakingPort()) as liar:
             liar.port.entries = it.port.entries
             liar.port.more_status = {"peer": liar.identity.peer_id, "term": 1 << 50, "branch": "b"}
             it.port.more_status = {"peer": it.identity.peer_id, "term": 2, "branch": "b"}
-            finder = PeerFinder(OwnedRun(invite=INVITE, identity=FOUNDER, local_url=liar.url), it.session)
+            finder = VerifyingFinder(OwnedRun(invite=INVITE, identity=FOUNDER, local_url=liar.url), it.session)
             assert await finder.syncer() is None
             assert "serves, and shows that" in finder.why_not
             finder.learn(it.url.removeprefix("http://"))
@@ -246,18 +248,18 @@ def test_a_syncer_all_of_whose_doors_are_taken_is_found_if_nobody_shows_more(
 ) -> None:
     """Strangers can take them; the owner's order needs none."""
     manifest = replace(RunManifest(nonce="00" * 16), founder=FOUNDER.peer_id)
-    monkeypatch.setattr(locate, "manifest_from_bytes", lambda canonical: manifest)
-    monkeypatch.setattr(locate, "_check_status", lambda status, url: None)
+    monkeypatch.setattr(owner, "manifest_from_bytes", lambda canonical: manifest)
+    monkeypatch.setattr(owner, "_checked_status", lambda raw, url: RunStatus.parse(raw))
 
     async def go(it: Served) -> None:
         it.port.more_status = {"peer": it.identity.peer_id, "term": 2, "branch": "b"}
-        finder = PeerFinder(OwnedRun(invite=INVITE, identity=FOUNDER, local_url=it.url), it.session)
+        finder = VerifyingFinder(OwnedRun(invite=INVITE, identity=FOUNDER, local_url=it.url), it.session)
         with monkeypatch.context() as full:
             full.setattr(app, "LINKS_MAX", 0)
             assert (found := await finder.syncer()) is not None and found.url == it.url
             assert isinstance(doubt := await finder.doubt(found), KeyNotShown) and "503" in str(doubt)
         it.port.entries = []
-        finder._doubts.clear()
+        finder._checked.clear()
         assert await finder.syncer() is None, "but not by its word alone"
 
     with_peer(tmp_path, go)
@@ -276,9 +278,12 @@ class Asked:
 
 def claim(
     lease_ms: int = 4000, peer: str = "a" * 64, digest: str = "d" * 64, rank: tuple[int, int, int] = (0, 2, 3)
-) -> dict[str, Any]:
-    election = {"lease_ms": lease_ms, "roster": [peer], "electors": [{"peer": peer, "here": True}]}
-    return {"role": "syncer", "peer": peer, "election": election | {"best": [*rank, digest]}}
+) -> PeerReport:
+    own = {"peer": peer, "enrolment": "e", "host": "h", "address": "", "here": True}
+    election = ElectionInfo(
+        lease_ms=lease_ms, roster=[peer], electors=[own], seat=own, offers=[], held=rank, best=(*rank, digest)
+    )
+    return PeerReport(url="u", status=RunStatus(role="syncer", peer=peer), election=election)
 
 
 def test_a_run_that_is_served_needs_no_reform_and_one_that_a_liar_serves_does() -> None:
@@ -294,7 +299,7 @@ def test_a_run_that_is_served_needs_no_reform_and_one_that_a_liar_serves_does() 
     )
 
 
-def believed(monkeypatch: pytest.MonkeyPatch, finder: Any, **statuses: dict[str, Any]) -> dict[str, Any]:
+def believed(monkeypatch: pytest.MonkeyPatch, finder: Any, **statuses: PeerReport) -> dict[str, Any]:
     """All have the chain of `handed_over`, and show it, but the forger and who says nothing."""
     monkeypatch.setattr(reforming, "DOUBT_S", 0.0)
     entries = handed_over().entries
@@ -307,10 +312,12 @@ def believed(monkeypatch: pytest.MonkeyPatch, finder: Any, **statuses: dict[str,
             raise TransferError("no answer")
         return entries[1:] if url == "forger" else entries[:2]
 
-    monkeypatch.setattr(locate, "fetch_entries", fetch_entries)
+    monkeypatch.setattr(owner, "fetch_entries", fetch_entries)
     monkeypatch.setattr(locate, "fetch_proof", fetch_proof)
     monkeypatch.setattr(reforming, "fetch_entries", fetch_entries)
-    return asyncio.run(reforming._believed(finder, OWNED, statuses))
+    return asyncio.run(
+        reforming._believed(finder, OWNED, {url: replace(each, url=url) for url, each in statuses.items()})
+    )
 
 
 def test_who_shows_something_else_than_he_says_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -347,8 +354,8 @@ def test_electors_are_those_of_the_chain_and_not_those_that_a_peer_names(monkeyp
     head = handed_over().entries[-1].digest
     finder: Any = Asked()
     found = believed(monkeypatch, finder, liar=claim(0, digest=head), silent=claim(0, digest=head))
-    assert found["liar"]["election"]["roster"] == [FOUNDER.peer_id, SECOND.peer_id, THIRD.peer_id]
-    assert found["silent"]["election"]["roster"] == ["a" * 64]
+    assert found["liar"].election.roster == [FOUNDER.peer_id, SECOND.peer_id, THIRD.peer_id]
+    assert found["silent"].election.roster == ["a" * 64]
 
 
 def test_a_chain_that_moves_on_between_two_questions_makes_no_liar(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -365,7 +372,7 @@ def test_a_chain_that_moves_on_between_two_questions_makes_no_liar(monkeypatch: 
     finder: Any = Asked()
     status = claim(0)
     found: Any = asyncio.run(reforming._shown(finder, OWNED, "u", status))
-    assert found["election"] == status["election"] | {"enrolments": {}}, "what nobody has shown is not taken over"
+    assert found == status, "what nobody has shown is not taken over"
     assert len(answers) == 2
 
 

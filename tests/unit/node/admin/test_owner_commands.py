@@ -14,18 +14,19 @@ import pytest
 
 from geo_diloco.errors import ConfigError, InviteError, ManifestError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import CodecSpec, PeerId, RunId, RunManifest
-from geo_diloco.node.admin import handover, locate
+from geo_diloco.node.admin import handover, locate, owner
 from geo_diloco.node.admin.amend import _changes, _named, _wanted, _warnings
 from geo_diloco.node.admin.handover import _named as _to
 from geo_diloco.node.admin.handover import hand_over
-from geo_diloco.node.admin.locate import _check_status, finding, owned, wait_syncer
-from geo_diloco.node.admin.reform import ALL_LIVE, ReformPlan, _claim, _intended, _present
-from geo_diloco.observability import Counters, status_json
+from geo_diloco.node.admin.owner import _checked_status, finding, owned, wait_syncer
+from geo_diloco.node.admin.reform import ALL_LIVE, PeerReport, ReformPlan, _claim, _intended, _present
+from geo_diloco.observability import Counters
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.runtime.net.client import Session
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.status import OfferInfo, RunStatus, build_status
 from tests.support.protocol.standing import Standing, seated_chain
 from tests.unit.runtime import samples
 
@@ -64,14 +65,22 @@ def offer(peer: str, *, seq: int) -> dict[str, Any]:
     return {"peer": peer, "enrolment": f"disk {peer[0]}", "host": peer[0], "address": "", "held": [0, 3, seq]}
 
 
+def report(raw: dict[str, Any], url: str = "u") -> PeerReport:
+    parsed = RunStatus.model_validate(raw)
+    return PeerReport(
+        url=url, status=parsed, election=parsed.election, enrolments=raw["election"].get("enrolments", {})
+    )
+
+
 def intended(
     statuses: dict[str, dict[str, Any]],
     *electors: str,
     offers: tuple[dict[str, Any], ...] = (),
     one_machine: bool = False,
 ) -> ReformPlan:
-    present = _present(statuses, {each["peer"]: each for each in offers})
-    return _intended(statuses, present, list(electors), one_machine=one_machine)
+    reports = {url: report(raw, url) for url, raw in statuses.items()}
+    present = _present(reports, {each["peer"]: OfferInfo(**each) for each in offers})
+    return _intended(reports, present, list(electors), one_machine=one_machine)
 
 
 # ---- reform
@@ -114,7 +123,7 @@ def test_somebody_must_be_able_to_serve() -> None:
 
 
 def changes(*settings: str) -> Changes:
-    return _changes([_named(each) for each in settings], {"rules": RULES}, MANIFEST)
+    return _changes([_named(each) for each in settings], RunStatus(rules=RULES), MANIFEST)
 
 
 def test_settings_become_changes() -> None:
@@ -192,7 +201,7 @@ def test_two_values_of_one_name_contradict_each_other() -> None:
 def test_a_run_whose_schedule_goes_by_the_token_budget_keeps_one() -> None:
     own = replace(MANIFEST, inner=replace(MANIFEST.inner, schedule_by="own"), stop=replace(MANIFEST.stop, tokens=100))
     with pytest.raises(ManifestError, match="schedule_by"):
-        _changes([("tokens", "0")], {"rules": RULES}, own)
+        _changes([("tokens", "0")], RunStatus(rules=RULES), own)
 
 
 # ---- whose run
@@ -229,7 +238,7 @@ def test_an_elector_that_is_back_with_another_disk_is_gone_from_its_old_seat(dis
 
 
 def test_nobody_is_here_twice() -> None:
-    found = _present({"u1": status(A, seq=3)}, {A: offer(A, seq=9)})
+    found = _present({"u1": report(status(A, seq=3))}, {A: OfferInfo(**offer(A, seq=9))})
     assert list(found) == [PeerId(A)] and found[PeerId(A)].url == "u1"
 
 
@@ -238,13 +247,13 @@ async def believe(*unused: Any, **unused_too: Any) -> None:
 
 
 def test_contacts_are_asked_besides_the_run_directorys_own_peer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    closed_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As soon as that takes long; and of the invite alone they are the first to be asked."""
-    monkeypatch.setattr(locate, "DIRECTORY_S", 0.0)
+    monkeypatch.setattr(owner, "DIRECTORY_S", 0.0)
     invite = Invite(run=samples.RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
     (tmp_path / "invite.txt").write_text(invite.to_string())
-    (tmp_path / "ports.json").write_text('{"http": 1, "dht": 1, "host": "127.0.0.1"}')
+    (tmp_path / "ports.json").write_text(json.dumps({"http": closed_port, "dht": 0, "host": "127.0.0.1"}))
     Identity.load_or_create(tmp_path / "key.pem")
 
     @asynccontextmanager
@@ -253,9 +262,9 @@ def test_contacts_are_asked_besides_the_run_directorys_own_peer(
         yield
 
     monkeypatch.setattr(locate, "visited_directory", shut)
-    monkeypatch.setattr(locate, "manifest_from_bytes", lambda canonical: MANIFEST)
-    monkeypatch.setattr(locate, "_check_status", lambda status, url: None)
-    monkeypatch.setattr(locate, "check_syncer", believe)
+    monkeypatch.setattr(owner, "manifest_from_bytes", lambda canonical: MANIFEST)
+    monkeypatch.setattr(owner, "_checked_status", lambda raw, url: RunStatus.parse(raw))
+    monkeypatch.setattr(owner, "check_syncer", believe)
 
     async def go() -> None:
         async with samples.served(BlobStore(tmp_path / "blobs")) as it:
@@ -273,7 +282,8 @@ def test_contacts_are_asked_besides_the_run_directorys_own_peer(
 
 
 def test_who_says_nothing_is_waited_for_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locate, "ANSWER_S", 0.05)
+    monkeypatch.setattr(owner, "ANSWER_S", 0.05)
+    monkeypatch.setattr(owner, "DIRECTORY_S", 1e9)
     asked: list[str] = []
 
     async def fetch(session: Session, url: str, run: RunId) -> bytes:
@@ -287,7 +297,7 @@ def test_who_says_nothing_is_waited_for_once(tmp_path: Path, monkeypatch: pytest
     async def go() -> None:
         async with finding(owned(invite.to_string(), tmp_path / "key.pem")) as finder:
             assert await finder.answers() == [] and await finder.answers() == []
-            assert "does not answer" in finder.why_not
+            assert "did not answer" in finder.why_not
 
     asyncio.run(go())
     assert len(asked) == 1
@@ -302,8 +312,8 @@ def test_who_claims_to_have_seen_reforms_without_end_is_not_counted_from() -> No
 
 def test_nobody_hands_over_to_himself() -> None:
     with pytest.raises(ConfigError, match="that is this peer itself"):
-        _to(A[:8], {"peer": A, "election": {"roster": [A, B]}})
-    assert _to(B[:8], {"peer": A, "election": {"roster": [A, B]}}) == B
+        _to(A[:8], RunStatus.parse(serving()))
+    assert _to(B[:8], RunStatus.parse(serving())) == B
 
 
 # ---- what strangers answer
@@ -312,7 +322,7 @@ def test_nobody_hands_over_to_himself() -> None:
 def told() -> dict[str, Any]:
     """A peer's status, as it comes over the wire."""
     standing = Standing(seated_chain())
-    said = status_json(
+    said = build_status(
         standing.core.status(standing.now),
         Counters(),
         run="r",
@@ -321,7 +331,7 @@ def told() -> dict[str, Any]:
         heldout_at={},
         disk_bytes=0,
         lease_ms=None,
-    )
+    ).to_json()
     offers = [offer(B, seq=5)]
     said["election"] |= {"offers": offers}
     said["amended"] = [{"number": 1, "seq": 3, "order": "as signed"}]
@@ -330,7 +340,8 @@ def told() -> dict[str, Any]:
 
 
 def test_a_peers_own_status_makes_sense() -> None:
-    _check_status(told(), "http://b:1")
+    raw = told()
+    assert json.dumps(_checked_status(raw, "http://b:1").to_json()) == json.dumps(raw)
 
 
 @pytest.mark.parametrize("bad", ["x", -2, 1 << 60, 1.5, [], {}, [1], [{}], [{"peer": 1, "number": "x"}]], ids=repr)
@@ -361,8 +372,8 @@ def test_a_status_that_makes_no_sense_is_no_answer(where: tuple[Any, ...], bad: 
     for each in where[:-1]:
         inside = inside[each]
     inside[where[-1]] = bad
-    with pytest.raises(RemoteProtocolError, match=f"answers a status whose {where[0]} makes no sense"):
-        _check_status(said, "http://b:1")
+    with pytest.raises(RemoteProtocolError, match=f"sent a status with an invalid {where[0]} field"):
+        _checked_status(said, "http://b:1")
 
 
 # ---- what an owner may not have meant
@@ -380,10 +391,10 @@ def serving(**changed: Any) -> dict[str, Any]:
 
 
 def test_who_serves_says_so_with_a_lease() -> None:
-    assert _claim(serving()) == "aaaaaaaa serves the run, and 2 of 3 electors answer it, a majority"
+    assert _claim(report(serving())) == "aaaaaaaa serves the run, and 2 of 3 electors answer it, a majority"
     lapsed = serving()
     lapsed["election"] |= {"lease_ms": -1}
-    assert [_claim(said) for said in (status(D, seq=1), lapsed, serving(role="follower"))] == ["", "", ""]
+    assert [_claim(report(said)) for said in (status(D, seq=1), lapsed, serving(role="follower"))] == ["", "", ""]
 
 
 def test_electors_that_follow_are_not_called_gone_for_good() -> None:
@@ -394,16 +405,16 @@ def test_electors_that_follow_are_not_called_gone_for_good() -> None:
 
 
 def test_a_quorum_above_the_learners_that_are_here_is_warned_of() -> None:
-    here = {"learners": [{"connected": True}, {"connected": False}, "nonsense"]}
+    here = RunStatus(learners=[{"connected": True}, {"connected": False}])
     assert _warnings(Changes(quorum=1), here) == [] == _warnings(Changes(eta=0.5), here)
     (warning,) = _warnings(Changes(quorum=2), here)
     assert warning.startswith("quorum 2, and 1 learner is here: nothing is merged until there are 2")
 
 
-def test_who_hands_over_reads_that_a_dead_peer_has_nothing_to_hand_over(tmp_path: Path) -> None:
+def test_who_hands_over_reads_that_a_dead_peer_has_nothing_to_hand_over(closed_port: int, tmp_path: Path) -> None:
     Identity.load_or_create(tmp_path / "identity.key")
     (tmp_path / "manifest.json").write_bytes(replace(MANIFEST, founder=PeerId(A), nonce="0" * 32).canonical_bytes())
-    (tmp_path / "ports.json").write_text('{"http": 1, "dht": 1, "host": "127.0.0.1"}')
+    (tmp_path / "ports.json").write_text(json.dumps({"http": closed_port, "dht": 0, "host": "127.0.0.1"}))
     with pytest.raises(RunDirError, match=r"does not run, so it has nothing to hand over: .*connection refused"):
         hand_over(tmp_path)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -14,7 +15,7 @@ import pytest
 from geo_diloco.config import default_root
 from geo_diloco.errors import ConfigError, DirectoryError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.admin import status
+from geo_diloco.node.admin import locate, status
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.runtime.discovery.contacts import Contacts, write_contacts
 from geo_diloco.runtime.discovery.dht import Directory
@@ -28,6 +29,7 @@ LOCAL = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
 @pytest.fixture(autouse=True)
 def _own_state_and_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(status, "LIKELY_S", 60.0)
 
     async def start(**settings: Any) -> None:
         raise DirectoryError("the directory is asked")
@@ -41,7 +43,7 @@ def ask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: Callable[[Remem
     async def go() -> dict[str, Any]:
         async with served(BlobStore(tmp_path / "blobs")) as it:
             change(it.port)
-            monkeypatch.setattr(status, "DEFAULT_HTTP_PORT", int(it.url.rpartition(":")[2]))
+            monkeypatch.setattr(locate, "DEFAULT_HTTP_PORT", int(it.url.rpartition(":")[2]))
             return await asyncio.to_thread(status.fetch_status, LOCAL)
 
     return asyncio.run(go())
@@ -75,7 +77,7 @@ def test_who_says_nothing_is_waited_for_only_shortly(monkeypatch: pytest.MonkeyP
             gone.set()
 
         listener = await asyncio.start_server(say_nothing, "127.0.0.1", 0)
-        monkeypatch.setattr(status, "DEFAULT_HTTP_PORT", listener.sockets[0].getsockname()[1])
+        monkeypatch.setattr(locate, "DEFAULT_HTTP_PORT", listener.sockets[0].getsockname()[1])
         with pytest.raises(DirectoryError, match="the directory is asked"):
             await asyncio.to_thread(status.fetch_status, LOCAL)
         async with asyncio.timeout(10):
@@ -85,16 +87,16 @@ def test_who_says_nothing_is_waited_for_only_shortly(monkeypatch: pytest.MonkeyP
     asyncio.run(go())
 
 
-def test_likely_places_are_the_own_founder_and_the_default_port_of_the_invites_machines() -> None:
+def test_likely_places_are_the_own_founder_and_the_default_port_of_the_invites_machines(closed_port: int) -> None:
     maddrs = ("/dns4/b.example/tcp/31330/p2p/Qm1", "/ip6/::2/tcp/4/p2p/Qm2", "/dns4/b.example/tcp/5/p2p/Qm3")
     invite = Invite(run=RUN, bootstraps=maddrs)
-    assert status.likely_urls(invite, Contacts()) == ["http://b.example:31340", "http://[::2]:31340"]
+    assert locate.likely_urls(invite, Contacts()) == [f"http://b.example:{closed_port}", f"http://[::2]:{closed_port}"]
     root = default_root(RUN)
     root.mkdir(parents=True)
     (root / "ports.json").write_text(json.dumps({"http": 7, "dht": 8, "host": "0.0.0.0"}))
-    assert status.likely_urls(invite, Contacts())[0] == "http://127.0.0.1:7"
+    assert locate.likely_urls(invite, Contacts())[0] == "http://127.0.0.1:7"
     known = Contacts(("c.example:9",))
-    assert status.likely_urls(invite, known)[:2] == ["http://c.example:9", "http://127.0.0.1:7"]
+    assert locate.likely_urls(invite, known)[:2] == ["http://c.example:9", "http://127.0.0.1:7"]
 
 
 def ask_through(tmp_path: Path, *ports: RememberingPort, names_next: bool = False) -> dict[str, Any]:
@@ -138,7 +140,7 @@ def test_damaged_contacts_are_no_contacts() -> None:
     folder = RunDir(default_root(RUN))
     folder.root.mkdir(parents=True)
     folder.contacts.write_bytes(b"\0")
-    assert status.known_contacts(RUN, ("a.example:1",)) == Contacts(("a.example:1",))
+    assert locate.known_contacts(RUN, ("a.example:1",)) == Contacts(("a.example:1",))
 
 
 def test_where_no_bootstrap_answers_a_standby_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,3 +165,24 @@ def test_where_no_bootstrap_answers_a_standby_will_do(tmp_path: Path, monkeypatc
 def test_a_contact_that_is_no_address_is_named() -> None:
     with pytest.raises(ConfigError, match=r"--contact = \[\"a.example\"\]; allowed is up to 16 of the form HOST:PORT"):
         status.fetch_status(LOCAL, ["a.example"])
+
+
+def test_the_status_of_another_release_is_returned_unchanged(tmp_path: Path) -> None:
+    port = RememberingPort(more_status={"new_key": [1], "transfers": {"another": "format"}, "progress": 1})
+    assert repr(ask_through(tmp_path, port)) == repr(port.status())
+
+
+def test_a_silent_peer_does_not_hold_up_an_address_learned_later(tmp_path: Path) -> None:
+    async def url_of(peer: locate.LocatedPeer) -> str:
+        return peer.url
+
+    async def go() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            async with served(BlobStore(tmp_path / "blobs")) as it:
+                finder = locate.PeerFinder(it.session, LOCAL, timeout_s=60.0)
+                finder.learn(f"127.0.0.1:{silent.getsockname()[1]}")
+                asyncio.get_running_loop().call_soon(finder.learn, it.url.removeprefix("http://"))
+                assert await finder.first(url_of) == it.url
+                assert finder.why_not == "no peer has answered yet", "the silent peer has not timed out"
+
+    asyncio.run(go())

@@ -35,7 +35,7 @@ LOCAL = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
 @pytest.fixture(autouse=True)
 def _own_state_and_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "xdg"))
-    monkeypatch.setattr(asking, "DEFAULT_HTTP_PORT", 1)
+    monkeypatch.setattr(asking, "likely_urls", lambda invite, known: [])
 
     async def start(**settings: Any) -> None:
         raise DirectoryError("the directory is asked")
@@ -98,9 +98,9 @@ def test_a_run_that_no_folder_knows_the_end_of_is_looked_for(tmp_path: Path) -> 
     going_on = folder(tmp_path / "learner", finished=False)
     with pytest.raises(DirectoryError, match="the directory is asked"):
         asking.folder_status(going_on)
-    with pytest.raises(DirectoryError, match=r"learner has not heard of its end"):
+    with pytest.raises(DirectoryError, match=r"learner has no record that the run finished"):
         asking.folder_status(going_on)
-    with pytest.raises(DirectoryError, match=r"`geo-diloco status RUN_DIR` tells of a run that is over"):
+    with pytest.raises(DirectoryError, match=r"`geo-diloco status RUN_DIR` on a machine that took part"):
         asking.fetch_status(LOCAL)
     (going_on / "chain.jsonl").write_bytes(b"damaged\nthroughout\n")
     with pytest.raises(DirectoryError, match="the directory is asked"):

@@ -1,0 +1,317 @@
+"""What a run's owner does from beside it: with the founder's key and nothing else, from any machine.
+
+The owner's key need not be where the syncer is. Whoever serves is found as anybody finds it: by the process of the run
+directory if one was given, by what that one knows, and by the directory that the invite names.
+
+Whether what a peer says of itself to the run's owner is so: that it serves, that its head is one of the run's.
+
+The owner's commands find peers as anybody finds them, and anybody with an invite is found. The chain proves who serves
+(`runtime/wire/proof.py`), and whoever is asked shows that it has that key: it signs for one connection. Two answers differ
+here: one that contradicts the claim (RemoteProtocolError, RefusedError), and none (TransferError), which may be the
+network's fault. What a syncer says of its lease, its electors and its rules stays what it says.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Literal
+
+from geo_diloco.config import checked_contacts, manifest_from_bytes
+from geo_diloco.errors import (
+    ConfigError,
+    DirectoryError,
+    InviteError,
+    ManifestError,
+    RefusedError,
+    RemoteProtocolError,
+    RunDirError,
+    TransferError,
+)
+from geo_diloco.manifest import WIRE_VERSION, BootId, BranchId, Digest, PeerId, RunId, RunManifest, Seq, Term
+from geo_diloco.node.admin.locate import POLL_S, LocatedPeer, PeerFinder, fetch_authority, known_contacts, likely_urls
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.host.settings import read_ports
+from geo_diloco.protocol.amendments import AMENDABLE
+from geo_diloco.protocol.ballots import Rank
+from geo_diloco.protocol.chain.tail import TAIL_MAX
+from geo_diloco.protocol.messages import Envelope, Hello
+from geo_diloco.runtime.discovery.contacts import Contacts
+from geo_diloco.runtime.net.client import Session, fetch_entries, give_order, make_session
+from geo_diloco.runtime.net.control import connect_control
+from geo_diloco.runtime.wire.identity import Identity, admission_proof
+from geo_diloco.runtime.wire.invite import Invite, place_of
+from geo_diloco.runtime.wire.proof import Authority, check_entry, is_of_proof
+from geo_diloco.runtime.wire.signed import INTEGER_MAX, Order, Signed, open_entry, seal_envelope, seal_order
+from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
+
+FIND_S = 30.0
+ANSWER_S = 5.0
+SHOW_S = 10.0
+"""Timeout for each step of `check_syncer`."""
+DOUBT_S = 3.0
+"""When to check a rejected claim again: the peer may have been elected since."""
+DIRECTORY_S = 2.0
+"""Delay before the DHT is searched too."""
+_NOWHERE = Digest("0" * 64)
+"""Matches no branch or layout, so a visitor gets a signed refusal and takes no peer's place."""
+
+
+class KeyNotShown(TransferError):
+    """The chain names that peer, and it did not sign for us: all its doors may be taken, or it is not that peer."""
+
+
+async def check_syncer(session: Session, url: str, peer: PeerId, *, invite: Invite, founder: PeerId) -> None:
+    """That peer serves the newest term that is durable there, and it is that peer who answers. Raises as said above;
+    KeyNotShown where only the first is shown."""
+    try:
+        async with asyncio.timeout(SHOW_S):
+            authority = await fetch_authority(session, url, run=invite.run, founder=founder)
+    except TimeoutError as exc:
+        raise TransferError(f"{url} does not show in {SHOW_S:.0f} s who serves") from exc
+    opened = authority.opened.get(authority.term)
+    if opened is None or opened.syncer != peer:
+        served = "nobody" if opened is None else opened.syncer[:8]
+        raise RemoteProtocolError(f"{url} says that {peer[:8]} serves, and shows that {served} does", peer=peer)
+    try:
+        async with asyncio.timeout(SHOW_S):
+            await _check_key(session, url, peer, invite)
+    except TimeoutError as exc:
+        raise KeyNotShown(f"{url} does not show in {SHOW_S:.0f} s that it is {peer[:8]}") from exc
+    except TransferError as exc:
+        raise KeyNotShown(f"{url} does not show that it is {peer[:8]}: {exc}") from exc
+
+
+async def check_head(
+    session: Session, url: str, signed: Signed, rank: Rank, *, run: RunId, founder: PeerId
+) -> Authority:
+    """By the votes of electors, step by step from `found` on, whoever signed that entry served its term: else anybody
+    with an invite could make one up, and nobody could follow a reform on top of that. And it has that rank: else an
+    old entry could be called the highest, and gone back to. Returns what was shown."""
+    entry = open_entry(signed)
+    authority = await fetch_authority(session, url, run=run, founder=founder)
+    seq = max(authority.seq + 1, entry.header.seq - TAIL_MAX)  # the newest terms may not be durable
+    while seq <= entry.header.seq:
+        entries = await fetch_entries(session, url, seq)
+        if not entries:
+            raise TransferError(f"{url} shows no entry {seq}")
+        for each in entries:
+            shown, seq = open_entry(each), seq + 1
+            if is_of_proof(shown) and shown.header.seq <= entry.header.seq:
+                authority.add(each, shown)
+    check_entry(signed, entry, authority)
+    shown_rank = Rank(authority.lineage, entry.header.term, entry.header.seq)
+    if shown_rank != rank:
+        raise RemoteProtocolError(f"{url} shows an entry of {_text(shown_rank)} and calls it {_text(rank)}")
+    return authority
+
+
+def _text(rank: Rank) -> str:
+    return f"reform {rank.lineage}, term {rank.term}, seq {rank.seq}"
+
+
+async def _check_key(session: Session, url: str, peer: PeerId, invite: Invite) -> None:
+    visitor = Identity.generate()  # the owner's own key would take the place of its peer's connection
+    async with connect_control(session, url, visitor, invite.run, expected_peer=peer) as link:
+        proof = ""
+        if invite.token:
+            proof = admission_proof(invite.token, nonce=link.nonce, peer=visitor.peer_id)
+        hello = Hello(
+            wire_version=WIRE_VERSION,
+            layout_digest=_NOWHERE,
+            trains=False,
+            host="",
+            software="",
+            address="",
+            step=0,
+            tokens=0,
+            head_seq=Seq(0),
+            undecided=(),
+            proof=proof,
+        )
+        envelope = Envelope(
+            run=invite.run,
+            branch=BranchId(_NOWHERE),
+            term=Term(0),
+            boot=BootId("0" * 16),
+            sender=visitor.peer_id,
+            to=peer,
+            nonce=link.nonce,
+            number=link.next_number(),
+            message=hello,
+        )
+        link.send(seal_envelope(envelope, visitor))
+        async for item in link:
+            if isinstance(item, Envelope):  # verified: of that peer, for this connection
+                return
+    raise TransferError(link.close_reason)
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnedRun:
+    """A run, and the key of its owner."""
+
+    invite: Invite
+    identity: Identity
+    local_url: str
+    """Of the process in the run directory; empty if none was given."""
+    known: Contacts = field(default_factory=Contacts)
+    """Who else may be asked."""
+
+    @property
+    def run(self) -> RunId:
+        return self.invite.run
+
+
+def owned(where: str, key: Path | None, contacts: Sequence[str] = ()) -> OwnedRun:
+    """From a run directory or an invite, and `HOST:PORT` of peers where no bootstrap answers.
+
+    Raises ConfigError, InviteError or RunDirError.
+    """
+    place = place_of(where)
+    folder = RunDir(place) if isinstance(place, Path) else None
+    invite = place if isinstance(place, Invite) else _invite_in(RunDir(place))
+    url = "" if folder is None else read_ports(folder).url
+    key = key or (None if folder is None else folder.key)
+    if key is None:
+        raise ConfigError("an invite alone has no key: give --key with the founder's key.pem, or its run directory")
+    if not key.is_file():
+        raise ConfigError(f"{key} is no file: give --key with the founder's key.pem")
+    known = known_contacts(invite.run, checked_contacts(contacts))
+    return OwnedRun(invite=invite, identity=Identity.load_or_create(key), local_url=url, known=known)
+
+
+def _invite_in(folder: RunDir) -> Invite:
+    try:
+        return Invite.parse(folder.invite.read_text("utf-8").strip())
+    except OSError as exc:
+        raise RunDirError(f"{folder.root} is not the folder of a peer that can serve: no invite.txt in it") from exc
+    except (UnicodeDecodeError, InviteError) as exc:
+        why = "not text" if isinstance(exc, UnicodeDecodeError) else exc
+        raise RunDirError(f"{folder.invite} is damaged: {why}; give the invite itself, and --key") from exc
+
+
+Doubt = RemoteProtocolError | RefusedError | TransferError
+"""Why a claim is not believed: what its peer shows contradicts it, or (TransferError) it shows nothing."""
+
+
+class VerifyingFinder(PeerFinder):
+    """Skips peers with an implausible status and verifies claims to be the syncer."""
+
+    peers_max = None
+
+    def __init__(self, owned: OwnedRun, session: Session) -> None:
+        urls = [owned.local_url] if owned.local_url else likely_urls(owned.invite, owned.known)
+        super().__init__(session, owned.invite, urls, timeout_s=ANSWER_S)
+        self._checked: dict[tuple[object, ...], tuple[float, Doubt | None]] = {}
+        """The expiry and the result of each checked claim."""
+
+    @cached_property
+    def manifest(self) -> RunManifest:
+        """Available once a peer has answered."""
+        return manifest_from_bytes(self.manifest_bytes)
+
+    def check_owner(self, identity: Identity) -> None:
+        if identity.peer_id != self.manifest.founder:
+            raise ConfigError(f"the key given is not that of the run's owner, {self.manifest.founder[:8]}")
+
+    def read_status(self, url: str, raw: Mapping[str, Any]) -> RunStatus:
+        try:
+            _ = self.manifest
+        except ManifestError as exc:
+            raise RefusedError(str(exc)) from exc
+        return _checked_status(raw, url)
+
+    async def syncer(self) -> LocatedPeer | None:
+        """Whoever serves and shows it, of the highest term: a liar must not keep the owner from him. If nobody shows
+        that he is the one whom the chain names, one of those who say so: strangers may have taken all his doors."""
+        claims = [each for each in await self.answers() if each.status.role == "syncer"]
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(self.doubt(each)) for each in claims]
+        doubts = [(each, task.result()) for each, task in zip(claims, tasks, strict=True)]
+        shown = [each for each, doubt in doubts if doubt is None]
+        named = [each for each, doubt in doubts if isinstance(doubt, KeyNotShown)]
+        return max(shown or named, key=lambda each: each.status.term, default=None)
+
+    async def doubt(self, found: LocatedPeer) -> Doubt | None:
+        """Why it is not to be believed that this peer serves; none if it has shown that it does."""
+        claim = (found.url, found.status.peer, found.status.branch, found.status.term)
+        if claim not in self._checked or time.monotonic() >= self._checked[claim][0]:
+            try:
+                peer = PeerId(found.status.peer)
+                await check_syncer(self.session, found.url, peer, invite=self.invite, founder=self.manifest.founder)
+                self._checked[claim] = math.inf, None
+            except (RemoteProtocolError, RefusedError, TransferError) as exc:
+                self._checked[claim] = time.monotonic() + DOUBT_S, exc
+                self.why_not = str(exc)
+        return self._checked[claim][1]
+
+
+def _checked_status(raw: Mapping[str, Any], url: str) -> RunStatus:
+    """Check the values that may end up in a signed order, so that a stranger's status can't abort the command."""
+    status = RunStatus.parse(raw)
+    valid = {
+        "role": "role" in raw,
+        "peer": _is_id(status.peer),
+        "term": _in_range(status.term),
+        "lineage": _in_range(status.lineage),
+        "branch": raw.get("branch") == "" or _is_id(status.branch),
+        "rules": status.rules.keys() >= set(AMENDABLE),
+        "amended": "amended" in raw and _in_range(*(each.number for each in status.amended)),
+        "election": status.election is None or _is_valid(status.election),
+    }
+    for key, is_valid in valid.items():
+        if not is_valid or (key in raw and key not in status.model_fields_set):
+            raise RemoteProtocolError(f"{url} sent a status with an invalid {key} field")
+    return status
+
+
+def _is_valid(election: ElectionInfo) -> bool:
+    seats, ranks = [election.seat, *election.offers], [election.held, *(each.held for each in election.offers)]
+    return (
+        all(map(_is_id, [*election.roster, *(each.peer for each in [*seats, *election.electors])]))
+        and all(len(text) < 1024 for each in seats for text in (each.enrolment, each.host, each.address))
+        and all(_in_range(*rank) for rank in [*ranks, election.best[:3]])
+        and (not election.best[3] or _is_id(election.best[3]))
+    )
+
+
+def _is_id(text: str) -> bool:
+    return len(text) == 64 and set(text) <= set("0123456789abcdef")
+
+
+def _in_range(*values: int) -> bool:
+    return all(-1 <= each <= INTEGER_MAX for each in values)  # -1 is the seq before the first entry
+
+
+@asynccontextmanager
+async def finding(owned: OwnedRun) -> AsyncIterator[VerifyingFinder]:
+    async with make_session() as session:
+        finder = VerifyingFinder(owned, session)
+        async with finder.discovering(owned.known, after_s=DIRECTORY_S):
+            yield finder
+
+
+async def send_order(session: Session, url: str, run: OwnedRun, wish: Literal["amend", "reform"], signed: str) -> None:
+    def order(nonce: str) -> str:
+        return seal_order(Order(run=run.run, nonce=nonce, wish=wish, signed=signed), run.identity)
+
+    await give_order(session, url, order)
+
+
+async def wait_syncer(finder: VerifyingFinder, *, limit_s: float = FIND_S) -> LocatedPeer:
+    """Raises DirectoryError if nobody serves now."""
+    deadline = time.monotonic() + limit_s
+    while True:
+        found = await finder.syncer()
+        if found is not None:
+            return found
+        if time.monotonic() >= deadline:
+            raise DirectoryError(f"nobody serves this run now, in {limit_s:.0f} s: {finder.why_not}")
+        await asyncio.sleep(POLL_S)
