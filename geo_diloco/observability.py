@@ -1,7 +1,7 @@
-"""What a peer shows of itself: an event log for people and programs, and the status that `status` and the demo read.
+"""Write a peer's event log and count its traffic.
 
-The shell logs, the core does not: it hands out `Note`s. One JSON object a line; a topic that says the same again is
-logged when it changes, so a wait of an hour is one line. No tensors, keys or admission tokens end up here.
+The log has one JSON object per line. A repeated message is logged once per topic, so a long wait takes one line.
+Tensors, keys and admission tokens are never logged.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class TaskProgress:
 
 
 def printable(text: str) -> str:
-    """What peers say of themselves, their hosts' names and reasons, must not steer a terminal."""
+    """Replace control characters, so that text from peers can't manipulate a terminal."""
     return text if text.isprintable() else "".join(c if c.isprintable() else "?" for c in text)
 
 

@@ -1,7 +1,4 @@
-"""`geo-diloco status`: what a run is doing, asked of its syncer, which the invite's bootstraps know, or a contact.
-
-A peer's folder on this machine will do as well: its process is asked first, and a run that is over is told from there.
-"""
+"""`geo-diloco status`: show the state of a run, given its invite or a peer's folder."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ def status(
     as_json: Annotated[bool, typer.Option("--json", help="Print everything as one JSON object.")] = False,
     contacts: options.Contacts = None,
 ) -> None:
-    """Show how a run is: held-out loss, who serves it, its learners, the last rounds, and what it waits for."""
+    """Show a run's loss, syncer, learners and recent rounds, and what it is waiting for."""
     from geo_diloco.node import fetch_status, folder_status
     from geo_diloco.runtime.wire.invite import place_of
 

@@ -1,7 +1,4 @@
-"""A run's status as a person reads it. What peers said of themselves is freed of control characters.
-
-A status that was read from a folder, when the run is over and nobody serves it, has only what the chain tells.
-"""
+"""Format a run's status for the terminal, removing control characters from the text that peers supplied."""
 
 from __future__ import annotations
 
@@ -34,19 +31,19 @@ def status_text(raw: Mapping[str, Any]) -> str:
 def _lines(status: RunStatus) -> list[str]:
     lines = [f"run {status.run} ({plain_text(status.name)}): {_state(status)}"]
     if status.from_folder:
-        lines.append(f"nobody serves it any more: this is what {plain_text(status.from_folder)} holds")
-    counts = f"{status.tokens_total} tokens merged"
+        lines.append(f"no peer is online; showing what {plain_text(status.from_folder)} holds")
+    counts = f"{status.tokens_total} tokens merged (average over fragments)"
     counts = counts if status.commits is None else f"{status.commits} commits, {counts}"
-    lines.append(f"term {status.term}, seq {status.seq}: {counts}")
+    lines.append(f"term {status.term}, log entry {status.seq}: {counts}")
     if status.lineage:
-        lines.append(f"in the branch of the owner's reform {status.lineage}")
+        lines.append(f"continuing from the owner's reform {status.lineage}")
     lines += _election_lines(status, status.election) if status.election else []
     lines += amended_lines({name: dict(rule) for name, rule in status.rules.items()})
     lines += _bootstrap_lines(status)
     if status.heldout:
         seq, loss, _ = status.heldout[-1]
         first = "" if status.commits is None else f" (first {status.heldout[0][1]:.4f})"
-        lines.append(f"held-out loss {loss:.4f} nats per token at seq {seq}{first}")
+        lines.append(f"held-out loss {loss:.4f} nats per token at entry {seq}{first}")
     if status.from_folder:
         from geo_diloco.node.host.finished import model_text
 
@@ -89,6 +86,8 @@ def _election_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
         return lines
     if election.role == "syncer" and election.roster_plan and not election.append:
         lines[-1] += f"; {plain_text(election.roster_plan)}"
+        if len(election.roster) == 1:
+            lines.append("  training works with one elector; failover needs three, normally on separate machines")
     return [*lines, *_missing_lines(election), *_standby_lines(status, election)]
 
 
@@ -100,15 +99,15 @@ def _served_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
             return [f"{who or 'syncer'}: term {election.term}"]
         lease = "no lease" if election.lease_ms is None else _lease_text(election.lease_ms)
         durable = "-" if election.durable_seq is None else election.durable_seq
-        lines = [f"{who or 'syncer'}: term {election.term}, {lease}, durable up to seq {durable}"]
-        return lines + ([f"nothing is appended: {plain_text(election.append)}"] if election.append else [])
+        lines = [f"{who or 'syncer'}: term {election.term}, {lease}, durable up to entry {durable}"]
+        return lines + ([f"commits are paused: {plain_text(election.append)}"] if election.append else [])
     asked = f"{status.peer[:8]}, a standby"
     if who:
-        return [f"{who}, says {asked} that follows it: the syncer itself did not answer ({plain_text(election.vote)})"]
+        return [f"{who}, according to {asked} that follows it: the syncer did not answer ({plain_text(election.vote)})"]
     follows = election.follows
     if follows is not None:
         return [f"{asked}, follows {follows[:8]}, which did not answer: {plain_text(election.vote)}"]
-    return [f"nobody serves the run now, says {asked}: {plain_text(election.candidacy)}"]
+    return [f"the run has no syncer, according to {asked}: {plain_text(election.candidacy)}"]
 
 
 def _lease_text(lease_ms: int) -> str:
@@ -120,7 +119,7 @@ def _at(address: str) -> str:
 
 
 def _missing_lines(election: ElectionInfo) -> list[str]:
-    """Who votes and is not here, as far as whoever was asked can tell: to one that follows nobody says so."""
+    """List the electors that are offline. A follower does not hear from electors, so it can't tell."""
     seats = election.electors
     if not seats or (election.role != "syncer" and election.follows is not None):
         return []
@@ -136,14 +135,14 @@ def _missing_lines(election: ElectionInfo) -> list[str]:
     return [
         said,
         f"a majority of electors is missing: nothing is committed until {back} of them {'is' if back == 1 else 'are'} "
-        "back. If they are gone for good, the run's owner goes on without them: geo-diloco reform RUN_DIR --electors "
+        "back. If they are permanently lost, the owner can replace them: geo-diloco reform RUN_DIR --electors "
         "all-live",
     ]
 
 
 def _absence_text(seat: SeatInfo, never: str) -> str:
     heard = seat.heard_ms
-    since = f"not heard of{never}" if heard is None else f"not heard of for {heard / 1000:.0f} s"
+    since = f"no contact{never}" if heard is None else f"no contact for {heard / 1000:.0f} s"
     return f"{seat.peer[:8]} ({since}{', was' + _at(seat.address) if seat.address else ''})"
 
 
@@ -152,10 +151,10 @@ def _standby_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
     found = [each for each in election.standbys or () if each.peer != serving]
     if found:
         names = ", ".join(f"{each.peer[:8]}{_at(each.address)}" for each in found)
-        return [f"{'standby' if len(found) == 1 else 'standbys'}, who can take over: {names}"]
+        return [f"{'standby' if len(found) == 1 else 'standbys'} ready to take over: {names}"]
     if election.standbys is None or election.role != "syncer":
         return []
-    return ["no standby: nobody can take over from the syncer (join ... --announce HOST:PORT brings one)"]
+    return ["no standby: nobody can take over from the syncer (join ... --announce HOST:PORT adds one)"]
 
 
 def _bootstrap_lines(status: RunStatus) -> list[str]:
@@ -209,7 +208,7 @@ def _waiting_lines(waiting: Sequence[WaitInfo]) -> list[str]:
     return lines
 
 
-# ---- the line ----------------------------------------------------------------------------------------------------
+# ---- transfers ---------------------------------------------------------------------------------------------------
 
 
 def _bulk_lines(status: RunStatus) -> list[str]:
@@ -220,11 +219,11 @@ def _bulk_lines(status: RunStatus) -> list[str]:
     if limits.quota:
         said.append(f"{limits.quota_used / 1e9:.2f} of {limits.quota / 1e9:g} GB used today")
     if status.mirror:
-        said.append(f"no mirror: {plain_text(status.mirror)}")
+        said.append(f"not mirroring: {plain_text(status.mirror)}")
     whose = status.peer[:8]
-    lines = [f"limits of {whose}, who was asked: {', '.join(said)}"] if said else []
+    lines = [f"limits of {whose}: {', '.join(said)}"] if said else []
     for item in status.transfers:
-        left = "stands still" if item.left_s is None else f"{item.left_s:.0f} s left"
+        left = "stalled" if item.left_s is None else f"{item.left_s:.0f} s left"
         resumed = f", resumed {item.resumed} times" if item.resumed else ""
         moved = f"{item.bytes / 1e6:.1f} of {item.bytes_total / 1e6:.1f} MB"
         lines.append(

@@ -1,1 +1,1 @@
-"""The asyncio shell around the protocol core: sockets, disk, keys and the directory. The only part that waits."""
+"""I/O adapters for the protocol core: network, disk, keys and peer discovery."""

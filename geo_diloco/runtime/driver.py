@@ -1,21 +1,8 @@
-"""The pump between the core and the world: one event in, its effects out, in order, on one event loop.
+"""Run the protocol core on an event loop: record each event, then dispatch its effects in order.
 
-The core decides and never waits; whatever takes time (a transfer, a merge, an fsync) is done by an *interpreter*,
-which answers by feeding another event. The driver owns only what both have in common: the tape (written before the
-core sees the event), the one deadline, the jobs in flight, and the worker: the thread that the state's tensors belong
-to, and a few beside it. An
-interpreter may feed at once, from inside an effect: events are queued and handled one after another, so the core is
-never entered twice.
-
-What ends a driver: `close`, or a bug (an exception out of the core or of a job), which `wait_closed` raises again.
-
-How late the event loop is: what anything that comes waits before it is looked at.
-
-Everything that a peer does with others goes through one loop, so a step of it that takes long holds up all of them.
-A probe sleeps for a moment, over and over, and sees how much later it wakes up. While the loop stands still for a
-second it can't be asked 50 times, so the questions that fell into that second are counted as if they had been. Two
-counts are kept: how late it was, and for what share of that this process was computing, which it has itself to blame
-for; the rest of it others had the processor. Counts only grow: what lies between two looks is what happened in between.
+The core never waits. Handlers do the slow work and report back with another event. Events are queued, so a handler may
+feed one from inside an effect without re-entering the core. An exception from the core or from a job stops the driver,
+and `wait_closed` raises it again.
 """
 
 from __future__ import annotations
@@ -56,9 +43,7 @@ def now_ms() -> MonoMs:
 
 
 class Worker:
-    """One thread for everything that changes the state's tensors, first in, first out: what is asked for in order
-    happens in order. Beside it a few (`ASIDE_MAX`, and no more than there are processors) for what changes none and
-    may happen in any order, so that it waits for no merge and no merge for it."""
+    """Runs tensor updates in order on one thread, and read-only work on a small pool so neither delays the other."""
 
     def __init__(self, name: str) -> None:
         self.num_aside = min(ASIDE_MAX, num_processors())
@@ -98,7 +83,7 @@ def num_processors() -> int:
 
 
 class Driver:
-    """Owns a core. Every method is for the event loop's thread; `feed_from_thread` is for all others."""
+    """Feeds events to the core. Other threads than the event loop's must use `feed_from_thread`."""
 
     def __init__(
         self,
@@ -268,7 +253,11 @@ _PER_DECADE = 20
 
 
 class LagProbe:
-    """For the event loop's thread."""
+    """Measures event loop lag as cumulative histograms.
+
+    `late` is how late a short sleep woke up, and `busy` is the part of that which this process spent computing. A stall
+    also counts the samples it prevented, which avoids coordinated omission.
+    """
 
     def __init__(self) -> None:
         self._late: Counter[int] = Counter()

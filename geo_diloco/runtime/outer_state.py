@@ -1,15 +1,11 @@
-"""The outer state (Theta and momentum) and the two ways it moves: a merge of our own, or an update of somebody's.
+"""Hold the outer state (Theta and momentum), merge contributions into it and apply committed updates.
 
-It stands apart because it is the one place where the run's state lives as tensors, and because it belongs to one
-thread, the worker thread of `runtime/driver.py`: nothing here locks, and nothing here waits. (`check` alone may be
-called from any thread: it reads a Theta, and nothing else.) A merge is *staged*: its update waits beside the visible
-state until its commit is signed and on disk, so a process that dies in between has lost nothing that anybody saw. A
-visible Theta is never changed in place; whoever holds one may keep it.
+Only the driver's worker thread may use it, except for the read-only `check`. A merge stays staged until its commit is
+signed and on disk, so a crash loses nothing that a peer has seen. A published Theta is never modified in place.
 
 Each fragment holds Theta, b, r and its last update as an encoded frame. A merge adds two vectors, the running sum and
-one decoded contribution. A staged step keeps one, the new residual; the new Theta reuses the old residual's memory.
-
-Formulas: `numerics/README.md`, sections on merge and outer step.
+one decoded contribution. A staged step keeps one, the new residual; the new Theta reuses the old residual's memory. The
+formulas are in docs/design/numerics.md.
 """
 
 from __future__ import annotations
@@ -28,12 +24,7 @@ from geo_diloco.numerics.fragments import Layout, bytes_from_vector, fragment_di
 from geo_diloco.numerics.gate import check_contribution, cosine_with_frame, length_max
 from geo_diloco.numerics.merge import StreamingMerge, outer_gradient, quick_norm
 from geo_diloco.numerics.outer import apply_update, foresee_update, outer_update, residual_after
-from geo_diloco.protocol.effects import (
-    ApplyUpdate,
-    CheckContribution,
-    Merge,
-    MergeInput,
-)
+from geo_diloco.protocol.effects import ApplyUpdate, CheckContribution, Merge, MergeInput
 from geo_diloco.protocol.events import ContributionChecked, Merged
 from geo_diloco.protocol.messages import BlobRef
 
@@ -102,7 +93,7 @@ class _Staged:
 
 
 class OuterState:
-    """Theta per fragment, and where held momentum. Confined to one thread."""
+    """Holds Theta, and optionally momentum, for each fragment. Not thread-safe."""
 
     def __init__(self, layout: Layout, *, with_momentum: bool, with_residual: bool, updates_kept: int = 0) -> None:
         self.layout = layout

@@ -1,13 +1,6 @@
-"""`geo-diloco demo`: a whole run on this machine, from one command.
+"""`geo-diloco demo`: run a bootstrap, a founder and several learners as processes on this machine.
 
-It does what a person with several machines would do by hand, with the same commands: a bootstrap, a founder that syncs
-and does not train, and learners that join by invite, each a separate OS process. They are told addresses of the DHT
-and nothing else, so they find each other through the DHT. The demo itself holds no part of the run: it starts
-processes, looks at the founder's status over HTTP, ends them in order and adds up what they left on disk.
-
-This file is the command: its flags, what it prints, its exit status. The rest is in `demo_director` (the order of
-things), `demo_processes`, `demo_status`, `demo_view`, `demo_files` and `demo_summary`, imported only when it runs; none
-of them needs torch or hivemind.
+They use the ordinary commands and find each other through the DHT. The demo's own process only supervises them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""The order of things in a demo: start, wait until ready, watch, end.
+"""Start, watch and stop the demo's processes.
 
-Every wait has a bound, and while it waits the demo looks after all its children: one that ends before its time ends
-the demo, by name and with the end of its log.
+Every wait has a timeout. If a child exits early, the demo fails with its name and the end of its log.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ class Interruption:
 
 
 class Director:
-    """One demo from start to end. `run` once; then `last_status` and `elapsed_s` are those of the end."""
+    """Runs one demo. After `run`, `last_status` and `elapsed_s` describe its end."""
 
     def __init__(
         self,

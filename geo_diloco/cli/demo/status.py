@@ -1,8 +1,4 @@
-"""What the demo knows of its run: the founder's `GET /v1/status`, read in a thread of its own.
-
-The founder is another process, so its answer is treated like any bytes from outside: bounded, parsed once into frozen
-types, and everything that ends up on a screen freed of control characters.
-"""
+"""Poll the founder's status in a background thread."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ _ANSWER_S = 5.0
 
 
 class StatusPoller:
-    """Keeps `latest` fresh from a thread; never raises, says in `failure` why the last try got nothing."""
+    """Keeps `latest` up to date. A failed poll sets `failure` instead of raising."""
 
     def __init__(self, address: str, *, interval_s: float = 0.5) -> None:
         self.latest: RunStatus | None = None

@@ -1,8 +1,7 @@
-"""What a demo's run came to, added up from what its processes left on disk.
+"""Summarize a demo from the files that its processes wrote.
 
-Nothing is taken from the view but the bytes on the wire: losses, commits and sizes come from the founder's chain,
-verified again entry by entry; each token term from the learners' tapes on its own; and the digests that must agree
-from each learner's own last word, `summary.json`, against the chain.
+Losses, commits and sizes come from the founder's verified chain, and token counts from the learners' tapes. Each
+learner's `summary.json` is compared with the chain. Only the traffic totals come from the status.
 """
 
 from __future__ import annotations

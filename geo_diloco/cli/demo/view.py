@@ -1,7 +1,6 @@
-"""How a demo looks while it runs: a live view for a terminal, a line every few seconds for everything else.
+"""Display a running demo: a live view on a terminal, otherwise a line every few seconds.
 
-Both show the same `DemoFrame` and know nothing of processes; what they draw comes from the founder's status alone.
-Text from peers goes through `rich.text.Text`, so it can't carry markup.
+Text from peers goes through `plain_text` and `rich.text.Text`, so it can't carry control characters or markup.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _LEARNERS_SHOWN = 12
 
 @dataclass(frozen=True, kw_only=True)
 class DemoFrame:
-    """One frame."""
+    """The data for one redraw."""
 
     phase: str
     """What the demo is doing, in words."""
@@ -43,7 +42,7 @@ class DemoFrame:
 
 
 class DemoView(Protocol):
-    """What `demo.py` draws on. A context manager: entered before the first `show`."""
+    """The display that the director draws on. Enter it before the first `show`."""
 
     def __enter__(self) -> DemoView: ...
 

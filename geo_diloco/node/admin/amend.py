@@ -1,7 +1,6 @@
-"""The owner's amendments, from beside the run: from `--set NAME=VALUE` to a durable entry.
+"""Change a live run's rules: turn `--set NAME=VALUE` into a signed amendment and wait until it is durable.
 
-The order is signed once and given to whoever serves until an entry with it is durable, whoever that is by then: what it
-is worth does not depend on who appends it, and its number sees to it that it happens once.
+The order is signed once and resent to each new syncer. Its number ensures that it applies only once.
 """
 
 from __future__ import annotations
@@ -76,7 +75,7 @@ def _wanted(settings: Sequence[str]) -> list[tuple[str, str]]:
         raise ConfigError(f"nothing to amend: give --set NAME=VALUE; what can be amended is {', '.join(AMENDABLE)}")
     names = [name for name, _ in wanted]
     if twice := next((name for name in names if names.count(name) > 1), ""):
-        raise ConfigError(f"--set {twice}: given {names.count(twice)} times, and an amendment has one value of it")
+        raise ConfigError(f"--set {twice}: given {names.count(twice)} times; set it only once")
     return wanted
 
 
@@ -131,7 +130,7 @@ def _value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
         wanted = "on or off" if name == "grace" else "a whole number" if name in kinds else "a number"
         if name in CODECS:
             wanted = "a codec, as int8 or int8:64" if name != "codec_up_choices" else "codecs, as bf16,int8:64"
-        raise ConfigError(f"--set {name}={printable(text)}: {wanted} is wanted") from exc
+        raise ConfigError(f"--set {name}={printable(text)}: {wanted} is required") from exc
 
 
 def _codec(text: str, usual: str) -> CodecSpec:
@@ -153,7 +152,7 @@ def _warnings(changes: Changes, status: RunStatus) -> list[str]:
     is_are = "learner is" if here == 1 else "learners are"
     return [
         f"quorum {changes.quorum}, and {here} {is_are} here: nothing is merged until there are {changes.quorum}; "
-        f"--set quorum={max(1, here)} takes it back"
+        f"--set quorum={max(1, here)} undoes this"
     ]
 
 

@@ -1,4 +1,4 @@
-"""Asking a syncer, from beside it, to hand its run over to another peer: by the key in its run directory."""
+"""Ask a syncer on this machine to hand over to a standby, authorized by the key in its run directory."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def hand_over(run_dir: Path, *, to: str = "", limit_s: float = 60.0) -> str:
     if key is None or not url:
         if not run_dir.exists():
             raise RunDirError(f"{run_dir}: no such folder")
-        raise RunDirError(f"{run_dir} is not the folder of a peer that can serve: no key, or no port in it")
+        raise RunDirError(f"{run_dir} is not the folder of a founder or standby: its key or ports.json is missing")
     manifest = read_manifest(folder)
     identity = Identity.load_or_create(key)
     return asyncio.run(_hand_over(run_dir, identity, url, manifest.run_id(), to=to, limit_s=limit_s))
@@ -43,16 +43,16 @@ async def _hand_over(root: Path, identity: Identity, url: str, run: RunId, *, to
         try:
             status = RunStatus.parse(await fetch_status(session, url))
         except TransferError as exc:
-            raise RunDirError(f"the peer of {root} does not run, so it has nothing to hand over: {exc}") from exc
+            raise RunDirError(f"the peer of {root} is not running, so it has nothing to hand over: {exc}") from exc
         if status.peer != identity.peer_id:
-            raise RunDirError(f"at {url} is another peer than the one of this folder: it does not run")
+            raise RunDirError(f"this folder's peer is not running: a different peer answers at {url}")
         if status.role != "syncer":
             raise ConfigError("this peer is not the syncer now, so it has nothing to hand over")
         target = _named(to, status)
         if status.election and status.election.standbys == []:
             raise ConfigError(
-                "nobody is here who could take over: a standby is wanted (join --no-train --announce HOST:PORT); this "
-                "peer goes on serving"
+                "no standby is online to take over: start one (join --no-train --announce HOST:PORT); this "
+                "peer remains the syncer"
             )
 
         def order(nonce: str) -> str:
@@ -86,7 +86,7 @@ async def _wait_handed_over(session: Session, url: str, answer: str, limit_s: fl
                 return f"handed over: {served.peer[:8]} serves{where}"
         await asyncio.sleep(LOOK_S)
     if is_over:
-        return "handed over, and nobody serves yet: see `geo-diloco status`"
+        return "handed over, but no new syncer has been elected yet: see `geo-diloco status`"
     raise TransferError(
-        f"{answer}, and it still serves after {limit_s:.0f} s: is a standby there? see `geo-diloco status`"
+        f"{answer}, but it is still the syncer after {limit_s:.0f} s; check for a standby with `geo-diloco status`"
     )

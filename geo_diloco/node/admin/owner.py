@@ -1,14 +1,8 @@
-"""What a run's owner does from beside it: with the founder's key and nothing else, from any machine.
+"""Load the run owner's key, and verify peers' claims before `amend` and `reform` act on them.
 
-The owner's key need not be where the syncer is. Whoever serves is found as anybody finds it: by the process of the run
-directory if one was given, by what that one knows, and by the directory that the invite names.
-
-Whether what a peer says of itself to the run's owner is so: that it serves, that its head is one of the run's.
-
-The owner's commands find peers as anybody finds them, and anybody with an invite is found. The chain proves who serves
-(`runtime/wire/proof.py`), and whoever is asked shows that it has that key: it signs for one connection. Two answers differ
-here: one that contradicts the claim (RemoteProtocolError, RefusedError), and none (TransferError), which may be the
-network's fault. What a syncer says of its lease, its electors and its rules stays what it says.
+The chain proves who the syncer is, and the peer proves that it has that key by signing for one connection.
+RemoteProtocolError and RefusedError mean that a claim was contradicted. TransferError means that there was no answer,
+which may be the network's fault. A syncer's report of its lease, electors and rules is not verified.
 """
 
 from __future__ import annotations
@@ -64,36 +58,38 @@ _NOWHERE = Digest("0" * 64)
 
 
 class KeyNotShown(TransferError):
-    """The chain names that peer, and it did not sign for us: all its doors may be taken, or it is not that peer."""
+    """The chain names this peer, but it did not prove its key: it may be at its connection limit, or an impostor."""
 
 
 async def check_syncer(session: Session, url: str, peer: PeerId, *, invite: Invite, founder: PeerId) -> None:
-    """That peer serves the newest term that is durable there, and it is that peer who answers. Raises as said above;
-    KeyNotShown where only the first is shown."""
+    """Verify that `peer` won the latest term that is durable at `url`, and that it is the one answering there."""
     try:
         async with asyncio.timeout(SHOW_S):
             authority = await fetch_authority(session, url, run=invite.run, founder=founder)
     except TimeoutError as exc:
-        raise TransferError(f"{url} does not show in {SHOW_S:.0f} s who serves") from exc
+        raise TransferError(f"{url} sent no election proof within {SHOW_S:.0f} s") from exc
     opened = authority.opened.get(authority.term)
     if opened is None or opened.syncer != peer:
         served = "nobody" if opened is None else opened.syncer[:8]
-        raise RemoteProtocolError(f"{url} says that {peer[:8]} serves, and shows that {served} does", peer=peer)
+        raise RemoteProtocolError(
+            f"{url} says that {peer[:8]} serves, but its chain proves that {served} does", peer=peer
+        )
     try:
         async with asyncio.timeout(SHOW_S):
             await _check_key(session, url, peer, invite)
     except TimeoutError as exc:
-        raise KeyNotShown(f"{url} does not show in {SHOW_S:.0f} s that it is {peer[:8]}") from exc
+        raise KeyNotShown(f"{url} did not prove in {SHOW_S:.0f} s that it is {peer[:8]}") from exc
     except TransferError as exc:
-        raise KeyNotShown(f"{url} does not show that it is {peer[:8]}: {exc}") from exc
+        raise KeyNotShown(f"{url} did not prove that it is {peer[:8]}: {exc}") from exc
 
 
 async def check_head(
     session: Session, url: str, signed: Signed, rank: Rank, *, run: RunId, founder: PeerId
 ) -> Authority:
-    """By the votes of electors, step by step from `found` on, whoever signed that entry served its term: else anybody
-    with an invite could make one up, and nobody could follow a reform on top of that. And it has that rank: else an
-    old entry could be called the highest, and gone back to. Returns what was shown."""
+    """Verify that an elected syncer signed the entry and that it has the claimed rank.
+
+    No peer could follow a reform built on a forged entry, and an inflated rank would roll the run back.
+    """
     entry = open_entry(signed)
     authority = await fetch_authority(session, url, run=run, founder=founder)
     seq = max(authority.seq + 1, entry.header.seq - TAIL_MAX)  # the newest terms may not be durable
@@ -182,7 +178,7 @@ def owned(where: str, key: Path | None, contacts: Sequence[str] = ()) -> OwnedRu
     if key is None:
         raise ConfigError("an invite alone has no key: give --key with the founder's key.pem, or its run directory")
     if not key.is_file():
-        raise ConfigError(f"{key} is no file: give --key with the founder's key.pem")
+        raise ConfigError(f"{key} is not a file: give --key with the founder's key.pem")
     known = known_contacts(invite.run, checked_contacts(contacts))
     return OwnedRun(invite=invite, identity=Identity.load_or_create(key), local_url=url, known=known)
 
@@ -191,7 +187,7 @@ def _invite_in(folder: RunDir) -> Invite:
     try:
         return Invite.parse(folder.invite.read_text("utf-8").strip())
     except OSError as exc:
-        raise RunDirError(f"{folder.root} is not the folder of a peer that can serve: no invite.txt in it") from exc
+        raise RunDirError(f"{folder.root} is not the folder of a founder or standby: no invite.txt in it") from exc
     except (UnicodeDecodeError, InviteError) as exc:
         why = "not text" if isinstance(exc, UnicodeDecodeError) else exc
         raise RunDirError(f"{folder.invite} is damaged: {why}; give the invite itself, and --key") from exc
@@ -229,8 +225,10 @@ class VerifyingFinder(PeerFinder):
         return _checked_status(raw, url)
 
     async def syncer(self) -> LocatedPeer | None:
-        """Whoever serves and shows it, of the highest term: a liar must not keep the owner from him. If nobody shows
-        that he is the one whom the chain names, one of those who say so: strangers may have taken all his doors."""
+        """Return the verified syncer with the highest term.
+
+        Fall back to one that only the chain confirms, because strangers may have taken all its connections.
+        """
         claims = [each for each in await self.answers() if each.status.role == "syncer"]
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(self.doubt(each)) for each in claims]
@@ -240,7 +238,7 @@ class VerifyingFinder(PeerFinder):
         return max(shown or named, key=lambda each: each.status.term, default=None)
 
     async def doubt(self, found: LocatedPeer) -> Doubt | None:
-        """Why it is not to be believed that this peer serves; none if it has shown that it does."""
+        """Return why the peer's claim to be the syncer is rejected, or None if it is verified."""
         claim = (found.url, found.status.peer, found.status.branch, found.status.term)
         if claim not in self._checked or time.monotonic() >= self._checked[claim][0]:
             try:
@@ -313,5 +311,5 @@ async def wait_syncer(finder: VerifyingFinder, *, limit_s: float = FIND_S) -> Lo
         if found is not None:
             return found
         if time.monotonic() >= deadline:
-            raise DirectoryError(f"nobody serves this run now, in {limit_s:.0f} s: {finder.why_not}")
+            raise DirectoryError(f"nobody serves this run now (searched for {limit_s:.0f} s): {finder.why_not}")
         await asyncio.sleep(POLL_S)

@@ -1,9 +1,7 @@
-"""The owner's reform, from beside the run: it goes on without most of its electors.
+"""Replace a run's electors after a majority of them is permanently lost.
 
-Whoever is left is asked how far his disk goes; the owner signs an entry on the best of these heads that names the new
-electors, and gives it to those who hold what it follows. They elect, and the rest of the run finds them. What the chain
-had beyond that head is abandoned, so this is for electors that are gone for good, and is refused while a majority of
-them is here.
+The owner signs a new roster on top of the highest chain head among the remaining peers, which then elect a syncer.
+Later entries are abandoned, so a reform is refused while a majority of the old electors is online.
 """
 
 from __future__ import annotations
@@ -63,7 +61,7 @@ class PeerReport(LocatedPeer):
 
 @dataclass(frozen=True, kw_only=True)
 class LiveElector:
-    """A peer that is here, as an elector to be."""
+    """An online peer that could be on the new roster."""
 
     elector: Elector
     held: Rank
@@ -96,11 +94,11 @@ class ReformPlan:
             f"reform {self.lineage}: the run goes on after entry {rank.seq} of term {rank.term}",
             f"new electors: {names}",
             f"gone for good are then {len(self.gone)} of {self.num_old} electors: {gone}",
-            "what the run had after that entry, if anything, is abandoned; work that it took is lost with it",
+            "any later entries are discarded, along with the training work in them",
         ]
         if self.left_out:
             names = ", ".join(peer[:8] for peer in self.left_out)
-            lines.insert(3, f"following whoever serves now, and no electors any more: {names}")
+            lines.insert(3, f"removed as electors because they still follow the current syncer: {names}")
         return "\n".join(lines + ([f"warning: {', '.join(behind)} holds more than that entry"] if behind else []))
 
 
@@ -132,17 +130,19 @@ async def _reform(
         finder.check_owner(run.identity)
         believed = await _believed(finder, run, reports)
         if (ended := next((url for url, report in believed.items() if report.status.finished), "")) and not force:
-            raise ConfigError(f"the run is finished, says {ended}: there is nothing to go on with; --force tries it")
+            raise ConfigError(
+                f"the run is finished, says {ended}: there is nothing to reform; use --force to try anyway"
+            )
         if (served := await _served(finder, believed)) and not force:
             if dry_run:
                 return f"{served}: there is nothing to reform"
-            raise ConfigError(f"{served}: a reform would abandon what is durable; --force does it all the same")
+            raise ConfigError(f"{served}: a reform would discard durable commits; use --force to do it anyway")
         plan = await _caught_up(finder, run, electors, offers)
         present = plan.num_old - len(plan.gone)
         if 2 * present > plan.num_old and not force:
             raise ConfigError(
                 f"{present} of {plan.num_old} electors are here, which is a majority: the run elects without a "
-                "reform, which would abandon what is durable; --force does it all the same"
+                "reform, which would discard durable commits; use --force to do it anyway"
             )
         if dry_run:
             return plan.text()
@@ -162,7 +162,7 @@ async def _served(finder: VerifyingFinder, reports: Mapping[str, PeerReport]) ->
         if doubt is None:
             return text
         if isinstance(doubt, TransferError):  # the network's fault, perhaps: it may serve all the same
-            return f"{text}; so it says, and does not prove it ({doubt})"
+            return f"{text}; this claim could not be verified ({doubt})"
     return ""
 
 
@@ -202,7 +202,7 @@ async def _look_around(
         if reports and waited_s >= for_s:
             return reports
         if waited_s >= FIND_S + for_s:
-            raise DirectoryError(f"no peer of this run that could serve answers: {finder.why_not}")
+            raise DirectoryError(f"no founder or standby of this run answers: {finder.why_not}")
         await asyncio.sleep(POLL_S)
 
 
@@ -350,7 +350,7 @@ def _named(electors: Sequence[str], present: Mapping[PeerId, LiveElector]) -> li
             raise ConfigError(f"--electors {name}: names {len(found)} of the peers that are here, {here}")
         chosen[found[0].elector.peer] = found[0]
     if not 1 <= len(chosen) <= ELECTORS_MAX:
-        raise ConfigError(f"--electors: 1 to {ELECTORS_MAX} peers are wanted of those that are here, {here}")
+        raise ConfigError(f"--electors: name 1 to {ELECTORS_MAX} of the peers that are online: {here}")
     return list(chosen.values())
 
 
@@ -377,8 +377,8 @@ async def _signed(finder: VerifyingFinder, run: OwnedRun, plan: ReformPlan) -> S
         roster = tuple(elector.elector for elector in plan.roster)
         return seal_entry(Reform(header=header, lineage=plan.lineage, roster=roster), run.identity)
     raise TransferError(
-        f"nobody shows entry {rank.seq} as one of this run: {finder.why_not or 'try again'}; --electors may name "
-        "those who are left without whoever claims it"
+        f"could not verify entry {rank.seq} as one of this run: {finder.why_not or 'try again'}; --electors may name "
+        "the remaining peers, without the one that claims this entry"
     )
 
 
@@ -414,6 +414,6 @@ async def _wait_served(finder: VerifyingFinder, run: OwnedRun, plan: ReformPlan,
         await _give(finder, run, plan, signed)
         await asyncio.sleep(1.0)
     raise TransferError(
-        f"the reform is signed and given, and nobody serves after {SERVES_S:.0f} s: {finder.why_not}; "
+        f"the reform was sent, but no syncer was elected within {SERVES_S:.0f} s: {finder.why_not}; "
         "see `geo-diloco status`"
     )

@@ -1,11 +1,7 @@
-"""Doing again what a run's folder says was done: updates folded into the state, and merges out of their contributions.
+"""Replay a tape and check that its updates and merges reproduce the committed state bit for bit.
 
-Both must give the bits that were committed. An update is redone from the chain alone. A merge is not: a commit lists
-normalised weights, and what earlier encodings lost is private to the process that merged. So merges are redone along
-the tape, which has the very orders, in the very process starts. What is not held here any more is passed over and
-counted; nothing is written.
-
-Replay a tape, and check it against the run's folder.
+Updates are replayed from the chain. Merges need the tape, because a commit lists only normalised weights and the error
+feedback residual is private to the merging process. Pruned data is skipped and counted. Nothing is written.
 """
 
 from __future__ import annotations
@@ -49,7 +45,7 @@ class _Beginning:
 
 
 class UpdateReplay:
-    """Any fragment at any version that counts, as far as the states and updates in a folder go."""
+    """Rebuilds any committed version of a fragment from the snapshots and updates in a folder."""
 
     def __init__(self, folder: RunDir, manifest: RunManifest) -> None:
         """Raises RunDirError for a damaged folder."""
@@ -165,10 +161,10 @@ class UpdateReplay:
 
 
 class MergeReplay:
-    """Follows a tape and does every merge again that became a commit: same order, same state, same bits."""
+    """Repeats every merge on a tape that became a commit, and compares the result."""
 
-    def __init__(self, refold: UpdateReplay, manifest: RunManifest) -> None:
-        self._refold = refold
+    def __init__(self, update_replay: UpdateReplay, manifest: RunManifest) -> None:
+        self._update_replay = update_replay
         self._manifest = manifest
         self.num_redone = 0
         self.num_missing = 0
@@ -180,9 +176,9 @@ class MergeReplay:
 
     def _begin(self) -> None:
         """Another process: it had nothing but what its disk gave it."""
-        refold = self._refold
+        update_replay = self._update_replay
         self._outer = OuterState(
-            refold.layout, with_momentum=True, with_residual=True, updates_kept=refold.updates_kept
+            update_replay.layout, with_momentum=True, with_residual=True, updates_kept=update_replay.updates_kept
         )
         self._from_chain: dict[FragmentId, tuple[Version, Digest]] = {}
         """Fragments that stand where the chain says, and not where a merge of this process left them."""
@@ -241,10 +237,10 @@ class MergeReplay:
     def _merge(self, order: Merge) -> None:
         made_at = order.fragment, order.version
         self._made.pop(made_at, None)
-        if not self._is_ready(order) or not all(self._refold.store.has(each.blob) for each in order.inputs):
+        if not self._is_ready(order) or not all(self._update_replay.store.has(each.blob) for each in order.inputs):
             return
         try:
-            self._made[made_at] = self._outer.merge(order, self._refold.store.get, self._manifest)
+            self._made[made_at] = self._outer.merge(order, self._update_replay.store.get, self._manifest)
         except MergeError as exc:
             self._made[made_at] = exc
 
@@ -253,9 +249,9 @@ class MergeReplay:
         fragment = order.fragment
         standing = self._from_chain.get(fragment)
         if standing is not None:
-            if not self._refold.bring(fragment, *standing):
+            if not self._update_replay.bring(fragment, *standing):
                 return False
-            self._outer.begin_at(fragment, self._refold.outer)
+            self._outer.begin_at(fragment, self._update_replay.outer)
             self._from_chain.pop(fragment)
             self._own.add(fragment)
         return fragment in self._own and self._outer.version(fragment) == order.version - 1
@@ -307,12 +303,12 @@ def replay(tape: Path) -> ReplayResult:
     if not (folder.manifest.exists() and folder.chain.exists()):
         return replay_tape(tape)
     manifest = read_manifest(folder)
-    refold = UpdateReplay(folder, manifest)
-    redo = MergeReplay(refold, manifest)
-    result = replay_tape(tape, watch=redo.watch if refold.holds_momentum else None)
+    update_replay = UpdateReplay(folder, manifest)
+    redo = MergeReplay(update_replay, manifest)
+    result = replay_tape(tape, watch=redo.watch if update_replay.holds_momentum else None)
     result.merges_redone, result.merges_missing = redo.num_redone, redo.num_missing
     if result.divergence is None:
         result.divergence = difference_to_chain(folder, redo.sealed)
     if result.divergence is None:
-        result.updates_checked = refold.redo_all()
+        result.updates_checked = update_replay.redo_all()
     return result

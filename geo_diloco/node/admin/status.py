@@ -1,9 +1,4 @@
-"""Asking a run how it is, without taking part in it.
-
-Whoever serves it is mostly where it was: on this machine, where peers of this machine have seen it, or at the default
-port of a machine that the invite names. So that is asked first, by plain HTTP in a moment, and whom the answers name;
-a peer of the DHT, which takes seconds to start, only after that.
-"""
+"""Fetch a run's status without joining it, from a live peer or from the folder of a finished run."""
 
 from __future__ import annotations
 
@@ -28,26 +23,29 @@ from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, Invite
 from geo_diloco.runtime.wire.urls import url_from_address
 
 LIMIT_S = 30.0
-"""A person waits for this; it is no transfer."""
 LIKELY_S = 2.0
-"""For the likely places, all at once. Who is not there mostly says so at once."""
+"""Timeout for the known addresses, which are queried concurrently."""
 WITH_STANDBY_S = 10.0
-"""For the directory, where somebody of the run has answered who does not serve."""
+"""Timeout for the DHT search once a standby has answered."""
 PAUSE_S = 0.5
 NOWHERE = "/ip4/127.0.0.1/tcp/1/p2p/none"
 """Stands in an invite for bootstraps that are not known."""
 
 
 def fetch_status(invite: str | Invite, contacts: Sequence[str] = ()) -> dict[str, Any]:
-    """The run's status, found through the invite, or through `contacts` (`HOST:PORT` of peers) where no bootstrap
-    answers. Raises DirectoryError if nobody answers in time."""
+    """Return the run's status. `contacts` (`HOST:PORT` of peers) help if no bootstrap answers.
+
+    Raises DirectoryError if no peer answers in time.
+    """
     parsed = Invite.parse(invite) if isinstance(invite, str) else invite
     return asyncio.run(_fetch(parsed, known_contacts(parsed.run, checked_contacts(contacts))))
 
 
 def folder_status(root: Path, contacts: Sequence[str] = ()) -> dict[str, Any]:
-    """The same by the folder of a peer on this machine: its process is asked, and whom it knows. Of a run that is over
-    and nobody serves any more, what the folder holds. Raises RunDirError for a folder that is none, DirectoryError."""
+    """Return the status of the run that a peer's folder belongs to, from the folder itself if the run is over.
+
+    Raises RunDirError if it is not a peer's folder, DirectoryError if no peer answers in time.
+    """
     folder = RunDir(root)
     if not root.is_dir():
         raise RunDirError(f"{root}: no such folder")
@@ -60,7 +58,7 @@ def folder_status(root: Path, contacts: Sequence[str] = ()) -> dict[str, Any]:
 
 
 def _invite_of(folder: RunDir, run: RunId, known: Contacts) -> Invite:
-    """The founder's or standby's; a learner keeps none, but where others can be reached. Raises RunDirError."""
+    """Read the folder's invite. A learner saves none, so build one from its contacts. Raises RunDirError."""
     with suppress(OSError, UnicodeDecodeError, InviteError):
         invite = Invite.parse(folder.invite.read_text("utf-8").strip())
         if invite.run == run:

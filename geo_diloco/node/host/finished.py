@@ -1,4 +1,4 @@
-"""A run that is over, told from a folder on this machine: when everybody has left, nobody is there to be asked."""
+"""Read the status of a finished run from local folders, since no peer may be left to ask."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ def folders_of(run: RunId) -> list[RunDir]:
 
 
 def ended_status(run: RunId, folders: Iterable[RunDir]) -> RunStatus | None:
-    """As far as it can be told without a process, in the form of `GET /v1/status`; none where no folder knows of the
-    end. `from_folder` says that it is of this kind; `end_is_durable`, that the peer of that folder had it so: else, if
-    it was cut off then, a reform may have left that end behind. The best of the folders is the one with the model."""
+    """Return the status from the best folder that recorded the end of the run, or None.
+
+    Unless `end_is_durable` is set, the peer may have been cut off, and a reform may have abandoned that end.
+    """
     found: list[RunStatus] = []
     for folder in folders:
         with suppress(RunDirError, OSError):  # skip a folder that is damaged or belongs to another user
@@ -45,7 +46,7 @@ def finished_message(run: RunId, folders: Iterable[RunDir]) -> str:
 
 
 def model_text(status: RunStatus) -> str:
-    """Where the model of a run is that is over."""
+    """Return the command that exports the model."""
     return f"the model: geo-diloco export {shlex.quote(status.from_folder)} --to my-model"
 
 

@@ -1,7 +1,7 @@
-"""A bootstrap: a long-lived DHT peer at a known address, and nothing more.
+"""Run a bootstrap: a long-lived DHT peer at a known address that any number of runs can share.
 
-It holds no state of any run that it could lose, serves every run that uses it, and keeps one thing: its libp2p
-identity, which is part of its address. Restarted with that identity at the same port, it is found again.
+Its only persistent state is its libp2p identity, which is part of its address. After a restart with the same identity
+and port, peers find it again.
 """
 
 from __future__ import annotations

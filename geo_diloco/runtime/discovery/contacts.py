@@ -1,7 +1,7 @@
-"""Contacts: where peers of a run could be reached lately, for the day on which no bootstrap answers.
+"""Remember recent peer addresses, so that a run can be found when no bootstrap answers.
 
-Nothing here is believed. A contact is a place to ask, and what it answers is checked as anybody's answer is: the
-manifest by its digest, who serves by a proof. So all that a lie costs is the time to find it out.
+Contacts are untrusted. The manifest is verified by its digest and the syncer by a proof, so a false one costs only
+time.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _MADDR = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/[A-Za-z0-9.:_-]+/tcp/\d{1,5}/p2p/
 
 @dataclass(frozen=True, slots=True)
 class Contacts:
-    """Newest first, without doubles, bounded; what can't be an address is left out."""
+    """Bounded lists of valid, distinct addresses, newest first."""
 
     addresses: tuple[str, ...] = ()
     """`host:port` of HTTP sides."""

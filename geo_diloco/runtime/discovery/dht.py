@@ -1,10 +1,8 @@
-"""The directory on hivemind's DHT; the one home of hivemind.
+"""Implement the peer directory on hivemind's DHT.
 
-`DHTNode` runs in our own event loop: `hivemind.DHT` would fork a process, block without a time limit and hang for
-ever if that process died. p2pd is started by `p2pd.py` and handed to hivemind by its control socket. hivemind is
-imported on first use, in a thread: it brings torch and takes seconds. Of it only what a DHT needs is imported, for its
-averaging, experts and optimizers take as long again. What its import changes in the whole process (torch's way to share
-tensors, the name of a log level) is put back, for the training script beside us relies on it.
+`DHTNode` runs in our event loop, because `hivemind.DHT` forks, blocks without a timeout and hangs if its process dies.
+hivemind imports torch and takes seconds to load, so only its DHT modules are imported, on first use and in a thread.
+The import's global changes (torch's sharing strategy, a log level's name) are undone for the training script.
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ _MALFORMED: tuple[type[Exception], ...] = (
 
 
 class Directory(DirectoryRules):
-    """One peer's place in the DHT; `start` is the way in."""
+    """One peer's connection to the DHT. Create it with `start`."""
 
     @classmethod
     async def start(

@@ -1,12 +1,10 @@
-"""How a peer gets into the directory, stays in it and leaves it: the rules, without the library.
+"""Join, maintain and leave the peer directory, on top of the `Overlay` that `dht.py` supplies.
 
-Joining is written out here instead of left to hivemind, because a volunteer's machine needs more of it: every
-bootstrap is tried, for ever, with the reason per address; where none answers, whoever else is known to be in the DHT
-lets a peer in; a peer that nobody can call becomes a client of the DHT instead of failing; a wrong clock is measured
-and corrected instead of refused; and the same steps bring back a peer that has lost all others. `dht.py` supplies the
-`Overlay` these rules work on, and the way to start one.
+Volunteers' machines need more than hivemind's own join. Every bootstrap is retried indefinitely, with a reason per
+address, and other known peers serve as a fallback. An unreachable peer becomes a DHT client. Clock skew is measured and
+corrected. The same steps reconnect an isolated peer.
 
-The directory finds peers and never decides anything: a partition's both sides accept records (`records.py`).
+The directory only finds peers. It decides nothing, because both sides of a partition accept records.
 """
 
 from __future__ import annotations
@@ -109,7 +107,7 @@ class Overlay(Protocol):
 
 
 class DirectoryRules:
-    """One peer's place in the directory. Only `join` tries for ever; all else is bounded in time."""
+    """Publishes and looks up records. Only `join` retries indefinitely; every other call has a timeout."""
 
     def __init__(
         self,
@@ -313,7 +311,7 @@ class DirectoryRules:
         of_bootstraps = [answer for maddr, answer in answers.items() if maddr in self._bootstraps]
         self._correct_clock(statistics.median(answer.clock_s for answer in of_bootstraps or answers.values()))
         if not self._is_client and not any(answer.sees_us for answer in answers.values()):
-            self._tell("no bootstrap can call this peer back; it is a client of the directory")
+            self._tell("no bootstrap can connect to this peer; it is a client of the directory")
             self._is_client = True
             await self._overlay.become_client()
             return await self._greet_all(again=True)

@@ -1,10 +1,9 @@
-"""The process that speaks libp2p for this peer, from its start to its end.
+"""Start and stop p2pd, the libp2p daemon behind the DHT.
 
-hivemind can start p2pd itself, but then it may outlive us if we are killed (`watchdog.py`), ends at Ctrl-C before we
-have said goodbye, leaves sockets behind, and does not come up at all if the first bootstraps do not answer. So we start
-it, below `watchdog.py`, and hand hivemind its control socket. Its folder for sockets is a short path in the temporary
-folder (a socket's path has room for about a hundred bytes); the state folder remembers which, so that the next start
-can sweep what a power cut or a killed watchdog left.
+When hivemind starts p2pd, it can outlive a killed peer, exits on Ctrl-C before the peer has left, leaks sockets and
+fails if the first bootstraps are down. It therefore runs under `watchdog.py`, and hivemind gets its control socket.
+Socket paths are limited to about 100 bytes, so they live in a temporary folder. The state folder records which, so that
+the next start can clean up after a crash.
 """
 
 from __future__ import annotations
@@ -83,7 +82,7 @@ def unusable(path: Path, error: OSError) -> RunDirError:
 
 
 class StateFolder:
-    """The folder in which a directory keeps what outlives it, held by one process at a time.
+    """The directory's persistent files, locked by one process at a time.
 
     The lock is a record lock: unlike `flock` it is not held on by a fork of a process that was killed.
     """

@@ -1,15 +1,12 @@
-"""What a peer says of itself in the directory, and which records of others are believed.
+"""Sign, validate and parse the records that peers publish in the DHT.
 
-The DHT stores anybody's bytes, so every record is bound to its author: it lies under the author's peer id as subkey
-and ends in that peer's signature over key, peer id, expiration and body. Every participant, bootstraps included, must
-pass the same check, else a forgery survives where it was not made. Two rules follow from how hivemind uses the check:
+A record's subkey is its author's peer id, and its signature covers key, peer id, expiration and body. Every
+participant, bootstraps included, must run the same check, or forgeries survive. A record proves authorship only: the
+DHT is not a lock.
 
-- It hands a key's records over as one dictionary and drops all of them if one fails. So `refusal` depends on nothing
-  but the record: no clock, no schema that another release of ours might see differently. Honest peers then always
-  agree, and a bad record costs only whoever passes it on. Fields are read later, one record at a time (`read_record`).
-- It deserialises a record that passed. So the body has exactly one outer form, checked byte by byte here.
-
-A record proves who wrote it, never that what it says is true, nor that a majority exists: the DHT is not a lock.
+hivemind drops all records of a key if one fails. `refusal` therefore depends on the record alone, not on a clock or a
+schema that may differ between releases, and `read_record` parses the fields later. hivemind also deserialises every
+record that passes, so the body's outer encoding is checked byte by byte.
 """
 
 from __future__ import annotations

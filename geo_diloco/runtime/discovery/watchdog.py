@@ -1,16 +1,11 @@
-"""Starts p2pd and ends it when its owner is gone.
+"""Run p2pd, or a sidecar standby, as a child process and stop it when the owning process is gone.
 
-The DHT's network side is a foreign program, p2pd. It ends by itself when its owner's connection closes, but only if one
-was open, if no fork of the owner (a data loader, say) holds it open too, and if p2pd is not stuck; else it would keep
-its port and its memory for ever. So p2pd is never our own child. It is the child of this small process, whose standard
-input is a pipe that the owner holds open: however the owner ends, the kernel closes the pipe, and this process ends
-p2pd and removes the folder with its socket. A fork may hold the pipe as well, so the owner's process id is watched
-too. In turn, if this process is killed, Linux kills p2pd. The standby beside a learner (`node/api/sidecar.py`) is held
-the same way, without a folder.
+p2pd keeps running if it is stuck, was never connected to, or a fork of the owner (such as a data loader) holds its
+connection. The watchdog watches a pipe from the owner and, because a fork may hold that too, the owner's process id. It
+then stops p2pd and removes its socket folder. If the watchdog is killed, Linux kills p2pd.
 
-It runs as a bare script, `python -I -S watchdog.py OWNER FOLDER SECONDS COMMAND...`, to start in milliseconds and stay
-small: the standard library only, nothing of this package, no module that pulls in others. It gets a session of its own,
-so that Ctrl-C in a terminal reaches the owner alone, which then says goodbye through a p2pd that still lives.
+It runs as `python -I -S watchdog.py OWNER FOLDER SECONDS COMMAND...` and imports only small standard modules, to start
+fast. It has its own session, so Ctrl-C reaches only the owner, which needs p2pd to leave the DHT.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""The HTTP library as the dialing side uses it, and the small questions that one peer asks another.
+"""Send HTTP requests to peers. All outgoing peer traffic uses a session from `make_session`.
 
-Stands apart so that there is one place where its exceptions become ours, where answers are bounded before they are
-read, and where a request's only time limit is a progress deadline.
+aiohttp's exceptions become TransferError, response sizes are bounded, and a request times out only if it stalls.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ class StallError(TransferError):
 
 
 class TransferRefused(TransferError):
-    """The other side won't ever give or take that: trying again is of no use."""
+    """The peer refused permanently, so a retry is pointless."""
 
 
 @dataclass
@@ -131,7 +130,7 @@ class Deadline:
 
 
 class Body(aiohttp.payload.Payload):
-    """What a request sends, chunk by chunk; the deadline watches the connection that it goes out on."""
+    """A streamed request body whose connection is watched by a deadline."""
 
     def __init__(self, chunks: AsyncIterator[bytes | memoryview], size: int, deadline: Deadline) -> None:
         super().__init__(chunks, content_type="application/octet-stream")
@@ -161,7 +160,7 @@ class Body(aiohttp.payload.Payload):
             raise
 
     def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
-        raise TypeError("a body that is sent once, chunk by chunk, is no text")
+        raise TypeError("a streamed body can't be decoded")
 
 
 @asynccontextmanager

@@ -1,12 +1,9 @@
-"""The control connection: one WebSocket for small signed messages, the same at both ends.
+"""Exchange signed control messages over a WebSocket, so that the core sees only authenticated ones.
 
-What a liar could do with a socket is undone here, so that the core hears proven messages only. Each side puts half of
-the connection's nonce, hence an envelope is worth nothing on any other connection, for either side. An envelope must
-be of this run, for this peer, of this nonce, and by the one peer that this connection began with; anything else closes
-it with a reason. A number not above the last one is dropped. What is to be sent waits in a bounded queue: a peer that
-does not read is let go, it never holds anybody up. Where many connections share a loop they take turns (`turns.py`)
-for each message that is verified, or sealed and sent. Text is a signed line, a binary message one that is packed: an
-entry.
+Each side supplies half of the connection's nonce, which prevents replay on another connection. An envelope with the
+wrong run, recipient, nonce or sender closes the connection, and one whose number does not increase is dropped. The send
+queue is bounded: a peer that does not read is disconnected. Text frames hold signed lines and binary frames hold packed
+entries.
 """
 
 from __future__ import annotations

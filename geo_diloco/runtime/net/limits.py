@@ -1,15 +1,7 @@
-"""How many may come in, and how fast they may talk: what a stranger can take of a peer that listens.
+"""Limit the connections, message rate and event loop time that remote peers can take.
 
-Everything else in this package bounds what one message may cost. Here is bounded how many there are: connections, in
-all and per address, so that whoever holds sockets open keeps out himself first; and messages, by making the one who
-talks too fast wait, never by dropping what was said.
-
-Taking turns on the event loop: what a thousand connections want at once is spread over many rounds of it.
-
-One round of the loop runs everything that is ready, however much that is, and looks at nothing else meanwhile. A
-message takes a fraction of a millisecond to seal, send or verify; a thousand of them in one round are a third of a
-second in which nobody is heard. So each takes a turn first, and there are so many turns in a round. Who comes first
-goes first.
+Connections are capped in total and per address, so a client that hoards sockets locks itself out first. A sender that
+is too fast is delayed; its messages are never dropped.
 """
 
 from __future__ import annotations
@@ -59,10 +51,10 @@ def connections_max() -> int:
 
 
 class ConnectionLimiter:
-    """Counts who is in. One address takes at most half of all connections.
+    """Caps open connections. One address gets at most half of them.
 
-    Who left is noticed only when it seems full, and then at most once a second: letting someone in costs no look at
-    the others.
+    Who left is noticed only when it seems full, and then at most once a second: letting someone in costs no look at the
+    others.
     """
 
     def __init__(self, handlers: Handlers, *, most: int, clock: Callable[[], float] = time.monotonic) -> None:
@@ -88,7 +80,7 @@ class ConnectionLimiter:
     def _is_full(self, address: str) -> bool:
         return self._total >= self._most or self._inside[address] >= self._most // 2
 
-    def door(self) -> asyncio.Protocol:
+    def make_protocol(self) -> asyncio.Protocol:
         """For one new connection."""
         return _LimitedProtocol(self, self._handlers)
 
@@ -96,12 +88,12 @@ class ConnectionLimiter:
 class _LimitedProtocol(asyncio.Protocol):
     """Hands a new connection to its handler, or ends it at once."""
 
-    def __init__(self, keeper: ConnectionLimiter, handlers: Handlers) -> None:
-        self._keeper = keeper
+    def __init__(self, limiter: ConnectionLimiter, handlers: Handlers) -> None:
+        self._limiter = limiter
         self._handlers = handlers
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        if not self._keeper.admits(address_of(transport)):
+        if not self._limiter.admits(address_of(transport)):
             cast(asyncio.Transport, transport).abort()
             return
         handler = self._handlers()
@@ -116,7 +108,7 @@ def address_of(transport: asyncio.BaseTransport | None) -> str:
 
 
 class RateLimit:
-    """So many messages and bytes a second, and a burst of each; whoever takes more waits.
+    """Delays a sender that exceeds a rate, plus a burst, of messages or bytes.
 
     An honest learner says two messages a fragment and interval, and one a second beside them. Everything that is said
     goes onto the tape, so this is also how fast a stranger can fill the disk.
@@ -152,8 +144,7 @@ class RateLimit:
 
 
 class NonceRegistry:
-    """Nonces for an owner's orders, each good once and for a while. One of ours is recognised, not remembered, so
-    whoever asks for many takes away nobody's."""
+    """Issues expiring single-use nonces for orders. Issuing stores nothing, so a flood can't evict a nonce."""
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
@@ -185,7 +176,10 @@ AT_ONCE = 8
 
 
 class RequestQueue:
-    """Shared by connections of one loop, and for its thread."""
+    """Admits a fixed number of requests per event loop iteration, in order of arrival.
+
+    An iteration runs everything that is ready. Signing or verifying a thousand messages in one would block all I/O.
+    """
 
     def __init__(self, at_once: int = AT_ONCE) -> None:
         """`at_once`: turns in a round."""

@@ -1,7 +1,6 @@
-"""What we ask of the kernel for a TCP connection that carries bulk, and what it can tell us about one.
+"""Set TCP options for bulk transfers and read a connection's progress from the kernel.
 
-Stands apart because all of it is a wish: where a kernel lacks an option, the connection is used as it is. The sender's
-side decides how a link is filled, so both the dialing and the serving side ask for the same.
+Unsupported options are skipped. Client and server set the same ones, because the sender controls congestion.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What a reachable peer serves: the run, the chain, snapshots, status, blobs by piece, and control connections.
+"""Serve a reachable peer's HTTP routes: manifest, chain, snapshots, status, blobs, orders and control connections.
 
-Everyone may read: what is served names itself by a digest or is signed. Written may be only what the core announced
-(`ServerPort.accepts`). Blobs are in `blobs.py`, bodies and refusals in `answers.py`.
+Reads are public, because the content is verified by digest or signature. Only blobs that the core expects
+(`ServerPort.accepts`) can be written. `blobs.py` has the blob routes, and `HttpServer` registers all others.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ FIRST_S = 20.0
 
 
 class ServerPort(Protocol):
-    """What the server asks of the peer it serves for. Called in the event loop's thread."""
+    """The interface through which the server queries its node. Called in the event loop's thread."""
 
     @property
     def run(self) -> RunId: ...
@@ -180,10 +180,10 @@ class HttpServer:
         await runner.setup()
         handlers = runner.server
         assert handlers is not None
-        keeper = ConnectionLimiter(handlers, most=connections_max())
+        limiter = ConnectionLimiter(handlers, most=connections_max())
         try:
             loop = asyncio.get_running_loop()
-            listener = await loop.create_server(keeper.door, host, port, backlog=128)
+            listener = await loop.create_server(limiter.make_protocol, host, port, backlog=128)
             for each in listener.sockets:  # what is accepted inherits it
                 prepare(each, congestion=self._lanes.controls, receive_bytes=self._lanes.receive_bytes)
         except OSError as exc:

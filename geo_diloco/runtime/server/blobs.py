@@ -1,7 +1,7 @@
-"""Blobs as the server gives and takes them: by piece or by run of pieces, from any offset, any number of times.
+"""Serve and accept blobs by piece or range, from any offset.
 
-Everyone may read, because a blob names itself by its digest. Written may be only what the core announced. What is
-here in part is given in part, so that a peer which is still fetching can already be a donor to the next.
+Anyone may read, but only announced blobs can be written. Incomplete blobs are served too, so a peer can be a source
+while it is still downloading.
 """
 
 from __future__ import annotations
@@ -247,7 +247,7 @@ class BlobRoutes:
         digest = request.match_info["digest"]
         why_not = self._why_not()
         if why_not and not (request.method == "HEAD" and self._accepts(Digest(digest))):
-            raise Refusal(404, "no-mirror", f"this peer gives nothing to others now: {why_not}")
+            raise Refusal(404, "no-mirror", f"this peer is not mirroring now: {why_not}")
         for store in self._stores:
             if ref := store.find(digest):
                 return ref, store
@@ -263,7 +263,7 @@ class BlobRoutes:
         if ref is None:
             raise Refusal(404, "unannounced", f"blob {digest[:12]} is not announced")
         if "Content-Encoding" in request.headers:
-            raise Refusal(415, "encoded", "bodies are taken as they are, without a Content-Encoding")
+            raise Refusal(415, "encoded", "Content-Encoding is not supported")
         return ref
 
     def _span(self, request: web.Request, ref: BlobRef) -> Span:

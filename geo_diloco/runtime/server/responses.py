@@ -1,7 +1,6 @@
-"""Answers and bodies as every part of the server writes and reads them: bounded, watched, refused by name.
+"""Write responses and read request bodies, with size limits and a progress deadline.
 
-A body has a progress deadline and no total one. Its bytes are counted here, before and while they are read, because
-the HTTP library does not. A refusal is one line of JSON, `{"error": word, "detail": text}`.
+Sizes are checked here because aiohttp does not do it. An error response is `{"error": word, "detail": text}`.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _NUMBER = re.compile(r"[0-9]{1,15}")
 
 
 class Refusal(Exception):
-    """Becomes the answer."""
+    """Raised by a handler to send an error response."""
 
     def __init__(self, status: int, error: str, detail: str) -> None:
         super().__init__(detail)

@@ -1,11 +1,7 @@
-"""A peer's own log of the chain: every entry that the core wanted kept, verified, on disk, found by its digest.
+"""Keep a peer's verified log of chain entries, indexed by digest.
 
-Memory has the newest; what the core has let go of is read from the disk when somebody asks for it.
-
-Entries come from the syncer's announcements, from electors, from fetches and from this disk; whichever way, they pass
-here once. Which of them count is the core's to say: several may continue the same one, and none is taken out again.
-Writing is in order and off the loop. `read_entries` and `counting_chain` answer without a core what counts, for a
-folder at rest.
+The log is append-only and includes forks: the core decides which entries count, and `counting_chain` does so for the
+folder of a stopped peer. Recent entries stay in memory. Writes happen in order, off the event loop.
 """
 
 from __future__ import annotations
@@ -25,7 +21,7 @@ Link = tuple[Signed, Entry]
 
 
 class ChainCopy:
-    """For the loop's thread."""
+    """Verifies, stores and looks up entries. Use it from the event loop's thread only."""
 
     def __init__(self, store: ChainStore, *, run: RunId) -> None:
         self._store = store

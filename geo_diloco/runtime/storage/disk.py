@@ -1,4 +1,4 @@
-"""Files that are whole or absent, and the operating system's complaints in our own words."""
+"""Write files atomically and translate operating system errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from geo_diloco.errors import BlobError
 
 
 class DiskError(BlobError):
-    """Our own disk does not do what it should: nobody else is to blame, and the same call may succeed later."""
+    """The local disk failed. No peer is at fault, and a retry may succeed."""
 
 
 class StoreFullError(DiskError):

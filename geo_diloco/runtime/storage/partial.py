@@ -1,7 +1,7 @@
-"""A blob of which some pieces are still missing.
+"""Assemble a blob from pieces that arrive in any order.
 
-Nothing unverified is ever written to disk: an unfinished piece lives in memory, and after a restart the held pieces
-are found again by hashing them.
+Only verified pieces are written to disk; an unfinished piece stays in memory. After a restart, the pieces on disk are
+found again by hashing them.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ INDEX_SUFFIX = ".index"
 
 
 class OpenBudget:
-    """Memory that unfinished pieces of all blobs may take. A piece that nobody added to for a while gives way."""
+    """Limits the memory of all unfinished pieces, evicting idle ones."""
 
     def __init__(self, bytes_max: int = 256 << 20, idle_s: float = 60.0) -> None:
         self._bytes_max = bytes_max

@@ -1,10 +1,7 @@
-"""How a blob is named by its pieces, and what both ends of a transfer say of them.
+"""Split blobs into verifiable pieces, and describe the pieces and byte ranges that a peer holds.
 
-A blob's digest covers its size and the digests of its 1 MiB pieces (together: its index), so that every piece can be
-checked on its own. That makes resume, parallel streams, several donors and a corrupt middle one mechanism: a piece is
-held, and then it has been verified, or it is not.
-
-Sets of bytes as ranges: what of a blob is here, missing, or under way. Pure.
+A blob's digest covers its size and its index, the digests of its 1 MiB pieces. Each piece can therefore be verified
+alone, which allows resuming, parallel streams, multiple sources and the repair of a corrupt piece.
 """
 
 from __future__ import annotations

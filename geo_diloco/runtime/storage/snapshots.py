@@ -1,11 +1,9 @@
-"""Snapshots of the outer state: one blob per fragment, raw float32, named and signed as of a seq.
+"""Save and load signed snapshots of the outer state, one raw float32 blob per fragment.
 
-A snapshot must be of one moment. The facts are taken from the core on the loop's thread while the outer state stands
-exactly there (`ChainPosition`), and the worker thread, which does one thing after another, is asked for the tensors in the
-same breath. Fragments that did not change keep their blob. A syncer's state may be ahead of what is durable: such a
-snapshot is neither written down nor handed out before it is. One is put on disk every so many commits, so that a
-restart is "the newest snapshot and the entries after it"; blobs that only older snapshots name are deleted once nobody
-can still be fetching them.
+For consistency, the `ChainPosition` is read and the capture is queued on the worker thread in the same step of the
+event loop. Unchanged fragments reuse their blob. A snapshot is neither written nor served before its position is
+durable. A restart loads the newest snapshot and applies the later entries. Blobs of older snapshots are deleted once no
+peer can still be fetching them.
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ _NAME = re.compile(r"snapshot-(\d{12})\.json")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ChainPosition:
-    """Where the outer state stands: the facts of a ledger at one moment."""
+    """The ledger's state at the entry that the outer state has reached."""
 
     branch: BranchId
     term: Term
@@ -71,7 +69,7 @@ def standing_of(ledger: Ledger, digest_at: Callable[[Seq], Digest | None]) -> Ch
     whoever loads one to hear from the chain."""
     if ledger.opened is None or not ledger.heads:
         return None
-    standing = ChainPosition(
+    position = ChainPosition(
         branch=ledger.branch,
         term=ledger.term,
         seq=ledger.seq,
@@ -89,9 +87,9 @@ def standing_of(ledger: Ledger, digest_at: Callable[[Seq], Digest | None]) -> Ch
         num_commits=ledger.num_commits,
     )
     if ledger.finished is None:
-        return standing
+        return position
     before = digest_at(Seq(ledger.seq - 1))
-    return None if before is None else replace(standing, seq=Seq(ledger.seq - 1), head_digest=before)
+    return None if before is None else replace(position, seq=Seq(ledger.seq - 1), head_digest=before)
 
 
 @dataclass(eq=False)
@@ -114,7 +112,7 @@ class StoredSnapshot:
 class Capture:
     """References to the outer state's tensors at one moment. Each fragment is released once it is stored."""
 
-    standing: ChainPosition
+    position: ChainPosition
     pending: dict[FragmentId, tuple[Tensor, Tensor | None]]
     is_cancelled: bool = False
 
@@ -165,15 +163,15 @@ class SnapshotStore:
         """Something that a restart may need is gone from here: with a snapshot of now it doesn't. For any thread."""
         self._commits_written = -1
 
-    def young(self, standing: ChainPosition, *, age_s_max: float) -> StoredSnapshot | None:
+    def young(self, position: ChainPosition, *, age_s_max: float) -> StoredSnapshot | None:
         """The newest one, if it is of this term and branch, whole, and made lately or of this very moment."""
         newest = self._kept[-1] if self._kept else None
         if newest is None or not self._is_whole(newest.snapshot):
             return None
         snapshot = newest.snapshot
-        same_chain = (snapshot.branch, snapshot.term) == (standing.branch, standing.term)
+        same_chain = (snapshot.branch, snapshot.term) == (position.branch, position.term)
         is_young = self._clock() - newest.made_at < age_s_max
-        if not same_chain or not (is_young or snapshot.head_digest == standing.head_digest):
+        if not same_chain or not (is_young or snapshot.head_digest == position.head_digest):
             return None
         return newest
 
@@ -199,21 +197,21 @@ class SnapshotStore:
         for each in [each for each in holders if self._clock() - each.at < DOWNLOAD_IDLE_S] or holders:
             each.at = each.read_at = self._clock()
 
-    def make(self, standing: ChainPosition) -> StoredSnapshot:
+    def make(self, position: ChainPosition) -> StoredSnapshot:
         """`capture` and `store` on one thread."""
-        return self.store(self.capture(standing))
+        return self.store(self.capture(position))
 
-    def capture(self, standing: ChainPosition) -> Capture:
-        """Take references to the outer state, which must be at `standing`. Copies nothing."""
-        for p, head in enumerate(standing.heads):
+    def capture(self, position: ChainPosition) -> Capture:
+        """Take references to the outer state, which must be at `position`. Copies nothing."""
+        for p, head in enumerate(position.heads):
             if (version := self._outer.version(FragmentId(p))) != head.version:
                 raise LocalProtocolError(f"a snapshot of fragment {p} at {head.version}, the state is at {version}")
-        return Capture(standing, {p: self._outer.share(p) for p in map(FragmentId, range(len(standing.heads)))})
+        return Capture(position, {p: self._outer.share(p) for p in map(FragmentId, range(len(position.heads)))})
 
     def store(self, capture: Capture) -> StoredSnapshot:
         """Store a capture's blobs and sign it; the same snapshot again while nothing has changed. Raises BlobError."""
-        standing, pending = capture.standing, capture.pending
-        young = self.young(standing, age_s_max=0.0)
+        position, pending = capture.position, capture.pending
+        young = self.young(position, age_s_max=0.0)
         if young is not None:
             return young
         try:
@@ -221,34 +219,34 @@ class SnapshotStore:
                 if capture.is_cancelled:
                     raise BlobError("the snapshot was cancelled")
                 # Fragments that a commit has replaced go first: only they take extra memory.
-                p = min(pending, key=lambda p: self._outer.version(p) == standing.heads[p].version)
-                self._store_fragment(p, standing.heads[p], *pending.pop(p))
-            kept = self._sign(standing)
+                p = min(pending, key=lambda p: self._outer.version(p) == position.heads[p].version)
+                self._store_fragment(p, position.heads[p], *pending.pop(p))
+            kept = self._sign(position)
             self._kept = [*self._kept, kept]
         finally:
             self.prune()  # after a failure this frees the disk again
         return kept
 
-    def _sign(self, standing: ChainPosition) -> StoredSnapshot:
-        blobs = [self._made[FragmentId(p)][1:] for p in range(len(standing.heads))]
+    def _sign(self, position: ChainPosition) -> StoredSnapshot:
+        blobs = [self._made[FragmentId(p)][1:] for p in range(len(position.heads))]
         snapshot = Snapshot(
             run=self._run,
-            branch=standing.branch,
-            term=standing.term,
-            seq=standing.seq,
-            head_digest=standing.head_digest,
-            heads=standing.heads,
+            branch=position.branch,
+            term=position.term,
+            seq=position.seq,
+            head_digest=position.head_digest,
+            heads=position.heads,
             theta=tuple(theta for theta, _ in blobs),
             momentum=tuple(momentum for _, momentum in blobs),
-            tokens_per_fragment=standing.tokens_per_fragment,
-            num_elements=standing.num_elements,
-            layout_digest=standing.layout_digest,
-            progress=standing.progress,
-            roster=standing.roster,
-            roster_seq=standing.roster_seq,
-            opened=standing.opened,
-            amended=standing.amended,
-            lineage=standing.lineage,
+            tokens_per_fragment=position.tokens_per_fragment,
+            num_elements=position.num_elements,
+            layout_digest=position.layout_digest,
+            progress=position.progress,
+            roster=position.roster,
+            roster_seq=position.roster_seq,
+            opened=position.opened,
+            amended=position.amended,
+            lineage=position.lineage,
         )
         return StoredSnapshot(snapshot, seal_snapshot(snapshot, self._identity), -math.inf, self._clock())
 

@@ -1,8 +1,7 @@
-"""What a peer keeps on disk for others and for its own return: blobs by digest, and the chain as signed.
+"""Store blobs by digest and signed chain entries on disk.
 
-Both are written so that a crash at any moment leaves nothing half true: a blob appears by a rename after it was
-verified and synced, the chain grows by one synced line at a time and a torn last line is cut off. Both are safe to use
-from the event loop and the worker thread at once. How a blob is made of pieces is `pieces.py`'s matter.
+Both stores survive a crash at any moment: a blob is verified, synced and then renamed into place, and the chain grows
+by one synced line, with a torn last line truncated. The event loop and the worker thread may use them concurrently.
 """
 
 from __future__ import annotations
@@ -249,7 +248,7 @@ class BlobStore:
         try:
             free = shutil.disk_usage(self._root).free
         except OSError as exc:
-            return f"{self._root} can't be used: {(exc.strerror or str(exc)).lower()}; bring it back, or start again"
+            return f"{self._root} can't be used: {(exc.strerror or str(exc)).lower()}; restore it, or restart"
         if free >= needed + DISK_RESERVE_BYTES:
             return ""
         return (
@@ -270,9 +269,7 @@ class Place(NamedTuple):
 
 
 class ChainStore:
-    """Entries as signed, one line each, in the order in which they came; those of chains that do not count any more
-    stay among them. Belongs to one process. Signatures and places are the reader's matter (`chain.py`).
-    """
+    """Appends signed entries, forks included, to a file that one process owns. `ChainCopy` verifies them."""
 
     def __init__(self, path: Path, *, is_read_only: bool = False, repair: str = "") -> None:
         """`is_read_only`: another process may be appending to it; a torn last line is left alone. `repair`: what to do

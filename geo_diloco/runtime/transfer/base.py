@@ -1,9 +1,7 @@
-"""Moving a blob over plain HTTP, from the side that dials: what an upload and a fetch have in common.
+"""Provide the logic that blob uploads and downloads share.
 
-A transfer has no time limit, only a progress deadline: it may take a night, but it may not stand still. It resumes
-piece by piece, and within a piece, from what the other side (or the store here) already holds, over as many streams as
-help and from as many donors as there are (`flow.py`). It fails in one of two ways: `TransferError`, try later and it
-goes on where it stopped, or `TransferRefused`, this will never work. The two are `upload.py` and `fetch.py`.
+A transfer has a progress deadline but no total timeout, and resumes from what the receiver holds, even within a piece.
+After `TransferError` a retry continues where it stopped. `TransferRefused` is permanent.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ ROUNDS_MAX = 5
 
 @dataclass
 class Transfer:
-    """What an upload and a fetch have in common."""
+    """The state of one blob's upload or download."""
 
     bulk: TransferContext
     ref: BlobRef
@@ -44,7 +42,7 @@ class Transfer:
     sent_at: float = 0.0
 
     async def run(
-        self, ways: Sequence[tuple[Channel, float]], direction: Direction, what: str
+        self, channels: Sequence[tuple[Channel, float]], direction: Direction, what: str
     ) -> dict[str, TransferError]:
         board = self.bulk.lanes.board
         self.line: TransferProgress = board.begin(
@@ -56,16 +54,16 @@ class Transfer:
             self.missing, routes=self.bulk.routes, streams_max=streams_max, on_sent=self._sent
         )
         try:
-            return await self.flow.run(ways)
+            return await self.flow.run(channels)
         finally:
             board.end(self.line)
 
-    def moved(self, way: Channel, size: int, span: Span | None = None) -> None:
+    def moved(self, channel: Channel, size: int, span: Span | None = None) -> None:
         """So many bytes went over the wire, of a span or of an index."""
         self.num_moved += size
         if span is not None:
-            self.flow.moved(way, size, span)
-            self.bulk.lanes.board.moved(self.line, size, way.url)
+            self.flow.moved(channel, size, span)
+            self.bulk.lanes.board.moved(self.line, size, channel.url)
             self.line.resumed = max(self.line.resumed, self.flow.resumed)
 
     def _sent(self) -> None:

@@ -1,11 +1,6 @@
-"""The transfers that are under way, for `status`: what, with whom, how far, how fast, how often resumed.
+"""Bundle what a process's blob transfers share: the session, bandwidth limits, quota and progress reports.
 
-A transfer that we ask for is one line from its begin to its end. What others ask of us comes as single requests; those
-of one address for one blob are one line, which goes when nothing has come for a while.
-
-What all bulk of a process goes through, whoever asked for it: two shapers, the quota, the board of transfers.
-
-Control messages have connections of their own and pass none of it.
+Control messages use their own connections and bypass the limits.
 """
 
 from __future__ import annotations
@@ -27,12 +22,12 @@ IDLE_S = 10.0
 """What others asked of us and did not go on with is over after that."""
 _RATE_S = 2.0
 _LOOK_S = 1.0
-"""Idle ones are looked for that often at most: where a thousand peers ask there are thousands of lines."""
+"""Idle ones are looked for that often at most: where a thousand peers ask there are thousands of them."""
 
 
 @dataclass
 class TransferProgress:
-    """One transfer. Times are the board's clock."""
+    """The progress of one transfer, timed by the registry's clock."""
 
     what: str
     direction: Direction
@@ -81,51 +76,54 @@ class TransferProgress:
 
 
 class TransferRegistry:
-    """For the event loop's thread."""
+    """Tracks active transfers for the status. Use it from the event loop's thread only.
+
+    Incoming requests from one address for one blob count as one transfer, which expires when idle.
+    """
 
     def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._lines: list[TransferProgress] = []
+        self._started: list[TransferProgress] = []
         self._served: dict[tuple[Direction, str, str], TransferProgress] = {}
         self._looked_at = -math.inf
 
     def begin(self, what: str, direction: Direction, total: int, *, done: int = 0) -> TransferProgress:
         """A transfer of ours; `end` it. `done`: what an earlier one had moved."""
-        line = TransferProgress(what, direction, total, self._clock(), done=done, resumed=1 if done else 0)
-        self._lines.append(line)
-        return line
+        progress = TransferProgress(what, direction, total, self._clock(), done=done, resumed=1 if done else 0)
+        self._started.append(progress)
+        return progress
 
-    def end(self, line: TransferProgress) -> None:
-        self._lines = [each for each in self._lines if each is not line]
+    def end(self, progress: TransferProgress) -> None:
+        self._started = [each for each in self._started if each is not progress]
 
-    def moved(self, line: TransferProgress, size: int, whom: str) -> None:
-        line.moved(size, whom, self._clock())
+    def moved(self, progress: TransferProgress, size: int, whom: str) -> None:
+        progress.moved(size, whom, self._clock())
 
     def served(self, what: str, direction: Direction, total: int, whom: str) -> TransferProgress:
-        """The line of what `whom` asks of us."""
+        """Return the progress of a transfer that `whom` requested."""
         if self._clock() - self._looked_at >= _LOOK_S:
             self._forget_idle()
-        line = self._served.get((direction, what, whom))
-        if line is None or line.done >= line.total:
-            line = self._served[direction, what, whom] = TransferProgress(
+        progress = self._served.get((direction, what, whom))
+        if progress is None or progress.done >= progress.total:
+            progress = self._served[direction, what, whom] = TransferProgress(
                 what, direction, total, self._clock(), {whom: None}
             )
-        line.resumed += line.has_broken
-        line.has_broken = False
-        return line
+        progress.resumed += progress.has_broken
+        progress.has_broken = False
+        return progress
 
     def to_json(self) -> list[dict[str, Any]]:
         """Of those that are not over, the oldest first."""
         self._forget_idle()
         now = self._clock()
-        lines = [*self._lines, *(line for line in self._served.values() if line.done < line.total)]
-        return [line.to_json(now) for line in lines[:SHOWN_MAX]]
+        active = [*self._started, *(progress for progress in self._served.values() if progress.done < progress.total)]
+        return [progress.to_json(now) for progress in active[:SHOWN_MAX]]
 
     def _forget_idle(self) -> None:
         self._looked_at = self._clock()
         old_at = self._looked_at - IDLE_S
-        if any(line.at < old_at for line in self._served.values()):
-            self._served = {key: line for key, line in self._served.items() if line.at >= old_at}
+        if any(progress.at < old_at for progress in self._served.values()):
+            self._served = {key: progress for key, progress in self._served.items() if progress.at >= old_at}
 
 
 _RECEIVE_S = 0.02
@@ -144,7 +142,7 @@ CONTROLS = {"auto": ("bbr",), "bbr": ("bbr",), "cubic": ("cubic",), "system": ()
 
 @dataclass(frozen=True)
 class BandwidthLimits:
-    """Both directions, of this machine's own transfers and of what it serves together."""
+    """Rate limits and the quota, shared by the transfers that this peer starts and those it serves."""
 
     up: Shaper = field(default_factory=Shaper)
     down: Shaper = field(default_factory=Shaper)
@@ -186,7 +184,7 @@ class BandwidthLimits:
 
 @dataclass(frozen=True)
 class TransferContext:
-    """What transfers that we ask for work with."""
+    """The resources of the transfers that this peer starts."""
 
     session: Session
     counters: ByteCounters = field(default_factory=ByteCounters)

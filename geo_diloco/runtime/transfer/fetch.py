@@ -1,8 +1,4 @@
-"""Blobs fetched from peers that hold them, or parts of them, several at once.
-
-Stands apart because bytes that come must be checked, and whoever sent wrong ones found; what is common to both
-directions is in `transfer.py`.
-"""
+"""Download a blob from several peers in parallel, verify it, and identify sources of corrupt data."""
 
 from __future__ import annotations
 
@@ -40,7 +36,7 @@ from geo_diloco.runtime.transfer.spans import GapReport, Missing, Span
 
 
 class NobodyLeftError(TransferError):
-    """No donor is left that could give the rest; why, by address."""
+    """No remaining source has the rest of the blob. Gives the reason for each address."""
 
     def __init__(self, failures: Mapping[str, TransferError]) -> None:
         super().__init__("; ".join(str(failure) for failure in failures.values()) or "nobody is known who has it")
@@ -54,7 +50,7 @@ class NobodyLeftError(TransferError):
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A donor for a fetch."""
+    """A peer to download from."""
 
     url: str
     delay_s: float = 0.0
@@ -88,29 +84,29 @@ async def fetch_blob(
     if status.complete:
         return 0
     lacking = status.lacking(ref.size)
-    move = Transfer(bulk, ref, store, stall_s, Missing(ref.size, lacking))
-    move.held = ref.size - num_bytes(lacking)
+    transfer = Transfer(bulk, ref, store, stall_s, Missing(ref.size, lacking))
+    transfer.held = ref.size - num_bytes(lacking)
     begun = {i for begin, end in status.unverified for i in Span(begin, end).pieces()}
-    job = _FetchJob(move, has_index=status.has_index, begun=begun)
-    ways = [(_Fetch(job, source), source.delay_s) for source in sources]
+    job = _FetchJob(transfer, has_index=status.has_index, begun=begun)
+    channels = [(_Fetch(job, source), source.delay_s) for source in sources]
     failures: Mapping[str, TransferError] = {}
     for _ in range(ROUNDS_MAX):
-        failures = await move.run(ways, "down", what)
+        failures = await transfer.run(channels, "down", what)
         if failures or store.has(ref):
             break
         with _own_store():
-            move.missing.know(await job.look())
+            transfer.missing.know(await job.look())
     if failures or not store.has(ref):
         raise NobodyLeftError({url: final(failure) for url, failure in failures.items()})
-    return move.bytes_per_s()
+    return transfer.bytes_per_s()
 
 
 class _FetchJob:
     """What all donors of one fetch share."""
 
-    def __init__(self, move: Transfer, *, has_index: bool, begun: Collection[int]) -> None:
-        self.move = move
-        self.has_index = has_index or num_pieces(move.ref.size) == 1
+    def __init__(self, transfer: Transfer, *, has_index: bool, begun: Collection[int]) -> None:
+        self.transfer = transfer
+        self.has_index = has_index or num_pieces(transfer.ref.size) == 1
         self.keeping_index = asyncio.Lock()
         self.brought_by: dict[int, set[str]] = {i: {"before"} for i in begun}
         """Whose bytes an unfinished piece has: if it turns out wrong, who sent all of it is to blame."""
@@ -122,7 +118,7 @@ class _FetchJob:
 
     def is_held(self, i: int) -> None:
         self.brought_by.pop(i, None)
-        self.move.missing.moved(piece_range(self.move.ref.size, i))
+        self.transfer.missing.moved(piece_range(self.transfer.ref.size, i))
 
     def is_to_blame(self, i: int, url: str) -> bool:
         """Piece `i` was wrong. It begins again."""
@@ -130,12 +126,12 @@ class _FetchJob:
         if brought_by == {url}:
             return True
         self.alone.add(i)
-        self.move.missing.keep_whole(i)
+        self.transfer.missing.keep_whole(i)
         return False
 
     async def look(self) -> GapReport:
         """What the store here lacks. Raises BlobError."""
-        m, moved_before = self.move, self.move.missing.moved_so_far
+        m, moved_before = self.transfer, self.transfer.missing.moved_so_far
         status = await asyncio.to_thread(m.store.status, m.ref)
         return GapReport(status.lacking(m.ref.size), moved_before)
 
@@ -150,7 +146,7 @@ class _Fetch:
         self.patience_s = source.patience_s
         self.confirmed = 0
         self._job = job
-        self._m = job.move
+        self._m = job.transfer
         self._was_wrong = False
         self._may_begin = source.has_all and num_pieces(self._m.ref.size) <= INDEX_BROUGHT_PIECES_MAX
         """Without a question, once."""

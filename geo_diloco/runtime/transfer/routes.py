@@ -1,14 +1,7 @@
-"""How many parallel streams a transfer uses: as many as help on that link, and no more.
+"""Track each address's throughput and failures, and tune the number of parallel streams to it.
 
-Lossy links carry several streams far better than one (facts: cubic at 100 ms and 0.5 % loss 3 / 19 / 32 Mbit/s with
-1 / 4 / 8), a clean or narrow one gains nothing and every stream more is a queue more in front of everybody else. So the
-number is climbed to: double while that gains a tenth, fall back when it doesn't, look again later, and less often the
-less there was to find. Pure: who measures says how much was moved in how long.
-
-What this process remembers of the way to each address: how fast it was, with how many streams, and how it failed.
-
-A transfer begins with what helped the last time, and whoever chooses among donors chooses by this. It is a memory of
-this process alone: links change, and a fresh guess is soon corrected.
+Parallel streams help on lossy links but only add queueing on clean or narrow ones (docs/design/transport.md). A
+transfer starts with the number that worked last. Nothing is persisted, because links change.
 """
 
 from __future__ import annotations
@@ -41,7 +34,10 @@ def window_s(round_trip_s: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class StreamTuner:
-    """Where the search stands. Begin with `Climb(first)`; `judged` gives the next after each window."""
+    """Searches for the best number of streams; `judged` returns the next state after each measurement.
+
+    It doubles while that gains a tenth, otherwise falls back, and probes less often after each fruitless trial.
+    """
 
     streams: int = STREAMS_FIRST
     """To be used now."""
@@ -138,7 +134,7 @@ _WEIGHT_MIN = 0.05
 
 @dataclass
 class Route:
-    """The way to one address."""
+    """The transfer history of one address."""
 
     bytes_per_s: float = 0.0
     """0 while nothing is known."""
@@ -169,7 +165,7 @@ class Route:
 
 
 class Routes:
-    """For the event loop's thread."""
+    """Holds a Route for each address. Use it from the event loop's thread only."""
 
     def __init__(self, *, clock: Callable[[], float] = time.monotonic, rng: random.Random | None = None) -> None:
         self._clock = clock

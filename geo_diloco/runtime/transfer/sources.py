@@ -1,12 +1,8 @@
-"""Where a peer gets entries, update blobs and snapshots from, and how it spreads itself over those who have them.
+"""Choose the peers from which to fetch entries, updates and snapshots.
 
-Entries come from the syncer, who makes them. Its uplink must not carry every update to every learner, so blobs come
-from mirrors, drawn by the rate that was measured, and the syncer is the reserve; who can be reached himself gets them
-from the syncer, because the others wait for him. Nobody has to be told of any of this: a mirror that hasn't got a blob
-yet says so, and may have it a moment later.
-
-It also is the one place that knows where things are: addresses as the roster, the directory and the peers' own Hellos
-say them. Whoever needs the syncer's waits here until the control connection has found it.
+Entries come from the syncer. To spare its uplink, blobs come from mirrors, weighted by measured rate, with the syncer
+as a fallback. A reachable peer fetches from the syncer directly, because others wait for its copy. No coordination is
+needed: a mirror that lacks a blob says so and can be asked again.
 """
 
 from __future__ import annotations
@@ -36,7 +32,10 @@ PATIENCE_S = 3.0
 
 
 class SourcePool:
-    """For the event loop's thread."""
+    """Tracks peer addresses from the roster, the directory and Hellos. Use it from the event loop's thread only.
+
+    Requests for the syncer wait until the control connection has found it.
+    """
 
     def __init__(self, bulk: TransferContext, store: BlobStore, *, own: PeerId, is_mirror: bool = False) -> None:
         """`is_mirror`: others fetch from here what we fetched."""

@@ -1,9 +1,7 @@
-"""Which bytes of a blob are still to be moved, and the spans of them that a stream takes at a time.
+"""Track the missing bytes of a blob and divide them into spans, one per request.
 
-One request covers one span: each costs a round trip and the server a little work. A span is as long as takes a stream a
-few seconds, and near the end of the blob shorter, so that all streams end at about the same time: the last ones are
-parts of pieces, as are all of a blob that is small. A byte is with one stream or with nobody, which is how nothing is
-moved twice; what broke off comes back. Pure.
+A span lasts a few seconds, to amortize the round trip. Spans shrink near the end, even below a piece, so that all
+streams finish together. A byte is assigned to at most one stream, so nothing is sent twice.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class GapReport:
-    """What the receiving side lacks, by its own word."""
+    """The ranges that the receiver reports as missing."""
 
     lacking: list[Range]
     moved_before: list[Range]
@@ -47,7 +45,7 @@ class GapReport:
 
 
 class Missing:
-    """The bytes of one blob that nobody is moving, and those that somebody is."""
+    """The unassigned and in-flight bytes of one blob."""
 
     def __init__(self, blob_size: int, free: Iterable[Range]) -> None:
         self._size = blob_size

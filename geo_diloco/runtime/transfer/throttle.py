@@ -1,12 +1,7 @@
-"""How much bulk may go over this machine's line in a day, remembered over restarts.
+"""Enforce bandwidth limits and the daily transfer quota.
 
-What is used up ends being a mirror for others and nothing else: a run that its owner wants to take part in must not
-stop for it. A day is one of UTC, so that a restart or a clock change does not give it twice.
-
-Bulk held below a rate that this machine's owner set, so that others in the house can still use the line.
-
-Everything that is bulk, in a direction, goes through one bucket, however many transfers and streams there are: who
-takes more than there is goes into debt with the rest, and waits his turn. The bucket is pure; `Shaper` waits.
+All transfers in one direction share a token bucket. A peer that reaches its quota stops mirroring but keeps training.
+Usage is persisted per UTC day, so a restart or a clock change does not reset it.
 """
 
 from __future__ import annotations
@@ -27,7 +22,7 @@ _SLEEP_S_MAX = 1.0
 
 
 class Bucket:
-    """So many bytes per second, by a clock that the caller reads."""
+    """A token bucket that may go into debt. The caller supplies the time."""
 
     def __init__(self, bytes_per_s: float, now: float) -> None:
         self._rate = bytes_per_s
@@ -42,7 +37,7 @@ class Bucket:
 
 
 class Shaper:
-    """One direction's limit; none if the rate is 0. For the event loop's thread."""
+    """Delays one direction's transfers to a rate; 0 is unlimited. Use it from the event loop's thread only."""
 
     def __init__(
         self,
@@ -85,7 +80,7 @@ _DAY_S = 86_400
 
 
 class Quota:
-    """For the event loop's thread."""
+    """Counts the bytes transferred today. Use it from the event loop's thread only."""
 
     def __init__(self, path: Path | None, bytes_per_day: int, *, clock: Callable[[], float] = time.time) -> None:
         """No limit if `bytes_per_day` is 0; without a path nothing is remembered."""

@@ -1,8 +1,4 @@
-"""Blobs pushed to a peer that has heard their announcement.
-
-Stands apart because only the other side knows what has arrived, and each question costs a round trip; what is common
-to both directions is in `transfer.py`.
-"""
+"""Upload an announced blob to a peer. Only the receiver knows what has arrived, and asking costs a round trip."""
 
 from __future__ import annotations
 
@@ -55,15 +51,15 @@ async def upload_blob(
 
     Returns the rate in bytes per second. Raises TransferRefused or TransferError.
     """
-    move = Transfer(bulk, ref, store, stall_s, Missing(ref.size, [(0, ref.size)]), on_sent=on_sent)
-    way = _Upload(move, base_url, there)
+    transfer = Transfer(bulk, ref, store, stall_s, Missing(ref.size, [(0, ref.size)]), on_sent=on_sent)
+    way = _Upload(transfer, base_url, there)
     for _ in range(ROUNDS_MAX):
-        failures = await move.run([(way, 0.0)], "up", what)
+        failures = await transfer.run([(way, 0.0)], "up", what)
         for failure in failures.values():
             raise final(failure)
         if way.is_complete:
-            return move.upload_bytes_per_s(bulk.routes.to(base_url))
-    raise TransferError(f"{move.url(base_url)} was sent all of it {ROUNDS_MAX} times and is not complete")
+            return transfer.upload_bytes_per_s(bulk.routes.to(base_url))
+    raise TransferError(f"{transfer.url(base_url)} was sent all of it {ROUNDS_MAX} times and is not complete")
 
 
 class _Upload:
@@ -71,13 +67,13 @@ class _Upload:
 
     is_towards_us = False
 
-    def __init__(self, move: Transfer, base_url: str, there: There) -> None:
+    def __init__(self, transfer: Transfer, base_url: str, there: There) -> None:
         self.url = base_url
         self.confirmed = 0
         self.is_complete = False
         """By the other side's word."""
         self.patience_s = ANNOUNCE_WAIT_S
-        self._m = move
+        self._m = transfer
         self._asks_first = there == "likely"
         self._unasked_max = {"none": INDEX_BROUGHT_PIECES_MAX, "maybe": 1, "likely": 0}[there]
         """Pieces of a blob that is begun without a question."""

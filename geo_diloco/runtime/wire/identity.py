@@ -1,8 +1,6 @@
-"""Who a peer is: an Ed25519 key pair whose public half is the peer's id.
+"""Create, store and use a peer's Ed25519 key pair. The public key is the peer id.
 
-Stands apart because it is the one home of `cryptography`, and because a private key must never reach a log, a tape
-or another module: nothing here gives it away. Whatever is signed names its purpose inside the signed bytes
-(`wire.py` does so), so that a signature for one purpose is worth nothing for another.
+The private key never leaves this module, so it can't reach a log or a tape.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
-"""The one string that lets a person join a run.
+"""Encode and parse invites: the run id, the bootstrap addresses and an optional admission token.
 
-`gd1-` and base64url: it survives chat programs, shells and double clicks. It carries the run's id, under which the
-manifest is checked, the bootstraps and, if the run asks for one, the admission token; an invite with a token is a
-secret. A short checksum tells a mistyped or cut one from a wrong one: it guards against accidents, not against
-forgery, for which there is nothing to gain here.
+The format, `gd1-` plus base64url, survives chat programs, shells and double clicks. An invite with a token is a secret.
+The checksum detects typos and truncation, not forgery.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ _PRINTABLE = re.compile(r"[ -~]*")
 
 @dataclass(frozen=True, kw_only=True)
 class Invite:
-    """What a joining peer has to know. Checked when made, so a bad one is never handed out."""
+    """Everything a peer needs to join a run. Validated on construction."""
 
     run: RunId
     bootstraps: tuple[str, ...]

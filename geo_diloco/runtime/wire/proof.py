@@ -1,10 +1,8 @@
-"""Who serves a run, shown to one who knows nothing but its manifest.
+"""Verify who a run's syncer is, starting from the manifest alone.
 
-A proof is every `found`, `roster`, `open` and `reform` entry of the chain, in order. `found` and `reform` are signed by
-the founder, whose key is in the manifest; each `open` shows signed votes of a majority of the roster before it; a
-roster is signed by the syncer of its term. So whoever is syncer of the last term shown was made so, step by step, by
-those that the founder began with. It does not show that nobody was elected since: that the joiner hears when it says
-Hello.
+A proof is every `found`, `roster`, `open` and `reform` entry in order. The founder, whose key is in the manifest, signs
+`found` and `reform`. Each `open` carries the votes of a majority of the previous roster, and each roster is signed by
+the syncer of its term. A proof can't rule out a later election; the reply to a Hello reveals that.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ PROOF_ENTRIES_MAX = 65_536
 
 @dataclass
 class Authority:
-    """What a proof shows."""
+    """The syncers and rosters that a proof establishes."""
 
     found: Found
     branch: BranchId

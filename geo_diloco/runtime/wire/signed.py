@@ -1,11 +1,9 @@
-"""The border between bytes and the core's frozen types: how entries, snapshots and messages are written and read.
+"""Serialize, sign, verify and parse entries, snapshots and messages.
 
-Everything that other peers rely on is signed, and the exact text that was signed is its only form: a digest or a
-signature covers `Signed.body` as it came, never a re-encoding. What is signed begins with its purpose, so that an
-envelope can't pass for an entry. Reading is strict: unknown keys, other types, numbers out of range, NaN, control
-characters and malformed ids raise RemoteProtocolError, and sizes are checked before anything is parsed. Writing obeys
-the same rules and raises LocalProtocolError, so that we never put on the chain what others must refuse.
-The one home of `pydantic` besides `config.py`.
+Digests and signatures cover `Signed.body` as received, never a re-encoding. The signed bytes start with their purpose,
+so an envelope can't pass for an entry. Sizes are checked before parsing. Unknown keys, wrong types, numbers out of
+range, NaN, control characters and malformed ids raise RemoteProtocolError. Writing applies the same rules and raises
+LocalProtocolError, so the chain never gets an entry that other peers must reject.
 """
 
 from __future__ import annotations
@@ -165,7 +163,7 @@ def open_envelope(text: str | bytes | Signed) -> Envelope:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Order:
-    """What an owner wants of a running process: of his own peer, whose key he has, or of whoever serves his run."""
+    """An admin command for a running peer, signed with that peer's key or the run owner's."""
 
     run: RunId
     nonce: str

@@ -58,7 +58,7 @@ def test_status_tells_people_where_the_run_stands() -> None:
     for part in (
         "25% done",
         "5 commits",
-        "held-out loss 2.1000 nats per token at seq 7 (first 5.6000)",
+        "held-out loss 2.1000 nats per token at entry 7 (first 5.6000)",
         "cdcdcdcd  box  away, step 24, loss -\n",
         "round 3, fragment 2: 3 of 4 learners, quorum after 12 ms, grace 8 ms: all expected delivered",
         "fragment 1 waits: quorum: 0 of 1",
@@ -88,9 +88,9 @@ def test_status_names_limits_and_what_each_transfer_is_doing() -> None:
     bulk = {"limits": limits, "transfers": [moving, moving | {"left_s": None, "resumed": 0}], "mirror": "used up"}
     lines = status_text(STATUS | bulk).splitlines()[-3:]
     assert lines == [
-        "limits of abababab, who was asked: max up 10 Mbit/s, 0.50 of 50 GB used today, no mirror: used up",
+        "limits of abababab: max up 10 Mbit/s, 0.50 of 50 GB used today, not mirroring: used up",
         "  down blob 12ab?: 12.0 of 100.0 MB, 10.00 Mbit/s, 70 s left, with http://192.0.2.1:31340, resumed 2 times",
-        "  down blob 12ab?: 12.0 of 100.0 MB, 10.00 Mbit/s, stands still, with http://192.0.2.1:31340",
+        "  down blob 12ab?: 12.0 of 100.0 MB, 10.00 Mbit/s, stalled, with http://192.0.2.1:31340",
     ]
 
 
@@ -102,10 +102,10 @@ def test_status_of_a_run_without_learners_or_measurements_is_readable() -> None:
 
 def test_who_serves_and_who_could_are_named_with_their_addresses() -> None:
     lines = said(SERVED)
-    assert "served by abababab at 192.0.2.1:31340: term 1, lease 4.9 s, durable up to seq 84" in lines
+    assert "served by abababab at 192.0.2.1:31340: term 1, lease 4.9 s, durable up to entry 84" in lines
     electors = "abababab (syncer), cdcdcdcd (learner), efefefef (standby)"
     assert f"3 electors: {electors}; 3 electors as wanted" in lines
-    assert "standby, who can take over: efefefef at 192.0.2.2:31340" in lines
+    assert "standby ready to take over: efefefef at 192.0.2.2:31340" in lines
     assert not any("do not answer" in line for line in lines)
     assert "no standby: nobody can take over from the syncer" in "\n".join(said(SERVED, standbys=[]))
 
@@ -113,24 +113,24 @@ def test_who_serves_and_who_could_are_named_with_their_addresses() -> None:
 def test_electors_that_are_missing_are_named_and_a_reform_only_where_a_majority_is() -> None:
     gone = seat(C, heard_ms=42_000, address="192.0.2.2:31340", here=False)
     lines = said(SERVED, electors=[seat(A), seat(B), gone])
-    named = "electors that do not answer: efefefef (not heard of for 42 s, was at 192.0.2.2:31340)"
+    named = "electors that do not answer: efefefef (no contact for 42 s, was at 192.0.2.2:31340)"
     assert named in lines and not any("reform" in line for line in lines)
     both = [seat(A), seat(B, heard_ms=None, here=False), gone]
     lines = said(SERVED, electors=both, append="no lease for 9 s", lease_ms=-9000)
-    assert "served by abababab at 192.0.2.1:31340: term 1, no lease for 9.0 s, durable up to seq 84" in lines
-    assert "nothing is appended: no lease for 9 s" in lines
-    assert "cdcdcdcd (not heard of in this term), efefefef (not heard of for 42 s" in "\n".join(lines)
+    assert "served by abababab at 192.0.2.1:31340: term 1, no lease for 9.0 s, durable up to entry 84" in lines
+    assert "commits are paused: no lease for 9 s" in lines
+    assert "cdcdcdcd (no contact in this term), efefefef (no contact for 42 s" in "\n".join(lines)
     assert [line for line in lines if "until 1 of them is back" in line and "geo-diloco reform RUN_DIR" in line]
 
 
 def test_a_standby_says_whom_it_follows_or_that_nobody_serves() -> None:
     standby = SERVED | {"role": "follower", "peer": C, "learners": []}
     lines = said(standby, role="peer", follows=A, electors=[seat(A), seat(B, heard_ms=None, here=False), seat(C)])
-    assert "served by abababab at 192.0.2.1:31340, says efefefef, a standby that follows it" in "\n".join(lines)
+    assert "served by abababab at 192.0.2.1:31340, according to efefefef, a standby that follows it" in "\n".join(lines)
     assert not any("do not answer" in line or "no learners" in line for line in lines), "it can't know"
     gone = [seat(A, heard_ms=None, here=False), seat(B, heard_ms=None, here=False), seat(C)]
     lines = said(standby | {"served_by": None}, role="peer", electors=gone, standbys=[seat(C)])
-    assert "nobody serves the run now, says efefefef, a standby: 1 of the 2 electors needed are here" in lines
+    assert "the run has no syncer, according to efefefef, a standby: 1 of the 2 electors needed are here" in lines
     assert any("geo-diloco reform" in line for line in lines)
 
 
@@ -147,10 +147,12 @@ def test_what_a_folder_holds_of_a_run_that_is_over_is_told_with_the_way_to_its_m
     }
     held |= {"finished": True, "finish_reason": "done", "learners": [], "rounds": [], "waiting": []}
     lines = status_text(held | {"from_folder": "/a b", "holds_model": True}).splitlines()
-    assert "nobody serves it any more: this is what /a b holds" in lines
+    assert "no peer is online; showing what /a b holds" in lines
     assert lines[-1] == "the model: geo-diloco export '/a b' --to my-model"
     lines = status_text(held | {"from_folder": "/l", "holds_model": False, "commits": None}).splitlines()
-    assert "term 1, seq 7: 1000 tokens merged" in lines and "(first" not in "\n".join(lines)
+    assert "term 1, log entry 7: 1000 tokens merged (average over fragments)" in lines and "(first" not in "\n".join(
+        lines
+    )
     assert lines[-1] == "the model: geo-diloco export /l --to my-model"
 
 

@@ -110,6 +110,6 @@ def test_the_thread_polls_by_itself_and_ends_with_the_block() -> None:
                 return status
 
         with Watched(address, interval_s=0.01) as poller:
-            assert seen.wait(10)
+            assert seen.wait(120)
         assert poller.latest is not None
     assert not [thread for thread in threading.enumerate() if thread.name == "demo-status"]

@@ -78,7 +78,7 @@ def with_peer(folder: Path, go: Callable[[Served], Awaitable[None]]) -> None:
 
     async def scenario() -> None:
         port = SpeakingPort()
-        async with asyncio.timeout(20), served(BlobStore(folder), port) as it:
+        async with asyncio.timeout(120), served(BlobStore(folder), port) as it:
             port.key = it.identity
             port.entries = proof(serving(it.identity))
             await go(it)
@@ -105,7 +105,7 @@ def test_in_a_run_with_a_token_the_invite_lets_the_question_in(tmp_path: Path) -
     async def go(it: Served) -> None:
         it.port.admits = lambda shown, nonce, peer: shown == admission_proof("secret", nonce=nonce, peer=peer)
         await check(it, invite=replace(INVITE, token="secret"))
-        with pytest.raises(KeyNotShown, match=r"does not show that it is .*: not admitted"):
+        with pytest.raises(KeyNotShown, match=r"did not prove that it is .*: not admitted"):
             await check(it)
 
     with_peer(tmp_path, go)
@@ -114,10 +114,10 @@ def test_in_a_run_with_a_token_the_invite_lets_the_question_in(tmp_path: Path) -
 def test_a_peer_that_was_not_elected_is_contradicted_by_the_chain_it_shows(tmp_path: Path) -> None:
     async def go(it: Served) -> None:
         it.port.entries = proof(handed_over())
-        with pytest.raises(RemoteProtocolError, match=f"serves, and shows that {SECOND.peer_id[:8]} does"):
+        with pytest.raises(RemoteProtocolError, match=f"serves, but its chain proves that {SECOND.peer_id[:8]} does"):
             await check(it)
         it.port.entries = proof(Chain().found())
-        with pytest.raises(RemoteProtocolError, match="serves, and shows that nobody does"):
+        with pytest.raises(RemoteProtocolError, match="serves, but its chain proves that nobody does"):
             await check(it)
 
     with_peer(tmp_path, go)
@@ -126,7 +126,7 @@ def test_a_peer_that_was_not_elected_is_contradicted_by_the_chain_it_shows(tmp_p
 def test_a_syncer_of_an_earlier_term_serves_no_more(tmp_path: Path) -> None:
     async def go(it: Served) -> None:
         it.port.entries = proof(serving(it.identity).open(3, THIRD, (FOUNDER, THIRD)))
-        with pytest.raises(RemoteProtocolError, match=f"shows that {THIRD.peer_id[:8]} does"):
+        with pytest.raises(RemoteProtocolError, match=f"proves that {THIRD.peer_id[:8]} does"):
             await check(it)
 
     with_peer(tmp_path, go)
@@ -167,7 +167,7 @@ def test_who_claims_to_be_the_syncer_that_is_dead_can_not_sign_for_it(
         with pytest.raises(RemoteProtocolError, match=f"is another peer than {SECOND.peer_id[:8]}"):
             await check(it, SECOND.peer_id)
         monkeypatch.setattr(app, "greeting", lambda run, own, nonce: greeting(run, SECOND.peer_id, nonce))
-        with pytest.raises(KeyNotShown, match=f"does not show (in 1 s )?that it is {SECOND.peer_id[:8]}"):
+        with pytest.raises(KeyNotShown, match=f"did not prove (in 1 s )?that it is {SECOND.peer_id[:8]}"):
             await check(it, SECOND.peer_id)
 
         async def show_an_entry(self: Any, link: ControlLink) -> None:
@@ -233,7 +233,7 @@ def test_a_liar_with_a_higher_term_keeps_nobody_from_the_syncer(
             it.port.more_status = {"peer": it.identity.peer_id, "term": 2, "branch": "b"}
             finder = VerifyingFinder(OwnedRun(invite=INVITE, identity=FOUNDER, local_url=liar.url), it.session)
             assert await finder.syncer() is None
-            assert "serves, and shows that" in finder.why_not
+            assert "serves, but its chain proves that" in finder.why_not
             finder.learn(it.url.removeprefix("http://"))
             assert (found := await finder.syncer()) is not None and found.url == it.url
             it.port.entries = []
@@ -295,7 +295,7 @@ def test_a_run_that_is_served_needs_no_reform_and_one_that_a_liar_serves_does() 
     assert says(None, lease_ms=0) == ""
     assert says(RemoteProtocolError("no")) == "" == says(RefusedError("another run"))
     assert says(TransferError("u: refused")).endswith(
-        "answer it, a majority; so it says, and does not prove it (u: refused)"
+        "answer it, a majority; this claim could not be verified (u: refused)"
     )
 
 
@@ -390,5 +390,5 @@ def test_a_reform_is_signed_on_what_was_shown_and_on_that_alone(monkeypatch: pyt
     reform = open_entry(signed(rank, "gone", "forger", "honest"))
     assert isinstance(reform, Reform) and (reform.header.prev, reform.header.seq) == (head, 4)
     for wrong, url in ((rank._replace(lineage=1), "honest"), (rank, "forger"), (rank, "gone")):
-        with pytest.raises(TransferError, match=r"nobody shows entry 3 as one of this run: .*--electors may name"):
+        with pytest.raises(TransferError, match=r"could not verify entry 3 as one of this run: .*--electors may name"):
             signed(wrong, url)

@@ -149,15 +149,15 @@ def test_nothing_else_can_be_amended(setting: str) -> None:
 @pytest.mark.parametrize(
     ("setting", "reason"),
     [
-        ("quorum=two", "--set quorum=two: a whole number is wanted"),
-        ("quorum=1.5", "a whole number is wanted"),
-        ("commits=1e6", "--set commits=1e6: a whole number is wanted"),
-        ("eta=much", "--set eta=much: a number is wanted"),
-        ("tokens=" + 5000 * "9", r"--set tokens=9{117}\.\.\.: a whole number is wanted"),
-        ("minutes=\x1b[31m3", r"--set minutes=\?\[31m3: a number is wanted"),
-        ("grace=maybe", "on or off is wanted"),
-        ("codec_up=int8:x", "a codec, as int8 or int8:64 is wanted"),
-        ("codec_up_choices=bf16,int8:x", "codecs, as bf16,int8:64 is wanted"),
+        ("quorum=two", "--set quorum=two: a whole number is required"),
+        ("quorum=1.5", "a whole number is required"),
+        ("commits=1e6", "--set commits=1e6: a whole number is required"),
+        ("eta=much", "--set eta=much: a number is required"),
+        ("tokens=" + 5000 * "9", r"--set tokens=9{117}\.\.\.: a whole number is required"),
+        ("minutes=\x1b[31m3", r"--set minutes=\?\[31m3: a number is required"),
+        ("grace=maybe", "on or off is required"),
+        ("codec_up=int8:x", "a codec, as int8 or int8:64 is required"),
+        ("codec_up_choices=bf16,int8:x", "codecs, as bf16,int8:64 is required"),
     ],
 )
 def test_a_value_of_another_kind_is_named(setting: str, reason: str) -> None:
@@ -192,7 +192,7 @@ def test_what_could_not_be_sent_is_refused_before_it_is_signed() -> None:
 
 def test_two_values_of_one_name_contradict_each_other() -> None:
     assert _wanted(["eta=0.5", "mu=0.5"]) == [("eta", "0.5"), ("mu", "0.5")]
-    with pytest.raises(ConfigError, match="--set eta: given 2 times, and an amendment has one value of it"):
+    with pytest.raises(ConfigError, match="--set eta: given 2 times; set it only once"):
         _wanted(["eta=0.5", "mu=0.5", "outer.eta=0.6"])
     with pytest.raises(ConfigError, match="nothing to amend"):
         _wanted([])
@@ -216,7 +216,7 @@ def test_the_owner_is_known_by_a_run_directory_or_by_a_key(tmp_path: Path) -> No
         assert (run.identity.peer_id, run.run) == (identity.peer_id, MANIFEST.run_id())
     with pytest.raises(ConfigError, match="an invite alone has no key"):
         owned(invite, None)
-    with pytest.raises(ConfigError, match="is no file"):
+    with pytest.raises(ConfigError, match="is not a file"):
         owned(invite, tmp_path / "none.pem")
     with pytest.raises(InviteError):
         owned(str(tmp_path / "nothing"), key)
@@ -400,7 +400,7 @@ def test_who_serves_says_so_with_a_lease() -> None:
 def test_electors_that_follow_are_not_called_gone_for_good() -> None:
     found = intended({"u1": serving()}, ALL_LIVE)
     assert (found.gone, found.left_out) == ((C,), (B,))
-    assert "following whoever serves now, and no electors any more: bbbbbbbb" in found.text()
+    assert "removed as electors because they still follow the current syncer: bbbbbbbb" in found.text()
     assert "gone for good are then 1 of 3 electors: cccccccc" in found.text()
 
 
@@ -415,7 +415,7 @@ def test_who_hands_over_reads_that_a_dead_peer_has_nothing_to_hand_over(closed_p
     Identity.load_or_create(tmp_path / "identity.key")
     (tmp_path / "manifest.json").write_bytes(replace(MANIFEST, founder=PeerId(A), nonce="0" * 32).canonical_bytes())
     (tmp_path / "ports.json").write_text(json.dumps({"http": closed_port, "dht": 0, "host": "127.0.0.1"}))
-    with pytest.raises(RunDirError, match=r"does not run, so it has nothing to hand over: .*connection refused"):
+    with pytest.raises(RunDirError, match=r"is not running, so it has nothing to hand over: .*connection refused"):
         hand_over(tmp_path)
 
 

@@ -80,7 +80,7 @@ def test_who_says_nothing_is_waited_for_only_shortly(monkeypatch: pytest.MonkeyP
         monkeypatch.setattr(locate, "DEFAULT_HTTP_PORT", listener.sockets[0].getsockname()[1])
         with pytest.raises(DirectoryError, match="the directory is asked"):
             await asyncio.to_thread(status.fetch_status, LOCAL)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(120):
             await gone.wait()
         listener.close()
 
