@@ -40,6 +40,8 @@ from tests.unit.runtime.storage.test_chain import (
     seat,
 )
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 INVITE = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
 OWNED = OwnedRun(invite=INVITE, identity=FOUNDER, local_url="")
 

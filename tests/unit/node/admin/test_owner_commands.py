@@ -246,6 +246,7 @@ async def believe(*unused: Any, **unused_too: Any) -> None:
     """Who serves is for `test_claims.py`."""
 
 
+@pytest.mark.usefixtures("virtual_time")
 def test_contacts_are_asked_besides_the_run_directorys_own_peer(
     closed_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,6 +65,7 @@ def test_who_does_not_serve_that_run_is_no_answer(
         ask(tmp_path, monkeypatch, lambda port: [setattr(port, key, value) for key, value in change.items()] and None)
 
 
+@pytest.mark.usefixtures("virtual_time")
 def test_who_says_nothing_is_waited_for_only_shortly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status, "LIKELY_S", 0.05)
 
@@ -79,7 +80,7 @@ def test_who_says_nothing_is_waited_for_only_shortly(monkeypatch: pytest.MonkeyP
         listener = await asyncio.start_server(say_nothing, "127.0.0.1", 0)
         monkeypatch.setattr(locate, "DEFAULT_HTTP_PORT", listener.sockets[0].getsockname()[1])
         with pytest.raises(DirectoryError, match="the directory is asked"):
-            await asyncio.to_thread(status.fetch_status, LOCAL)
+            await status._fetch(LOCAL, Contacts())
         async with asyncio.timeout(120):
             await gone.wait()
         listener.close()

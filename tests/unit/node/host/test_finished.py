@@ -107,6 +107,7 @@ def test_a_run_that_no_folder_knows_the_end_of_is_looked_for(tmp_path: Path) -> 
         asking.folder_status(going_on)
 
 
+@pytest.mark.usefixtures("virtual_time")
 def test_who_would_join_a_run_that_is_over_and_finds_nobody_is_told_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
