@@ -29,7 +29,6 @@ from geo_diloco.protocol.amendments import AmendmentOrder
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Head, SignedVote, Vote
 from geo_diloco.protocol.messages import Amendment, Entry, Envelope, Open, Snapshot
 from geo_diloco.runtime.wire.identity import Identity, verify
-from geo_diloco.runtime.wire.urls import url_from_address as url_from_address
 
 T = TypeVar("T")
 Purpose = Literal["entry", "snapshot", "envelope", "order", "amendment"]
