@@ -43,7 +43,7 @@ from geo_diloco.runtime.wire.signed import Signed
 from geo_diloco.training.models.builder import build_model, run_layout
 from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
 
-_REPAIR = "restore a backup of this folder, but for its vote.json"
+_REPAIR = "restore a backup of this folder, without its vote.json"
 _OR_ASK_OTHERS = "or move that file away, if another peer can become syncer and supply the chain"
 
 
