@@ -68,7 +68,7 @@ def choose_settings(base: RunManifest, parameters: int, corpus_tokens: int, *, o
     steps = max(STEPS_MIN, budget // (batch * length))
     rate = min(2e-3, 6e-4 * (125e6 / parameters) ** (1 / 3))
     if continues:
-        rate = min(1e-4, rate / 6)
+        rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
     interval = min(96 if on_gpu else 24, steps // 12)
     return replace(
         base,
@@ -88,7 +88,7 @@ def choose_settings(base: RunManifest, parameters: int, corpus_tokens: int, *, o
         evaluation=replace(
             base.evaluation,
             every_seconds=10.0 if is_small else 60.0 * max(1, round(parameters / 150e6)),
-            sequences=64 if is_small else 16 if on_gpu else 4,
+            sequences=64 if is_small else 16 if on_gpu or parameters < 50_000_000 else 4,
         ),
     )
 
