@@ -385,9 +385,8 @@ class SyncerMachine:
         learners = tuple(
             member.status(self._doing(member.peer, now), now) for member in self._membership.all() if member.trains
         )
-        if not self._rules.leased_shares:
-            return learners
-        return tuple(replace(each, share=self._shares.current_share(each.peer)) for each in learners)
+        leased = ((each, self._shares.current_share(each.peer)) for each in learners)
+        return tuple(each if share is None else replace(each, share=share) for each, share in leased)
 
     def _doing(self, peer: PeerId, now: MonoMs) -> str:
         member = self._membership[peer]

@@ -50,14 +50,16 @@ def model_factory(function: Factory) -> Factory:
     return function
 
 
-def build_model(spec: ModelSpec, *, with_weights: bool = False, assets: Path | None = None) -> nn.Module:
+def build_model(
+    spec: ModelSpec, *, with_weights: bool = False, assets: Path | None = None, initialize: bool = False
+) -> nn.Module:
     """The model in float32 on the CPU, in training mode, seeded by `spec.seed`; the caller's random state is untouched.
 
     `with_weights`: the run's initial weights, read from the pretrained model if there is one. `assets`: the run's
-    assets, for a peer that takes its weights from the run. Large weights may then be zero, and no path or hub that the
-    spec names is read. Raises ModelError, naming the key, for anything that can't be built or has nothing to train.
+    assets, for a peer that takes its weights from the run. Large weights may then be zero unless `initialize` is set,
+    and no path or hub that the spec names is read. Raises ModelError for a model that can't be built or trained.
     """
-    if assets is None or with_weights:
+    if assets is None or with_weights or (initialize and spec.config is not None):
         model = _build_initialized(spec, with_weights=with_weights)
     else:
         model = build_skeleton(spec, allocate=True)
