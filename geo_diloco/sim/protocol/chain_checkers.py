@@ -8,44 +8,158 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
+from collections.abc import Callable
 
 from geo_diloco.manifest import Digest, Term
-from geo_diloco.protocol.ballots import Elector
-from geo_diloco.protocol.effects import Effect
-from geo_diloco.protocol.events import Event
-from geo_diloco.protocol.messages import Entry, Finished, Found, Open, Reform, RosterChange
-from geo_diloco.sim.protocol.disk import SignedEntry
+from geo_diloco.protocol.ballots import Ack, Append, Ask, Elector, EntryFacts, PeerBoot, Rank, Release, Vote, VoteRecord
+from geo_diloco.protocol.chain.ledger import facts_of
+from geo_diloco.protocol.effects import Effect, Seal, Send
+from geo_diloco.protocol.events import Event, Tick
+from geo_diloco.protocol.messages import Entry, Found, Open, Reform, RosterChange
+from geo_diloco.sim.protocol.disk import Disk, SignedEntry
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.world import Watch, World
 
 
-class AppendChecker(Watch):
-    """1 and 2 (I1, I2): one process appends in a term; seq and term grow along every chain; a term is opened first, by
-    votes of a majority of the electors then."""
+class ElectionInvariants:
+    """Checks the election's safety rules on entries, ballots and vote records, whatever drives the machines.
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    Rules R0, R4, R15 and R21 are checked directly, since breaking them does harm only after several more faults.
+    """
+
+    def __init__(self) -> None:
+        self.entries: dict[Digest, EntryFacts] = {}
+        self._rosters: dict[Digest, EntryFacts] = {}
+        """For each entry, the one that names the roster in force."""
         self._owners: dict[tuple[str, int], str] = {}
-        self.num_opens = 0
+        self._released: set[tuple[str, int]] = set()
+        self._durable: dict[tuple[str, int], Digest] = {}
+        """By branch and term: the last entry that its syncer called durable."""
+        self.opens: list[EntryFacts] = []
+        self._records: dict[str, VoteRecord] = {}
+        self._votes: dict[tuple[str, str, int], PeerBoot] = {}
+
+    def add(self, entry: EntryFacts) -> None:
+        self.entries[entry.digest] = entry
+        self._rosters[entry.digest] = entry if entry.roster else self._rosters[entry.prev]
+
+    def _roster(self, digest: Digest) -> set[Elector]:
+        return set(self._rosters[digest].roster or ())
+
+    def _is_ancestor(self, old: Digest, new: Digest) -> bool:
+        while self.entries[new].seq > self.entries[old].seq:
+            new = self.entries[new].prev
+        return new == old
+
+    def sealed(self, entry: EntryFacts, boot: str) -> None:
+        """Check an entry that the process `boot` wrote to its disk."""
+        self.add(entry)
+        term, place = entry.term, (entry.branch or entry.digest, entry.term)
+        assert self._owners.setdefault(place, boot) == boot, f"I1: two processes append in term {term}"
+        assert place not in self._released, f"I7: an append in term {term} after its handover"
+        if entry.kind == "found":
+            assert entry.seq == 0
+            return
+        last, roster = self.entries[entry.prev], self._roster(entry.prev)
+        assert entry.seq == last.seq + 1, f"I2: seq {entry.seq} after {last.seq}"
+        if entry.opened is not None:
+            assert term > last.term or last.kind == "found", f"I2: term {term} after {last.term}"
+            votes = [v for v in entry.opened.votes if (v.head, v.term, v.candidate.boot) == (entry.prev, term, boot)]
+            voters = {(v.elector, v.enrolment) for v in votes} & {(e.peer, e.enrolment) for e in roster}
+            assert 2 * len(voters) > len(roster), f"I12: open of term {term} without a majority"
+            self.opens.append(entry)
+            for digest in self._durable.values():
+                self._check_inherited(self.entries[digest], entry)
+            return
+        assert term == last.term and last.kind != "found", f"I2: term {term} is not open"
+        assert last.kind != "finished", "an entry after the end"
+        if entry.roster is not None:
+            changed = roster ^ set(entry.roster)
+            alone = [each.peer for each in roster - changed] == [entry.signer] and len(roster) == 1
+            assert alone or len(changed) == 1, f"R21: {len(changed)} electors change at once"
+            assert place in self._durable, f"R21: a roster before term {term} is durable"
+            previous = self._rosters[entry.prev].digest
+            assert self._is_ancestor(previous, self._durable[place]), "R21: a roster before the last one is durable"
+
+    def durable(self, digest: Digest, term: int, head: Digest, holds: Callable[[Elector], bool]) -> None:
+        """Check an entry that the syncer of `term`, whose newest entry is `head`, calls durable."""
+        entry, roster = self.entries[digest], self._roster(head)
+        assert entry.term == term, f"R15: term {term} calls an entry of term {entry.term} durable"
+        before = self._durable.get((entry.branch, term))
+        if before == digest:
+            return
+        assert before is None or self._is_ancestor(before, digest), f"I4: entry {entry.seq} is off the durable chain"
+        copies = sum(map(holds, roster))
+        assert 2 * copies > len(roster), f"I6: entry {entry.seq} is durable on {copies} of {len(roster)} disks"
+        self._durable[entry.branch, term] = digest
+        for opened in self.opens:
+            self._check_inherited(entry, opened)
+
+    def _check_inherited(self, durable: EntryFacts, opened: EntryFacts) -> None:
+        if opened.branch == durable.branch and opened.term > durable.term:
+            assert self._is_ancestor(durable.digest, opened.digest), f"I3: term {opened.term} lacks entry {durable.seq}"
+
+    def record(self, written: VoteRecord | None, memory: VoteRecord) -> None:
+        """Check that a vote record never goes back, on disk or in memory."""
+        if written is None:
+            return
+        for old, new in ((self._records.get(written.enrolment, written), written), (written, memory)):
+            grows = new.held >= old.held and (new.lineage, new.term) >= (old.lineage, old.term)
+            assert grows, f"I5: {new} after {old}"
+        self._records[written.enrolment] = written
+
+    def sent(self, send: Send, written: VoteRecord | None, memory: VoteRecord) -> None:
+        """Check an outgoing ballot against its sender's vote record."""
+        ballot, term = send.message, send.term
+        if send.branch != memory.branch:
+            return  # queued before its sender moved to a later branch
+        if isinstance(ballot, Release):
+            self._released.add((send.branch, term))
+        if not isinstance(ballot, Vote | Ask | Ack | Append):
+            return
+        assert written is not None and written.term >= term, f"R0: term {term} was sent before it was on disk"
+        if isinstance(ballot, Ack):
+            assert written.term == term, f"R4: an ack of term {term} in a later term"
+            assert written.held >= ballot.acked.rank, "R0: an ack was sent before it was on disk"
+        if isinstance(ballot, Vote):
+            first = self._votes.setdefault((ballot.enrolment, send.branch, term), ballot.candidate)
+            assert first == ballot.candidate, f"I0: a disk voted twice in term {term}"
+            assert written.term > term or written.voted_for == first, "R0: a vote was sent before it was on disk"
+
+
+class ElectionChecker(Watch):
+    """Applies `ElectionInvariants` to the processes of a run."""
+
+    def __init__(self) -> None:
+        self.invariants = ElectionInvariants()
+        self._disks: dict[str, Disk] = {}
+        """By enrolment, lost disks included: an ack may outlive its disk."""
+        self._ranks: dict[str, Rank] = {}
 
     def sealed(self, process: Process, signed: SignedEntry) -> None:
-        entry, header = signed.entry, signed.entry.header
-        owner = self._owners.setdefault((header.branch or signed.digest, header.term), process.boot)
-        assert owner == process.boot, f"two processes append in term {header.term}"
-        if isinstance(entry, Found):
-            assert header.seq == 0
-            return
-        last = self._world.entries[Digest(header.prev)].entry
-        assert header.seq == last.header.seq + 1, f"seq {header.seq} after {last.header.seq}"
-        assert not isinstance(last, Finished) or isinstance(entry, Open), "an entry after the end"
-        if isinstance(entry, Open):
-            self.num_opens += 1
-            assert header.term > last.header.term or isinstance(last, Found), "term went back"
-            seats = {(elector.peer, elector.enrolment) for elector in roster_at(self._world, Digest(header.prev))}
-            votes = {(vote.elector, vote.enrolment) for vote in entry.votes if vote.head == header.prev}
-            assert 2 * len(votes & seats) > len(seats), f"open of term {header.term} without a majority"
-        else:
-            assert header.term == last.header.term and not isinstance(last, Found), f"term {header.term} is not open"
+        self.invariants.sealed(facts_of(signed.entry, signed.digest, signed.signer), process.boot)
+
+    def reformed(self, signed: SignedEntry) -> None:
+        self.invariants.add(facts_of(signed.entry, signed.digest, signed.signer))
+
+    def handled(self, process: Process, event: Event, effects: list[Effect]) -> None:
+        election, disk, disks = process.core.election, process.disk, self._disks
+        record, head = election.record, election.head
+        disks[disk.enrolment] = disk
+        assert head.rank >= self._ranks.get(process.boot, head.rank), f"the head went back to {head.rank}"
+        self._ranks[process.boot] = head.rank
+        if isinstance(event, Tick) and not effects and election.deadline is not None:
+            assert election.deadline > process.mono(), "busy loop: a tick did nothing and its deadline is still due"
+        self.invariants.record(disk.vote, record)
+        for effect in effects:
+            if isinstance(effect, Send):
+                self.invariants.sent(effect, disk.vote, record)
+            elif isinstance(effect, Seal) and not isinstance(effect.entry, Found):
+                assert effect.entry.header.branch == record.branch == election.branch, (
+                    "I10: an append to another branch"
+                )
+        if election.durable_seq is not None and (top := election.digest_at(election.durable_seq)) is not None:
+            self.invariants.durable(top, record.term, head.digest, lambda each: disks[each.enrolment].holds_up_to(top))
 
 
 class DurableChecker(Watch):
@@ -143,7 +257,7 @@ class LeaseChecker(Watch):
             until = each.core.election.lease_until(each.mono())
             if until is not None and each.mono() < until:
                 holders.append(each.host.index)
-        assert len(holders) <= 1, f"hosts {holders} hold a lease"
+        assert len(holders) <= 1, f"I8: hosts {holders} hold a lease"
 
 
 class BranchChecker(Watch):

@@ -118,8 +118,9 @@ class CommitChecker(Watch):
             assert self._bases[fragment, each.base_version] == each.base, "base and version disagree"
             assert entry.version - 1 - each.base_version <= self._sync.staleness_max, "too old"
             until = self._until[each.peer, fragment]
-            assert until <= each.first_step < each.last_step, f"steps up to {until} were merged, {each}"
+            assert until <= each.first_step < each.last_step, f"I11: steps up to {until} were merged, {each}"
             self._until[each.peer, fragment] = each.last_step
+        assert (fragment, entry.version) not in self._bases, f"I2: version {entry.version} was committed before"
         current = self._bases[fragment, entry.version - 1]
         fresh = sum(each.base == current for each in listed)
         only_late = entry.close_reason.startswith("only late work") and fresh < len(listed)

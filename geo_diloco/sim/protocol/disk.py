@@ -72,6 +72,8 @@ class Disk:
     known: dict[Digest, SignedEntry] = field(default_factory=dict)
     blobs: set[Digest] = field(default_factory=set)
     """Updates and contributions."""
+    damaged: set[Digest] = field(default_factory=set)
+    """Updates in `blobs` that can no longer be sent to others."""
     snapshot: SnapshotLoaded | None = None
     checkpoint: Checkpoint | None = None
     tokens_at_death: int = 0
@@ -81,6 +83,9 @@ class Disk:
         if signed.digest not in self.known:
             self.known[signed.digest] = signed
             self.log.append(signed)
+
+    def can_send(self, update: Digest) -> bool:
+        return update in self.blobs and update not in self.damaged
 
     def is_stored(self, signed: SignedEntry) -> bool:
         """Record and update are here."""

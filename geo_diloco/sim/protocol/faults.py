@@ -5,16 +5,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
 from geo_diloco.manifest import Seq, Term
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes, newest_number
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Elector
-from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
-from geo_diloco.protocol.messages import EntryHeader, Reform
+from geo_diloco.protocol.events import AmendmentAsked, EntryLost, HandoverAsked
+from geo_diloco.protocol.messages import Commit, EntryHeader, Reform
 from geo_diloco.sim.protocol.disk import RUN, Disk, SignedEntry, fake_digest
-from geo_diloco.sim.protocol.plans import SYNCER, PlannedFault
+from geo_diloco.sim.protocol.plans import ACTOR, SYNCER, PlannedFault
 from geo_diloco.sim.protocol.process import Host, Process, WorldContext
 
 GIVE_MS = (200, 1_500)
@@ -40,10 +41,25 @@ class FaultInjector:
 
     def __init__(self, world: FaultContext) -> None:
         self._world = world
+        self._waiting = [fault for fault in world.plan.faults if fault.trigger]
 
     def schedule(self) -> None:
         for fault in self._world.plan.faults:
-            self._world.clock.at(fault.at_ms, partial(self._inject, fault))
+            if not fault.trigger:
+                self._world.clock.at(fault.at_ms, partial(self._inject, fault))
+
+    def trigger(self, actor: Host, kind: str) -> None:
+        """Inject the faults that wait for this kind of ballot or entry, before any other host receives it."""
+        clock = self._world.clock
+        for fault in [each for each in self._waiting if each.trigger == kind and each.at_ms <= clock.now]:
+            self._waiting.remove(fault)
+            if clock.now + fault.delay_ms + fault.for_ms >= self._world.plan.faults_until_ms:
+                continue
+            aimed = replace(fault, host=actor.index) if fault.host == ACTOR else fault
+            if fault.delay_ms:
+                clock.after(fault.delay_ms, partial(self._inject, aimed))
+            else:
+                self._inject(aimed)
 
     def _host_of(self, index: int) -> Host:
         if index != SYNCER:
@@ -52,43 +68,52 @@ class FaultInjector:
         return self._world.hosts[0] if syncer is None else syncer.host
 
     def _inject(self, fault: PlannedFault) -> None:
-        host, process = self._host_of(fault.host), self._host_of(fault.host).process
-        self._world.film.append(
-            f"{self._world.clock.now:>7} {fault.kind} {host.index} {fault.side or ''} for {fault.for_ms} ms"
-        )
-        until = self._world.clock.now + fault.for_ms
-        back = lambda: self._world.start(host)  # noqa: E731
+        world, host = self._world, self._host_of(fault.host)
+        process, until = host.process, world.clock.now + fault.for_ms
+        world.film.append(f"{world.clock.now:>7} {fault.kind} {host.index} {fault.side or ''} for {fault.for_ms} ms")
         match fault.kind:
             case "crash" | "lose disk":
                 if process is not None:
                     process.crash()
                 if fault.kind == "lose disk":
                     host.disk = Disk(enrolment=f"disk {host.index}, {host.starts}")
-                self._after(fault, host, back)
+                self._after(fault, host, lambda: world.start(host))
             case "leave":
                 if process is not None:
                     process.leave()
                 self._after(fault, host, lambda: self._start_when_gone(host))
-            case "freeze":
-                if process is not None:
-                    process.freeze()
-                    self._after(fault, host, lambda: process.thaw() if process.alive and process.frozen else None)
-            case "cut":
-                self._world.network.cut({host.index}, until)
-            case "cut apart":
-                self._world.network.cut({self._host_of(index).index for index in fault.side}, until)
+            case "freeze" if process is not None:
+                process.freeze()
+                self._after(fault, host, lambda: process.thaw() if process.alive and process.frozen else None)
+            case "cut" | "cut apart":
+                side = fault.side if fault.kind == "cut apart" else (host.index,)
+                world.network.cut({self._host_of(index).index for index in side}, until)
             case "unreachable":
-                self._world.network.make_undialable(host, until)
+                world.network.make_undialable(host, until)
+            case "mute" | "deafen":
+                (world.network.mute_until if fault.kind == "mute" else world.network.deaf_until)[host.peer] = until
             case "slow disk":
                 host.slow_disk_until = until
-            case "hand over":
-                if process is not None:
-                    process.handle(HandoverAsked(None))
+            case "lose blob" if process is not None:
+                self._damage_update(process)
+            case "hand over" if process is not None:
+                process.handle(HandoverAsked(None if fault.successor is None else world.hosts[fault.successor].peer))
             case "amend":
                 assert fault.changes is not None
-                Amender(self._world, fault.changes).go()
+                Amender(world, fault.changes).go()
             case "reform":
-                Reformer(self._world).go()
+                Reformer(world, without=fault.side).go()
+
+    def _damage_update(self, process: Process) -> None:
+        """Damage the newest update that another host could still supply. Losing the last copy can stall a run."""
+        others = [host.disk for host in self._world.able if host is not process.host]
+        for signed in reversed(process.disk.log):
+            if not isinstance(signed.entry, Commit) or not process.disk.is_stored(signed):
+                continue
+            if any(disk.can_send(signed.entry.update.digest) for disk in others):
+                process.disk.damaged.add(signed.entry.update.digest)
+                process.handle(EntryLost(signed.digest))
+                return
 
     def _after(self, fault: PlannedFault, host: Host, back: Callable[[], None]) -> None:
         """When it is over; what lasts beyond the faults is for good."""
@@ -135,8 +160,9 @@ class Amender:
 class Reformer:
     """One reform: the electors that are here now, on the best head among those who could serve."""
 
-    def __init__(self, world: FaultContext) -> None:
+    def __init__(self, world: FaultContext, without: tuple[int, ...] = ()) -> None:
         self._world = world
+        self._without = without
         self._reform: SignedEntry | None = None
 
     def go(self) -> None:
@@ -148,23 +174,24 @@ class Reformer:
             return
         world.clock.after(world.clock.between(GIVE_MS), self.go)
 
+    def _reachable(self) -> list[Process]:
+        return [each for each in self._world.processes() if not each.frozen and each.host.index not in self._without]
+
     def _give(self, reform: SignedEntry) -> bool:
         """False if it is durable somewhere."""
         assert isinstance(reform.entry, Reform)
         lineage = reform.entry.lineage
         if any(each.core.ledger.lineage >= lineage for each in self._world.processes()):
             return False
-        for process in self._world.processes():
+        for process in self._reachable():
             held = process.core.election.digest_at(Seq(reform.entry.header.seq - 1))
-            if held == reform.entry.header.prev and not process.frozen:
+            if held == reform.entry.header.prev:
                 process.chain.arrived(reform)
         return True
 
     def _sign(self) -> SignedEntry | None:
         world = self._world
-        electors = [
-            each for each in world.processes() if each.host.plan.elects and not each.frozen and each.accepts_links
-        ]
+        electors = [each for each in self._reachable() if each.host.plan.elects and each.accepts_links]
         able = [each for each in electors if each.host.plan.serves]
         if not able:
             return None

@@ -192,7 +192,7 @@ class SimChainHandler:
             if signed is None:
                 continue
             link.deliver_entry(process, signed)
-            if effect.upload and isinstance(signed.entry, Commit) and signed.entry.update.digest in process.disk.blobs:
+            if effect.upload and isinstance(signed.entry, Commit) and process.disk.can_send(signed.entry.update.digest):
                 after += process.clock.between(process.world.plan.transfer_ms)
                 process.clock.after(after + 100, partial(process.push_update, receiver, signed.entry.update.digest))
 
@@ -227,7 +227,7 @@ class SimChainHandler:
         if not process.alive or update.digest not in self._wanted:
             return
         mirrors = [] if process.frozen else process.mirrors()
-        donors = [donor for donor in mirrors if update.digest in donor.disk.blobs]
+        donors = [donor for donor in mirrors if donor.disk.can_send(update.digest)]
         if not donors and not any(mirror.core.serves for mirror in mirrors):
             process.clock.after(process.clock.between((100, 800)), lambda: self._fetch(update))
         elif not donors or world.mishap(world.plan.odds.update_lost):

@@ -18,6 +18,8 @@ from geo_diloco.sim.clock import Action, EventQueue
 from geo_diloco.sim.protocol.context import HostState, ProcessContext, SimContext
 from geo_diloco.sim.protocol.disk import SignedEntry
 
+LATE_MS = (100, 4_000)
+
 
 class Endpoint(Protocol):
     """One end of a control connection."""
@@ -42,6 +44,7 @@ class Link:
 
     def __init__(self, network: Network, dialer: Endpoint, accepter: Endpoint) -> None:
         self._world = world = network.world
+        self._network = network
         self._ends = (dialer, accepter)
         self.up = True
         self._arrives = {dialer.peer: 0, accepter.peer: 0}
@@ -54,6 +57,9 @@ class Link:
 
     def send(self, sender: Endpoint, effect: Send) -> None:
         event = Received(sender.peer, effect.branch, effect.term, sender.boot, effect.message)
+        # Only the election dials. The session's messages, its refusals included, rely on an ordered connection.
+        if effect.dial and self._network.intercept_ballot(event, effect.to):
+            return
         self.deliver(sender, event)
         if self._world.mishap(self._world.plan.odds.twice):
             self.deliver(sender, event)
@@ -97,6 +103,23 @@ class Network:
         self._process_of = process_of
         self._cut_until: dict[frozenset[int], int] = {}
         self._undialable_until: dict[int, int] = {}
+        self.mute_until: dict[PeerId, int] = {}
+        self.deaf_until: dict[PeerId, int] = {}
+
+    def intercept_ballot(self, event: Received, to: PeerId) -> bool:
+        """Drop or delay a ballot if a fault applies to it, and return whether one did."""
+        world, clock = self.world, self.world.clock
+
+        def arrive() -> None:
+            if (receiver := self._process_of(to)) is not None:
+                receiver.handle(event)
+
+        if clock.now < max(self.mute_until.get(event.sender, 0), self.deaf_until.get(to, 0)):
+            return True
+        if to in self.hosts and world.mishap(world.plan.odds.ballot_late):
+            clock.after(clock.between(LATE_MS), arrive)
+            return True
+        return world.mishap(world.plan.odds.ballot_lost)
 
     def reaches(self, one: HostState, other: HostState) -> bool:
         """Whether packets pass between them now."""
@@ -128,8 +151,8 @@ class Network:
             link.break_off()
 
     def heal(self) -> None:
-        self._cut_until.clear()
-        self._undialable_until.clear()
+        for faults in (self._cut_until, self._undialable_until, self.mute_until, self.deaf_until):
+            faults.clear()
 
     def dial(self, dialer: NetworkProcess, peer: PeerId, done: Callable[[Link | None], None]) -> None:
         """Connect, and say whether it worked."""

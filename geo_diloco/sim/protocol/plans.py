@@ -27,9 +27,16 @@ FaultKind = Literal[
     "unreachable",
     "amend",
     "reform",
+    "mute",
+    "deafen",
+    "lose blob",
 ]
+"""`mute` and `deafen` drop the ballots that a host sends and receives, respectively; its connections stay up."""
+Trigger = Literal["ask", "vote", "open", "roster", "commit"]
 SYNCER = -1
 """As `host` of a fault: whoever is syncer then."""
+ACTOR = -2
+"""As `host` of a fault: the host that set off its trigger."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +73,13 @@ class PlannedFault:
     for_ms: int
     host: int = SYNCER
     side: tuple[int, ...] = ()
-    """`cut apart`: hosts on one side; SYNCER may be one of them. All others are on the other."""
+    """`cut apart`: hosts on one side; SYNCER may be one of them. All others are on the other.
+    `reform`: hosts that the owner leaves out."""
+    successor: int | None = None
+    """`hand over`: the host to take over; by default the syncer chooses."""
+    trigger: Trigger | None = None
+    """From `at_ms` on, wait until some process sends such a ballot or seals such an entry, then for `delay_ms`."""
+    delay_ms: int = 0
     changes: Changes | None = None
     """`amend`: what the run's owner wants."""
 
@@ -82,6 +95,9 @@ class Odds:
     merge_failed: float = 0.0
     twice: float = 0.0
     """A message is given to the core twice."""
+    ballot_lost: float = 0.0
+    ballot_late: float = 0.0
+    """A ballot arrives out of order, up to four seconds late, even at a later process of its host."""
     shrink: float = 0.0
     """An adoption scales the carry by less than one; stays on when faults are over."""
 

@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.messages import Commit
-from geo_diloco.sim.protocol.chain_checkers import AppendChecker, BranchChecker, DurableChecker, LeaseChecker
+from geo_diloco.sim.protocol.chain_checkers import BranchChecker, DurableChecker, ElectionChecker, LeaseChecker
 from geo_diloco.sim.protocol.checkers import (
     CommitChecker,
     ContributionWatch,
@@ -73,7 +73,7 @@ class Run:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.world = World(plan)
-        self.appends = AppendChecker(self.world)
+        self.elections = ElectionChecker()
         self.chain = DurableChecker(self.world)
         self.commits = CommitChecker(self.world)
         self.work = WorkChecker(self.world)
@@ -83,7 +83,7 @@ class Run:
         self.pruning = PruneChecker(self.world)
         self.contributions = ContributionWatch(self.world)
         self.world.watches = (
-            self.appends,
+            self.elections,
             self.chain,
             self.commits,
             self.work,
@@ -127,7 +127,7 @@ class Run:
             effects_digest=self.world.effects_digest(),
             num_events=self.world.num_events,
             num_commits=len(self.commits.participations),
-            num_elections=self.appends.num_opens,
+            num_elections=len(self.elections.invariants.opens),
             num_amendments=self.rules.num_amendments,
             num_branches=self.chain.num_branches,
             participants=tuple(self.commits.participations),
@@ -212,6 +212,7 @@ class Run:
             who = f"host {process.host.index}"
             if process.frozen:
                 continue
+            assert process.core.election.record.lineage == self.world.lineage, f"I10: {who} is on another branch"
             assert process.told_finished, f"{who} never heard of the end: {self._whereabouts()}"
             assert process.core.ledger.head_digest == chain[-1].digest, f"{who} is at {process.core.ledger.seq}"
             assert [state.theta for state in process.chain.outer] == theta, f"{who} holds another Theta"

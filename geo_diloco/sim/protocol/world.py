@@ -10,7 +10,7 @@ import hashlib
 from collections import deque
 
 from geo_diloco.manifest import BranchId, Digest, RunRules, Seq, Term, Version
-from geo_diloco.protocol.effects import Effect, Note
+from geo_diloco.protocol.effects import Effect, Note, Send
 from geo_diloco.protocol.events import Event, SnapshotLoaded
 from geo_diloco.protocol.messages import FragmentHead, Reform
 from geo_diloco.protocol.peer import PeerMachine
@@ -39,6 +39,9 @@ class Watch:
 
     def sealed(self, process: Process, signed: SignedEntry) -> None:
         """An entry is on its syncer's disk."""
+
+    def reformed(self, signed: SignedEntry) -> None:
+        """The owner signed a reform."""
 
     def durable(self, process: Process, signed: SignedEntry) -> None:
         """An entry was folded somewhere for the first time."""
@@ -206,6 +209,9 @@ class World:
                 assert not effect.text.startswith("ALARM") or of_liar, effect.text
         for watch in self.watches:
             watch.handled(process, event, effects)
+        for effect in effects:
+            if isinstance(effect, Send):
+                self._faults.trigger(process.host, effect.message.kind)
 
     def sealed(self, process: Process, signed: SignedEntry) -> None:
         header = signed.entry.header
@@ -215,6 +221,7 @@ class World:
         self.entries[signed.digest] = signed
         for watch in self.watches:
             watch.sealed(process, signed)
+        self._faults.trigger(process.host, signed.entry.kind)
 
     def reformed(self, signed: SignedEntry) -> None:
         """The owner has signed it."""
@@ -222,6 +229,8 @@ class World:
         header = signed.entry.header
         self.film.append(f"{self.clock.now:>7} the owner reforms after {header.seq - 1}: {signed.entry}")
         self.entries[signed.digest] = signed
+        for watch in self.watches:
+            watch.reformed(signed)
 
     def abandoned(self, chain: list[SignedEntry]) -> None:
         self.film.append(f"{self.clock.now:>7} abandoned is all after entry {len(chain) - 1}")

@@ -1,72 +1,82 @@
-"""The election against everything that can go wrong, and the checkers against everything that could be wrong with it.
-
-`python -m tests.support.election_run --seeds 2000 --seconds 120` is the big one.
-"""
+"""The election under faults in the protocol simulator, and the checkers against mutants of the election."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
+from statistics import median
 
 import pytest
 
-from tests.support.election_mutants import MUTANTS, Mutant, found_by, search
-from tests.support.election_plans import swarm_plan
-from tests.support.election_run import run_election, swarm
-from tests.support.election_timings import LEASE_MS, gap_after, quantile
+from geo_diloco.sim.protocol.plans import FaultKind, Odds
+from geo_diloco.sim.protocol.run import Run, simulate
+from tests.support.protocol.election_mutants import MUTANTS, Mutant, found_by
+from tests.support.protocol.election_plans import THREE, VOTER, election_plan, fault, plan_of, storm_plan
 
-NUM_SEEDS = 25
-"""Whole peers in 150 worlds are simulated by CI (.ci/run), some by test_simulate_protocol.py; here elections alone."""
-PARTS = 5
-HANDOVER_MS_MAX = 3_000
-KILL_MS_P95 = 45_000
+LEASE_MS = 15_000
+CATCH_UP_MS = 14_000
+"""Allowed after faults, beyond two leases: 10 s to fetch entries and 4 s for late ballots."""
 
 
-@pytest.mark.parametrize("part", range(PARTS))
-def test_no_seed_breaks_a_rule(part: int) -> None:
-    size = NUM_SEEDS // PARTS
-    came_to = swarm(part * size, size, seconds=60)
-    assert came_to["violations"] == []
-    assert int(str(came_to["elections"])) > 2 * size, "a swarm without elections shows nothing"
-    assert int(str(came_to["healed"])) >= 0.8 * size, "nor one that nothing is demanded of"
+@pytest.mark.parametrize("first", [0, 5, 10, *(pytest.param(n, marks=pytest.mark.slow) for n in range(15, 100, 5))])
+def test_storms_break_no_invariant_and_commits_resume_in_time(first: int) -> None:
+    elections = 0
+    for seed in range(first, first + 5):
+        run = Run(storm_plan(seed))
+        elections += run.go().num_elections
+        healed_at = run.plan.faults_until_ms
+        deadline = healed_at + 2_000 * run.plan.election.lease_seconds + CATCH_UP_MS
+        commits = sum(healed_at < at <= deadline for at in run.commits.times)
+        # Up to one commit per fragment may have been sealed before the faults ended.
+        assert commits > run.plan.sync.num_fragments, f"I9: seed {seed}"
+    assert elections >= 10, "storms without failovers show nothing"
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_broken_rule_is_found_by_its_recorded_seed(mutant: Mutant) -> None:
+def test_a_broken_rule_is_caught(mutant: Mutant) -> None:
     found = found_by(mutant, mutant.seed)
-    assert found is not None, "record the seeds anew: python -m tests.support.election_run --mutants 500"
-    assert pytest.raises(AssertionError, match=mutant.finds).matches(AssertionError(found)), found
-    run_election(swarm_plan(mutant.seed))
+    assert re.match(mutant.finds, found), "find new seeds: python -m tests.support.protocol.election_mutants"
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(7_200)
-def test_every_broken_rule_is_found_within_500_seeds() -> None:
-    assert None not in search(500).values()
+@pytest.mark.parametrize(("name", "seed"), sorted({(each.plan, each.seed) for each in MUTANTS}))
+def test_the_real_core_passes_the_runs_that_catch_mutants(name: str, seed: int) -> None:
+    simulate(election_plan(name, seed))
 
 
-def test_a_run_is_a_function_of_its_seed_whatever_the_hash_seed(repository: Path) -> None:
-    code = (
-        "from tests.support.election_plans import swarm_plan; from tests.support.election_run import run_election\n"
-        "print([run_election(swarm_plan(seed)).digest for seed in (3, 11, 20)])"
+def test_a_silent_elector_is_replaced() -> None:
+    run = Run(election_plan("silent elector", 0))
+    run.go()
+    assert {run.world.by_peer[each.peer].index for each in run.world.syncer().core.election.roster} == {0, 2, 3}
+
+
+def test_a_storm_does_not_depend_on_the_hash_seed(repository: Path) -> None:
+    code = f"from {__name__} import simulate, storm_plan; print(simulate(storm_plan(3)).effects_digest)"
+    first, second = (
+        subprocess.check_output([sys.executable, "-c", code], cwd=repository, env=os.environ | {"PYTHONHASHSEED": seed})
+        for seed in "12"
     )
-    digests = set()
-    for hash_seed in ("1", "2"):
-        environment = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(repository)}
-        command = [sys.executable, "-c", code]
-        ran = subprocess.run(command, cwd=repository, env=environment, capture_output=True, text=True, check=True)
-        digests.add(ran.stdout)
-    assert len(digests) == 1 and len(digests.pop()) > 3 * 64
+    assert first == second and len(first.strip()) == 64
 
 
-def test_after_a_kill_of_the_syncer_commits_come_again_in_time() -> None:
-    gaps = [gap_after(seed, "crash") for seed in range(10)]
-    assert LEASE_MS < quantile(gaps, 0.5) < 2 * LEASE_MS
-    assert max(gaps) < KILL_MS_P95
+def gaps_after(kind: FaultKind) -> list[int]:
+    """Return the longest simulated time between durable commits after a fault of the syncer, for ten seeds."""
+    setup = {"lease_s": LEASE_MS / 1000, "until_s": 75, "delay_ms": (5, 150), "odds": Odds(ballot_lost=0.01)}
+    plans = (
+        plan_of(fault(kind, 30 + 0.3 * seed, 99), seed=seed, hosts=THREE + (VOTER,) * (seed % 3), **setup)
+        for seed in range(10)
+    )
+    gaps = [simulate(plan).gap_ms for plan in plans]
+    print(f"{kind}: median {median(gaps)} ms, longest {max(gaps)} ms")
+    return gaps
 
 
-def test_at_a_planned_hand_over_the_gap_between_commits_is_short() -> None:
-    gaps = [gap_after(seed, "handover") for seed in range(10)]
-    assert max(gaps) < HANDOVER_MS_MAX, gaps
+def test_commits_resume_in_time_after_the_syncer_is_killed() -> None:
+    gaps = gaps_after("crash")
+    assert LEASE_MS < median(gaps) < 2 * LEASE_MS and max(gaps) < 3 * LEASE_MS
+
+
+def test_the_gap_between_commits_at_a_handover_is_short() -> None:
+    assert max(gaps_after("hand over")) < 3_000

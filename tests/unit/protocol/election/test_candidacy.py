@@ -16,7 +16,7 @@ from geo_diloco.protocol.election.candidacy import (
 )
 from geo_diloco.protocol.election.events import EntriesArrived, SealOpen
 from geo_diloco.protocol.events import EntryLost, Sighted, Sighting
-from tests.support.election_parts import RULES, A, B, Bench, C, Chain, D, E, ballots, boot, offer_of, seat
+from tests.support.protocol.elections import RULES, A, B, Bench, C, Chain, D, E, ballots, boot, offer_of, seat
 
 PROMISE_MS = RULES.promise_ms
 BOUND_MS = 30

@@ -25,7 +25,7 @@ from geo_diloco.protocol.election.elector import CANDIDATES_MAX, OFFER_MS, OFFER
 from geo_diloco.protocol.election.events import EntriesArrived
 from geo_diloco.protocol.election.machine import LEAP_MAX
 from geo_diloco.protocol.events import EntryLost, EntryStored, Sighted, Sighting
-from tests.support.election_parts import RULES, A, B, Bench, C, Chain, D, E, ballots, boot, founded, offer_of, seat
+from tests.support.protocol.elections import RULES, A, B, Bench, C, Chain, D, E, ballots, boot, founded, offer_of, seat
 
 PROMISE_MS = RULES.promise_ms
 TERM_MAX = (1 << 53) - 1

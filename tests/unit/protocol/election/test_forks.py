@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from geo_diloco.manifest import Digest, FragmentId, Seq, Term
 from geo_diloco.protocol.ballots import NO_HEAD, Head, Rank, Root, Use
 from geo_diloco.protocol.election.forks import SENT_MAX, Forks
-from tests.support.election_parts import OWNER, THREE, A, B, C, Chain, boot
+from tests.support.protocol.elections import OWNER, THREE, A, B, C, Chain, boot
 
 
 def tree(chain: Chain, *, stored: bool = True) -> Forks:

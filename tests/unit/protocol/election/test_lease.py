@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq
 from geo_diloco.protocol.election.lease import Acker, acked_by_majority, confirmed_at, durable, of_majority
-from tests.support.election_parts import THREE, A, B, C, D, seat
+from tests.support.protocol.elections import THREE, A, B, C, D, seat
 
 NOW = MonoMs(10_000)
 

@@ -35,7 +35,7 @@ from geo_diloco.protocol.election.events import (
 )
 from geo_diloco.protocol.election.tenure import PARTED_MS
 from geo_diloco.protocol.events import EntryStored, Sighted, Sighting
-from tests.support.election_parts import (
+from tests.support.protocol.elections import (
     OWNER,
     RULES,
     THREE,

@@ -11,7 +11,7 @@ from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.ballots import Elector, Roster
 from geo_diloco.protocol.election.roster import RosterFacts, next_roster
 from geo_diloco.protocol.election.validity import why_not_next_roster
-from tests.support.election_parts import A, B, C, D, E, seat
+from tests.support.protocol.elections import A, B, C, D, E, seat
 
 FACTS = RosterFacts(
     roster=(seat(A), seat(B), seat(C)), syncer=seat(A), standbys=(), silent=(), gone=(), wanted=3, one_machine=False

@@ -20,7 +20,7 @@ from geo_diloco.protocol.election.service import ACKERS_MAX, HANDOVER_LEASES, RO
 from geo_diloco.protocol.election.state import ElectionRules
 from geo_diloco.protocol.election.tenure import RELEASE_AGAIN_MS, RELEASES
 from geo_diloco.protocol.events import EntryLost, HandoverAsked
-from tests.support.election_parts import RULES, A, B, Bench, C, Chain, D, E, ballots, boot, founded, offer_of, seat
+from tests.support.protocol.elections import RULES, A, B, Bench, C, Chain, D, E, ballots, boot, founded, offer_of, seat
 
 LEASE_MS = RULES.lease_ms
 

@@ -8,7 +8,7 @@ from geo_diloco.protocol.effects import PersistVote
 from geo_diloco.protocol.election.events import EntriesArrived, EntrySealed, FoundingAsked, SealOpen, ServiceEnded, Tell
 from geo_diloco.protocol.election.state import NEED_MS, NEEDS_MAX, ElectionRules, ElectionState, ElectionTimer, Jitter
 from geo_diloco.protocol.events import EntryStored, VotePersisted
-from tests.support.election_parts import A, B, Bench, Chain, ballots, boot, seat
+from tests.support.protocol.elections import A, B, Bench, Chain, ballots, boot, seat
 
 
 def waiting_elector() -> Bench:

@@ -1,6 +1,6 @@
 """Three elections in one world where Hypothesis decides what happens next: any order, loss, repetition, crash, clock.
 
-The swarm (`test_swarm.py`) draws likely accidents; here nothing is likely, and a failure shrinks to the few steps that
+The protocol simulator draws likely accidents; here nothing is likely, and a failure shrinks to the few steps that
 matter. The same outside checkers watch: I1, I2, I3, I4, I5, I6, one vote a term, and what must be on disk first.
 """
 
@@ -9,17 +9,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from types import SimpleNamespace
-from typing import Any
 
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, MonoMs, PeerId, Seq, Term, Version
+from geo_diloco.manifest import BootId, BranchId, Digest, MonoMs, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import EntryFacts, Opened, PeerBoot
-from geo_diloco.protocol.effects import PersistVote, SendEntries
+from geo_diloco.protocol.effects import PersistVote, Send, SendEntries
 from geo_diloco.protocol.election.events import (
+    DurableReached,
     EntriesArrived,
     EntrySealed,
     FoundingAsked,
@@ -35,12 +34,13 @@ from geo_diloco.protocol.election.events import (
 from geo_diloco.protocol.election.machine import Election
 from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules
 from geo_diloco.protocol.events import EntryLost, EntryStored, HandoverAsked, Sighted, Sighting, Tick, VotePersisted
-from tests.support.election_checkers import AppendChecker, DurableChecker, RecordChecker
-from tests.support.election_process import Book, Disk, digest_of
+from geo_diloco.sim.protocol.chain_checkers import ElectionInvariants
+from geo_diloco.sim.protocol.disk import fake_digest
+from tests.support.protocol.elections import Disk
 
 PEERS = 3
 INDEX = st.integers(0, PEERS - 1)
-RULES = ElectionRules(owner=PeerId(digest_of("peer", 0)), lease_ms=2_000, silent_ms=10**9, electors_wanted=3)
+RULES = ElectionRules(owner=PeerId(fake_digest("peer", 0)), lease_ms=2_000, silent_ms=10**9, electors_wanted=3)
 
 
 @dataclass
@@ -57,15 +57,11 @@ class Member:
 
     @property
     def peer(self) -> PeerId:
-        return PeerId(digest_of("peer", self.index))
+        return PeerId(fake_digest("peer", self.index))
 
     @property
     def boot(self) -> BootId:
-        return BootId(digest_of(self.index, self.starts)[:16])
-
-    @property
-    def host(self) -> Member:
-        return self
+        return BootId(fake_digest(self.index, self.starts)[:16])
 
 
 class Elections(RuleBasedStateMachine):
@@ -73,13 +69,9 @@ class Elections(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.book = Book()
+        self.invariants = ElectionInvariants()
         self.members = [Member(index, Disk(f"disk {index}")) for index in range(PEERS)]
         self.flying: list[tuple[int, PollEvent]] = []
-        whole = {(each.peer, each.disk.enrolment): each.disk.whole for each in self.members}
-        seen: Any = SimpleNamespace(book=self.book, whole=whole, clockwork=SimpleNamespace(now=0))
-        durables = DurableChecker(seen)
-        self.watchers = (AppendChecker(seen, durables), durables, RecordChecker())
 
     # -- the shell ------------------------------------------------------------------------------------------------
 
@@ -96,13 +88,13 @@ class Elections(RuleBasedStateMachine):
             may_elect=True,
         )
         member.machine = Election(me, RULES, member.disk.record, jitter=member.starts * 7 + member.index)
-        self.give(member, Started(tuple(member.disk.log), tuple(member.disk.stored)))
+        self.give(member, Started(tuple(member.disk.known.values()), tuple(member.disk.stored)))
 
     def give(self, member: Member, event: PollEvent) -> None:
         effects = member.machine.handle(event, MonoMs(member.now))
         member.machine.check_invariants()
-        for watcher in self.watchers:
-            watcher.handled(member, event, effects)  # type: ignore[arg-type]
+        record = member.machine.record
+        self.invariants.record(member.disk.record, record)
         for effect in effects:
             match effect:
                 case PersistVote():
@@ -111,9 +103,16 @@ class Elections(RuleBasedStateMachine):
                     member.writes.append(lambda effect=effect: self._take(member, effect.entries))
                 case SealFound() | SealOpen() | SealRoster():
                     member.writes.append(lambda effect=effect: self._seal(member, effect))
+                case DurableReached():
+                    assert self.invariants.entries[effect.digest].seq == effect.seq
+                    holders = {each.peer for each in self.members if effect.digest in each.disk.whole}
+                    head = member.machine.head.digest
+                    self.invariants.durable(
+                        effect.digest, record.term, head, lambda e, holders=holders: e.peer in holders
+                    )
                 case Tell():
-                    for watcher in self.watchers:
-                        watcher.told(member, effect)  # type: ignore[arg-type]
+                    send = Send(effect.to, effect.branch, effect.term, effect.ballot)
+                    self.invariants.sent(send, member.disk.record, record)
                     heard = Heard(member.peer, effect.branch, effect.term, member.boot, effect.ballot)
                     self._send(effect.to, heard)
                 case SendEntries():
@@ -155,20 +154,18 @@ class Elections(RuleBasedStateMachine):
                 kind, term, facts = "roster", effect.term, {"roster": effect.roster}
             case _:
                 kind, term = "commit", effect
-        if kind in ("roster", "commit"):
-            if member.sealing or machine.begin_append(term, now, roster=kind == "roster") is not None:
-                return
-            facts["fragment"] = FragmentId(0)
-            if kind == "commit":
-                facts["version"] = Version(self.book.versions(head.digest)[0] + 1)
-        branch = BranchId("") if kind == "found" else self.book.branch(head.digest)
+        if kind in ("roster", "commit") and (
+            member.sealing or machine.begin_append(term, now, roster=kind == "roster") is not None
+        ):
+            return
+        branch = BranchId("") if kind == "found" else machine.branch
         entry = EntryFacts(
             kind=kind,  # type: ignore[arg-type]
             branch=branch,
             term=term,
             seq=Seq(head.rank.seq + 1),
             prev=head.digest,
-            digest=digest_of(kind, term, head.digest, member.boot, len(self.book.entries)),
+            digest=fake_digest(kind, term, head.digest, member.boot, len(self.invariants.entries)),
             signer=member.peer,
             **facts,
         )
@@ -178,9 +175,7 @@ class Elections(RuleBasedStateMachine):
     def _put(self, member: Member, entry: EntryFacts) -> None:
         member.disk.write(entry)
         member.disk.store(entry.digest)
-        self.book.add(entry, 0)
-        for watcher in self.watchers:
-            watcher.sealed(member, entry)  # type: ignore[arg-type]
+        self.invariants.sealed(entry, member.boot)
 
     def _sealed(self, member: Member, entry: EntryFacts) -> None:
         member.sealing = False

@@ -9,7 +9,7 @@ import pytest
 from geo_diloco.manifest import Digest, Seq, Term
 from geo_diloco.protocol.ballots import EntryFacts, Roster
 from geo_diloco.protocol.election.validity import Before, why_not_next, why_not_next_roster
-from tests.support.election_parts import OWNER, THREE, A, B, C, Chain, D, E, boot, seat
+from tests.support.protocol.elections import OWNER, THREE, A, B, C, Chain, D, E, boot, seat
 
 SEVEN = tuple(seat(letter * 64) for letter in "abcdefg")
 

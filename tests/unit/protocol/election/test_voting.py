@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from geo_diloco.manifest import BranchId, MonoMs, Seq, Term
 from geo_diloco.protocol.ballots import PeerBoot, Rank, VoteRecord
 from geo_diloco.protocol.election.voting import Promise, Verdict, binds, may_vote, seconds
-from tests.support.election_parts import A, B, boot
+from tests.support.protocol.elections import A, B, boot
 
 HELD = Rank(0, Term(2), Seq(10))
 RECORD = VoteRecord(branch=BranchId("b"), lineage=0, term=Term(3), voted_for=None, held=HELD, enrolment="disk")

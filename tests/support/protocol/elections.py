@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from geo_diloco.manifest import BootId, BranchId, Digest, MonoMs, PeerId, Seq, Term
@@ -36,7 +36,7 @@ from geo_diloco.protocol.election.events import (
 from geo_diloco.protocol.election.machine import Election
 from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules
 from geo_diloco.protocol.events import EntryStored, Tick, VotePersisted
-from tests.support.election_process import digest_of
+from geo_diloco.sim.protocol.disk import fake_digest
 
 OWNER = PeerId("a" * 64)
 A, B, C, D, E = (PeerId(letter * 64) for letter in "abcde")
@@ -86,7 +86,7 @@ class Chain:
             signer=self.signer,
         )
         entry = replace(entry, **facts)
-        entry = replace(entry, digest=digest_of(entry))
+        entry = replace(entry, digest=fake_digest(entry))
         self.entries.append(entry)
         if entry.roster is not None:
             self.roster = entry.roster
@@ -223,3 +223,24 @@ def founded(peer: PeerId = OWNER) -> tuple[Bench, Chain]:
     chain.open(peer, 1)
     bench.give(EntrySealed(chain.entries[1]))
     return bench, chain
+
+
+@dataclass
+class Disk:
+    """The storage of a bare election machine."""
+
+    enrolment: str
+    record: VoteRecord | None = None
+    known: dict[Digest, EntryFacts] = field(default_factory=dict)
+    stored: dict[Digest, None] = field(default_factory=dict)
+    whole: set[Digest] = field(default_factory=set)
+    """Entries that it has ever held together with all their ancestors."""
+
+    def write(self, entry: EntryFacts) -> None:
+        self.known.setdefault(entry.digest, entry)
+
+    def store(self, digest: Digest) -> None:
+        self.stored[digest] = None
+        for entry in self.known.values():
+            if entry.digest in self.stored and (entry.kind == "found" or entry.prev in self.whole):
+                self.whole.add(entry.digest)

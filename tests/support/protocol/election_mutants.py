@@ -1,6 +1,6 @@
-"""The election with one rule broken at a time: what the checkers must find, and the seed that finds it.
+"""Mutants that each break one election rule, with the simulator plan and seed that catch them.
 
-Each takes a `pytest.MonkeyPatch` (or anything with its `setattr`) and breaks the real classes until that is undone.
+If a change to the core invalidates a seed, `python -m tests.support.protocol.election_mutants` finds new ones.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from geo_diloco.manifest import MonoMs, Seq, Term
+from geo_diloco.manifest import Seq, Term
 from geo_diloco.protocol.ballots import Ack, Append, Rank, majority
+from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.election import elector as elector_module
 from geo_diloco.protocol.election import lease, validity
 from geo_diloco.protocol.election import service as service_module
@@ -27,8 +28,8 @@ from geo_diloco.protocol.election.service import Service
 from geo_diloco.protocol.election.state import ElectionRules, ElectionState
 from geo_diloco.protocol.election.tenure import Tenure
 from geo_diloco.protocol.election.voting import Verdict, may_vote
-from tests.support.election_plans import swarm_plan
-from tests.support.election_run import Violation, run_election
+from geo_diloco.sim.protocol.run import Violation, simulate
+from tests.support.protocol.election_plans import election_plan
 
 Patch = pytest.MonkeyPatch
 
@@ -61,20 +62,18 @@ def votes_for_a_peer_whatever_its_boot(patch: Patch) -> None:
 
 
 def takes_the_lease_by_the_wall_clock(patch: Patch) -> None:
-    honest = Service._append_to
+    """The core has no wall clock, so the mutant brings one, which is set back by a minute 10 s into each term."""
+    append_to, lease_until = Service._append_to, Service.lease_until
 
-    def append_to(self: Any, peer: Any, now: Any) -> None:
-        honest(self, peer, MonoMs(now + self._books.wall_error))
+    def error(service: Any, now: Any) -> int:
+        return -60_000 if now - service._began_at > 10_000 else 0
 
-    def lease_until(self: Any, now: Any) -> Any:
-        books, wall = self._books, self._books.wall_error
-        if self.opened_at is None:
-            return None
-        confirmed = lease.confirmed_at(books.forks.roster, self._ackers, books.seat, MonoMs(now + wall))
-        return None if confirmed is None else MonoMs(confirmed + books.rules.lease_ms - wall)
+    def by_wall_clock(self: Any, now: Any) -> Any:
+        until = lease_until(self, now + error(self, now))
+        return None if until is None else until - error(self, now)
 
-    patch.setattr(Service, "_append_to", append_to)
-    patch.setattr(Service, "lease_until", lease_until)
+    patch.setattr(Service, "_append_to", lambda self, peer, now: append_to(self, peer, now + error(self, now)))
+    patch.setattr(Service, "lease_until", by_wall_clock)
 
 
 def ranks_by_seq_alone(patch: Patch) -> None:
@@ -213,10 +212,15 @@ def calls_durable_what_a_minority_has(patch: Patch) -> None:
 
 
 def consumes_work_twice(patch: Patch) -> None:
+    """In a whole peer the ledger enforces rule 26, so it has to forget too."""
+    honest = Ledger.apply
+
+    def apply(self: Any, entry: Any, digest: Any) -> None:
+        honest(self, entry, digest)
+        self.merged_until, self.consumed = {}, {}
+
+    patch.setattr(Ledger, "apply", apply)
     patch.setattr(Forks, "why_not_use", lambda self, use, on=None: None)
-
-
-# ---- beyond the list ---------------------------------------------------------------------------------------------
 
 
 def breaks_its_promise(patch: Patch) -> None:
@@ -289,9 +293,10 @@ def stays_in_the_branch_it_can_not_leave_by_entries(patch: Patch) -> None:
 
 @dataclass(frozen=True)
 class Mutant:
-    """A broken rule, the first seed of `swarm_plan` that finds it, and by which checks (a regular expression)."""
+    """A broken rule, the plan and seed that catch it, and a regular expression for the expected violation."""
 
     mutate: Callable[[Patch], None]
+    plan: str
     seed: int
     finds: str
 
@@ -301,49 +306,44 @@ class Mutant:
 
 
 MUTANTS: tuple[Mutant, ...] = (
-    Mutant(votes_twice_in_a_term, 2, "I0"),
-    Mutant(forgets_its_vote_on_restart, 2, "I5"),
-    Mutant(votes_for_a_peer_whatever_its_boot, 12, "I0"),
-    Mutant(takes_the_lease_by_the_wall_clock, 22, "I8"),
-    Mutant(ranks_by_seq_alone, 103, "I3"),
-    Mutant(calls_older_terms_durable, 3, "R15"),
-    Mutant(acks_before_the_blob_is_there, 0, "R0|I6"),
-    Mutant(asks_without_catching_up, 67, "I9"),
-    Mutant(lets_its_chain_change_while_it_asks, 59, "I12"),
-    Mutant(resumes_its_own_term, 0, "I1|ALARM"),
-    Mutant(hears_lower_terms, 2, "R4|I8"),
-    Mutant(changes_the_roster_by_two, 3, "R21"),
-    Mutant(changes_the_roster_before_open_is_durable, 1, "R21"),
-    Mutant(does_not_wait_at_start, 14, "I8"),
-    Mutant(calls_durable_what_a_minority_has, 0, "I6"),
-    Mutant(consumes_work_twice, 0, "I11"),
-    Mutant(breaks_its_promise, 6, "I8"),
-    Mutant(speaks_before_the_disk, 0, "R0"),
-    Mutant(promises_less_than_the_lease, 175, "I8"),
-    Mutant(lets_held_sink, 0, "I5"),
-    Mutant(appends_after_the_hand_over, 11, "I7"),
-    Mutant(counts_an_elector_without_its_disk, 21, "I6"),
-    Mutant(serves_on_in_the_branch_it_left, 88, "I10"),
-    Mutant(stays_in_the_branch_it_can_not_leave_by_entries, 81, "I10"),
+    Mutant(votes_twice_in_a_term, "split vote", 1, "I0"),
+    Mutant(forgets_its_vote_on_restart, "restart", 0, "I5"),
+    Mutant(votes_for_a_peer_whatever_its_boot, "amnesia", 0, "I0"),
+    Mutant(takes_the_lease_by_the_wall_clock, "isolated syncer", 0, "I8"),
+    Mutant(ranks_by_seq_alone, "long tail", 0, "I3"),
+    Mutant(calls_older_terms_durable, "split vote", 0, "R15"),
+    Mutant(acks_before_the_blob_is_there, "restart", 0, "R0|I6"),
+    Mutant(asks_without_catching_up, "stale candidate", 0, "not live"),
+    Mutant(lets_its_chain_change_while_it_asks, "slow downloads", 0, "I12"),
+    Mutant(resumes_its_own_term, "restart", 0, "I1|ALARM"),
+    Mutant(hears_lower_terms, "late ballots", 0, "R4|I8"),
+    Mutant(changes_the_roster_by_two, "late electors", 0, "R21"),
+    Mutant(changes_the_roster_before_open_is_durable, "late electors", 0, "R21"),
+    Mutant(does_not_wait_at_start, "electors restart", 0, "I8"),
+    Mutant(calls_durable_what_a_minority_has, "isolated syncer", 0, "I6"),
+    Mutant(consumes_work_twice, "unseen commit", 2, "I11"),
+    Mutant(breaks_its_promise, "isolated syncer", 0, "I8"),
+    Mutant(speaks_before_the_disk, "restart", 0, "R0"),
+    Mutant(promises_less_than_the_lease, "isolated syncer", 0, "I8"),
+    Mutant(lets_held_sink, "lost blob", 0, "I5"),
+    Mutant(appends_after_the_hand_over, "handover", 0, "I7"),
+    Mutant(counts_an_elector_without_its_disk, "lost disk", 0, "I6"),
+    Mutant(serves_on_in_the_branch_it_left, "live reform", 2, "I10"),
+    Mutant(stays_in_the_branch_it_can_not_leave_by_entries, "distant reform", 2, "I10"),
 )
 
 
-def found_by(mutant: Mutant, seed: int) -> str | None:
-    """What that seed's run finds with the rule broken; none if nothing."""
+def found_by(mutant: Mutant, seed: int) -> str:
+    """Return the violation that the mutant causes with this seed, or an empty string."""
     with pytest.MonkeyPatch.context() as patch:
         mutant.mutate(patch)
         try:
-            run_election(swarm_plan(seed))
+            simulate(election_plan(mutant.plan, seed))
         except Violation as violation:
             return violation.what
-    return None
+    return ""
 
 
-def search(num_seeds: int) -> dict[str, int | None]:
-    """The first seed that finds each, by the checks it is meant for."""
-    found: dict[str, int | None] = {}
-    for mutant in MUTANTS:
-        hits = (seed for seed in range(num_seeds) if re.search(mutant.finds, found_by(mutant, seed) or ""))
-        found[mutant.name] = next(hits, None)
-        print(f"{mutant.name}: {found[mutant.name]}", flush=True)
-    return found
+if __name__ == "__main__":
+    for each in MUTANTS:
+        print(each.name, next((seed for seed in range(100) if re.match(each.finds, found_by(each, seed))), None))
