@@ -1,4 +1,4 @@
-"""The production core under a seeded clock: runs that can be had again, event for event, from their seed.
+"""Deterministic simulators: a seed reproduces a run event for event.
 
-Here is what every simulator shares; only `sim.train` knows tensors. See README.md.
+Only `sim.train` uses tensors. See docs/design/simulators.md.
 """

@@ -1,4 +1,4 @@
-"""What happens next, and chance: the heap that a simulation is driven by.
+"""Event queue and seeded random generator.
 
 Time is integer milliseconds and moves from one action to the next. Ties break on a counter, so actions of the same
 moment happen in the order in which they were asked for; all chance comes from one seeded generator. Two simulations
@@ -16,7 +16,7 @@ Action = Callable[[], None]
 
 
 class EventQueue:
-    """The one clock of a simulation."""
+    """Runs scheduled actions in order of simulated time."""
 
     def __init__(self, seed: int) -> None:
         self.now = 0

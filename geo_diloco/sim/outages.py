@@ -1,5 +1,4 @@
-"""When chips that train in step stand still, given a fault plan: one rule for learners, data-parallel and elastic
-groups.
+"""Compute downtime from a fault plan, by one rule for learners, data-parallel groups and elastic groups.
 
 The same plan makes different ways to train lose different amounts of time. An *elastic* group stands still to go on
 without a part that failed, and again to take it back. One that is not stands still until the part is back, and to start

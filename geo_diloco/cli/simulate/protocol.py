@@ -1,7 +1,6 @@
-"""`geo-diloco simulate protocol`: the production core under seeded clocks, links, crashes and cuts.
+"""`geo-diloco simulate protocol`: run the production core under seeded faults.
 
-Checkers watch from outside. A failure says everything that is needed to see it again: seed, version, the plan, and the
-film's last lines.
+A failure prints what is needed to reproduce it: the seed, version, plan and the end of the event log.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ def protocol(
     seed: Annotated[int, typer.Option(min=0, help="The first seed.")] = 0,
     seeds: Annotated[int, typer.Option(min=1, max=SEEDS_MAX, help="How many seeds, one run each.")] = 1,
     seconds: Annotated[float, typer.Option(min=10.0, max=86_400.0, help="Simulated seconds of training.")] = 60.0,
-    hosts: Annotated[str, typer.Option(help="How many peers, from-to.")] = "5-9",
+    hosts: Annotated[str, typer.Option(help="Number of peers, as MIN-MAX.")] = "5-9",
     jobs: Annotated[int, typer.Option(min=1, max=256, help="Processes to run seeds in.")] = 1,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object on the last line.")] = False,
 ) -> None:
-    """Check that the rules of a run hold when peers, disks, clocks and links fail; stop where one is broken."""
+    """Check the protocol's invariants while peers, disks, clocks and links fail."""
     if scenario == "list":
         _list_scenarios()
         return
@@ -76,7 +75,7 @@ class _Result:
     wall_s: float = 0.0
     digest: str = ""
     violation: str = ""
-    film: str = ""
+    event_log: str = ""
 
 
 class _Total:
@@ -126,7 +125,7 @@ def _run(order: _Order, seed: int) -> _Result:
     try:
         outcome = go()
     except Violation as violation:
-        return _Result(seed=seed, violation=violation.what, film=str(violation))
+        return _Result(seed=seed, violation=violation.what, event_log=str(violation))
     return _Result(
         seed=seed,
         commits=outcome.num_commits,
@@ -147,7 +146,7 @@ def _report(order: _Order, result: _Result, *, as_json: bool) -> None:
     plan: Any = None if order.scenario is None else scenarios()[order.scenario].plan
     plan = plan or drawn_plan(result.seed, seconds=order.seconds, num_hosts=order.hosts)
     say(pformat(asdict(plan), width=120, sort_dicts=False), err=as_json)
-    say(result.film, err=as_json)
+    say(result.event_log, err=as_json)
     if as_json:
         answer(json.dumps({"seed": result.seed, "violations": 1, "version": __version__}))
 
@@ -181,8 +180,8 @@ def _verdict(num_runs: int) -> str:
     """In a sentence, for who reads a violation for the first time."""
     runs = "the run" if num_runs == 1 else f"any of the {num_runs} runs"
     return (
-        f"No invariant was broken in {runs}. simulated_s counts more than the training: after the faults everything is "
-        "mended, and the run has to get on and to its end."
+        f"No invariant was broken in {runs}. simulated_s counts more than the training: it includes the time "
+        "to recover from the faults and finish the run."
     )
 
 
@@ -200,7 +199,7 @@ def _known(name: str | None) -> str | None:
     if name is None:
         return None
     if name in scenarios() and scenarios()[name].plan is None:
-        raise ConfigError(f"--scenario {name}: is no simulation but a test of real processes: {scenarios()[name].test}")
+        raise ConfigError(f"--scenario {name}: needs real processes; run the test {scenarios()[name].test}")
     playable = [each.name for each in scenarios().values() if each.plan is not None]
     if name not in playable:
         raise ConfigError(f"--scenario {name}: no such scenario; there are: {', '.join(playable)}")
@@ -214,5 +213,5 @@ def _bounds(text: str) -> tuple[int, int]:
     except ValueError:
         bounds = 0, 0
     if not HOSTS_MIN <= bounds[0] <= bounds[1] <= HOSTS_MAX:
-        raise ConfigError(f"--hosts {text}: wanted two numbers from {HOSTS_MIN} to {HOSTS_MAX}, as 5-9")
+        raise ConfigError(f"--hosts {text}: expected a range from {HOSTS_MIN} to {HOSTS_MAX}, such as 5-9")
     return bounds

@@ -1,4 +1,4 @@
-"""Rules that suit a fleet's machines and lines, each with its reason."""
+"""Suggest run settings for a fleet, with a reason for each."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ class Advice:
 
 INTERVALS = (24, 32, 48, 64, 96, 128, 192, 256, 384, 512)
 """The first is the default, with which the others were chosen (examples/study)."""
-"""A run ends as low as without encoding (examples/study, part d)."""
 LINE_SHARE = 0.5
 """Of its line that a machine should need for the run; the rest is for whoever else uses it."""
 MOST = 0.8
@@ -33,7 +32,7 @@ STEPS_IN_HAND = 2
 def advise(fleet: Fleet, outcome: FleetOutcome, surely: FleetOutcome) -> tuple[Fleet, tuple[Advice, ...]]:
     """The same machines under a K, H, tau and codec that suit them, whatever they have now; and why. A machine counts
     as much as it is there. `surely`: what it comes to without volunteers, whom a run can't count on."""
-    coded = replace(fleet, codec=DEFAULT_CODEC)
+    coded = replace(fleet, codec=DEFAULT_CODEC)  # costs no loss (docs/reference/study.md)
     step_s = _median_step_s(fleet, outcome)
     slowest = _line_of_most(coded, outcome)
     line_s, way, mbit = max(

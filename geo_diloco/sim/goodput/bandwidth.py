@@ -1,4 +1,4 @@
-"""Gbit/s that a site needs in each direction, for a compute utilisation, by data-parallel and by Decoupled DiLoCo.
+"""Bandwidth per site that data-parallel training and Decoupled DiLoCo need for a given utilisation.
 
 Data-parallel: a ring all-reduce of the gradients in every step, 2 (1 - 1/sites) times their size at each site, hidden
 behind the backward pass (two thirds of a step) and waited for beyond it. Decoupled: every parameter goes up once and

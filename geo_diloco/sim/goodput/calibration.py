@@ -1,4 +1,4 @@
-"""The constants of the paper's tables that it doesn't print, fitted on its baselines alone.
+"""Fit the constants that the paper omits, using only its baselines.
 
 Two for goodput: the reshape time (down and up alike) and the return time, by least squares over the ten cells of
 data-parallel and elastic data-parallel. Two for scavenging: over the data-parallel row. No Decoupled figure is looked

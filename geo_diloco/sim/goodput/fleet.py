@@ -1,4 +1,4 @@
-"""Machines of one's own under failures, hours and thin lines: what they come to, and what rules suit them.
+"""Predict the goodput of a user's fleet from its failures, working hours and link speeds.
 
 Every machine is a learner. It trains while it is on and has not failed, after it has fetched Theta; a failure costs it
 that again. How rounds go while all are on is timed elsewhere, by the production core (`timing.py`). As machines come
@@ -131,7 +131,7 @@ class Timing:
     fresh: tuple[float, ...]
     """The same, with work on the version before."""
     phases_ms: Mapping[str, float] = field(default_factory=dict)
-    """The median of each phase of a round (`relived.Phase`)."""
+    """The median of each phase of a round (`replay.Phase`)."""
     is_followed: bool = False
     """By the core; else by rates alone, as if nobody were ever late."""
 

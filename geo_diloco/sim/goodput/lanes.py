@@ -1,4 +1,4 @@
-"""Groups under failures, many at a time: the event simulation itself, over arrays.
+"""Vectorised event simulation of groups of chips under failures.
 
 A group's memory is short beside a month (a slice is back after minutes), so a month is cut into *lanes* that run side
 by side, each with a time before it that is simulated and not counted. A lane's whole state is a clock and the number

@@ -1,8 +1,8 @@
-"""What fails, how often, and how long each answer to a failure takes: the facts a goodput simulation starts from.
+"""Inputs and results of a goodput simulation: failure rates, recovery times and systems.
 
 Chips fail independently, each with a constant rate while it trains (an interruption is one of training). What fails and
 comes back together is a *slice* of chips. Chips that train one step in step are a *group*: all of them under
-data-parallel, a learner's own under Decoupled DiLoCo. See `sim/README.md`, "simulate goodput".
+data-parallel, a learner's own under Decoupled DiLoCo. See docs/design/simulators.md.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class System:
 
 @dataclass(frozen=True, kw_only=True)
 class FailureModel:
-    """What is the same for all systems that are compared."""
+    """Failure and simulation parameters shared by all compared systems."""
 
     mtbi_s: float = YEAR_S
     """Mean time between interruptions of one chip that trains."""
@@ -99,7 +99,7 @@ class FailureModel:
 
 @dataclass(frozen=True, kw_only=True)
 class GoodputOutcome:
-    """What a system came to: shares from 0 to 1, means over seeds."""
+    """A system's results, as fractions averaged over seeds."""
 
     system: System
     goodput: float

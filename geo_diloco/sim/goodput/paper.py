@@ -1,4 +1,4 @@
-"""Our figures beside the paper's, cell by cell: what `--paper`, `--scavenge` and `--bandwidth` print, as data."""
+"""Compare simulated figures with the paper's, for `--paper`, `--scavenge` and `--bandwidth`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A fault plan for trainings: the failures of many chips, drawn by the goodput simulator's rates, in a run's time.
+"""Draw a fault plan for a training run from the goodput simulator's failure rates.
 
 All times are divided by one number, so the shares of time that are lost stay what they are on the chips: rates, stops
 and returns, all of them. Faults come at a constant rate in all the time, and a group of chips that stands still misses

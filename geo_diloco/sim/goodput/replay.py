@@ -1,4 +1,4 @@
-"""What a syncer's tape does not say and its core does: which rounds it opened, whom it merged, how long its shell took.
+"""Replay a syncer's tape to recover its rounds, their participants and the time spent in handlers.
 
 A tape holds events; what they asked for is a hash. Fed to a fresh core they ask for it again, so the rounds are those
 of the run, exactly. A tape of another version may be one that no core of this version was ever given: then nothing more
@@ -101,7 +101,7 @@ def relive(boot: TapeBoot) -> ReplayedRounds:
 
 
 class RoundObserver:
-    """A syncer's core, event by event: of a tape, or in a simulation."""
+    """Collects round timings from a syncer's events, replayed or simulated."""
 
     def __init__(self) -> None:
         self.seen = ReplayedRounds()

@@ -1,4 +1,4 @@
-"""Who is in a round's merge when it closes: what quorum, grace and unequal step times make of learners that don't wait.
+"""Estimate participation in a round from quorum, grace and step times.
 
 Learners never stop for a round, so none of this costs goodput. It decides how much of the work is merged in its own
 round; the rest rides with a later one (or, with kappa = 0, the paper's overwrite, is lost for that fragment). Rounds

@@ -1,4 +1,4 @@
-"""Time to a number of tokens if more compute is there for a part of it, and elsewhere.
+"""Estimate training time when extra compute is available for part of a run.
 
 The extra compute comes in groups of a quarter of the run's own, each at the end of a long link. Under data-parallel
 every step waits for the slowest of them; the waits are exponential, so for g groups it is 1 + 1/2 + .. + 1/g mean

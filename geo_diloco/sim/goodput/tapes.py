@@ -1,4 +1,4 @@
-"""The fleet of a run that took place, from its syncer's tape, and what that run really came to.
+"""Reconstruct a run's fleet and measured throughput from its syncer's tape.
 
 A syncer's tape has what every learner said of itself: step time, upload rate, how far it was, and when it came and
 went, and when its deltas came. What a learner's line carries down is not in it; whose work is merged has followed all

@@ -1,9 +1,10 @@
-"""How often a fleet's rounds close and who is in them: the production core, run on the fleet's own times.
+"""Measure round rate and participation by running the production core with a fleet's timings.
 
-It stands apart because no formula here knows the rules. Whom a round waits for follows from quorum, grace, habits, late
-work, turns on thin lines and the round trips of the election, and the core itself decides on all of it, in the world of
-`simulate protocol` (`sim/protocol/world.py`): a syncer that only serves and a learner on each machine, nothing fails, and all
-times are a machine's own. What shells and disks take (`Fleet.shell`) is the only thing measured elsewhere.
+It stands apart because no formula here knows the rules. Whom a round waits for follows from quorum, grace, habits,
+late work, turns on thin lines and the round trips of the election, and the core itself decides on all of it, in the
+world of `simulate protocol` (`sim/protocol/world.py`): a syncer that only serves and a learner on each machine,
+nothing fails, and all times are a machine's own. What shells and disks take (`Fleet.shell`) is the only thing
+measured elsewhere.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A peer that is admitted and then says whatever it likes, to whoever serves. It uploads nothing and holds no seat."""
+"""An admitted peer that sends the syncer invalid messages. It uploads nothing and is no elector."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ LIAR = fake_peer("liar")
 
 
 class ByzantinePeer:
-    """Speaks with a key of its own. What it hears it ignores."""
+    """Sends random false messages under its own key and ignores all replies."""
 
     def __init__(self, world: FaultContext) -> None:
         self.peer = LIAR

@@ -1,7 +1,6 @@
-"""There is one chain, whoever serves: who may append, what is durable, who has the lease, which branch goes on.
+"""Check that there is one chain: elections, durability, leases and branches.
 
-Checked from outside, as in `checkers.py`, which watches what the entries of that chain say. Numbers are those of
-`protocol/README.md`.
+Plain numbers refer to docs/design/protocol.md. Invariants (I) and rules (R) refer to docs/design/election.md.
 """
 
 from __future__ import annotations

@@ -1,12 +1,7 @@
-"""The invariants of the protocol, checked from outside while a simulated run goes on. They share no code with the core.
+"""Check the contents of the durable chain: commits, rules, work, outer state, pruning and token accounting.
 
-Here is what the durable chain says: commits, rules, work, states, what is pruned, where every token is. That there is
-one chain is watched by `chaincheckers.py`. Numbers are those of the lists in `protocol/README.md` (1 to 8) and of the
-election (I1 to I10). A checker raises AssertionError at the very event that breaks its rule.
-
-What became of everybody's contributions in a simulated run: how many were merged, and how many refused.
-
-It checks nothing; scenarios have bounds on it.
+Checkers share no logic with the core and raise AssertionError at the event that breaks an invariant. Plain numbers
+refer to docs/design/protocol.md, those with an I to docs/design/election.md.
 """
 
 from __future__ import annotations
@@ -28,7 +23,7 @@ from geo_diloco.sim.protocol.world import Watch, World
 
 
 class ContributionWatch(Watch):
-    """Counts what learners hear."""
+    """Counts merged and refused contributions, for the bounds of scenarios."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -283,7 +278,7 @@ class PruneChecker(Watch):
 
 
 @dataclass
-class Book:
+class TokenHistory:
     """What one learner said about its tokens, over all its process starts."""
 
     booked: list[TokensMerged | TokensDropped] = field(default_factory=list)
@@ -315,7 +310,7 @@ class TokenChecker(Watch):
 
     def __init__(self, world: World) -> None:
         self._num_fragments = len(world.plan.num_elements)
-        self.books: dict[str, Book] = defaultdict(Book)
+        self.books: dict[str, TokenHistory] = defaultdict(TokenHistory)
 
     def handled(self, process: Process, event: Event, effects: list[Effect]) -> None:
         if process.learn is None:
@@ -354,9 +349,9 @@ class TokenChecker(Watch):
 
     def began_again(self, host: Host) -> None:
         """Its books are in the folder that was moved away; what the chain took before counts on."""
-        self.books[host.peer] = Book(began_again=True)
+        self.books[host.peer] = TokenHistory(began_again=True)
 
-    def _check(self, process: Process, book: Book) -> None:
+    def _check(self, process: Process, book: TokenHistory) -> None:
         for p, now in enumerate(process.core.tokens()):
             trained = book.trained_before + now.trained - book.started_with
             merged, dropped = book.sums[TokensMerged, p], book.sums[TokensDropped, p]

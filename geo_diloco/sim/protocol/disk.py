@@ -1,9 +1,7 @@
-"""What survives a simulated process: its vote, the chain as signed, blobs, snapshots, a learner's checkpoint.
+"""Simulated disks, and the digests that stand in for tensors.
 
-What stands for bytes in a simulation: names, and digests that are functions of what they are digests of.
-
-Theta of a fragment is a digest: an update hashes into it, so two peers agree exactly if they folded the same updates in
-the same order.
+A fragment's outer state is a hash of the updates applied to it, so two peers agree exactly when they applied the
+same updates in the same order.
 """
 
 from __future__ import annotations

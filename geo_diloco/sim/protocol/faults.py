@@ -1,5 +1,4 @@
-"""The run's owner, as its commands do: an amendment is signed once and given to whoever serves until it is durable, a
-reform to those who hold its parent until somebody goes by it."""
+"""Inject a plan's faults and the run owner's commands."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ class FaultContext(WorldContext, Protocol):
 
     hosts: list[Host]
     gone: set[int]
-    film: deque[str]
+    event_log: deque[str]
 
     @property
     def faults_on(self) -> bool: ...
@@ -70,7 +69,9 @@ class FaultInjector:
     def _inject(self, fault: PlannedFault) -> None:
         world, host = self._world, self._host_of(fault.host)
         process, until = host.process, world.clock.now + fault.for_ms
-        world.film.append(f"{world.clock.now:>7} {fault.kind} {host.index} {fault.side or ''} for {fault.for_ms} ms")
+        world.event_log.append(
+            f"{world.clock.now:>7} {fault.kind} {host.index} {fault.side or ''} for {fault.for_ms} ms"
+        )
         match fault.kind:
             case "crash" | "lose disk":
                 if process is not None:
@@ -131,7 +132,7 @@ class FaultInjector:
 
 
 class Amender:
-    """One amendment that the owner wants."""
+    """Signs an amendment once and submits it to the current syncer until it is durable."""
 
     def __init__(self, world: FaultContext, changes: Changes) -> None:
         self._world = world
@@ -158,7 +159,7 @@ class Amender:
 
 
 class Reformer:
-    """One reform: the electors that are here now, on the best head among those who could serve."""
+    """Signs a reform that seats the reachable electors on the best head, and submits it until it is durable."""
 
     def __init__(self, world: FaultContext, without: tuple[int, ...] = ()) -> None:
         self._world = world

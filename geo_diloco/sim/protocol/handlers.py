@@ -1,9 +1,4 @@
-"""A simulated shell's side of the chain: entries and updates to disk, the fold, fragments from elsewhere.
-
-A simulated learner's shell: orders to the training thread, its reports, encodings, uploads, checkpoints.
-
-A simulated shell's side of serving: seals, contributions that come in, merges, measurements.
-"""
+"""Carry out the core's effects on simulated disks and links."""
 
 from __future__ import annotations
 
@@ -109,7 +104,7 @@ class State:
 
 
 class SimChainHandler:
-    """What every peer's shell does."""
+    """Fetches and stores entries and updates, and applies them to the outer state."""
 
     def __init__(self, process: HandlerContext) -> None:
         self._process = process
@@ -294,14 +289,14 @@ class SimChainHandler:
 
 
 class SimLearnerHandler:
-    """What a learner's shell does beyond any other's."""
+    """Drives the training thread, encodes and uploads deltas, and writes checkpoints."""
 
     def __init__(self, process: HandlerContext, step_ms: int) -> None:
         self._process = process
         self.training = Training(process, step_ms, self.report)
         self._replicas: dict[int, SymbolicReplica] = {}
         self._cancelled: set[BlobRef] = set()
-        self._line = SharedUplink(process.clock, process.host.plan.ahead_ms)
+        self._uplink = SharedUplink(process.clock, process.host.plan.ahead_ms)
         self._over_at = 0
         """When the last upload over a line was confirmed."""
 
@@ -380,7 +375,7 @@ class SimLearnerHandler:
             self._upload_ends(blob, 0, took_ms)
 
         own_ms = self._process.host.plan.upload_ms
-        self._line.begin(self._process.host.plan.uplink_ms, sent=sent, done=lambda: clock.after(own_ms, arrived))
+        self._uplink.begin(self._process.host.plan.uplink_ms, sent=sent, done=lambda: clock.after(own_ms, arrived))
 
     def _upload_sent(self, blob: BlobRef) -> None:
         """Said again at every try, late, or not at all."""
@@ -416,7 +411,7 @@ class SimLearnerHandler:
 
 
 class SimSyncerHandler:
-    """What a syncer's shell does."""
+    """Seals entries, receives and merges contributions, and evaluates the model."""
 
     def __init__(self, process: HandlerContext) -> None:
         self._process = process

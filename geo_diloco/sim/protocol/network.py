@@ -1,7 +1,8 @@
-"""Who reaches whom: control connections with their delays, cuts, and peers that can't be dialed.
+"""Simulated control connections, partitions and uplinks.
 
-A connection keeps its order and loses nothing while it is up; what is under way when it breaks is lost, and either side
-notices in its own time. A cut breaks the connections across it, and none can be made until it heals.
+A connection is ordered and reliable while it is up, except that faults may drop or delay election ballots. When it
+breaks, messages in flight are lost and each end notices after its own delay. A cut breaks the connections across it
+and prevents new ones until it heals.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ class Link:
 
 
 class Network:
-    """Cuts, and how connections come to be."""
+    """Opens connections and tracks which hosts can reach each other."""
 
     def __init__(
         self, world: SimContext, hosts: Sequence[HostState], process_of: Callable[[PeerId], NetworkProcess | None]

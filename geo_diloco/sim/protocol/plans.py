@@ -1,7 +1,4 @@
-"""Plans drawn from a seed: everything that can go wrong, for a while.
-
-What happens in a simulated run, as data: the rules, who takes part, links, and faults; drawn from a seed.
-"""
+"""Describe a simulated run (rules, hosts, links and faults), or draw one from a seed."""
 
 from __future__ import annotations
 
@@ -66,7 +63,7 @@ class HostPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class PlannedFault:
-    """Something that befalls one host, or the links around some, for a while."""
+    """A fault of one host, or of the links around several."""
 
     kind: FaultKind
     at_ms: int

@@ -1,4 +1,4 @@
-"""One process start in a simulation: a real core, the clock it sees, and a shell that carries out its effects.
+"""A simulated process: the production core, its clock and its effect handlers.
 
 The shell here honours the orders that the real one does: writes of a disk are in order, an entry is on it before
 `Sealed` and what a merge made is visible only then, a vote record is on it before `VotePersisted`, a snapshot is of one
@@ -88,7 +88,7 @@ class WorldContext(SimContext, Protocol):
 
 
 class Process:
-    """A peer's process. `handle` gives its core an event; `crash`, `freeze`, `thaw` and `leave` are what befalls it."""
+    """Feeds events to one core and dispatches its effects, until it crashes or leaves."""
 
     def __init__(self, world: WorldContext, host: Host) -> None:
         self.world, self.host = world, host

@@ -1,4 +1,4 @@
-"""One simulated run: faults first, watched for safety; then they stop, progress is demanded, and the end looked at."""
+"""Run a plan: check safety during faults, liveness after them, and agreement at the end."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ LIVENESS_MS = 25_000
 """After faults stop and somebody serves, within this every fragment is committed and adopted anew by every learner."""
 DRAIN_MS = 20_000
 """After the run's end, within this everyone has heard of it."""
-FILM_SHOWN = 60
+LOG_LINES_SHOWN = 60
 
 
 class Violation(AssertionError):
-    """What broke, with the seed and the last lines of the film."""
+    """A broken invariant, with the seed and the last lines of the event log."""
 
     def __init__(self, world: World, what: str) -> None:
         self.what = what
-        film = "\n".join(list(world.film)[-FILM_SHOWN:])
-        super().__init__(f"{film}\nseed {world.plan.seed} at {world.clock.now} ms: {what}")
+        event_log = "\n".join(list(world.event_log)[-LOG_LINES_SHOWN:])
+        super().__init__(f"{event_log}\nseed {world.plan.seed} at {world.clock.now} ms: {what}")
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Outcome:
 
 
 class Run:
-    """One simulated run."""
+    """A world with all checkers attached."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -117,7 +117,7 @@ class Run:
             if not self.is_finished():
                 self._expect_liveness()
         clock.run(until_ms, self.is_finished)
-        assert self.is_finished(), f"the run never ended: {self._whereabouts()}"
+        assert self.is_finished(), f"the run never ended: {self._describe_peers()}"
         ended_at = clock.now
         clock.run(ended_at + DRAIN_MS)
         if not self._is_level():  # a syncer whom learners did not reach may have handed over just now
@@ -183,7 +183,7 @@ class Run:
             if self.world.num_acts == seen:
                 break
             seen, before = self.world.num_acts, self._versions()
-        assert is_live(), f"not live: {self._whereabouts()}"
+        assert is_live(), f"not live: {self._describe_peers()}"
 
     def _versions(self) -> list[int]:
         """Of what is durable, per fragment."""
@@ -213,7 +213,7 @@ class Run:
             if process.frozen:
                 continue
             assert process.core.election.record.lineage == self.world.lineage, f"I10: {who} is on another branch"
-            assert process.told_finished, f"{who} never heard of the end: {self._whereabouts()}"
+            assert process.told_finished, f"{who} never heard of the end: {self._describe_peers()}"
             assert process.core.ledger.head_digest == chain[-1].digest, f"{who} is at {process.core.ledger.seq}"
             assert [state.theta for state in process.chain.outer] == theta, f"{who} holds another Theta"
             assert process.core.ledger.tokens == syncer.core.ledger.tokens
@@ -247,7 +247,7 @@ class Run:
                 exact = sum(tokens_of(key.step) * share for key, share in carried.items())
                 assert abs(in_books - exact) < 1e-6, f"fragment {p}: {in_books} in the books, {exact} in the replica"
 
-    def _whereabouts(self) -> str:
+    def _describe_peers(self) -> str:
         lines = []
         for process in self.world.processes():
             status = process.core.status(process.mono())

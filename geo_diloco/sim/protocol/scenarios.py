@@ -1,4 +1,4 @@
-"""Named scenarios: what befalls a run, and what must come of it. The data is in `scenarios.toml`."""
+"""Load named fault scenarios from `scenarios.toml` and check their expected outcomes."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ def play(scenario: Scenario, *, seed: int) -> Outcome:
     assert scenario.plan is not None and scenario.expected is not None
     run = Run(replace(scenario.plan, seed=seed))
     outcome = run.go()
-    why_not = _disappointment(outcome, scenario.expected)
+    why_not = _unmet_expectation(outcome, scenario.expected)
     if why_not is not None:
         raise Violation(run.world, f"{scenario.name}: {why_not}")
     return outcome
 
 
-def _disappointment(outcome: Outcome, expected: Expected) -> str | None:
+def _unmet_expectation(outcome: Outcome, expected: Expected) -> str | None:
     least, most = expected.elections
     if not least <= outcome.num_elections <= most:
         return f"{outcome.num_elections} terms were opened, expected {least} to {most}"
@@ -79,7 +79,7 @@ def _disappointment(outcome: Outcome, expected: Expected) -> str | None:
     if outcome.num_amendments != expected.amendments:
         return f"{outcome.num_amendments} amendments, expected {expected.amendments}"
     if outcome.num_pruned < expected.pruned:
-        return f"{outcome.num_pruned} updates were let go of, expected {expected.pruned} or more"
+        return f"{outcome.num_pruned} updates were pruned, expected {expected.pruned} or more"
     if outcome.num_branches != expected.branches:
         return f"{outcome.num_branches} branches, expected {expected.branches}"
     return None

@@ -1,4 +1,4 @@
-"""The training thread of a simulated learner: inner steps on a timer, orders carried out at their boundaries."""
+"""Simulate a learner's training thread: timed inner steps, with orders carried out between them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class ReportCallback(Protocol):
 
 
 class Training:
-    """Never waits, except in lockstep for the orders that the schedule names."""
+    """Takes inner steps without blocking, except for the orders that a lockstep schedule requires."""
 
     def __init__(self, process: ProcessContext, step_ms: int, report: ReportCallback) -> None:
         self._report = report

@@ -1,9 +1,9 @@
-"""What a replica would hold, followed step by step without tensors.
+"""Track which inner steps a replica holds, without tensors.
 
-Every inner step of every process start is one unit of work per fragment. A replica carries a share of it in [0, 1], a
-delta takes a copy, a commit adds what the delta holds to Theta, an adoption subtracts and scales, all by numerics.md
-section 5. So "no inner step is merged twice" is checked on the work itself and not only on the ranges that the
-protocol writes down.
+Every inner step of every process start is one unit of work per fragment. A replica carries a share of it in [0, 1],
+a delta takes a copy, a commit adds what the delta holds to Theta, an adoption subtracts and scales, as in
+docs/design/numerics.md. So "no inner step is merged twice" is checked on the work itself and not only on the ranges
+that the protocol writes down.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""A simulated run's world: hosts with disks and clocks, the network between them, faults, and whoever watches.
+"""Connect the hosts, network, faults and checkers of a simulated run.
 
-The same plan gives the same run, event for event: all chance comes from the one clockwork, and whatever is iterated is
-in a fixed order.
+A plan determines its run: all randomness comes from the event queue's generator, and iteration order is fixed.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from geo_diloco.sim.protocol.plans import HostPlan, Plan
 from geo_diloco.sim.protocol.process import Host, Process
 from geo_diloco.sim.protocol.work import Work
 
-FILM_LINES = 400
+LOG_LINES = 400
 OWNER_LOOKS_MS = (4_000, 8_000)
 EVENTS_PER_CHECK = 8
 """A core's own books are checked after one event in so many, which finds what is wrong a moment later..."""
@@ -32,7 +31,7 @@ MANY_HOSTS = 16
 
 
 class Watch:
-    """What watches a world from outside. Every method may raise AssertionError."""
+    """Base class of observers and checkers. Any hook may raise AssertionError."""
 
     def handled(self, process: Process, event: Event, effects: list[Effect]) -> None:
         """A core was given an event."""
@@ -63,7 +62,7 @@ class Watch:
 
 
 class World:
-    """Everything that the processes share."""
+    """Owns the hosts and shared state of a run, and passes its events to the checkers."""
 
     def __init__(self, plan: Plan, core: type[PeerMachine] = PeerMachine) -> None:
         self.plan = plan
@@ -92,10 +91,10 @@ class World:
         self.entries: dict[Digest, SignedEntry] = {}
         """All that were ever sealed."""
         self.lineages: dict[Digest, int] = {}
-        """Number of the reform behind an entry, as far as anybody asked (`chaincheckers.lineage_at`)."""
+        """Number of the reform behind an entry, as far as anybody asked (`chain_checkers.lineage_at`)."""
         self.lineage = 0
         """Of what is durable."""
-        self.film: deque[str] = deque(maxlen=FILM_LINES)
+        self.event_log: deque[str] = deque(maxlen=LOG_LINES)
         self.num_events = 0
         self.events_per_check = max(EVENTS_PER_CHECK, len(self.hosts) // MANY_HOSTS)
         self.num_acts = 0
@@ -204,7 +203,7 @@ class World:
             self._effects.update(f"{self.clock.now} {process.host.index} {effects!r}\n".encode())
         for effect in effects:
             if isinstance(effect, Note):
-                self.film.append(f"{self.clock.now:>7} {process.host.index}: {effect.topic}: {effect.text}")
+                self.event_log.append(f"{self.clock.now:>7} {process.host.index}: {effect.topic}: {effect.text}")
                 of_liar = self.plan.has_liar and LIAR[:8] in effect.text
                 assert not effect.text.startswith("ALARM") or of_liar, effect.text
         for watch in self.watches:
@@ -215,7 +214,7 @@ class World:
 
     def sealed(self, process: Process, signed: SignedEntry) -> None:
         header = signed.entry.header
-        self.film.append(
+        self.event_log.append(
             f"{self.clock.now:>7} {process.host.index}: seals {signed.entry.kind} {header.seq} of term {header.term}"
         )
         self.entries[signed.digest] = signed
@@ -227,13 +226,13 @@ class World:
         """The owner has signed it."""
         self.num_acts += 1
         header = signed.entry.header
-        self.film.append(f"{self.clock.now:>7} the owner reforms after {header.seq - 1}: {signed.entry}")
+        self.event_log.append(f"{self.clock.now:>7} the owner reforms after {header.seq - 1}: {signed.entry}")
         self.entries[signed.digest] = signed
         for watch in self.watches:
             watch.reformed(signed)
 
     def abandoned(self, chain: list[SignedEntry]) -> None:
-        self.film.append(f"{self.clock.now:>7} abandoned is all after entry {len(chain) - 1}")
+        self.event_log.append(f"{self.clock.now:>7} abandoned is all after entry {len(chain) - 1}")
         for watch in self.watches:
             watch.abandoned(chain)
 

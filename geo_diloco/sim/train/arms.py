@@ -1,4 +1,4 @@
-"""What is compared: an arm is a way to train, named in one word and a few settings, as a person types it.
+"""Parse the arms of a comparison: a training method and its settings.
 
     decoupled:quorum=1,kappa=0,codec_up=int8        diloco:H=48        data-parallel:learning_rate=3e-3
 

@@ -1,4 +1,4 @@
-"""When a simulated run is over: after so many tokens trained by all learners, or after so much virtual time."""
+"""The stop condition of a simulated run: total tokens or virtual time."""
 
 from __future__ import annotations
 

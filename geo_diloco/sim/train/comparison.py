@@ -1,4 +1,4 @@
-"""Arms side by side: the same data in the same order, the same budget of tokens, one result for each arm and seed.
+"""Run each arm and seed on the same data order and token budget.
 
 The baselines don't exchange messages here, they are the formulas themselves (`training/baselines.py`); their virtual
 time is what waiting for the slowest learner and the slowest link would cost, and for those away (`timetable.py`).
@@ -160,7 +160,7 @@ def _result(arm: Arm, seed: int, curve: tuple[CurvePoint, ...], tokens: TokenFig
 
 
 class Audience(Protocol):
-    """Who is told how far a comparison is."""
+    """Progress callbacks of a comparison."""
 
     def begins(self, arm: Arm, seed: int) -> None: ...
 

@@ -1,5 +1,7 @@
-"""How much worse is one arm than another, seed by seed: losses of two seeds are on different held-out documents, so
-only what differs within a seed says anything."""
+"""Paired loss differences between arms.
+
+Each seed has its own held-out documents, so losses are comparable only within a seed.
+"""
 
 from __future__ import annotations
 

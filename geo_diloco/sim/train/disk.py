@@ -1,4 +1,4 @@
-"""What outlives a learner's process: its newest checkpoint with its books, its contributions, and what its tape counts.
+"""A simulated learner's persistent state: checkpoint, accounting, contributions and tape counters.
 
 A contribution's bytes must outlive the core's `ForgetBlob`: a process that resumes from a checkpoint in which it is
 undecided needs them, to subtract what the merge has taken.
@@ -16,15 +16,15 @@ from geo_diloco.training.reports import Report
 
 @dataclass(frozen=True)
 class Saving:
-    """One checkpoint with the books that belong to it."""
+    """A checkpoint and its token accounting."""
 
     accounts: PersistAccounts
     state: LearnerCheckpoint
 
 
 @dataclass
-class MemberDisk:
-    """One learner's."""
+class SimLearnerDisk:
+    """The state that survives a crash of one learner."""
 
     keeps_checkpoints: bool
     """They cost time, and only a crash needs them."""

@@ -1,4 +1,4 @@
-"""Who trains in a simulation: how fast, over which links, and what befalls them. Facts, and the time a transfer takes.
+"""Step times, links and fault plan of the simulated learners.
 
 A link is a delay each way and a rate each way, as the learner's own access line; the syncer's is without bound. A blob
 takes size / rate + delay, a message the delay alone.
@@ -16,7 +16,7 @@ NO_FAULTS = FaultPlan()
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingMachine:
-    """One learner's."""
+    """The step time and link of one learner."""
 
     step_ms: int
     """Of an inner step, on average."""

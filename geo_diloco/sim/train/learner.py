@@ -1,7 +1,8 @@
-"""A learner's shell: its link, its fetches, the fold, its orders and uploads, and the disk that outlives it.
+"""Effect handling of a simulated learner: downloads, outer updates, uploads and checkpoints.
 
-What `node/handlers/learner.py` and `node/handlers/follower.py` do with sockets and threads is done here on the clock; tensors,
-frames and checkpoints are the real ones. It takes no part in elections, and its disk holds no chain.
+What `node/handlers/learner.py` and `node/handlers/follower.py` do with sockets and threads is done here on the
+clock; tensors, frames and checkpoints are the real ones. It takes no part in elections, and its disk holds no
+chain.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, FragmentHead
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.pieces import blob_ref
-from geo_diloco.sim.train.disk import MemberDisk, Saving, checkpoint_from
+from geo_diloco.sim.train.disk import Saving, SimLearnerDisk, checkpoint_from
 from geo_diloco.sim.train.fleet import TrainingMachine
 from geo_diloco.sim.train.syncer import SyncerProcess
 from geo_diloco.sim.train.training import Start, TrainingLoop
@@ -81,20 +82,20 @@ SAVE_EVERY_S = 10.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class MemberParts:
+class SimLearnerParts:
     """What every process of one learner begins with."""
 
     peer: PeerId
     machine: TrainingMachine
     syncer: SyncerProcess
     model: nn.Module
-    disk: MemberDisk
+    disk: SimLearnerDisk
 
 
-class MemberProcess(TrainingProcess):
+class SimLearnerProcess(TrainingProcess):
     """One process start of a learner."""
 
-    def __init__(self, world: TrainingWorld, parts: MemberParts) -> None:
+    def __init__(self, world: TrainingWorld, parts: SimLearnerParts) -> None:
         super().__init__(world, parts.peer, "learner", hello=HelloFacts(host="learner"), seat=LocalPeer())
         self._parts = parts
         self._syncer = parts.syncer

@@ -1,5 +1,4 @@
-"""Results that outlive a command: one JSON line for each arm and seed that is done, under a key of all that it came
-from.
+"""Cache finished results as JSON lines, one per arm and seed, keyed by all their inputs.
 
 A second command with the same folder takes over what has the same key, and runs the rest. The key is of what was asked
 for (the manifest with its seed, the machines, the plan of faults, the version of this package), not of how an arm was

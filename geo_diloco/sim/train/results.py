@@ -1,4 +1,4 @@
-"""What an arm came to with one seed, and all of them together: the lines of `simulate train --json`."""
+"""Per-seed results and summaries for `simulate train --json`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One run under virtual time, from founding to the last commit, and what it came to.
+"""Simulate one training run in virtual time, from founding to the last commit.
 
 The budget is of tokens *trained*, so that arms that throw work away don't get more of it, or of virtual time. When it
 is spent learners leave in good order, what they had sampled is merged, and Theta is measured as it stands then. A run
@@ -23,9 +23,9 @@ from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.sim.clock import EventQueue
 from geo_diloco.sim.outages import NEVER, OutageGroup, occurrences
 from geo_diloco.sim.train.budget import Budget
-from geo_diloco.sim.train.disk import MemberDisk
+from geo_diloco.sim.train.disk import SimLearnerDisk
 from geo_diloco.sim.train.fleet import TrainingFleet
-from geo_diloco.sim.train.learner import MemberParts, MemberProcess
+from geo_diloco.sim.train.learner import SimLearnerParts, SimLearnerProcess
 from geo_diloco.sim.train.syncer import SyncerProcess
 from geo_diloco.sim.train.world import TrainingWorld, peer_named
 from geo_diloco.tape import TokenSummary, summarize_boots
@@ -94,7 +94,7 @@ class Simulation:
     progress: Callable[[float], None] = lambda share: None
     """Told, after each inner step, how much of the budget is spent."""
     syncer: SyncerProcess = field(init=False)
-    members: list[MemberProcess] = field(init=False)
+    members: list[SimLearnerProcess] = field(init=False)
 
     def __post_init__(self) -> None:
         torch.set_num_threads(1)  # with more, sums depend on the machine
@@ -109,20 +109,20 @@ class Simulation:
         self.world = TrainingWorld(self.manifest, layout, self.fleet, EventQueue(self.seed), on_trained=self._look)
         self.syncer = SyncerProcess(self.world, theta_0, lambda outer: self._gauge.loss(self._with_theta(outer)))
         crashing = {fault.learner - 1 for fault in self.fleet.plan.faults if fault.kind == "crash"}
-        self._disks = [MemberDisk(keeps_checkpoints=i in crashing) for i in range(self.fleet.num_learners)]
+        self._disks = [SimLearnerDisk(keeps_checkpoints=i in crashing) for i in range(self.fleet.num_learners)]
         self._holds = [0] * self.fleet.num_learners
         self._is_reshaped = [False] * self.fleet.num_learners
         self.members = [self._member(index) for index in range(self.fleet.num_founders)]
 
-    def _member(self, index: int) -> MemberProcess:
-        parts = MemberParts(
+    def _member(self, index: int) -> SimLearnerProcess:
+        parts = SimLearnerParts(
             peer=peer_named(f"learner {index}"),
             machine=self.fleet.machines[index],
             syncer=self.syncer,
             model=self._model,
             disk=self._disks[index],
         )
-        return MemberProcess(self.world, parts)
+        return SimLearnerProcess(self.world, parts)
 
     def _look(self, tokens: int) -> None:
         while len(self.members) < self.fleet.num_learners and tokens >= self.fleet.begins[len(self.members)]:

@@ -1,8 +1,8 @@
-"""The syncer's shell: real merges, an honest disk, and every blob it was handed.
+"""Effect handling of the simulated syncer, with real merges.
 
-It is the founder, and alone on the roster: it votes for itself, and what it has sealed is durable. The order on disk
-is that of `node/handlers/syncer.py`: an entry is on disk before the core hears `Sealed`, a vote before `VotePersisted`, and
-what a merge made is visible only with its commit.
+It is the founder, and alone on the roster: it votes for itself, and what it has sealed is durable. The order on
+disk is that of `node/handlers/syncer.py`: an entry is on disk before the core hears `Sealed`, a vote before
+`VotePersisted`, and what a merge made is visible only with its commit.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""When baselines train and with whom: turns, each of which ends in an exchange that everybody who trains waits for.
+"""Schedule the baselines as turns that each end in a blocking exchange.
 
 Nothing of it depends on what is learnt, so it is known before anything is trained: how many steps fit into a time, who
 is there, when a budget is spent. A turn of `diloco` is H inner steps of each learner and an outer step; one of the

@@ -1,7 +1,7 @@
-"""What the processes of a simulated run share (the clock, the rules, the record of what happened), and what one is.
+"""Shared state, process base class and control links of a simulated training run.
 
 A process is a core and the shell that carries out its effects. The shells here owe the core what the real ones owe it
-(protocol/README.md), and they are wrong in the same way or not at all: no process reads another's memory except
+(docs/design/protocol.md), and they are wrong in the same way or not at all: no process reads another's memory except
 through a link, a blob or the disk that a dead process left.
 """
 

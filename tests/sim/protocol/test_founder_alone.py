@@ -1,7 +1,7 @@
 """Whole runs that only the founder serves: learners of different speeds and a follower, with every checker watching.
 
-What is asserted at every event is in `geo_diloco/sim/protocol/checkers.py` and, at the end, in `geo_diloco/sim/protocol/run.py`.
-`-m slow` runs hundreds of seeds.
+What is asserted at every event is in `geo_diloco/sim/protocol/checkers.py` and, at the end, in
+`geo_diloco/sim/protocol/run.py`. `-m slow` runs hundreds of seeds.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def test_a_learner_five_times_slower_does_not_slow_the_others() -> None:
 
 
 def test_equal_learners_are_nearly_all_in_every_round_even_where_transfers_take_steps() -> None:
-    """Grace with K = 1: on slow links Eq. 3 alone would merge one learner a round (numerics.md, 7)."""
+    """Grace with K = 1: on slow links Eq. 3 alone would merge one learner a round (docs/design/numerics.md)."""
     sync = replace(quiet_plan(0).sync, interval_steps=24, num_fragments=4, overlap_steps=2, quorum=1, grace=True)
     plan = Plan(
         seed=5,

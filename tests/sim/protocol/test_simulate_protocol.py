@@ -73,7 +73,7 @@ def test_an_unknown_scenario_is_answered_by_the_known_ones() -> None:
 
 
 def test_a_scenario_that_is_a_test_is_named_as_one() -> None:
-    with pytest.raises(ConfigError, match=r"bootstraps-down: is no simulation but a test .*tests/integration"):
+    with pytest.raises(ConfigError, match=r"bootstraps-down: needs real processes; run the test .*tests/integration"):
         CliRunner().invoke(APP, ["--scenario", "bootstraps-down"], catch_exceptions=False)
 
 

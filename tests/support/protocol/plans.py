@@ -1,7 +1,8 @@
 """Runs that only the founder serves, drawn from a seed: rules, learners of different speeds, and faults.
 
-Who may be syncer otherwise is the business of `geo_diloco.sim.protocol.plans`; here the founder is the only elector, so that
-what is between a syncer and its learners is tested, in short runs. The one exception is `fickle_plan`.
+Who may be syncer otherwise is the business of `geo_diloco.sim.protocol.plans`; here the founder is the only
+elector, so that what is between a syncer and its learners is tested, in short runs. The one exception is
+`fickle_plan`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`python -m tests.support.protocol.round_timeline FOLDER`: where the time of a round goes at a syncer, by the tapes of a run.
+"""Break down a syncer's round time from tapes: `python -m tests.support.protocol.round_timeline FOLDER`.
 
 FOLDER holds a folder `syncer` and one for each learner, as the averaging race (`--keep`) and `bench star` leave them.
 All ran on one machine, so their times are of one clock. What the syncer asked for is not on its tape: it is asked for
