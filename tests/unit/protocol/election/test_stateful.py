@@ -69,7 +69,7 @@ class Elections(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.invariants = ElectionInvariants()
+        self.checker = ElectionInvariants()
         self.members = [Member(index, Disk(f"disk {index}")) for index in range(PEERS)]
         self.flying: list[tuple[int, PollEvent]] = []
 
@@ -94,7 +94,7 @@ class Elections(RuleBasedStateMachine):
         effects = member.machine.handle(event, MonoMs(member.now))
         member.machine.check_invariants()
         record = member.machine.record
-        self.invariants.record(member.disk.record, record)
+        self.checker.record(member.disk.record, record)
         for effect in effects:
             match effect:
                 case PersistVote():
@@ -104,15 +104,15 @@ class Elections(RuleBasedStateMachine):
                 case SealFound() | SealOpen() | SealRoster():
                     member.writes.append(lambda effect=effect: self._seal(member, effect))
                 case DurableReached():
-                    assert self.invariants.entries[effect.digest].seq == effect.seq
+                    assert self.checker.entries[effect.digest].seq == effect.seq
                     holders = {each.peer for each in self.members if effect.digest in each.disk.whole}
                     head = member.machine.head.digest
-                    self.invariants.durable(
+                    self.checker.durable(
                         effect.digest, record.term, head, lambda e, holders=holders: e.peer in holders
                     )
                 case Tell():
                     send = Send(effect.to, effect.branch, effect.term, effect.ballot)
-                    self.invariants.sent(send, member.disk.record, record)
+                    self.checker.sent(send, member.disk.record, record)
                     heard = Heard(member.peer, effect.branch, effect.term, member.boot, effect.ballot)
                     self._send(effect.to, heard)
                 case SendEntries():
@@ -165,7 +165,7 @@ class Elections(RuleBasedStateMachine):
             term=term,
             seq=Seq(head.rank.seq + 1),
             prev=head.digest,
-            digest=fake_digest(kind, term, head.digest, member.boot, len(self.invariants.entries)),
+            digest=fake_digest(kind, term, head.digest, member.boot, len(self.checker.entries)),
             signer=member.peer,
             **facts,
         )
@@ -175,7 +175,7 @@ class Elections(RuleBasedStateMachine):
     def _put(self, member: Member, entry: EntryFacts) -> None:
         member.disk.write(entry)
         member.disk.store(entry.digest)
-        self.invariants.sealed(entry, member.boot)
+        self.checker.sealed(entry, member.boot)
 
     def _sealed(self, member: Member, entry: EntryFacts) -> None:
         member.sealing = False
