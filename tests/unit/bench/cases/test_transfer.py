@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
-import socket
 import threading
 from pathlib import Path
 
@@ -90,10 +89,8 @@ def test_another_peers_snapshot_is_fetched_and_the_rate_reported(tmp_path: Path)
     assert row["mbit_per_s"] > 0 and row["control_rtt_p99_ms"] > 0
 
 
-def test_a_mistyped_command_is_one_line() -> None:
-    with socket.socket() as refusing:
-        refusing.bind(("127.0.0.1", 0))
-        closed = f"127.0.0.1:{refusing.getsockname()[1]}"
-        for flag, value in (("--relay", "10"), ("--congestion", "vegas"), ("--to", "nowhere"), ("--to", closed)):
-            with pytest.raises(ConfigError, match=flag):
-                CliRunner().invoke(app, ["bench", "transfer", flag, value], catch_exceptions=False)
+def test_a_mistyped_command_is_one_line(closed_port: int) -> None:
+    closed = f"127.0.0.1:{closed_port}"
+    for flag, value in (("--relay", "10"), ("--congestion", "vegas"), ("--to", "nowhere"), ("--to", closed)):
+        with pytest.raises(ConfigError, match=flag):
+            CliRunner().invoke(app, ["bench", "transfer", flag, value], catch_exceptions=False)
