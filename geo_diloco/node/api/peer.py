@@ -147,9 +147,9 @@ class Peer:
         else:
             self._data.check()
 
-    def build_model(self) -> nn.Module:
-        """The run's model, with the right shapes; its weights come with `learner`."""
-        return build_model(self.manifest.model, assets=self._run_dir.assets)
+    def build_model(self, *, initialize: bool = True) -> nn.Module:
+        """Build the run's model. `learner` loads its weights; `initialize=False` skips the slow random fill."""
+        return build_model(self.manifest.model, assets=self._run_dir.assets, initialize=initialize)
 
     def learner(
         self, model: nn.Module, optimizer: torch.optim.Optimizer, *, sets_learning_rate: bool = True
