@@ -48,7 +48,7 @@ class TrainingPeer(Protocol):
     def dtype(self) -> torch.dtype:
         """Of the forward and backward pass; parameters stay float32."""
 
-    def build_model(self) -> nn.Module: ...
+    def build_model(self, *, initialize: bool = True) -> nn.Module: ...
 
     def learner(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> Learner: ...
 
@@ -71,7 +71,7 @@ class TrainingSummary:
 def train(peer: TrainingPeer) -> TrainingSummary:
     """Train until the run is done or the peer leaves."""
     inner, config = peer.manifest.inner, peer.config
-    model = peer.build_model().to(peer.device)
+    model = peer.build_model(initialize=False).to(peer.device)
     if config.activation_checkpointing:
         enable_activation_checkpointing(model)
     optimizer = make_optimizer(model, inner)

@@ -48,6 +48,7 @@ def test_either_flag_works_alone_and_no_weights_are_read() -> None:
     Path("tiny/model.safetensors").write_bytes(b"unreadable")
     continued, said = init("--model", "tiny")
     assert (continued.data.source, continued.data.serve) == ("stdlib", False) and "serve" not in said
+    assert continued.inner.learning_rate <= 4e-5  # steps on a CPU are small
     scratch, _ = init("--model", "tiny", "--from-scratch")
     assert scratch.model.from_scratch and scratch.inner.learning_rate > continued.inner.learning_rate
     assert init("--data", CORPUS)[0].data.tokenizer == "bytes"

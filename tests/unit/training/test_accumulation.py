@@ -83,7 +83,7 @@ def test_training_builds_no_kv_cache() -> None:
 def test_a_stop_between_micro_batches_discards_the_step(monkeypatch: pytest.MonkeyPatch) -> None:
     peer, model = OnePeer(5), make_toy()
     peer.config = PeerConfig(micro_batch=1)
-    monkeypatch.setattr(peer, "build_model", lambda: model)
+    monkeypatch.setattr(peer, "build_model", lambda initialize: model)
     model.register_forward_hook(lambda *_: setattr(peer.port, "is_over", True))
     assert train(peer).num_tokens == 0
     assert all(parameter.grad is None for parameter in model.parameters())

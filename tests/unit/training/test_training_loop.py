@@ -44,7 +44,7 @@ class OnePeer:
         self.port = ScriptedPort()
         self._num_steps = num_steps
 
-    def build_model(self) -> nn.Module:
+    def build_model(self, *, initialize: bool = True) -> nn.Module:
         self.model = make_toy()
         return self.model
 
