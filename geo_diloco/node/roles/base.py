@@ -166,8 +166,11 @@ class Node(ABC):
         """Feed the state machine the loaded position, the stored chain and a learner's resumed accounts."""
         ctx = self.ctx
         assert ctx.loaded is not None
-        for event in (ctx.loaded, *entries_on_disk(ctx.chain, ctx.store, ctx.loaded), ChainLoaded(away_ms)):
-            self.driver.feed(event)
+        entries = list(entries_on_disk(ctx.chain, ctx.store, ctx.loaded))
+        self.driver.feed(ctx.loaded)
+        for entry in entries:
+            self.driver.feed(entry)
+        self.driver.feed(ChainLoaded(away_ms))
         if resumed is not None:
             self.driver.feed(resumed)
 
