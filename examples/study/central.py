@@ -26,9 +26,9 @@ from typing import TYPE_CHECKING, Any
 from geo_diloco.cli.options import answer
 
 sys.path.insert(0, str(Path(__file__).parent))
-from errands import Errand, alone, in_a_line, lines_of, run_errands
 from plan import TOKENS_PER_SECOND
 from run import RESULTS, loss_in_words, sound
+from tasks import Task, alone, in_a_line, lines_of, run_tasks
 from trials import LEARNERS, REFERENCE, SHARES, Trial, all_trials, plan_command
 
 if TYPE_CHECKING:
@@ -143,12 +143,12 @@ def exported(model: nn.Module, manifest: RunManifest, to: Path) -> Callable[[], 
     return load
 
 
-def errand_of(trial: Trial) -> Errand:
+def task_of(trial: Trial) -> Task:
     """Under faults less is trained in the same time than without; the fine-tuning is a moment beside it."""
     share = {"decoupled": 0.9, "elastic-data-parallel": 0.55, "data-parallel": 0.23}
     by_time = round(share.get(trial.arm, 1.0) * SHARES[trial.model].tokens)
     budget = "tokens" if trial.tokens else "time"
-    return Errand(
+    return Task(
         words=f"central {trial.model} {trial.arm} by {budget} seed {trial.seed}",
         tokens=trial.tokens or by_time,
         tokens_per_second=TOKENS_PER_SECOND[trial.model],
@@ -177,8 +177,8 @@ def main() -> None:
         return
     try:
         with alone(given.results / FILE) as lines:
-            errands = [errand_of(trial) for trial in missing(given.results)]
-            failed = run_errands(errands, lines, num_jobs=given.jobs, minutes=given.minutes, told=loss_in_words)
+            tasks = [task_of(trial) for trial in missing(given.results)]
+            failed = run_tasks(tasks, lines, num_jobs=given.jobs, minutes=given.minutes, told=loss_in_words)
     except KeyboardInterrupt:
         sys.exit(130)
     left = len(missing(given.results))

@@ -24,9 +24,9 @@ sys.path.insert(0, str(Path(__file__).parent))
 from bars import verdicts
 from central import read_trials
 from central_report import central_report, in_percent, in_points
-from errands import in_a_line
 from plan import EQUAL, PARTS, Cell, Part
 from run import RESULTS, jobs_of, key_of, part_named, read_results
+from tasks import in_a_line
 
 TABLES = Path(__file__).parent / "tables.md"
 OTHERS_SCHEDULE = (

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any
 from geo_diloco.cli.options import answer
 
 sys.path.insert(0, str(Path(__file__).parent))
-from errands import Errand, alone, in_a_line, lines_of, run_errands
 from plan import EQUAL, PARTS, SEQUENCES, TOKENS_PER_SECOND, Cell, Part, to_a_tenth
 from second import ALSO, NUM_CELLS, hopeful, second_stage
 from settings import joined, written_out
+from tasks import Task, alone, in_a_line, lines_of, run_tasks
 
 if TYPE_CHECKING:
     from geo_diloco.sim.train.results import ArmResult
@@ -147,8 +147,8 @@ def run(part: str, folder: Path, *, num_jobs: int, minutes: float) -> bool:
     """Whatever fits into so many minutes. Has all of it gone well?"""
     missing(part, folder)  # may exit, and then should leave no file
     with alone(folder / f"{part}.jsonl") as lines:
-        errands = [
-            Errand(
+        tasks = [
+            Task(
                 words=f"{part} {cell.whole_arm} {_fleet_in_words(cell)} seed {seed}",
                 tokens=cell.tokens,
                 tokens_per_second=TOKENS_PER_SECOND[cell.model],
@@ -157,7 +157,7 @@ def run(part: str, folder: Path, *, num_jobs: int, minutes: float) -> bool:
             )
             for cell, seed in missing(part, folder)
         ]
-        num_failed = run_errands(errands, lines, num_jobs=num_jobs, minutes=minutes, told=loss_in_words)
+        num_failed = run_tasks(tasks, lines, num_jobs=num_jobs, minutes=minutes, told=loss_in_words)
     left = len(missing(part, folder))
     answer(f"{part}: {f'{left} runs are missing, start it again' if left else 'nothing is missing'}")
     if num_failed:

@@ -10,8 +10,8 @@ of a block is fitted to its codes (least squares) and not to its largest value.
     two-bit   -3, -1, 1, 3 times half a step; a block of normal numbers is cut where its mean square error is least
     ternary   -1, 0, 1; 0 below half the scale, likewise
 
-Codes are packed four to a byte, then zstd level 1, scales as in `numerics/codecs/frame.py`. In the arms below the thin codec
-goes by the name of int8, which takes its place in this process.
+Codes are packed four to a byte, then zstd level 1, scales as in `numerics/codecs/frame.py`. In the arms below the
+thin codec goes by the name of int8, which takes its place in this process.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from typing import Any
 import numpy as np
 import torch
 import zstandard
-from errands import in_a_line
 from numpy.typing import NDArray
+from tasks import in_a_line
 from torch import Tensor
 
 from geo_diloco.bench.cases.deltas import trained_deltas

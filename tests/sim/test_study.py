@@ -21,7 +21,7 @@ NAMES = (
     "plan",
     "settings",
     "churn",
-    "errands",
+    "tasks",
     "second",
     "bars",
     "trials",
@@ -37,7 +37,7 @@ class Study:
     settings: ModuleType
     bars: ModuleType
     churn: ModuleType
-    errands: ModuleType
+    tasks: ModuleType
     second: ModuleType
     trials: ModuleType
     central: ModuleType

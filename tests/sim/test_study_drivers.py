@@ -1,4 +1,4 @@
-"""The study's drivers beside its parts: errands, the second stage of the search, and the central experiment."""
+"""The study's drivers beside its parts: tasks, the second stage of the search, and the central experiment."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.sim.train.timetable import Timetable
 from geo_diloco.training.models.builder import build_model
 
-NAMES = ("plan", "settings", "churn", "errands", "second", "run", "trials", "finetune", "central", "central_report")
+NAMES = ("plan", "settings", "churn", "tasks", "second", "run", "trials", "finetune", "central", "central_report")
 MACHINE = TrainingMachine(step_ms=160, up_mbit=10_000, down_mbit=10_000, delay_ms=1)
 
 
@@ -40,33 +40,33 @@ def study(repository: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     resource_tracker._resource_tracker._stop()  # type: ignore[attr-defined]
 
 
-# ---- errands
+# ---- tasks
 
 
-def errand(study: Any, words: str, call: Any, *args: Any) -> Any:
-    return study.errands.Errand(words=words, tokens=1000, tokens_per_second=1000, call=call, args=args)
+def task(study: Any, words: str, call: Any, *args: Any) -> Any:
+    return study.tasks.Task(words=words, tokens=1000, tokens_per_second=1000, call=call, args=args)
 
 
 def done(study: Any, words: str, loss: float) -> Any:
-    return errand(study, words, dict, [("heldout", loss)])
+    return task(study, words, dict, [("heldout", loss)])
 
 
-def run_errands(study: Any, path: Path, errands: list[Any], **limits: Any) -> int:
-    with study.errands.alone(path) as lines:
-        failed: int = study.errands.run_errands(errands, lines, told=study.run.loss_in_words, **limits)
+def run_tasks(study: Any, path: Path, tasks: list[Any], **limits: Any) -> int:
+    with study.tasks.alone(path) as lines:
+        failed: int = study.tasks.run_tasks(tasks, lines, told=study.run.loss_in_words, **limits)
     return failed
 
 
 def test_a_failure_costs_no_other_its_result(study: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "made" / "i.jsonl"
-    errands = [
-        errand(study, "no number", int, "x"),
+    tasks = [
+        task(study, "no number", int, "x"),
         done(study, "one", 1.0),
-        errand(study, "killed", os._exit, 3),
+        task(study, "killed", os._exit, 3),
         done(study, "two", 2.0),
         done(study, "three", 3.0),
     ]
-    assert run_errands(study, path, errands, num_jobs=2, minutes=10) == 2
+    assert run_tasks(study, path, tasks, num_jobs=2, minutes=10) == 2
     assert sorted(json.loads(line)["heldout"] for line in path.read_text().splitlines()) == [1.0, 2.0, 3.0]
     said = capsys.readouterr().out
     assert "no number: FAILED, the others go on: ValueError: invalid literal" in said
@@ -76,15 +76,15 @@ def test_a_failure_costs_no_other_its_result(study: Any, tmp_path: Path, capsys:
 def test_a_full_disk_is_one_line(study: Any, tmp_path: Path) -> None:
     (tmp_path / "i.jsonl").symlink_to("/dev/full")
     with pytest.raises(SystemExit, match=r"i\.jsonl: No space left on device; free some space, delete a last line"):
-        run_errands(study, tmp_path / "i.jsonl", [done(study, "one", 1.0)], num_jobs=1, minutes=10)
+        run_tasks(study, tmp_path / "i.jsonl", [done(study, "one", 1.0)], num_jobs=1, minutes=10)
 
 
 def test_who_works_for_a_process_that_is_killed_ends(study: Any, repository: Path, tmp_path: Path) -> None:
     script = (
-        "import os, sys, time; from pathlib import Path; import errands\n"
+        "import os, sys, time; from pathlib import Path; import tasks\n"
         "if __name__ == '__main__':\n"
-        "    worker = errands._Worker()\n"
-        "    worker.begin(errands.Errand(words='', tokens=1, tokens_per_second=1, call=time.sleep, args=(600,)))\n"
+        "    worker = tasks._Worker()\n"
+        "    worker.begin(tasks.Task(words='', tokens=1, tokens_per_second=1, call=time.sleep, args=(600,)))\n"
         "    print(worker._process.pid, flush=True); time.sleep(600)\n"
     )
     (tmp_path / "parent.py").write_text(script)
@@ -100,7 +100,7 @@ def test_who_works_for_a_process_that_is_killed_ends(study: Any, repository: Pat
 
 def test_the_first_is_begun_whatever_it_takes_and_others_only_where_they_fit(study: Any, tmp_path: Path) -> None:
     path = tmp_path / "i.jsonl"
-    assert run_errands(study, path, [done(study, "one", 1.0), done(study, "two", 2.0)], num_jobs=1, minutes=1e-6) == 0
+    assert run_tasks(study, path, [done(study, "one", 1.0), done(study, "two", 2.0)], num_jobs=1, minutes=1e-6) == 0
     assert len(path.read_text().splitlines()) == 1
 
 

@@ -1,7 +1,7 @@
-"""Runs what is missing of a study, a few processes at a time, for so many minutes; each that is done is a line of JSON.
+"""Run study tasks in worker processes within a time budget, appending each result as a line of JSON.
 
-A process serves one errand after another, for starting one costs seconds. One that fails, or whose process is ended
-from outside, is told and costs no other its result.
+Workers are reused because starting one takes seconds. A task that fails or is killed is reported and does not affect
+the others.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Row = dict[str, Any]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Errand:
+class Task:
     """One result that is wanted: what `call(*args)` returns in a process of its own."""
 
     words: str
@@ -71,17 +71,17 @@ def alone(path: Path) -> Iterator[BinaryIO]:
         yield lines
 
 
-def run_errands(
-    errands: Sequence[Errand], lines: BinaryIO, *, num_jobs: int, minutes: float, told: Callable[[Row], str]
+def run_tasks(
+    tasks: Sequence[Task], lines: BinaryIO, *, num_jobs: int, minutes: float, told: Callable[[Row], str]
 ) -> int:
     """Whatever fits into so many minutes, by the speed of those before; the first is begun in any case. `told` is what
     to say of a result. Returns how many failed."""
     # Otherwise malloc gives pages back and takes them again in every inner step, which costs 4 % of the time.
     os.environ |= {"MALLOC_TRIM_THRESHOLD_": str(1 << 30), "MALLOC_MMAP_THRESHOLD_": str(1 << 30)}
     ends_at = time.monotonic() + 60 * minutes
-    waiting, slowdown, num_failed = deque(errands), 1.0, 0
+    waiting, slowdown, num_failed = deque(tasks), 1.0, 0
     idle = [_Worker() for _ in range(num_jobs)]
-    running: dict[_Worker, tuple[Errand, float]] = {}
+    running: dict[_Worker, tuple[Task, float]] = {}
     num_begun = 0
     while True:
         while waiting and idle:
@@ -89,24 +89,24 @@ def run_errands(
             if num_begun and time.monotonic() + seconds > ends_at:
                 waiting.clear()
                 break
-            worker, errand, num_begun = idle.pop(), waiting.popleft(), num_begun + 1
-            worker.begin(errand)
-            running[worker] = (errand, time.monotonic())
+            worker, task, num_begun = idle.pop(), waiting.popleft(), num_begun + 1
+            worker.begin(task)
+            running[worker] = (task, time.monotonic())
         if not running:
             break
         by_pipe = {worker.pipe: worker for worker in running}
         for worker in [by_pipe[pipe] for pipe in connection.wait(list(by_pipe))]:
-            errand, began_at = running.pop(worker)
+            task, began_at = running.pop(worker)
             row, failure = worker.take()
             idle.append(worker if failure is None else worker.renewed())
             seconds = time.monotonic() - began_at
             if row is None:
                 num_failed += 1
-                answer(f"{errand.words}: FAILED, the others go on: {failure}")
+                answer(f"{task.words}: FAILED, the others go on: {failure}")
                 continue
-            slowdown = seconds * errand.tokens_per_second / errand.tokens
+            slowdown = seconds * task.tokens_per_second / task.tokens
             _append(lines, row)
-            answer(f"{errand.words}: {told(row)}, {errand.tokens / seconds:,.0f} tokens/s")
+            answer(f"{task.words}: {told(row)}, {task.tokens / seconds:,.0f} tokens/s")
     for worker in idle:
         worker.end()
     return num_failed
@@ -132,9 +132,9 @@ class _Worker:
         self._process.start()
         theirs.close()
 
-    def begin(self, errand: Errand) -> None:
+    def begin(self, task: Task) -> None:
         with suppress(OSError):  # it has died; whoever waits for its answer is told so
-            self.pipe.send((errand.call, errand.args))
+            self.pipe.send((task.call, task.args))
 
     def take(self) -> tuple[Row | None, str | None]:
         """(its result, none; or none, why)."""
