@@ -20,6 +20,7 @@ from geo_diloco.protocol.syncer import evaluation as measuring
 from geo_diloco.runtime.storage import snapshots
 from geo_diloco.training.evaluate import Evaluator
 from geo_diloco.training.loop import train
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -56,6 +57,7 @@ def test_a_run_ends_while_both_hang_and_its_losses_follow(tmp_path: Path, monkey
             block(snapshots.SnapshotStore, "_put")
             with geo_diloco.join(run.invite, run_dir=tmp_path / "learner", threads=1) as peer:
                 assert "commits made" in train(peer).finish_reason
+            wait_until(lambda: len(calls) >= 2, "both background jobs to start")
             assert sorted(calls) == ["_put", "measure"]
         finally:
             proceed.set()

@@ -6,8 +6,7 @@ import json
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,10 +22,10 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.presets import demo_manifest
+from tests.support.waiting import LIMIT_S, wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
-LIMIT_S = 200.0
 NUM_COMMITS = 60
 
 
@@ -67,28 +66,21 @@ def peers(tmp_path: Path) -> Iterator[Peers]:
         process.wait()
 
 
-def wait(done: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + LIMIT_S
-    while not done():
-        assert time.monotonic() < deadline, f"waited in vain for {what}"
-        time.sleep(0.2)
-
-
 def lines(chain: Path) -> int:
     return len(chain.read_bytes().splitlines()) if chain.exists() else 0
 
 
 def test_what_was_pruned_is_missed_by_nobody(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listening, "UPDATES_BYTES_KEPT", 0)
+    monkeypatch.setattr(base, "UPDATES_BYTES_KEPT", 0)
     monkeypatch.setattr(base, "ENTRIES_KEPT", 0)
     monkeypatch.setattr(listening, "LOOK_AFTER_S", 0.2)
     monkeypatch.setattr(snapshots, "SAVE_EVERY_COMMITS", 4)
     root = peers.root / "founder"
-    learning = ("--threads", "1", "--device", "cpu", "--save-every-s", "1")
+    learning = ("--threads", "1", "--device", "cpu", "--save-every-s", "1", "--pace", "50")
     config = PeerConfig(run_dir=root, port=0)
     with Founder(small_run(), config) as founder:
         learner = peers.join(founder.invite, "learner", *learning)
-        wait(lambda: founder.status()["commits"] >= 30 or learner.poll() is not None, "thirty commits")
+        wait_until(lambda: founder.status()["commits"] >= 30 or learner.poll() is not None, "thirty commits")
         assert learner.poll() is None, (peers.root / "learner.log").read_text()
         assert fetch_status(Invite.parse(founder.invite))["disk_bytes"] > 0
     # The founder comes back to a disk that lacks the older updates, and a standby to a chain that is older than memory.
@@ -96,21 +88,27 @@ def test_what_was_pruned_is_missed_by_nobody(peers: Peers, monkeypatch: pytest.M
         invite = founder.invite
         standby = peers.join(invite, "standby", "--no-train", "--announce", "127.0.0.1", "--port", "0")
         follower = peers.join(invite, "follower", "--no-train")
-        wait(lambda: lines(peers.root / "standby" / "chain.jsonl") >= 30, "the standby to have the chain")
+        wait_until(lambda: lines(peers.root / "standby" / "chain.jsonl") >= 30, "the standby to have the chain")
         state = peers.root / "follower" / "state"
-        wait(lambda: any(state.glob("snapshot-*.json")), "the follower's own snapshot, without which it can't prune")
+        wait_until(
+            lambda: any(state.glob("snapshot-*.json")), "the follower's own snapshot, without which it can't prune"
+        )
         follower.send_signal(signal.SIGTERM)
         assert follower.wait(LIMIT_S) == 0
         follower = peers.join(invite, "follower", "--no-train")
-        wait(lambda: learner.poll() is not None, "the end of the run")
+        wait_until(lambda: learner.poll() is not None, "the end of the run")
         assert learner.returncode == 0
-        wait(lambda: lines(peers.root / "standby" / "chain.jsonl") == lines(root / "chain.jsonl"), "the standby")
+        wait_until(lambda: lines(peers.root / "standby" / "chain.jsonl") == lines(root / "chain.jsonl"), "the standby")
         standby.send_signal(signal.SIGTERM)
         assert standby.wait(LIMIT_S) == 0
         assert follower.wait(LIMIT_S) == 0
         # Everything from the first entry on is still told, though the memory has let go of it.
-        chain = founder._node._p.chain
-        assert len(chain.entries()) < chain.num_entries
+        chain = founder._node.ctx.chain
+        wait_until(lambda: len(chain.entries()) < chain.num_entries, "entries to be pruned")
+        updates = [
+            root / "blobs" / each.update.digest for each in read_entries(root / "chain.jsonl") if each.kind == "commit"
+        ]
+        wait_until(lambda: sum(map(Path.exists, updates)) < 30, "updates to be pruned")
     entries = read_entries(root / "chain.jsonl")
     assert read_entries(peers.root / "standby" / "chain.jsonl") == entries
     commits = [entry for entry in entries if isinstance(entry, Commit)]
@@ -125,7 +123,7 @@ def test_what_was_pruned_is_missed_by_nobody(peers: Peers, monkeypatch: pytest.M
     export(root, peers.root / "model")
     summary = json.loads((peers.root / "learner" / "summary.json").read_text())
     assert summary["state_digests"] == [commits[-1].state_digest]
-    assert "going on after entry" in (peers.root / "follower.log").read_text(), "nothing is fetched that it had"
+    assert "resuming after entry" in (peers.root / "follower.log").read_text(), "nothing is fetched that it had"
     summary = json.loads((peers.root / "follower" / "summary.json").read_text())
     assert summary["state_digests"] == [commits[-1].state_digest]
     assert replay(peers.root / "follower" / "tape.jsonl").divergence is None

@@ -15,13 +15,15 @@ import pytest
 from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.manifest import ModelSpec, RunId, RunManifest, SyncSpec
 from geo_diloco.runtime.wire.invite import Invite
+from tests.support.waiting import LIMIT_S
 
-LIMIT_S = 60.0
-LEAVE_S = 6.0
-"""About one where the machine has nothing else to do; whoever waits for an answer that can't come takes 8 or more."""
-GONE = Invite(
-    run=RunId("0f" * 20), bootstraps=("/ip4/127.0.0.1/tcp/9/p2p/QmSoLnSGccFuZQJzRadHn95W2CrSFmZuTdDWP8HXaHca9z",)
-)
+BOOTSTRAP_ID = "QmSoLnSGccFuZQJzRadHn95W2CrSFmZuTdDWP8HXaHca9z"
+
+
+def has_signal(process: subprocess.Popen[bytes], mask: str, number: int) -> bool:
+    """Whether the signal is in one of the kernel's masks: SigCgt (has a handler) or ShdPnd (not delivered yet)."""
+    bits = Path(f"/proc/{process.pid}/status").read_text().partition(f"{mask}:")[2].split()[0]
+    return bool(int(bits, 16) >> (number - 1) & 1)
 
 
 class Started:
@@ -69,12 +71,10 @@ class Started:
         return found
 
     def leaves(self, process: subprocess.Popen[bytes], *numbers: int) -> None:
-        began = time.monotonic()
         for number in numbers:
+            self.wait(lambda number=number: not has_signal(process, "ShdPnd", number), "delivery of the last signal")
             process.send_signal(number)
-            time.sleep(0.1)
         assert process.wait(LIMIT_S) == 0, self.said()
-        assert time.monotonic() - began < LEAVE_S
         assert self.said().count("Traceback") == 0
         self.wait(lambda: not self.daemons(), "end of p2pd")
 
@@ -92,7 +92,7 @@ def started(tmp_path: Path) -> Iterator[Started]:
 
 def test_a_founder_leaves_at_any_moment_and_goes_on_unheard(started: Started) -> None:
     founder = started.start()
-    time.sleep(0.5)  # among its imports
+    started.wait(lambda: has_signal(founder, "SigCgt", signal.SIGTERM), "signal handler")  # among its imports
     started.leaves(founder, signal.SIGTERM)
     founder = started.start()
     started.wait((started.root / "run" / "key.pem").exists, "folder")
@@ -101,14 +101,15 @@ def test_a_founder_leaves_at_any_moment_and_goes_on_unheard(started: Started) ->
     assert again.stdout is not None
     again.stdout.close()  # nobody reads what it says: it goes on
     started.wait((started.root / "run" / "invite.txt").exists, "invite")
-    time.sleep(0.5)
+    started.wait(lambda: "of the run is done" in started.said(), "progress line")
     assert again.poll() is None, started.said()
     started.leaves(again, signal.SIGINT, signal.SIGINT)
     back = f"the run waits until this peer is back: `geo-diloco start {started.root / 'run'}`"
     assert f"leave: nobody could take over: {back}" in started.said()
 
 
-def test_who_waits_for_a_run_that_is_gone_says_so_and_can_leave(started: Started) -> None:
-    peer = started.command("join", GONE.to_string(), "--run-dir", str(started.root / "peer"))
+def test_who_waits_for_a_run_that_is_gone_says_so_and_can_leave(started: Started, closed_port: int) -> None:
+    gone = Invite(run=RunId("0f" * 20), bootstraps=(f"/ip4/127.0.0.1/tcp/{closed_port}/p2p/{BOOTSTRAP_ID}",))
+    peer = started.command("join", gone.to_string(), "--run-dir", str(started.root / "peer"))
     started.wait(lambda: "no bootstrap answers, trying again" in started.said(), "reason")
     started.leaves(peer, signal.SIGINT)

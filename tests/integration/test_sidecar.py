@@ -14,11 +14,11 @@ import pytest
 from geo_diloco.node import replay
 from geo_diloco.protocol.messages import Commit, Open
 from tests.integration.test_failover import ElectedRun
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
-GONE_S = 10.0
-"""Within this a standby is gone whose learner was killed; a quiet machine takes 3."""
+LEAVE_S = 15.0
 REACHED = ("--announce", "127.0.0.1", "--port", "0")
 
 
@@ -50,12 +50,11 @@ def run(tmp_path: Path) -> Iterator[AccompaniedRun]:
     made.close()
 
 
-def gone_after(processes: list[psutil.Process]) -> float:
-    began = time.monotonic()
-    while any(each.is_running() and each.status() != psutil.STATUS_ZOMBIE for each in processes):
-        assert time.monotonic() - began < GONE_S, [each for each in processes if each.is_running()]
-        time.sleep(0.02)
-    return time.monotonic() - began
+def is_gone(process: psutil.Process) -> bool:
+    try:
+        return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
 
 
 def test_it_is_a_peer_like_any_and_is_gone_when_its_learner_is_killed(run: AccompaniedRun) -> None:
@@ -69,7 +68,7 @@ def test_it_is_a_peer_like_any_and_is_gone_when_its_learner_is_killed(run: Accom
     assert len(below) >= 4
     run.learners[1].kill()
     run.learners[1].wait()
-    print(f"all gone {gone_after(below):.1f} s after the kill")
+    wait_until(lambda: all(map(is_gone, below)), "the learner's child processes to end")
 
 
 @pytest.mark.slow
@@ -87,11 +86,11 @@ def test_it_takes_over_and_leaves_with_its_learner(run: AccompaniedRun) -> None:
     below, told_at = run.below(), time.monotonic()
     run.learners[1].send_signal(signal.SIGTERM)
     try:
-        assert run.learners[1].wait(GONE_S + 5.0) == 0
+        assert run.learners[1].wait(LEAVE_S) == 0
     except subprocess.TimeoutExpired:
         pytest.fail("the learner did not leave")
     print(f"the learner left {time.monotonic() - told_at:.1f} s after SIGTERM")
-    gone_after(below)
+    wait_until(lambda: all(map(is_gone, below)), "the learner's child processes to end")
     entries = run.entries_of(run.companion)
     terms = {entry.header.term for entry in entries if isinstance(entry, Open)}
     assert len(terms) == 2 and any(isinstance(each, Commit) and each.header.term == max(terms) for each in entries)

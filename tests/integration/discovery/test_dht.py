@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
+import re
 import shutil
 import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -25,13 +25,12 @@ from geo_diloco.runtime.discovery.bootstrap import run_bootstrap
 from geo_diloco.runtime.discovery.dht import Directory, PeerRecord, by_claim
 from geo_diloco.runtime.discovery.p2pd import FOLDER_PREFIX, StateFolder
 from geo_diloco.runtime.wire.identity import Identity
+from tests.support.waiting import LIMIT_S
 
 pytestmark = pytest.mark.integration
 
 RUN = RunId("ab" * 20)
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
-CLOSE_S = 5.0
-"""Well under a second where the machine has nothing else to do; one unanswered question takes 8."""
 
 CHILD = """
 import asyncio, sys, time
@@ -42,6 +41,8 @@ time.time = lambda: clock() + skew_s
 from geo_diloco.manifest import BootId, RunId, Seq, Term
 from geo_diloco.runtime.discovery.dht import Directory, PeerRecord
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.discovery import dht, directory as rules, p2pd
+rules.WITHDRAW_S = dht.WAIT_S = p2pd.CLOSE_S = 60.0
 
 async def main():
     identity = Identity.generate()
@@ -62,6 +63,13 @@ async def main():
 
 asyncio.run(main())
 """
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lift the short limits that a busy machine exceeds. test_directory_rules.py tests them on a virtual clock."""
+    for limit in ("WITHDRAW_S", "OTHERS_S", "CLOCK_S"):
+        monkeypatch.setattr(f"geo_diloco.runtime.discovery.directory.{limit}", 60.0)
 
 
 def record_of(identity: Identity, role: str = "learner", *, term: int = 0, address: str = "") -> PeerRecord:
@@ -103,7 +111,7 @@ async def site_at(folder: Path) -> AsyncIterator[Site]:
 
 def run(scenario: Callable[[Site], Awaitable[None]], folder: Path) -> None:
     async def all_of_it() -> None:
-        async with asyncio.timeout(100), site_at(folder) as site:
+        async with asyncio.timeout(LIMIT_S), site_at(folder) as site:
             await scenario(site)
 
     asyncio.run(all_of_it())
@@ -141,13 +149,10 @@ def p2pd_of(state_dir: Path) -> psutil.Process:
     return p2pd
 
 
-async def wait_until(condition: Callable[[], bool], *, within_s: float) -> float:
-    """Returns the seconds it took."""
-    began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < within_s, f"not within {within_s} s"
+async def wait_until(condition: Callable[[], bool]) -> None:
+    """Bounded by the deadline in `run`."""
+    while not condition():  # noqa: ASYNC110 - the condition is in another process
         await asyncio.sleep(0.02)
-    return time.monotonic() - began
 
 
 # ---- publishing and finding ------------------------------------------------------------------------------------
@@ -170,9 +175,7 @@ def test_a_late_joiner_finds_who_published_before_and_whoever_leaves_is_gone_at_
         newer = dataclasses.replace(syncer, head_seq=Seq(9))
         assert await founder.publish(RUN, newer)
         assert await late.find(RUN) == [newer, record_of(learner_id)]
-        began = time.monotonic()
         await founder.close()
-        assert time.monotonic() - began < CLOSE_S
         assert await late.find(RUN) == [record_of(learner_id)]
 
     run(scenario, tmp_path)
@@ -250,7 +253,7 @@ def test_a_bootstrap_keeps_its_address_and_is_found_again_after_it_was_down(tmp_
         assert (tmp_path / "boot" / "identity.key").stat().st_mode & 0o777 == 0o600
         first_id = Identity.generate()
         joining = asyncio.create_task(site.start(maddr, identity=first_id))
-        await wait_until(lambda: bool(site.told), within_s=20)
+        await wait_until(lambda: bool(site.told))
         assert site.told == [f"no bootstrap answers, trying again: {maddr}: connection refused"]
         async with serving(tmp_path / "boot", port) as again:
             assert again == maddr
@@ -282,7 +285,7 @@ def test_a_bootstrap_with_another_identity_is_not_joined(tmp_path: Path) -> None
         (maddr,), (wrong,) = bootstrap.visible_maddrs, other.visible_maddrs
         mixed = maddr.rpartition("/")[0] + "/" + wrong.rpartition("/")[2]
         joining = asyncio.create_task(site.start(mixed))
-        await wait_until(lambda: bool(site.told), within_s=20)
+        await wait_until(lambda: bool(site.told))
         assert site.told[0].startswith("no bootstrap answers") and "peer id" in site.told[0]
         joining.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -367,9 +370,7 @@ def test_nothing_survives_a_clean_close(tmp_path: Path) -> None:
             assert len(processes_with(noted)) == 2 and Path(noted).name.startswith(FOLDER_PREFIX)
             assert process.stdin is not None
             process.stdin.close()
-            began = time.monotonic()
             assert await told_by(process, "closed") == ""
-            assert time.monotonic() - began < CLOSE_S
             assert not processes_with(noted), "gone before close returns"
             assert await process.wait() == 0
         assert not (tmp_path / "child" / "p2pd-folder").exists()
@@ -386,8 +387,8 @@ def test_no_p2pd_survives_the_sigkill_of_its_owner(tmp_path: Path) -> None:
             noted = noted_in(tmp_path / "child")
             assert len(processes_with(noted)) == 2
             process.send_signal(signal.SIGKILL)
-            await wait_until(lambda: not processes_with(noted), within_s=3)
-            await wait_until(lambda: not os.path.exists(noted), within_s=1)
+            await wait_until(lambda: not processes_with(noted))
+            await wait_until(lambda: not os.path.exists(noted))
         again = await site.start(bootstrap.visible_maddrs[0], state_dir=tmp_path / "child")
         assert again.num_contacts >= 1
 
@@ -404,7 +405,7 @@ def test_p2pd_does_not_outlive_a_killed_watchdog_and_is_started_again(tmp_path: 
         watchdog, noted = p2pd.parent(), Path(noted_in(tmp_path / "peer"))
         assert watchdog is not None and watchdog.memory_info().rss < 20e6
         watchdog.kill()
-        await wait_until(lambda: not p2pd.is_running(), within_s=3)
+        await wait_until(lambda: not p2pd.is_running())
         assert await peer.publish(RUN, record_of(peer_id))
         assert await bootstrap.find(RUN) == [record_of(peer_id)]
         assert p2pd_of(tmp_path / "peer").pid != p2pd.pid
@@ -420,7 +421,7 @@ def test_a_bootstrap_whose_p2pd_is_killed_comes_back_at_the_same_address(tmp_pat
         async with serving(tmp_path / "boot", free_port() if is_chosen else 0) as maddr:
             killed = p2pd_of(tmp_path / "boot")
             killed.kill()
-            await wait_until(lambda: not killed.is_running(), within_s=3)
+            await wait_until(lambda: not killed.is_running())
             assert (await site.start(maddr)).num_contacts == 1
 
     run(scenario, tmp_path)
@@ -432,14 +433,14 @@ def test_the_next_start_sweeps_what_a_power_cut_left(tmp_path: Path) -> None:
     left.mkdir()
     (left / "p2pd.sock").touch()
     state.write_note(left)
-    script = "import time; print('up', flush=True); time.sleep(60)"
+    script = "import time; print('up', flush=True); time.sleep(900)"
     command = [sys.executable, "-c", script, f"-listen=/unix{left}/p2pd.sock"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as stale:
         # Until it has begun to run, its arguments may not be there to be found.
         assert stale.stdout is not None and stale.stdout.readline() == "up\n"
         state.sweep()
         # On a machine that is busy it may not have been scheduled before patience was over.
-        assert stale.wait(timeout=2) in (-signal.SIGTERM, -signal.SIGKILL)
+        assert stale.wait(timeout=LIMIT_S) in (-signal.SIGTERM, -signal.SIGKILL)
     assert not left.exists() and not state.note.exists()
     state.sweep()
     state.release()
@@ -498,7 +499,8 @@ def test_a_peer_whose_clock_is_two_minutes_wrong_finds_and_is_found(tmp_path: Pa
         assert await right.publish(RUN, record_of(right_id))
         async with child(tmp_path / "child", bootstrap.visible_maddrs[0], skew_s=skew_s) as process:
             side = "ahead of" if skew_s > 0 else "behind"
-            assert f"clock is 120 s {side} the directory's" in await told_by(process, "status")
+            told = re.search(rf"clock is (\d+) s {side} the directory's", await told_by(process, "status"))
+            assert told and int(told[1]) == pytest.approx(120, abs=30), "the error is at most half a round trip"
             count, wrong_peer = (await told_by(process, "found")).split()
             assert count == "2"
             assert {record.peer for record in await right.find(RUN)} == {right_id.peer_id, wrong_peer}

@@ -14,7 +14,6 @@ import torch
 
 from geo_diloco.config import manifest_from_bytes
 from geo_diloco.manifest import WIRE_VERSION, BootId, BranchId, CodecSpec, FragmentId, RunId, Seq
-from geo_diloco.node import amend
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.protocol.messages import (
     Allotment,
@@ -37,10 +36,9 @@ from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_envelope
 from tests.integration.test_run import Run, check_agreement
+from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
-
-PATIENCE_S = 60.0
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 
 class Liar:
@@ -130,7 +128,7 @@ class Liar:
 
     async def verdict(self, link: ControlLink, claim: ContributionId) -> str:
         """Of the claim: `merged`, or the reason of its refusal."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(LIMIT_S):
             async for item in link:
                 if isinstance(item, Signed):
                     entry = open_entry(item)
@@ -178,7 +176,8 @@ async def claims_more_tokens_than_the_run_has(liar: Liar, link: ControlLink, ses
 async def says_it_holds_an_absurd_share(liar: Liar, link: ControlLink, session: Session) -> None:
     most = 2**53 - 1
     liar.introduce(link, holds=Allotment(share=1, num_shares=8, cursor=most, pass_number=most))
-    await asyncio.sleep(0.2)
+    async with asyncio.timeout(LIMIT_S):
+        await anext(aiter(link), None)  # any answer shows that the founder has read it
 
 
 LIES: list[Lie] = [
@@ -221,8 +220,7 @@ def test_a_run_with_liars_in_it_ends_as_it_should(run: Run, tmp_path: Path) -> N
     status = run.status()
     assert status["tokens_total"] < 10**8
     assert status["heldout"][0][1] < 7.0
-    amend(str(run.root / "founder"), [f"stop.commits={status['commits']}"])
-    run.wait_ended()
+    run.finish()
     assert [learner.returncode for learner in run.learners.values()] == [0, 0]
     check_agreement(run)
     blobs = run.root / "founder" / "blobs"

@@ -12,10 +12,10 @@ import pytest
 
 import geo_diloco
 from geo_diloco.manifest import StopSpec
+from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
-LIMIT_S = 300
 _LOSS = re.compile(r"held-out (?:loss|.*?) of Theta ([0-9.]+)")
 
 
@@ -25,7 +25,7 @@ def example(repository: Path, name: str, *arguments: str) -> str:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=2 * LIMIT_S,
         check=False,
     )
     assert done.returncode == 0, done.stderr[-2000:]
@@ -51,5 +51,5 @@ def test_the_script_that_joins_a_run_trains_until_it_is_done(repository: Path, t
     short = replace(dense, stop=StopSpec(commits=6))
     with geo_diloco.found(short, run_dir=tmp_path / "founder") as founder:
         said = example(repository, "01_join_a_run.py", founder.invite)
-        assert founder.wait_finished(timeout_s=60)
+        assert founder.wait_finished(timeout_s=LIMIT_S)
     assert re.search(r"done after \d+ steps, \d+ tokens: 6 commits made", said), said

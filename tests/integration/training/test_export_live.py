@@ -19,6 +19,7 @@ from geo_diloco.node.admin import download
 from geo_diloco.node.roles import snapshots
 from geo_diloco.runtime.wire.invite import Invite
 from tests.support.model_folders import checked_export, save_folder, tiny_tokenizer
+from tests.support.waiting import LIMIT_S
 
 pytestmark = pytest.mark.integration
 
@@ -57,14 +58,14 @@ def test_export_during_and_after_a_pretrained_run(tmp_path: Path, monkeypatch: p
                 optimizer.zero_grad()
                 if learner.step(batch.numel()):
                     break
-                if not out.exists() and founder.status()["commits"] >= 2:
+                if not out.exists() and peer.status()["commits"] >= 2:
                     monkeypatch.setattr(snapshots, "AGE_S_MAX", -1e9)
                     export_elsewhere(founder.invite, "live")
                     export(home, out / "founder")
                     export(tmp_path / "learner", out / "learner")
                     assert len(founder.status()["learners"]) == 1
                     monkeypatch.setattr(snapshots, "AGE_S_MAX", 1e9)  # the final export must add updates to a snapshot
-        assert founder.wait_finished(60)
+        assert founder.wait_finished(LIMIT_S)
         last = founder.status()["commits"]
         export_elsewhere(without_dht, "final", founder.info.http.removeprefix("http://"))
         monkeypatch.setattr(download, "SEARCH_S", 0.5)

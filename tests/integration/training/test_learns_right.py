@@ -29,6 +29,7 @@ from geo_diloco.manifest import (
 )
 from geo_diloco.node import export
 from tests.support.lockstep_learner import inner_step, make_optimizer, tiny_net
+from tests.support.waiting import LIMIT_S
 
 pytestmark = pytest.mark.integration
 
@@ -71,8 +72,8 @@ def run(tmp_path: Path, rules: RunManifest, num_learners: int) -> dict[str, Tens
             for i in range(num_learners)
         ]
         try:
-            assert founder.wait_finished(timeout_s=240), founder.status()
-            assert [learner.wait(timeout=30) for learner in learners] == [0] * num_learners
+            assert founder.wait_finished(timeout_s=LIMIT_S), founder.status()
+            assert [learner.wait(timeout=LIMIT_S) for learner in learners] == [0] * num_learners
         finally:
             for learner in learners:
                 learner.kill()

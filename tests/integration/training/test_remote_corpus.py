@@ -31,7 +31,7 @@ batch_size = 4
 [sync]
 num_fragments = 2
 [stop]
-minutes = 10.0
+commits = 1000
 """
 
 
