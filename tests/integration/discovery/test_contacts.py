@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from geo_diloco.node import amend, fetch_status
-from geo_diloco.node.admin.status import visited_directory
+from geo_diloco.node.admin.locate import visited_directory
 from geo_diloco.protocol.messages import Commit, Participant
 from geo_diloco.runtime.discovery.contacts import read_contacts
 from geo_diloco.runtime.net.client import fetch_contacts, make_session

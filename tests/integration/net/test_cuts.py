@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from geo_diloco.bench.harness.network import RelayNetwork
 from tests.support.net.cut_run import BOUND_S, HOSTS, LEASE_S, REACHABLE, CutRun
 from tests.support.net.namespaces import Namespaces, why_no_namespaces
 from tests.support.net.networks import Network
-from tests.support.net.relays import Relays
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
@@ -33,7 +33,7 @@ def run(tmp_path: Path) -> Iterator[CutRun]:
 @pytest.fixture(params=["namespaces", "relays"])
 def network(request: pytest.FixtureRequest) -> Iterator[Network]:
     if request.param == "relays":
-        with Relays(len(HOSTS)) as relays:
+        with RelayNetwork[int]() as relays:
             yield relays
         return
     if reason := why_no_namespaces():

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from geo_diloco.bench.harness.network import RelayNetwork
 from geo_diloco.runtime.net.sockets import congestion_granted, congestion_in_use
 from tests.support import virtual_time
 from tests.support.net.namespaces import Namespaces, why_no_namespaces
-from tests.support.net.relays import Relays
 from tests.support.net.switch import SUBNET, Switch
 from tests.support.waiting import LIMIT_S, wait_until
 
@@ -227,7 +227,7 @@ def test_the_switch_ends_with_whoever_made_it() -> None:
 class Dialer:
     """A process that dials a relay."""
 
-    def __init__(self, relays: Relays, *, host: int, to: int) -> None:
+    def __init__(self, relays: RelayNetwork[int], *, host: int, to: int) -> None:
         port = relays.flags(to)[-1].rpartition(":")[2]
         self.process = subprocess.Popen(
             [sys.executable, "-S", "-c", ECHO, port], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -255,7 +255,7 @@ class Dialer:
 
 
 def test_relays_cut_two_hosts_from_each_other_and_from_nobody_else() -> None:
-    with Relays(3) as relays:
+    with RelayNetwork[int]() as relays:
         echo = Echo(socket.create_server(("127.0.0.1", int(relays.flags(1)[3]))))
         with (
             closing(echo.listening),
@@ -274,7 +274,7 @@ def test_relays_cut_two_hosts_from_each_other_and_from_nobody_else() -> None:
 
 
 def test_a_relay_carries_for_nobody_that_it_does_not_know() -> None:
-    with Relays(1) as relays, closing(socket.create_server(("127.0.0.1", int(relays.flags(0)[3])))):
+    with RelayNetwork[int]() as relays, closing(socket.create_server(("127.0.0.1", int(relays.flags(0)[3])))):
         host, _, port = relays.flags(0)[-1].partition(":")
         with socket.create_connection((host, int(port)), LIMIT_S) as stranger:
             assert stranger.recv(1) == b""

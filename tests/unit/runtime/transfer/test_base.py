@@ -9,6 +9,7 @@ from typing import cast
 
 import pytest
 
+from geo_diloco.bench.harness.relay import Flow, Flows, Relay
 from geo_diloco.errors import TransferError
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef
@@ -63,32 +64,24 @@ def with_server(tmp_path: Path, talk: Callable[[Served], Awaitable[None]]) -> Se
 @asynccontextmanager
 async def relay(it: Served, rest: list[int]) -> AsyncIterator[str]:
     """A way to the server whose connections are cut after so many bytes, one budget each; later ones are not."""
-    port = int(it.url.rsplit(":", 1)[1])
 
-    async def carry(near: asyncio.StreamReader, near_writer: asyncio.StreamWriter) -> None:
-        left = [rest.pop(0) if rest else 1 << 40]
-        far, far_writer = await asyncio.open_connection("127.0.0.1", port)
+    async def budgeted(_: asyncio.StreamWriter) -> Flows:
+        left = rest.pop(0) if rest else 1 << 40
 
-        async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
-            while left[0] > 0 and (data := await source.read(min(left[0], 65536))):
-                left[0] -= len(data)
-                sink.write(data)
-                await sink.drain()
+        class Budgeted(Flow):
+            async def read(self, source: asyncio.StreamReader) -> bytes:
+                nonlocal left
+                if left <= 0:
+                    raise ConnectionResetError
+                data = await source.read(min(left, 65536))
+                left -= len(data)
+                return data
 
-        pumps = [asyncio.create_task(pump(near, far_writer)), asyncio.create_task(pump(far, near_writer))]
-        try:
-            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for each in pumps:
-                each.cancel()
-            await asyncio.gather(*pumps, return_exceptions=True)
-            for writer in (near_writer, far_writer):
-                writer.transport.abort()
+        return Budgeted(), Budgeted()
 
-    listening = await asyncio.start_server(carry, "127.0.0.1", 0)
-    async with listening:
-        yield f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-    await it.session.close()
+    async with Relay(int(it.url.rsplit(":", 1)[1]), budgeted).running() as port:
+        yield f"http://127.0.0.1:{port}"
+        await it.session.close()
 
 
 @contextmanager

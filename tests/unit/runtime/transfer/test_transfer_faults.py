@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from geo_diloco.bench.harness.relay import Flow, Relay
 from geo_diloco.errors import TransferError
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import TransferRefused
@@ -69,50 +70,26 @@ class Wire:
 
 @asynccontextmanager
 async def relay(it: Served, wire: Wire) -> AsyncIterator[str]:
-    port = int(it.url.rsplit(":", 1)[1])
-    open_now: set[asyncio.StreamWriter] = set()
-
-    def take(size: int) -> int:
-        """How many of so many bytes may pass; 0 if the link was cut with them."""
-        if not wire.cuts:
-            return size
-        size = min(size, wire.cuts[0])
-        wire.cuts[0] -= size
-        if wire.cuts[0] <= 0:
-            del wire.cuts[0]
-            for writer in open_now:
-                writer.transport.abort()
-        return size
-
-    async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, direction: Direction) -> None:
-        while data := await source.read(16384):
-            data = data[: take(len(data))]
-            if direction == wire.towards:
+    class Faulty(Flow):
+        async def read(self, source: asyncio.StreamReader) -> bytes:
+            await asyncio.sleep(0)  # deliver the previous chunk first
+            data = bytearray(await super().read(source))
+            if wire.cuts:
+                wire.cuts[0] -= len(data)
+                if wire.cuts[0] <= 0:
+                    del wire.cuts[0]
+                    link.reset()
+                    raise ConnectionResetError
+            if self is flows[wire.towards]:
                 if wire.passed <= wire.spoil < wire.passed + len(data):
-                    changed = bytearray(data)
-                    changed[wire.spoil - wire.passed] ^= 0xFF
-                    data = bytes(changed)
+                    data[wire.spoil - wire.passed] ^= 0xFF
                 wire.passed += len(data)
-            sink.write(data)
-            await sink.drain()
+            return bytes(data)
 
-    async def carry(near: asyncio.StreamReader, near_writer: asyncio.StreamWriter) -> None:
-        far, far_writer = await asyncio.open_connection("127.0.0.1", port)
-        open_now.update((near_writer, far_writer))
-        pumps = [asyncio.create_task(pump(near, far_writer, "up")), asyncio.create_task(pump(far, near_writer, "down"))]
-        try:
-            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for each in pumps:
-                each.cancel()
-            await asyncio.gather(*pumps, return_exceptions=True)
-            for writer in (near_writer, far_writer):
-                open_now.discard(writer)
-                writer.transport.abort()
-
-    listening = await asyncio.start_server(carry, "127.0.0.1", 0)
-    async with listening:
-        yield f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+    flows = {"up": Faulty(), "down": Faulty()}
+    link = Relay(int(it.url.rsplit(":", 1)[1]), (flows["up"], flows["down"]))
+    async with link.running() as port:
+        yield f"http://127.0.0.1:{port}"
         await it.session.close()
 
 
