@@ -42,7 +42,7 @@ def measure_learner(invite: str, run_dir: Path, *, steps: int, simulated: bool, 
     checkpoint_peak, pause_s = 0, 0.0
     samples: dict[int, int] = {}
     with join(invite, run_dir=run_dir, device="cpu", pace_ms=pace_ms) as peer:
-        model = peer.build_model()
+        model = peer.build_model(initialize=False)
         optimizer = make_optimizer(model, peer.manifest.inner)
         learner = peer.learner(model, optimizer)
         first_step, peak = learner.num_steps, _take_peak()

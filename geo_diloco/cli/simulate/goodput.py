@@ -104,9 +104,7 @@ def goodput(
     """
     kinds = (paper, calibrate, scavenge, bandwidth, fleet is not None, from_tape is not None)
     question = _question(dict(zip(QUESTIONS, kinds, strict=True)), with_systems={chips, learners, mtbi_days} != {None})
-    _check_flags(context, question or ("--write-plan" if write_plan is not None else ""), plot)
-    if write_plan is not None and question:
-        raise ConfigError(f"--write-plan {write_plan}: not with {question}; leave one of them out")
+    _check_flags(context, question or ("--write-plan" if write_plan is not None else ""), plot, write_plan)
     times = {"downscale_s": downscale_s, "upscale_s": upscale_s, "return_s": return_s, "lost_s": lost_s}
     failures = _failure_model(
         seeds=(seeds, seed),
@@ -137,7 +135,7 @@ def goodput(
         _table(_systems(chips, learners, failures), failures, plot, as_json=as_json)
 
 
-def _check_flags(context: typer.Context, question: str, plot: Path | None) -> None:
+def _check_flags(context: typer.Context, question: str, plot: Path | None, write_plan: Path | None) -> None:
     """What would be ignored is said. `question`: a flag; empty for the table."""
     if plot is not None:
         _can_plot(plot, question)
@@ -147,6 +145,8 @@ def _check_flags(context: typer.Context, question: str, plot: Path | None) -> No
             flag, wanted = f"--{name.replace('_', '-')}", " or ".join(each or "the table" for each in questions)
             where = f"with {question}" if question else "here"
             raise ConfigError(f"{flag} {where} has no effect: it is for {wanted}; leave it out")
+    if write_plan is not None and question in QUESTIONS:
+        raise ConfigError(f"--write-plan {write_plan}: not with {question}; leave one of them out")
 
 
 def _write_plan(
