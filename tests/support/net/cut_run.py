@@ -31,7 +31,7 @@ REACHABLE = ("founder", "standby-1", "standby-2")
 HOSTS = (*REACHABLE, "learner-1", "learner-2")
 LEASE_S = 5.0
 BOUND_S = 3 * LEASE_S
-"""To the next commit once there is a majority again: what docs/design/election.md promises of 95 in 100, in leases."""
+"""Time to the next commit once a majority is back (docs/design/protocol.md, "Failure table")."""
 
 
 class CutRun(ElectedRun):
