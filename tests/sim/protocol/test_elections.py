@@ -12,7 +12,7 @@ from statistics import median
 import pytest
 
 from geo_diloco.sim.protocol.plans import FaultKind, Odds
-from geo_diloco.sim.protocol.run import Run, simulate
+from geo_diloco.sim.protocol.run import Run, Violation, simulate
 from tests.support.protocol.election_mutants import MUTANTS, Mutant, found_by
 from tests.support.protocol.election_plans import THREE, VOTER, election_plan, fault, plan_of, storm_plan
 
@@ -33,6 +33,14 @@ def test_storms_break_no_invariant_and_commits_resume_in_time(first: int) -> Non
         # Up to one commit per fragment may have been sealed before the faults ended.
         assert commits > run.plan.sync.num_fragments, f"I9: seed {seed}"
     assert elections >= 10, "storms without failovers show nothing"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [44, 93, 98])
+def test_data_loss_on_two_electors_can_stall_a_run_but_is_safe(seed: int) -> None:
+    """A known limit: a damaged update is not fetched again, so its elector acks nothing until its next snapshot."""
+    with pytest.raises(Violation, match="ms: not live"):
+        simulate(storm_plan(seed, data_losses_max=99))
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)

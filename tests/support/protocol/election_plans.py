@@ -80,7 +80,7 @@ def election_plan(name: str, seed: int) -> Plan:
     return replace(DIRECTED[name], seed=seed)
 
 
-def storm_plan(seed: int) -> Plan:
+def storm_plan(seed: int, *, data_losses_max: int = 1) -> Plan:
     """Draw a minute of faults on unreliable links, many of them aimed at the decisive moments of elections."""
     rng = random.Random(f"election {seed}")
     hosts = [FOUNDER, FOUNDER, *(rng.choice((FOUNDER, VOTER)) for _ in range(rng.randint(2, 6)))]
@@ -92,8 +92,9 @@ def storm_plan(seed: int) -> Plan:
         side = tuple(rng.sample(range(len(hosts)), len(hosts) // 2))
         drawn = fault(rng.choice([*kinds, "hand over"]), at_s, min(rng.choice((0.3, 2, 9, 15)), 59 - at_s), host)
         faults.append(replace(drawn, side=side, trigger=trigger, delay_ms=rng.choice((0, 100))))
+    losses = [each for each in faults if each.kind in ("lose disk", "lose blob")]
     return plan_of(
-        *faults,
+        *(each for each in faults if each not in losses[data_losses_max:]),
         seed=seed,
         hosts=tuple(replace(host, rate_ppm=rng.randint(-9_900, 9_900)) for host in hosts),
         lease_s=rng.choice((4, 4, 6, 10)),

@@ -107,9 +107,7 @@ class Elections(RuleBasedStateMachine):
                     assert self.checker.entries[effect.digest].seq == effect.seq
                     holders = {each.peer for each in self.members if effect.digest in each.disk.whole}
                     head = member.machine.head.digest
-                    self.checker.durable(
-                        effect.digest, record.term, head, lambda e, holders=holders: e.peer in holders
-                    )
+                    self.checker.durable(effect.digest, record.term, head, lambda e, holders=holders: e.peer in holders)
                 case Tell():
                     send = Send(effect.to, effect.branch, effect.term, effect.ballot)
                     self.checker.sent(send, member.disk.record, record)
