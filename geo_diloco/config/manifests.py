@@ -226,7 +226,7 @@ def changed_manifest(base: RunManifest, changes: Mapping[str, Any], *, source: s
     for key in ("founder", "nonce", "wire_version"):
         del values[key]
     legs = {leg: values.pop(f"codec_{leg}") for leg in _LEGS}
-    return _from_values(values | {"codec": legs}, source=source, founded=False)
+    return _from_values(values | {"codec": legs}, source=source, founded=bool(base.founder))
 
 
 def manifest_template() -> str:

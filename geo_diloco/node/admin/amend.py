@@ -99,8 +99,7 @@ def _changes(wanted: Sequence[tuple[str, str]], status: RunStatus, manifest: Run
         section: {name: (in_force | values)[name] for name in names} for section, names in SECTIONS.items()
     }
     legs = {name: _plain(value) for name, value in (in_force | values).items() if name in CODECS}
-    plain = dataclasses.replace(manifest, founder="", nonce="")  # type: ignore[arg-type]
-    changed_manifest(plain, sections | legs, source="--set")
+    changed_manifest(manifest, sections | legs, source="--set")
     changes = Changes(**values)
     if why_not := why_not_changes(changes):  # what goes over the wire has ranges of its own
         raise ConfigError(f"--set: {why_not}")

@@ -52,13 +52,15 @@ def test_a_hub_model_trains_on_a_served_corpus_and_its_export_generates_text(tmp
     shorter = {
         "data": {"sequence_length": 64, "batch_size": 2},
         "sync": {"interval_steps": 4, "num_fragments": 4, "quorum": 2},
-        "stop": {"commits": 16, "tokens": 0},
+        "stop": {"commits": 1000, "tokens": 0},
         "evaluation": {"sequences": 8},
     }
     manifest.write_text(toml_from_manifest(changed_manifest(written, shorter, source="test")))
     with ExitStack() as stack:
         founder = spawn(stack, "start", manifest, "--port", "0", "--json", env=ONLINE, stdout=subprocess.PIPE)
-        invite = json.loads(founder.stdout.readline())["invite"]
+        info = json.loads(founder.stdout.readline())
+        invite = info["invite"]
+        subprocess.run([*CLI, "amend", info["run_dir"], "--set", "commits=16"], check=True)
         shutil.rmtree(corpus)
         learners = [spawn(stack, "join", invite, env=machine(tmp_path / name)) for name in "ab"]
         assert [learner.wait() for learner in learners] == [0, 0]
