@@ -84,6 +84,7 @@ class SnapshotDownload:
         try:
             await asyncio.wait(tasks)
             await asyncio.gather(*tasks)
+            self._log.note("download", f"fetched {sum(blob.size for blob in missing) / 1e6:.1f} MB")
         finally:
             progress.cancel()
             await asyncio.gather(progress, return_exceptions=True)
