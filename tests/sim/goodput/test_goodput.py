@@ -196,8 +196,8 @@ def test_quorum_and_grace_decide_who_is_in_a_merge() -> None:
 def test_the_same_seed_gives_the_same_outcome_whatever_the_hash_seed() -> None:
     code = (
         "from geo_diloco.sim.goodput.systems import simulate\n"
-        "from geo_diloco.sim.goodput.model import System, World\n"
-        "world = World(days=1.0, seeds=(3, 4), step_spread=0.05)\n"
+        "from geo_diloco.sim.goodput.model import System, FailureModel\n"
+        "world = FailureModel(days=1.0, seeds=(3, 4), step_spread=0.05)\n"
         "print([simulate(System(kind='decoupled', chips=200_000, learners=3), world)])"
     )
     said = {
