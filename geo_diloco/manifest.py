@@ -38,11 +38,13 @@ Seq = NewType("Seq", int)
 MonoMs = NewType("MonoMs", int)
 """Milliseconds of this process's monotonic clock. Never compared between peers."""
 
-WIRE_VERSION = 5
+WIRE_VERSION = 6
 """Version of the messages between live peers. Peers with another one are refused."""
 FORMAT_VERSION = 5
 """Version of stored, signed data: manifests, entries, snapshots, frames and blob digests. A manifest stores it under
 the key `wire_version`. It does not change with `WIRE_VERSION`, nor when an `optional` field is added."""
+CORE_REVISION = 1
+"""Revision of the protocol core's policies. Live peers use this one, and a replay uses the one on its tape."""
 
 MergeRule = Literal["rda", "rda-fragment", "mean"]
 EmbeddingRule = Literal["mean", "rda"]
@@ -304,6 +306,8 @@ class RunRules:
     codec_up: CodecSpec = field(default_factory=CodecSpec)
     codec_up_choices: tuple[CodecSpec, ...] = ()
     codec_down: CodecSpec = field(default_factory=CodecSpec)
+    revision: int = CORE_REVISION
+    """Not part of the manifest. Only a replay of an older tape sets it."""
 
 
 _NAMES_CODE = frozenset({"auto_map", "trust_remote_code", "attn_implementation", "experts_implementation"})

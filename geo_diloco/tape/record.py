@@ -235,6 +235,8 @@ def _boot_from_record(record: dict[str, Any], where: str) -> Boot:
         raise TapeError(f"{where}: tape version {record.get('version')!r}, this program reads {TAPE_VERSION}")
     if isinstance(record.get("hello"), dict):
         record["hello"].setdefault("wire_version", _UNRECORDED_WIRE_VERSION)
+    if isinstance(record.get("rules"), dict):
+        record["rules"].setdefault("revision", 0)
     try:
         return cast(Boot, build(Boot, record, where))
     except TapeError as exc:

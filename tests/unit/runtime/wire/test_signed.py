@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from geo_diloco.errors import LocalProtocolError, RemoteProtocolError
 from geo_diloco.manifest import (
-    WIRE_VERSION,
+    FORMAT_VERSION,
     BranchId,
     CodecSpec,
     Digest,
@@ -130,7 +130,7 @@ MESSAGES: list[Message] = [
 
 def sealed_text(body: str, *, purpose: str = "entry", signer: Identity = ME) -> Signed:
     """Signed properly, whatever the body says: what a liar with a key can do."""
-    data = f"geo-diloco {purpose} {WIRE_VERSION}\n".encode() + body.encode("utf-8", "surrogatepass")
+    data = f"geo-diloco {purpose} {FORMAT_VERSION}\n".encode() + body.encode("utf-8", "surrogatepass")
     return Signed(body, signer.peer_id, signer.sign(data), purpose)  # type: ignore[arg-type]
 
 
