@@ -1,4 +1,4 @@
-"""The lifecycle that all nodes share (`Node`), and how a running node finds other peers (`PeerLocator`).
+"""The lifecycle that all nodes share.
 
 `outbound.py` adds the learner's handler; `listening.py` adds the syncer's handler and the HTTP server. Everything here
 runs on the node thread's event loop.
@@ -10,12 +10,12 @@ import asyncio
 import json
 import secrets
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Coroutine, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
-from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, RunDirError, TransferError
-from geo_diloco.manifest import WIRE_VERSION, BootId, FragmentId, PeerId, Term
+from geo_diloco.errors import RefusedError, RunDirError
+from geo_diloco.manifest import BootId, FragmentId, PeerId
 from geo_diloco.node.handlers.elector import ElectorHandler, read_vote_record
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.links import Links, Sealer
@@ -24,11 +24,11 @@ from geo_diloco.node.handlers.resync import ResyncHandler
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.hardware import machine_name
 from geo_diloco.node.host.rundir import disk_failure
+from geo_diloco.node.roles.locator import PeerLocator
 from geo_diloco.node.roles.progress import ProgressLogger
 from geo_diloco.node.roles.snapshots import SnapshotKeeper
-from geo_diloco.node.startup.contacts import ContactBook, ContactUpdater
+from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.numerics.fragments import fragment_digest
-from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
 from geo_diloco.protocol.chain.tail import contained
 from geo_diloco.protocol.effects import ReadyToLeave, RefusedForGood, RunFinished, TokensMerged
@@ -37,25 +37,18 @@ from geo_diloco.protocol.events import (
     EntryArrived,
     EntryLost,
     Resumed,
-    Sighted,
-    Sighting,
     SnapshotLoaded,
 )
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer
-from geo_diloco.protocol.messages import BlobRef, Commit, Hello, Message, Welcome
-from geo_diloco.runtime.discovery.contacts import Contacts
+from geo_diloco.protocol.messages import BlobRef, Commit, Hello, Message, RoundOpen, Welcome
 from geo_diloco.runtime.discovery.dht import Directory
-from geo_diloco.runtime.discovery.records import MIRROR, SERVES_BLOBS, PeerRecord, by_claim
 from geo_diloco.runtime.driver import Driver, Interpreter
-from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.net.control import ControlLink, connect_control
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
-from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import url_from_address
 from geo_diloco.tape import Boot, TapeWriter
 
 UPDATES_BYTES_KEPT = 256 << 20
@@ -76,8 +69,8 @@ class Node(ABC):
         self._tasks: list[asyncio.Task[None]] = []
         self._ready_to_leave = asyncio.Event()
         self._is_built = False
-        self._has_followed = False
-        """A syncer has admitted this peer at least once."""
+        self._followed: PeerId | None = None
+        """The syncer that admitted this peer last."""
         self.finished = asyncio.Event()
         self.failure: BaseException | None = None
 
@@ -112,7 +105,7 @@ class Node(ABC):
         )
         self.driver = driver = Driver(boot.fresh_core(), log=ctx.log, tape=TapeWriter(ctx.run_dir.tape, boot))
         self.core = driver.core
-        self.locator = PeerLocator(self, boot.boot, hello.address)
+        self.locator = PeerLocator(ctx, driver, self.directory, self.book, self.bulk, hello.address)
         self.sources = sources = SourcePool(self.bulk, ctx.store, own=peer, is_mirror=ctx.may_serve)
         sources.roster_addresses = self.locator.by_chain
         sources.directory_addresses = self.locator.by_directory
@@ -179,9 +172,10 @@ class Node(ABC):
         if first is not None:
             self.reconnector.begin_at(first)
         self._spawn(self._seek(), name="seek")
-        self._spawn(self.locator.publish(), name="publish")
+        if self.ctx.may_serve:
+            self._spawn(self.locator.publish(), name="publish")
         self._spawn(self.driver.wait_closed(), name="driver")
-        self._spawn(self.locator.look_around(), name="look around")
+        self._spawn(self.locator.look_around(lambda: self.reconnector.connection != 0), name="look around")
         self._spawn(self.locator.contact_updater().run(), name="contacts")
         self._spawn(self._end_if_stranded(), name="stranded")
         if not self.ctx.trains:
@@ -212,6 +206,8 @@ class Node(ABC):
     def _heard(self, peer: PeerId, message: Message) -> None:
         if isinstance(message, Hello):
             self.sources.says(peer, message.address)
+        elif isinstance(message, RoundOpen):
+            self.locator.report_interval_s = max(1.0, message.progress_ms / 1000)
         elif isinstance(message, Welcome):
             opened = self.core.election.opened
             if opened is not None and opened.syncer == peer:
@@ -220,10 +216,10 @@ class Node(ABC):
 
     def _tell_syncer(self, peer: PeerId, address: str) -> None:
         """It has taken us: whoever reads of a connection that was lost reads this after it."""
-        again = " again" if self._has_followed else ""
+        again = " again" if self._followed == peer else ""
         where = f" ({address})" if address else ""
         self.ctx.log.note("syncer", f"following {peer[:8]}{where} in term {self.core.election.record.term}{again}")
-        self._has_followed = True
+        self._followed = peer
 
     # ---- background tasks
 
@@ -347,154 +343,3 @@ def entries_on_disk(chain: ChainCopy, store: BlobStore, snapshot: SnapshotLoaded
             known.add(signed.digest)
             stored = not isinstance(entry, Commit) or signed.digest in needless or store.has(entry.update)
             yield EntryArrived(entry, signed.digest, signed.signer, stored)
-
-
-PUBLISH_EVERY_S = 20.0
-LOOK_EVERY_S = 5.0
-LOOK_S = 5.0
-"""How long whoever looks for the syncer waits for the directory; it may have lost the one who is gone, too."""
-SIGHTINGS_MAX = 16
-
-
-class PeerLocator:
-    """Looks up other peers' addresses and publishes this peer's directory record.
-
-    The chain names the syncer and the electors, and the directory names every peer with a record. Stored contacts are
-    the fallback when the directory is empty.
-    """
-
-    def __init__(self, node: Node, boot: BootId, address: str) -> None:
-        self._ctx, self._driver, self._core = node.ctx, node.driver, node.core
-        self._directory, self._book, self._bulk = node.directory, node.book, node.bulk
-        self._boot, self._address = boot, address
-        self._records: list[PeerRecord] = []
-        self._sighted: tuple[Sighting, ...] = ()
-        self._has_looked = asyncio.Event()
-
-    # ---- others
-
-    def by_chain(self) -> Sequence[tuple[PeerId, str]]:
-        """Whoever serves, then the electors."""
-        election, ledger = self._core.election, self._core.ledger
-        opened = election.opened or ledger.opened
-        serving = [] if opened is None else [(opened.syncer, opened.address)]
-        return [*serving, *((elector.peer, elector.address) for elector in election.roster or ledger.roster)]
-
-    def by_directory(self) -> Sequence[tuple[PeerId, str]]:
-        return [(record.peer, record.address) for record in self._records if record.address]
-
-    def no_mirrors(self) -> set[PeerId]:
-        """Who says that it gives no blobs to others, unless it serves."""
-        return {record.peer for record in self._records if record.roles and not SERVES_BLOBS & set(record.roles)}
-
-    def named(self) -> tuple[str, ...]:
-        """Where whoever serves, and whoever could, is said to be: by the chain, and by the directory."""
-        claims = [(record.peer, record.address) for record in by_claim(self._records)]
-        return tuple(address for _, address in (*self.by_chain(), *claims) if address)
-
-    async def look_up(self) -> Sequence[tuple[PeerId | None, str]]:
-        """Who claims to serve, highest term first; then who could. Contacts, where the directory shows nobody."""
-        try:
-            async with asyncio.timeout(LOOK_S):
-                await self._refresh()
-        except TimeoutError:
-            self._ctx.log.note("directory", f"no answer within {LOOK_S:.0f} s", level="debug")
-        return candidates(self._records, self._book.known)
-
-    async def look_around(self) -> None:
-        """Tell the core who could serve, if it may vote; everybody needs to know who is a mirror."""
-        while True:
-            await self._refresh()
-            await self._end_if_doubled()
-            self._has_looked.set()
-            if not self._ctx.may_elect:
-                await asyncio.sleep(PUBLISH_EVERY_S)
-                continue
-            sightings = tuple(
-                Sighting(record.peer, Rank(record.lineage, record.term, record.head_seq), _served(record))
-                for record in by_claim(self._records)
-                if record.peer != self._ctx.identity.peer_id
-            )[:SIGHTINGS_MAX]
-            if sightings != self._sighted:
-                self._sighted = sightings
-                self._driver.feed(Sighted(sightings))
-            await asyncio.sleep(LOOK_EVERY_S)
-
-    async def _refresh(self) -> None:
-        try:
-            self._records = await self._directory.find(self._ctx.run)
-        except DirectoryError as exc:
-            self._ctx.log.note("directory", str(exc), level="warning")
-
-    async def _end_if_doubled(self) -> None:
-        """A copy of this folder, or its original, is at work on another machine. Its record is one of ours by the
-        signature, as is that of the process before us, which does not answer any more."""
-        ctx = self._ctx
-        for record in self._records:
-            is_ours = record.peer == ctx.identity.peer_id and record.boot == self._boot
-            if record.peer != ctx.identity.peer_id or is_ours or record.address in ("", self._address):
-                continue
-            with suppress(TimeoutError, TransferError, RefusedError, RemoteProtocolError):
-                async with asyncio.timeout(LOOK_S):
-                    said = await fetch_status(self._bulk.session, url_from_address(record.address))
-                if RunStatus.parse(said).peer == ctx.identity.peer_id:
-                    whose = f"its folder or {ctx.run_dir.root} is a copy; stop one and do not restart it"
-                    raise RunDirError(f"another process has this peer's identity, at {record.address}: {whose}")
-
-    # ---- this peer
-
-    def own_contacts(self) -> Contacts:
-        """Where it can be reached."""
-        return Contacts((self._address,), tuple(self._directory.visible_maddrs))
-
-    def contact_updater(self) -> ContactUpdater:
-        return ContactUpdater(
-            self._book, self._bulk.session, own=self.own_contacts, named=self.named, learn=self._directory.learn
-        )
-
-    async def publish(self) -> None:
-        """Its record, renewed, and again as soon as its role changes; a directory that is away is waited for."""
-        with suppress(TimeoutError):  # before ours replaces what a double says of itself
-            async with asyncio.timeout(LOOK_S):
-                await self._has_looked.wait()
-        while True:
-            record = self._record()
-            pause_s = PUBLISH_EVERY_S
-            try:
-                await self._directory.publish(self._ctx.run, record)
-            except DirectoryError as exc:
-                self._ctx.log.note("directory", f"can't publish: {exc}", level="warning")
-                pause_s = PUBLISH_EVERY_S / 10
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._driver.wait_until(lambda told=record.roles[0]: self._role() != told)  # type: ignore[misc]
-
-    def _record(self) -> PeerRecord:
-        ctx, role, rank = self._ctx, self._role(), self._core.election.best.rank
-        return PeerRecord(
-            run=ctx.run,
-            peer=ctx.identity.peer_id,
-            roles=(role, MIRROR) if ctx.may_serve and ctx.config.mirror else (role,),
-            address=self._address if ctx.may_serve else "",
-            lineage=rank.lineage,
-            term=Term(max(0, rank.term)),
-            boot=self._boot,
-            head_seq=rank.seq,
-            wire_version=WIRE_VERSION,
-        )
-
-    def _role(self) -> str:
-        """As others are told."""
-        if self._core.serves:
-            return "syncer"
-        return "standby" if self._ctx.may_serve else self._core.role
-
-
-def candidates(records: Sequence[PeerRecord], contacts: Contacts) -> Sequence[tuple[PeerId | None, str]]:
-    """Whom the directory names; where it names nobody, contacts, of whom only the address is known."""
-    found = [(record.peer, record.address) for record in by_claim(records)]
-    return found or [(None, address) for address in contacts.addresses]
-
-
-def _served(record: PeerRecord) -> Term | None:
-    return record.term if "syncer" in record.roles else None

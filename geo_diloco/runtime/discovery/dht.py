@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import importlib
 import importlib.util
 import logging
@@ -34,6 +35,8 @@ WAIT_S = 8.0
 """Longest time for one question to one DHT peer. hivemind's own 3 s lose most joins on a long, lossy link."""
 SHUT_S = 0.3
 """Longest time for hivemind's own goodbye to p2pd, which ends right after it."""
+VERIFIED_MAX = 1024
+"""Signature checks that are remembered. Every replica returns the same records at every lookup."""
 _MALFORMED: tuple[type[Exception], ...] = (
     importlib.import_module("google.protobuf.message").Error,
     AssertionError,
@@ -323,9 +326,11 @@ def _validator(identity: Identity | None) -> Any:
     """The check on records that every participant passes to hivemind. Without an identity it can't sign."""
     from hivemind.dht.validation import DHTRecord, RecordValidatorBase
 
+    cached = functools.lru_cache(VERIFIED_MAX)(verify)
+
     class SignedByItsPeer(RecordValidatorBase):  # type: ignore[misc]
         def validate(self, record: DHTRecord) -> bool:
-            return not records.refusal(record.key, record.subkey, record.value, record.expiration_time, verify=verify)
+            return not records.refusal(record.key, record.subkey, record.value, record.expiration_time, verify=cached)
 
         def sign_value(self, record: DHTRecord) -> bytes:
             if identity is None:

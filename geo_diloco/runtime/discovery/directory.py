@@ -216,7 +216,7 @@ class DirectoryRules:
         if record.peer != self._peer or record.run != run:
             raise LocalProtocolError("a directory record must be of this peer and of the run it is published under")
         await self._repair()
-        await self._remind()
+        await self.remind()
         taken = await self._store(run, record)
         return taken and (bool(self.num_contacts) or not self._bootstraps)
 
@@ -272,11 +272,11 @@ class DirectoryRules:
             if (self._bootstraps or self._others) and not self.num_contacts:
                 await self._greet_all()
 
-    async def _remind(self) -> None:
+    async def remind(self) -> None:
         """Two parts of a DHT that forgot each other find together again by whoever knows both: the bootstraps, and as
         long as none of them answers the others."""
         now = asyncio.get_running_loop().time()
-        if (self._bootstraps or self._others) and now - self._greeted_at >= REMIND_S:
+        if self._overlay.is_alive and (self._bootstraps or self._others) and now - self._greeted_at >= REMIND_S:
             self._greeted_at = now
             was_silent = self.silent_since is not None
             results = await self._greet_each((*self._bootstraps, *(self._others if was_silent else ())))

@@ -15,12 +15,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
 
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import BootId, PeerId, RunId, Seq, Term
+from geo_diloco.runtime.discovery import dht
 from geo_diloco.runtime.discovery.bootstrap import run_bootstrap
 from geo_diloco.runtime.discovery.dht import Directory, PeerRecord, by_claim
 from geo_diloco.runtime.discovery.p2pd import FOLDER_PREFIX, StateFolder
@@ -506,3 +508,21 @@ def test_a_peer_whose_clock_is_two_minutes_wrong_finds_and_is_found(tmp_path: Pa
             assert {record.peer for record in await right.find(RUN)} == {right_id.peer_id, wrong_peer}
 
     run(scenario, tmp_path)
+
+
+def test_a_record_is_verified_once_however_often_it_is_looked_up(tmp_path, monkeypatch):
+    checks = mock.Mock(wraps=dht.verify)
+
+    async def scenario(site):
+        identity = Identity.generate()
+        first = await site.start()
+        second = await site.start(*first.visible_maddrs, identity=identity)
+        record = record_of(identity, "syncer", address="192.0.2.1:31340")
+        await second.publish(RUN, record)
+        monkeypatch.setattr(dht, "verify", checks)
+        learner = await site.start(*first.visible_maddrs, client_mode=True)
+        for _ in range(3):
+            assert await learner.find(RUN) == [record]
+
+    run(scenario, tmp_path)
+    assert checks.call_count == 1

@@ -1,20 +1,23 @@
-"""A peer that finds its own identity at work elsewhere ends, and what only looks so does not end it."""
+"""How often a peer asks the directory, and how it detects a second process with its identity."""
 
 from __future__ import annotations
 
 import asyncio
+import random
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from geo_diloco.errors import RunDirError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BootId, PeerId, RunId, Seq, Term
 from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.roles import base
-from geo_diloco.node.roles.base import PeerLocator
+from geo_diloco.node.roles import locator as module
+from geo_diloco.node.roles.locator import PeerLocator
+from geo_diloco.protocol.schedule import progress_every_ms
 from geo_diloco.runtime.discovery.records import PeerRecord
 
 ME, OTHER = PeerId("ab" * 32), PeerId("cd" * 32)
@@ -39,12 +42,10 @@ def look(records: list[PeerRecord], said: dict[str, Any] | None, monkeypatch: py
             raise TransferError("connection refused")
         return said
 
-    monkeypatch.setattr(base, "fetch_status", fetch_status)
+    monkeypatch.setattr(module, "fetch_status", fetch_status)
     ctx = SimpleNamespace(identity=SimpleNamespace(peer_id=ME), run_dir=RunDir(Path("runs/mine")))
-    node = SimpleNamespace(
-        ctx=ctx, bulk=SimpleNamespace(session=None), driver=None, core=None, directory=None, book=None
-    )
-    locator = PeerLocator(node, BOOT, OURS.address)
+    driver = SimpleNamespace(core=SimpleNamespace(boot=BOOT))
+    locator = PeerLocator(ctx, driver, None, None, SimpleNamespace(session=None), OURS.address)
     locator._records = records
     asyncio.run(locator._end_if_doubled())
 
@@ -70,3 +71,35 @@ def test_what_is_no_double_does_not(
     record: PeerRecord, said: dict[str, Any] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     look([OURS, record], said, monkeypatch)
+
+
+def lookups_per_hour(monkeypatch, *, learners=2, seated=False, connected=True):
+    elapsed_s = 0
+
+    async def sleep(seconds):
+        nonlocal elapsed_s
+        elapsed_s += seconds
+        if elapsed_s >= 10 * 3600:
+            raise TimeoutError
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    monkeypatch.setattr(module, "random", random.Random(0))
+    chain = SimpleNamespace(opened=None, roster=[SimpleNamespace(peer=ME if seated else OTHER, address="")])
+    ctx = SimpleNamespace(identity=SimpleNamespace(peer_id=ME), run=OURS.run, may_serve=False, may_elect=True)
+    driver = SimpleNamespace(core=SimpleNamespace(boot=BOOT, election=chain, ledger=chain))
+    directory = SimpleNamespace(find=AsyncMock(return_value=[]), remind=AsyncMock())
+    locator = PeerLocator(ctx, driver, directory, None, None, "")
+    locator.report_interval_s = progress_every_ms(learners=learners) / 1000
+    with pytest.raises(TimeoutError):
+        asyncio.run(locator.look_around(lambda: connected))
+    return directory.find.await_count / 10
+
+
+@pytest.mark.parametrize("learners", [200, 1000, 2000])
+def test_all_learners_together_make_under_two_lookups_a_second(learners, monkeypatch):
+    assert 1 < learners * lookups_per_hour(monkeypatch, learners=learners) / 3600 < 2
+
+
+def test_electors_and_disconnected_learners_look_often(monkeypatch):
+    assert lookups_per_hour(monkeypatch, learners=1000, seated=True) == 720
+    assert lookups_per_hour(monkeypatch, learners=1000, connected=False) == 180

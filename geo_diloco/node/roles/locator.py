@@ -1,0 +1,199 @@
+"""Find other peers' addresses, and publish this peer's own in the directory."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, RunDirError, TransferError
+from geo_diloco.manifest import WIRE_VERSION, PeerId, Term
+from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.startup.contacts import ContactBook, ContactUpdater
+from geo_diloco.protocol.ballots import Rank
+from geo_diloco.protocol.events import (
+    Sighted,
+    Sighting,
+)
+from geo_diloco.runtime.discovery.contacts import Contacts
+from geo_diloco.runtime.discovery.dht import Directory
+from geo_diloco.runtime.discovery.records import MIRROR, SERVES_BLOBS, PeerRecord, by_claim
+from geo_diloco.runtime.driver import Driver
+from geo_diloco.runtime.net.client import fetch_status
+from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.urls import url_from_address
+
+PUBLISH_EVERY_S = 20.0
+LOOK_EVERY_S = 5.0
+LOOK_S = 5.0
+"""How long whoever looks for the syncer waits for the directory; it may have lost the one who is gone, too."""
+SIGHTINGS_MAX = 16
+REPORTS_PER_LOOKUP = 120
+"""A connected learner looks for new mirrors once in this many progress reports. The syncer spaces those out in a large
+run, so the total rate of lookups does not grow with it."""
+
+
+class PeerLocator:
+    """Looks up other peers' addresses and publishes this peer's directory record.
+
+    The chain names the syncer and the electors, and the directory names every peer that can serve. Stored contacts are
+    the fallback when the directory is empty.
+    """
+
+    def __init__(
+        self,
+        ctx: NodeContext,
+        driver: Driver,
+        directory: Directory,
+        book: ContactBook,
+        bulk: TransferContext,
+        address: str,
+    ) -> None:
+        self._ctx, self._driver, self._core = ctx, driver, driver.core
+        self._directory, self._book, self._bulk = directory, book, bulk
+        self._boot, self._address = driver.core.boot, address
+        self.report_interval_s = 1.0
+        """Interval of progress reports that the syncer last asked for."""
+        self._records: list[PeerRecord] = []
+        self._sighted: tuple[Sighting, ...] = ()
+        self._has_looked = asyncio.Event()
+
+    # ---- others
+
+    def by_chain(self) -> Sequence[tuple[PeerId, str]]:
+        """Whoever serves, then the electors."""
+        election, ledger = self._core.election, self._core.ledger
+        opened = election.opened or ledger.opened
+        serving = [] if opened is None else [(opened.syncer, opened.address)]
+        return [*serving, *((elector.peer, elector.address) for elector in election.roster or ledger.roster)]
+
+    def by_directory(self) -> Sequence[tuple[PeerId, str]]:
+        return [(record.peer, record.address) for record in self._records if record.address]
+
+    def no_mirrors(self) -> set[PeerId]:
+        """Who says that it gives no blobs to others, unless it serves."""
+        return {record.peer for record in self._records if record.roles and not SERVES_BLOBS & set(record.roles)}
+
+    def named(self) -> tuple[str, ...]:
+        """Where whoever serves, and whoever could, is said to be: by the chain, and by the directory."""
+        claims = [(record.peer, record.address) for record in by_claim(self._records)]
+        return tuple(address for _, address in (*self.by_chain(), *claims) if address)
+
+    async def look_up(self) -> Sequence[tuple[PeerId | None, str]]:
+        """Who claims to serve, highest term first; then who could. Contacts, where the directory shows nobody."""
+        try:
+            async with asyncio.timeout(LOOK_S):
+                await self._refresh()
+        except TimeoutError:
+            self._ctx.log.note("directory", f"no answer within {LOOK_S:.0f} s", level="debug")
+        if self._ctx.may_elect:
+            self._report_sightings()
+        return candidates(self._records, self._book.known)
+
+    async def look_around(self, is_connected: Callable[[], bool]) -> None:
+        """Keep the records current: often if an election or a reconnection may depend on them, otherwise rarely."""
+        while True:
+            await self._refresh()
+            await self._end_if_doubled()
+            self._has_looked.set()
+            if self._ctx.may_elect:
+                self._report_sightings()
+            if not self._ctx.may_serve:  # `publish` does this for the others
+                await self._directory.remind()
+            waited_s, reports = 0.0, REPORTS_PER_LOOKUP * random.uniform(0.5, 1.5)
+            while waited_s < reports * self.report_interval_s:
+                await asyncio.sleep(LOOK_EVERY_S)
+                waited_s += LOOK_EVERY_S
+                if self._ctx.may_serve or self._has_seat() or (not is_connected() and waited_s >= PUBLISH_EVERY_S):
+                    break
+
+    def _has_seat(self) -> bool:
+        return any(peer == self._ctx.identity.peer_id for peer, _ in self.by_chain())
+
+    def _report_sightings(self) -> None:
+        sightings = tuple(
+            Sighting(record.peer, Rank(record.lineage, record.term, record.head_seq), _served(record))
+            for record in by_claim(self._records)
+            if record.peer != self._ctx.identity.peer_id
+        )[:SIGHTINGS_MAX]
+        if sightings != self._sighted:
+            self._sighted = sightings
+            self._driver.feed(Sighted(sightings))
+
+    async def _refresh(self) -> None:
+        try:
+            self._records = await self._directory.find(self._ctx.run)
+        except DirectoryError as exc:
+            self._ctx.log.note("directory", str(exc), level="warning")
+
+    async def _end_if_doubled(self) -> None:
+        """A copy of this folder, or its original, is at work on another machine. Its record is one of ours by the
+        signature, as is that of the process before us, which does not answer any more."""
+        ctx = self._ctx
+        for record in self._records:
+            is_ours = record.peer == ctx.identity.peer_id and record.boot == self._boot
+            if record.peer != ctx.identity.peer_id or is_ours or record.address in ("", self._address):
+                continue
+            with suppress(TimeoutError, TransferError, RefusedError, RemoteProtocolError):
+                async with asyncio.timeout(LOOK_S):
+                    said = await fetch_status(self._bulk.session, url_from_address(record.address))
+                if RunStatus.parse(said).peer == ctx.identity.peer_id:
+                    whose = f"its folder or {ctx.run_dir.root} is a copy; stop one and do not restart it"
+                    raise RunDirError(f"another process has this peer's identity, at {record.address}: {whose}")
+
+    # ---- this peer
+
+    def own_contacts(self) -> Contacts:
+        """Where it can be reached."""
+        return Contacts((self._address,), tuple(self._directory.visible_maddrs))
+
+    def contact_updater(self) -> ContactUpdater:
+        return ContactUpdater(
+            self._book, self._bulk.session, own=self.own_contacts, named=self.named, learn=self._directory.learn
+        )
+
+    async def publish(self) -> None:
+        """Its record, renewed, and again as soon as its role changes; a directory that is away is waited for."""
+        with suppress(TimeoutError):  # before ours replaces what a double says of itself
+            async with asyncio.timeout(LOOK_S):
+                await self._has_looked.wait()
+        while True:
+            record = self._record()
+            pause_s = PUBLISH_EVERY_S
+            try:
+                await self._directory.publish(self._ctx.run, record)
+            except DirectoryError as exc:
+                self._ctx.log.note("directory", f"can't publish: {exc}", level="warning")
+                pause_s = PUBLISH_EVERY_S / 10
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._driver.wait_until(lambda told=record.roles[0]: self._role() != told)  # type: ignore[misc]
+
+    def _record(self) -> PeerRecord:
+        ctx, role, rank = self._ctx, self._role(), self._core.election.best.rank
+        return PeerRecord(
+            run=ctx.run,
+            peer=ctx.identity.peer_id,
+            roles=(role, MIRROR) if ctx.config.mirror else (role,),
+            address=self._address,
+            lineage=rank.lineage,
+            term=Term(max(0, rank.term)),
+            boot=self._boot,
+            head_seq=rank.seq,
+            wire_version=WIRE_VERSION,
+        )
+
+    def _role(self) -> str:
+        return "syncer" if self._core.serves else "standby"
+
+
+def candidates(records: Sequence[PeerRecord], contacts: Contacts) -> Sequence[tuple[PeerId | None, str]]:
+    """Whom the directory names; where it names nobody, contacts, of whom only the address is known."""
+    found = [(record.peer, record.address) for record in by_claim(records)]
+    return found or [(None, address) for address in contacts.addresses]
+
+
+def _served(record: PeerRecord) -> Term | None:
+    return record.term if "syncer" in record.roles else None
