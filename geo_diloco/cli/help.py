@@ -24,11 +24,13 @@ SECTIONS = {
         "Advanced": "--keep-contributions --resource-check --log-level",
     },
     "join": {
+        "Sharing this machine": "--volunteer --hours --when-idle --pause-on-battery --max-memory --max-disk "
+        "--leave-within",
         "Memory": "--dtype --micro-batch --activation-checkpointing --resource-check",
         "Data": "--data-dir --data-cache --allow-private-urls",
-        "Network": f"{_NETWORK} --contact",
+        "Network": f"{_NETWORK} --contact --port-mapping",
         "Bandwidth": _BANDWIDTH,
-        "Advanced": "--elector --save-every-s --keep-contributions --pace --log-level",
+        "Advanced": "--elector --save-every-s --keep-contributions --keep-history --pace --log-level",
     },
     "bench": {
         "Training": "memory overhead quality donor",

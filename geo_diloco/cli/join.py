@@ -54,12 +54,40 @@ AllowPrivateUrls = Annotated[
         help="Let the run read its corpus from a private or local address, or with your S3 and hub credentials.",
     ),
 ]
+Volunteer = Annotated[
+    bool | None,
+    typer.Option(
+        "--volunteer/--no-volunteer",
+        help="Run at low priority with limits that suit a personal machine. Other flags override its choices.",
+    ),
+]
+TrainingHours = Annotated[
+    str | None,
+    typer.Option(metavar="FROM-TO", help="Train only at these local times, such as 22:00-07:00. [default: always]"),
+]
+WhenIdle = Annotated[
+    bool | None,
+    typer.Option(
+        "--when-idle/--no-when-idle", help="Pause while you or other programs use this machine. [default: off]"
+    ),
+]
+PauseOnBattery = Annotated[
+    bool | None,
+    typer.Option("--pause-on-battery/--no-pause-on-battery", help="Pause while on battery power. [default: off]"),
+]
 
 
 def join(
     invite: Annotated[str, typer.Argument(help="The invite printed by `geo-diloco start`.")],
     no_train: NoTrain = False,
     elector: Elector = None,
+    volunteer: Volunteer = None,
+    hours: TrainingHours = None,
+    when_idle: WhenIdle = None,
+    pause_on_battery: PauseOnBattery = None,
+    max_memory: options.MaxMemory = None,
+    max_disk: options.MaxDisk = None,
+    leave_within: options.LeaveWithin = None,
     device: Device = None,
     dtype: Dtype = None,
     threads: options.Threads = None,
@@ -77,9 +105,11 @@ def join(
     announce: options.Announce = None,
     dht_host: options.DhtHost = None,
     dht_port: options.DhtPort = None,
+    port_mapping: options.PortMapping = None,
     bootstraps: options.Bootstraps = None,
     contacts: options.Contacts = None,
     keep_contributions: options.KeepContributions = None,
+    keep_history: options.KeepHistory = None,
     max_up: options.MaxUp = None,
     max_down: options.MaxDown = None,
     quota: options.Quota = None,

@@ -62,6 +62,33 @@ KeepContributions = Annotated[
         "about half a byte of disk per parameter.",
     ),
 ]
+KeepHistory = Annotated[
+    bool | None,
+    typer.Option(
+        "--keep-history/--no-keep-history",
+        help="Keep the whole chain and every tape. Disk use then grows with the run. [default: off]",
+    ),
+]
+PortMapping = Annotated[
+    bool | None,
+    typer.Option(
+        "--port-mapping/--no-port-mapping",
+        help="Ask the router to forward the DHT port (UPnP, NAT-PMP) when listening beyond loopback. [default: on]",
+    ),
+]
+MaxMemory = Annotated[
+    str | None, typer.Option(metavar="SIZE", help="Limit on main memory, such as 8GB. [default: no limit]")
+]
+MaxDisk = Annotated[
+    str | None, typer.Option(metavar="SIZE", help="Limit on this peer's folder, such as 20GB. [default: no limit]")
+]
+LeaveWithin = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME",
+        help="On SIGTERM, hand in work, save and exit within this time, such as 30s. [default: no limit]",
+    ),
+]
 Threads = Annotated[int | None, typer.Option(help="CPU threads for torch; 0 lets torch choose. [default: 0]")]
 Pace = Annotated[
     int | None,

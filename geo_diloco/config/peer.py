@@ -16,7 +16,8 @@ from typing import Annotated, Any, Literal
 from platformdirs import user_state_path
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, field_validator
 
-from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, bytes_per_s, num_bytes
+from geo_diloco.config.hours import HOURS_FORM, Hours
+from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, bytes_per_s, num_bytes, num_seconds
 from geo_diloco.config.validation import read_toml, sentence
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunId
@@ -50,6 +51,23 @@ def _read_size(said: object) -> object:
     return num_bytes(said) if isinstance(said, str) and not said.isdigit() else said
 
 
+def _read_limit(value: object) -> object:
+    size = 0 if value == NO_LIMIT else _read_size(value)
+    if isinstance(size, str | int | float) and 0 < (int(size) if isinstance(size, str) else size) < 1000:
+        raise ValueError("the unit is missing")
+    return size
+
+
+def _read_duration(value: object) -> object:
+    if isinstance(value, bool):
+        raise ValueError("not a duration")
+    return 0 if value == NO_LIMIT else num_seconds(value) if isinstance(value, str) else value
+
+
+_Limit = Annotated[int, BeforeValidator(_read_limit), Field(ge=0, le=1 << 62, description="a size such as 8GB, or 0")]
+_Duration = Annotated[
+    float, BeforeValidator(_read_duration), Field(ge=0, le=86400, description="a time such as 30s or 2m, up to 24h")
+]
 _Size = Annotated[int, BeforeValidator(_read_size), Field(ge=0, description="a size such as 500MB or 2GB, or 0")]
 _Rate = Annotated[int, BeforeValidator(_read_rate), Field(ge=0, description=f"{RATE_FORM}, or {NO_LIMIT}")]
 _Amount = Annotated[int, BeforeValidator(_read_amount), Field(ge=0, description=f"{AMOUNT_FORM}, or {NO_LIMIT}")]
@@ -84,6 +102,8 @@ class PeerConfig(BaseModel):
     """Of the DHT side; `load_peer_config` takes `host` unless it is told otherwise."""
     dht_port: _Port = 0
     """TCP port of the DHT side; 0 takes any free one."""
+    port_mapping: bool = True
+    """Ask the router to forward the DHT port (UPnP or NAT-PMP) when listening beyond loopback."""
     device: Annotated[
         str,
         Field(pattern=r"^(auto|cpu|mps|cuda(:\d{1,3})?)$", description='"auto", "cpu", "cuda", "cuda:N" or "mps"'),
@@ -112,6 +132,22 @@ class PeerConfig(BaseModel):
     """Let this disk guard the chain and vote on who serves, if the syncer wants so."""
     keep_contributions: bool = False
     """While syncer: keep the contributions of its commits, so that a replay can redo the merges."""
+    keep_history: bool = False
+    """Never compact the chain or delete old tapes."""
+    max_memory: _Limit = 0
+    """Bytes of main memory that this peer may use; written as `8GB`. 0 is no limit."""
+    max_disk: _Limit = 0
+    """Bytes that this peer's folder may take; written as `20GB`. 0 is no limit."""
+    hours: Annotated[str, Field(max_length=1000, description=HOURS_FORM)] = ""
+    """Train only in these daily windows of local time. Empty means always."""
+    when_idle: bool = False
+    """Train only while no user or other program is using this machine."""
+    pause_on_battery: bool = False
+    """Train only on mains power."""
+    leave_within: _Duration = 0.0
+    """Seconds from SIGTERM or `geo-diloco leave` until the process has ended; written as `30s`. 0 is no deadline."""
+    volunteer: bool = False
+    """Run at low priority, and choose values that suit a personal machine for the settings that were not given."""
     max_up: _Rate = 0
     """Bulk that this machine sends, in bytes per second; written as `10mbit` or `1.2MB/s`. 0, `none`: no limit."""
     max_down: _Rate = 0
@@ -134,6 +170,13 @@ class PeerConfig(BaseModel):
         if str(expanded).startswith("~"):
             raise ValueError("nobody's home")
         return expanded
+
+    @field_validator("hours", mode="after")
+    @classmethod
+    def _check_hours(cls, hours: str) -> str:
+        if hours:
+            Hours.parse(hours)
+        return hours
 
     @field_validator("announce", mode="after")
     @classmethod

@@ -6,6 +6,9 @@ import re
 
 _RATE = re.compile(r"\s*([0-9]{1,12}(?:\.[0-9]{1,6})?)\s*([kKmMgG]?)([bB]it(?:/s)?|bps|B/s)\s*")
 _AMOUNT = re.compile(r"\s*([0-9]{1,12}(?:\.[0-9]{1,6})?)\s*([kKmMgGtT]?)B\s*/\s*day\s*")
+_SIZE = re.compile(r"\s*([0-9]{1,15}(?:\.[0-9]{1,6})?)\s*(?:([kKmMgGtT])(i?))?B\s*")
+_DURATION = re.compile(r"\s*([0-9]{1,9}(?:\.[0-9]{1,20})?)\s*(s|m|min|h|)\s*")
+_SECONDS = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600}
 _FACTORS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 RATE_MIN = 8_000
 """Bytes per second. Below that a transfer's streams could hardly be told from ones that stand still."""
@@ -35,5 +38,17 @@ def bytes_per_day(text: str) -> int:
 
 
 def num_bytes(text: str) -> int:
-    """Parse a size such as `500MB`. Raises ValueError."""
-    return bytes_per_day(f"{text}/day")
+    """Parse a size such as `500MB` or `8GiB`. Raises ValueError."""
+    if match := _SIZE.fullmatch(text):
+        prefix = (match[2] or "").lower()
+        if size := int(float(match[1]) * (1 << 10 * " kmgt".index(prefix) if match[3] else _FACTORS[prefix])):
+            return size
+    raise ValueError(f"{text[:40]!r} is not a size such as 500MB")
+
+
+def num_seconds(text: str) -> float:
+    """Parse a duration such as `30s` or `2m`. A bare number is in seconds. Raises ValueError."""
+    match = _DURATION.fullmatch(text)
+    if match is None:
+        raise ValueError(f"{text[:40]!r} is not a duration such as 30s")
+    return float(match[1]) * _SECONDS[match[2]]

@@ -61,6 +61,8 @@ COMMANDS: dict[str, list[str]] = {
     "join": sorted(
         [
             *PEER_FLAGS,
+            *("--volunteer", "--hours", "--when-idle", "--pause-on-battery"),
+            *("--keep-history", "--leave-within", "--max-disk", "--max-memory", "--port-mapping"),
             "--activation-checkpointing",
             "--allow-private-urls",
             "--data-cache",

@@ -33,6 +33,10 @@ LEARNERS_ALONE = {
     "micro_batch",
     "activation_checkpointing",
     "data_cache",
+    "hours",
+    "when_idle",
+    "pause_on_battery",
+    "volunteer",
 }
 """About training. All else that was said is the standby's too: what comes to the settings one day must not be lost."""
 SETTINGS_OF_BOTH = {
@@ -45,6 +49,11 @@ SETTINGS_OF_BOTH = {
     "max_down",
     "allow_private_urls",
     "resource_check",
+    "port_mapping",
+    "keep_history",
+    "max_memory",
+    "max_disk",
+    "leave_within",
 }
 """What is about neither training nor being reached. A bandwidth limit is one for both together: each has half."""
 RATES = ("max_up", "max_down")
