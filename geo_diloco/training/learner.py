@@ -14,7 +14,7 @@ import math
 import operator
 import time
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 import torch
@@ -26,6 +26,7 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.schedule import lockstep_duties
 from geo_diloco.training.checkpoint import LearnerCheckpoint, capture_state, restore_state, saved_schedulers
+from geo_diloco.training.lifecycle.control import TrainingControl
 from geo_diloco.training.replica import Merge, Replica
 from geo_diloco.training.schedule import LearningRates
 from geo_diloco.training.schedule import schedule_factor as schedule_factor
@@ -155,6 +156,7 @@ class LearnerSetup:
     """An inner step takes at least so long: for benchmarks, in place of the compute that this machine hasn't got."""
     clock: Callable[[], float] = time.perf_counter
     """Seconds; inner steps and the time between checkpoints are measured by it."""
+    control: TrainingControl = field(default_factory=TrainingControl)
 
 
 class Learner:
@@ -175,6 +177,8 @@ class Learner:
         """Time spent inside `step`, lockstep's waiting included."""
         self.seconds_waited = 0.0
         """Of that, time spent waiting in lockstep."""
+        self.control = setup.control
+        self.control.activity = "training"
         self._port = port
         self._setup = replace(setup, theta=(), checkpoint=None)
         self._schedulers: list[LRScheduler] = []
@@ -308,6 +312,11 @@ class Learner:
             self._port.note("checkpoint", f"{len(missing)} value(s) will not survive a restart, such as {missing[0]}")
         extra |= {"step": self.num_steps, "tokens": self.num_tokens, "cursor": self.cursor, "save": self._num_saves}
         self._port.save(self._num_saves, self.num_steps, self.num_tokens, tensors, extra)
+
+    def close(self) -> None:
+        """Carry out the remaining orders and take the last checkpoint. The peer calls this when it leaves."""
+        self.carry_out_orders()
+        self.save()
 
     def _carry_out(self, order: Order) -> None:
         sync = self._setup.manifest.sync

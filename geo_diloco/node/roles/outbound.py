@@ -38,6 +38,7 @@ from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import loaded_from, snapshots_in
 from geo_diloco.tape import from_json, tokens_lost_after
 from geo_diloco.training.checkpoint import LearnerCheckpoint, load_learner
+from geo_diloco.training.lifecycle.control import TrainingControl
 
 SAVE_NOTE_S = 5.0
 """How long leaving waits for a checkpoint before it says so."""
@@ -55,9 +56,10 @@ class InitialState:
 class OutboundNode(Node):
     """Adds resuming, joining and, if it trains, the learner's handler to `Node`."""
 
-    def __init__(self, join: JoinContext, config: PeerConfig) -> None:
+    def __init__(self, join: JoinContext, config: PeerConfig, control: TrainingControl | None = None) -> None:
         super().__init__(join.bulk, join.book, join.directory)
         self.join = join
+        self.control = control or TrainingControl()
         self._config = config
         self._last_save: int | None = None
         self.learner: LearnerHandler | None = None
@@ -136,6 +138,7 @@ class OutboundNode(Node):
         self.learner = LearnerHandler(
             self.ctx, self.driver, self.sources, self.follower, lambda: self.reconnector.connection
         )
+        self.control.on_leave(self.learner.mailbox.finish)
         self.finished = self.learner.finished
         return self.learner.interpreters()
 

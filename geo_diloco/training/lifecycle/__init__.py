@@ -1,0 +1,1 @@
+"""Pausing, leaving and recovering from failures on the training thread."""
