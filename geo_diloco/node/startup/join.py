@@ -125,7 +125,9 @@ class JoinContext:
             group.create_task(self.directory.close())
 
 
-async def enter(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog) -> JoinContext:
+async def enter(
+    invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog, *, serves: bool = True
+) -> JoinContext:
     """Find somebody of the run and fetch the manifest and its assets; waits for ever, with the reason told.
 
     Raises RefusedError if the run can't be understood here, DirectoryError if p2pd can't be started, RunOverError if
@@ -139,6 +141,7 @@ async def enter(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventL
         listen=where.listen,
         announce=where.announce,
         identity=identity,
+        client_mode=not serves,  # records held by volunteers would leave with them
         state_dir=run_dir.directory,
         on_status=lambda status: log.note("directory", status),
     )

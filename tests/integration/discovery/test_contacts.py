@@ -108,7 +108,7 @@ def test_with_no_bootstrap_left_one_comes_back_by_what_it_remembers_and_a_new_on
     run.join(2, "--contact", run.address, machine="elsewhere")
     run.wait(lambda: f"joining through {run.address}, given by --contact" in run.log_of("learner-2"), "the contact")
     run.wait(lambda: len({each.peer for each in participants_since(run, before)}) == 2, "work of both")
-    run.wait(lambda: asyncio.run(num_in_the_directory(run)) == 3, "all of them in the directory")
+    run.wait(lambda: asyncio.run(num_in_the_directory(run)) == 1, "the founder alone in the directory")
 
     run.wait(lambda: run.status()["bootstraps"]["silent_since"] is not None, "the founder to notice")
     assert run.log_of("founder").count("the run goes on, new peers need a contact") == 1

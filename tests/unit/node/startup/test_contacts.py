@@ -17,7 +17,7 @@ from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BranchId, Digest, RunManifest, Seq, Term
 from geo_diloco.node.handlers.follower import Backoff
 from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.roles.base import candidates
+from geo_diloco.node.roles.locator import candidates
 from geo_diloco.node.startup import contacts as contacting
 from geo_diloco.node.startup import join
 from geo_diloco.node.startup.contacts import (
