@@ -127,6 +127,14 @@ class RunFinished:
 
 
 @dataclass(frozen=True, slots=True)
+class DialStandby:
+    """Open a new connection to a standby's announced address, and report the result with `StandbyDialled`."""
+
+    peer: PeerId
+    address: str
+
+
+@dataclass(frozen=True, slots=True)
 class ReadyToLeave:
     """All that had to be said on leaving is said."""
 
@@ -326,6 +334,7 @@ Effect = (
     | Note
     | RunFinished
     | ReadyToLeave
+    | DialStandby
     | RefusedForGood
     | Seal
     | Announce

@@ -153,6 +153,15 @@ class Sighted:
 
 
 @dataclass(frozen=True, slots=True)
+class StandbyDialled:
+    """The result of `DialStandby`: whether that peer answered at its announced address."""
+
+    peer: PeerId
+    address: str
+    ok: bool
+
+
+@dataclass(frozen=True, slots=True)
 class HandoverAsked:
     """Its owner wants this syncer to hand over, or there are too few learners on this side of a cut."""
 
@@ -429,6 +438,7 @@ Event = (
     | Received
     | VotePersisted
     | Sighted
+    | StandbyDialled
     | HandoverAsked
     | AmendmentAsked
     | StopRequested

@@ -51,6 +51,7 @@ from geo_diloco.protocol.events import (
     Sighted,
     SnapshotKept,
     SnapshotLoaded,
+    StandbyDialled,
     StepDone,
     StopRequested,
     Tick,
@@ -241,7 +242,7 @@ class PeerMachine:
                 if self._learner is not None:
                     self._learner.fragment_came(event.fragment, event.version, now)
                 return chain.replaced(event)
-            case Tick() | VotePersisted() | Sighted() | EntryLost():
+            case Tick() | VotePersisted() | Sighted() | EntryLost() | StandbyDialled():
                 return chain.poll(event, now)
             case HandoverAsked():
                 return self._serving.hand_over(event)

@@ -39,6 +39,10 @@ class ElectionStatus:
     follows somebody else knows of itself and of him."""
     standbys: tuple[SeatStatus, ...] = ()
     """Beside whoever serves: the peers that are here and could."""
+    unreachable: tuple[Elector, ...] = ()
+    """On the syncer: standbys that are online but did not answer at their announced address."""
+    dialled: bool | None = None
+    """On a standby: whether the syncer reached its announced address. None until that is known."""
     follows: PeerId | None
     syncer: tuple[PeerId, str] | None
     """Who serves the newest term that counts, as its `open` proves, and its address."""
