@@ -187,6 +187,8 @@ class StopRequested:
     """The owner of this process wants it to leave (SIGINT, SIGTERM, end of the script)."""
 
     reason: str
+    within_ms: int = field(default=0, metadata=OPTIONAL)
+    """If positive, a learner hands in all unmerged work and waits at most this long for it to be merged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -425,6 +427,37 @@ class Saved:
     tokens: int
 
 
+@dataclass(frozen=True, slots=True)
+class StartRequested:
+    """Start training without waiting for a syncer. Ignored once training has started, and in lockstep."""
+
+
+@dataclass(frozen=True, slots=True)
+class Paused:
+    """The training thread takes no steps until `Unpaused`. It still samples, adopts and saves."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unpaused:
+    """The training thread is about to take steps again."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkDiscarded:
+    """The training thread reset every fragment to its anchor, and every undecided delta's scale to zero."""
+
+    step: int
+    tokens: int
+    reason: str = "diverged"
+
+
+@dataclass(frozen=True, slots=True)
+class SampleFailed:
+    """Replaces `DeltaEncoded` for a sample that could not be encoded."""
+
+    fragment: FragmentId
+
+
 Event = (
     Tick
     | EntryArrived
@@ -463,4 +496,9 @@ Event = (
     | UploadFailed
     | Adopted
     | Saved
+    | StartRequested
+    | Paused
+    | Unpaused
+    | WorkDiscarded
+    | SampleFailed
 )

@@ -155,7 +155,7 @@ class Commit:
     """From the quorum to closing."""
     close_reason: str
     rbar: float
-    """Plain mean of the participants' norms; caps the carry (docs/design/numerics.md)."""
+    """Mean of the participants' norms, plain or weighted; caps the carry (docs/design/numerics.md)."""
     rho: float | None
     """Cosine between this update and the fragment's last one; none for its first."""
     tokens_total: int
@@ -290,6 +290,9 @@ class Welcome:
     """None for a peer that does not train."""
 
 
+Activity = Literal["training", "paused", "leaving"]
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Progress:
     """Learner to syncer, about once a second, or as seldom as the last RoundOpen asks. Late or repeated ones are
@@ -309,6 +312,8 @@ class Progress:
     """It takes part in every so many-th round of a fragment, because its link keeps up with no more."""
     uplink: str = ""
     """Free text for `status`: which codec it took and why, how many of the rounds it takes part in."""
+    activity: Activity = field(default="training", metadata=OPTIONAL, repr=False)
+    """No round waits for a learner that is paused or leaving, and its leased shares are freed."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
