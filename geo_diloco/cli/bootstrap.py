@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 import typer
 
-from geo_diloco.cli.options import BOOTSTRAP_PORT, STATE, say
+from geo_diloco.cli.options import BOOTSTRAP_PORT, STATE, PortMapping, say
 from geo_diloco.errors import ConfigError
 
 
@@ -23,6 +23,7 @@ def bootstrap(
     ] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65535, help="TCP port; 0 takes a free one.")] = BOOTSTRAP_PORT,
     announce: Annotated[str, typer.Option(help="HOST or HOST:PORT at which other machines can reach this one.")] = "",
+    port_mapping: PortMapping = None,
     state_dir: Annotated[
         Path | None,
         typer.Option(help=f"Folder for its key, which is part of its address. [default: {STATE}/bootstrap]"),
@@ -56,6 +57,7 @@ def bootstrap(
                 listen=[maddr_of(host, port)],
                 announce=[maddr_of(announced_host, announced_port or port)] if announce else [],
                 state_dir=state_dir if state_dir is not None else state_root() / "bootstrap",
+                port_mapping=port_mapping is not False,
                 on_ready=on_ready,
                 on_status=lambda reason: say(reason, err=True),
             )

@@ -31,6 +31,7 @@ def start(
     announce: options.Announce = None,
     dht_host: options.DhtHost = None,
     dht_port: options.DhtPort = None,
+    port_mapping: options.PortMapping = None,
     data_dir: options.DataDir = None,
     device: Annotated[
         str | None, typer.Option(help="Device that measures held-out loss: auto, cpu, cuda[:N] or mps. [default: auto]")
@@ -38,6 +39,10 @@ def start(
     resource_check: options.ResourceCheck = None,
     threads: options.Threads = None,
     keep_contributions: options.KeepContributions = None,
+    keep_history: options.KeepHistory = None,
+    max_memory: options.MaxMemory = None,
+    max_disk: options.MaxDisk = None,
+    leave_within: options.LeaveWithin = None,
     max_up: options.MaxUp = None,
     max_down: options.MaxDown = None,
     quota: options.Quota = None,

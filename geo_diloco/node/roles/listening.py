@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
+from geo_diloco.node.handlers.dialback import DialBackHandler
 from geo_diloco.node.handlers.evaluation import EvaluationHandler
 from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.handlers.syncer import SyncerHandler
@@ -127,6 +128,7 @@ class ListeningNode(Node):
             initial_peers=config.bootstraps,
             listen=where.listen,
             announce=where.announce,
+            port_mapping=config.port_mapping,
             identity=ctx.identity,
             identity_path=ctx.run_dir.root / "dht.key",
             state_dir=ctx.run_dir.directory,
@@ -148,6 +150,7 @@ class ListeningNode(Node):
         return {
             **self._syncer.interpreters(),
             **self._evaluation.interpreters(driver),
+            **DialBackHandler(driver, self.ctx.run, self.ctx.log).interpreters(),
             RunFinished: lambda effect: driver.start(self._finish(), name="finish"),
         }
 

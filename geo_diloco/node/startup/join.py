@@ -140,6 +140,7 @@ async def enter(
         initial_peers=[*invite.bootstraps, *config.bootstraps],
         listen=where.listen,
         announce=where.announce,
+        port_mapping=config.port_mapping,
         identity=identity,
         client_mode=not serves,  # records held by volunteers would leave with them
         state_dir=run_dir.directory,

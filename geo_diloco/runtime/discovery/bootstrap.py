@@ -22,6 +22,7 @@ async def run_bootstrap(
     state_dir: Path,
     on_ready: Callable[[list[str]], None],
     on_status: Callable[[str], None] | None = None,
+    port_mapping: bool = True,
 ) -> None:
     """Runs until cancelled; `on_ready` gets the multiaddrs that belong into invites, once they can be dialled.
 
@@ -32,6 +33,7 @@ async def run_bootstrap(
         initial_peers=(),
         listen=listen,
         announce=announce,
+        port_mapping=port_mapping,
         identity_path=state_dir / "identity.key",
         state_dir=state_dir,
         on_status=on_status,

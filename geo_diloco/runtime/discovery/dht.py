@@ -57,6 +57,7 @@ class Directory(DirectoryRules):
         initial_peers: Sequence[str],
         listen: Sequence[str],
         announce: Sequence[str] = (),
+        port_mapping: bool = True,
         identity_path: Path | None = None,
         identity: Identity | None = None,
         client_mode: bool = False,
@@ -83,6 +84,7 @@ class Directory(DirectoryRules):
             announce=tuple(announce),
             identity_path=identity_path,
             client_mode=client_mode,
+            port_mapping=port_mapping,
         )
         self = cls(
             HivemindOverlay(options, StateFolder(state_dir), identity),

@@ -53,6 +53,8 @@ class DaemonOptions:
     identity_path: Path | None = None
     """libp2p private key file; without one, a new identity each time."""
     client_mode: bool = False
+    port_mapping: bool = True
+    """Ask the router to forward the port (UPnP or NAT-PMP), unless it listens on loopback only."""
 
     def arguments(self, socket: str) -> list[str]:
         """p2pd's command line; what is not named here is as hivemind sets it."""
@@ -62,7 +64,7 @@ class DaemonOptions:
             f"-listen={socket}",
             f"-hostAddrs={','.join(self.listen)}",
             "-dhtClient=1" if self.client_mode else "-dhtServer=1",
-            f"-natPortMap={0 if on_loopback else 1}",
+            f"-natPortMap={int(self.port_mapping and not on_loopback)}",
             "-autonat=1",
             "-connManager=1",
             "-relay=1",

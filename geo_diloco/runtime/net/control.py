@@ -23,7 +23,7 @@ from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BootId, PeerId, RunId
 from geo_diloco.protocol.ballots import Vote
 from geo_diloco.protocol.messages import Envelope
-from geo_diloco.runtime.net.client import CONNECT_S, ByteCounters, Session, asking
+from geo_diloco.runtime.net.client import CONNECT_S, ByteCounters, Session, asking, make_session
 from geo_diloco.runtime.net.limits import RateLimit, RequestQueue
 from geo_diloco.runtime.wire.identity import Identity, is_peer_id
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, MESSAGE_LINE_BYTES_MAX, Signed, open_envelope, unpack_line
@@ -317,7 +317,7 @@ async def connect_control(
     RemoteProtocolError if it is not `expected_peer` or makes no sense.
     """
     ours = new_nonce_half()
-    socket = await _dial(session, f"{base_url}/v1/control?nonce={ours}")
+    socket = await _dial(session, base_url, ours)
     try:
         peer, nonce = await _read_greeting(socket, base_url, run, ours)
         if expected_peer is not None and peer != expected_peer:
@@ -333,10 +333,19 @@ async def connect_control(
                 await socket.close()
 
 
-async def _dial(session: Session, url: str) -> aiohttp.ClientWebSocketResponse:
-    async with asking(url), asyncio.timeout(CONNECT_S):
+async def check_peer_at(base_url: str, run: RunId, expected: PeerId) -> None:
+    """Check that a peer accepts a new connection at this URL. Raises as `connect_control` does."""
+    ours = new_nonce_half()
+    async with make_session() as session, await _dial(session, base_url, ours) as socket:
+        peer, _ = await _read_greeting(socket, base_url, run, ours)
+    if peer != expected:
+        raise RemoteProtocolError(f"{base_url} is another peer than {expected[:8]}", peer=peer)
+
+
+async def _dial(session: Session, base_url: str, nonce: str) -> aiohttp.ClientWebSocketResponse:
+    async with asking(base_url), asyncio.timeout(CONNECT_S + 2):  # lets a connect timeout report its cause first
         return await session.ws_connect(
-            url,
+            f"{base_url}/v1/control?nonce={nonce}",
             heartbeat=HEARTBEAT_S,
             max_msg_size=LINE_BYTES_MAX,
             compress=0,

@@ -295,7 +295,10 @@ class HttpServer:
         socket = web.WebSocketResponse(
             heartbeat=HEARTBEAT_S, max_msg_size=MESSAGE_LINE_BYTES_MAX, compress=False, timeout=CLOSE_S
         )
-        await socket.prepare(request)
+        try:
+            await socket.prepare(request)
+        except ConnectionError as exc:
+            raise Refusal(400, "disconnected", "the client closed the connection during the handshake") from exc
         nonce = new_nonce_half() + theirs
         own = self._identity.peer_id
         link = ControlLink(
