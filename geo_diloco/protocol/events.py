@@ -7,6 +7,7 @@ floats, strings and messages only: no tensors, sockets or clocks.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from geo_diloco.manifest import OPTIONAL, BootId, BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended, AmendmentOrder
@@ -18,6 +19,7 @@ from geo_diloco.protocol.messages import (
     ContributionId,
     Entry,
     FragmentHead,
+    Lease,
     Message,
     ShareCursor,
 )
@@ -60,8 +62,8 @@ class SnapshotLoaded:
     """Where this peer's outer state stands, from a snapshot (its own disk or a donor's), which was durable. First
     event of a peer that did not found the run.
 
-    With `whole_chain` the ledger does not begin here: every entry from `found` on is given again after this, because
-    a peer that may serve must know all that was ever merged.
+    With `whole_chain` the ledger does not begin here: a peer that may serve must know what was merged, so it is
+    given every entry from `found` on, or a base and the entries after it.
     """
 
     branch: BranchId
@@ -82,6 +84,53 @@ class SnapshotLoaded:
     """What is in force at `seq` beside the manifest."""
     lineage: int = 0
     """Number of the reform that began the branch; 0 for `found`."""
+
+
+class Totals(NamedTuple):
+    """The run's counters after entry `seq`."""
+
+    seq: Seq
+    commits: int
+    tokens: int
+    progress: float
+
+
+class HeldoutLoss(NamedTuple):
+    seq: Seq
+    loss: float
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ChainBase:
+    """The ledger at a durable entry, which replaces the entries up to there (`chain/base.py`)."""
+
+    position: SnapshotLoaded
+    bases: tuple[tuple[Digest, ...], ...]
+    """Per fragment: the entries that made its newest versions, oldest first."""
+    peers: tuple[PeerId, ...]
+    merged: tuple[tuple[int, int, int], ...]
+    """Rows of (index in `peers`, fragment, last merged step), least recently merged first."""
+    consumed: tuple[tuple[int, int, int, int], ...]
+    """Rows of (index in `peers`, fragment, index in its `bases`, last step)."""
+    lengths: tuple[tuple[float, ...], ...]
+    lease_frontier: int
+    leases: tuple[Lease, ...]
+    heldout: tuple[HeldoutLoss, ...]
+    totals: tuple[Totals, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class BaseLoaded:
+    """A verified base: from this disk right after `SnapshotLoaded`, or later from a peer that is far ahead."""
+
+    base: ChainBase
+
+
+@dataclass(frozen=True, slots=True)
+class ChainCompacted:
+    """The entries before `seq` and their updates are deleted from this disk."""
+
+    seq: Seq
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,6 +513,8 @@ Event = (
     | EntryStored
     | EntryLost
     | SnapshotLoaded
+    | BaseLoaded
+    | ChainCompacted
     | ChainLoaded
     | SnapshotKept
     | Connected

@@ -27,11 +27,12 @@ from geo_diloco.errors import LocalProtocolError, RemoteProtocolError
 from geo_diloco.manifest import FORMAT_VERSION, BootId, BranchId, Digest, PeerId, RunId, Seq, is_omitted
 from geo_diloco.protocol.amendments import AmendmentOrder
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Head, SignedVote, Vote
+from geo_diloco.protocol.events import ChainBase
 from geo_diloco.protocol.messages import Amendment, Entry, Envelope, Open, Snapshot
 from geo_diloco.runtime.wire.identity import Identity, verify
 
 T = TypeVar("T")
-Purpose = Literal["entry", "snapshot", "envelope", "order", "amendment"]
+Purpose = Literal["entry", "snapshot", "envelope", "order", "amendment", "base"]
 
 MESSAGE_BYTES_MAX = 1 << 20
 """Of an envelope's body."""
@@ -55,6 +56,7 @@ LINE_BYTES_MAX = 2 * ENTRY_BYTES_MAX + _LINE_OVERHEAD
 _BYTES_MAX: dict[str, int] = {
     "entry": ENTRY_BYTES_MAX,
     "snapshot": ENTRY_BYTES_MAX,
+    "base": 7 << 20,  # mostly numbers, so it fits into a line when quoted
     "envelope": MESSAGE_BYTES_MAX,
     "order": ORDER_BYTES_MAX,
     "amendment": AMENDMENT_BYTES_MAX,
@@ -145,6 +147,19 @@ def open_snapshot(signed: Signed) -> Snapshot:
     return snapshot
 
 
+def seal_base(base: ChainBase, identity: Identity) -> Signed:
+    return _seal(_BASE, base, identity, "base")
+
+
+def open_base(signed: Signed, run: RunId) -> ChainBase:
+    """Verify the signature and the owner's orders. `proof.check_base` decides whether to trust the signer."""
+    base = _open(_BASE, signed, "base")
+    for each in base.position.amended:
+        wanted = AmendmentOrder(run=run, branch=each.branch, number=each.number, changes=each.changes)
+        _check_order(each.order, each.owner, wanted, signed.signer)
+    return base
+
+
 def seal_envelope(envelope: Envelope, identity: Identity) -> str:
     if envelope.sender != identity.peer_id:
         raise LocalProtocolError(f"envelope of {envelope.sender[:8]} sealed by {identity.peer_id[:8]}")
@@ -223,6 +238,7 @@ def unpack_line(packed: bytes, *, bytes_max: int) -> str:
 _SIGNED: TypeAdapter[Signed] = TypeAdapter(Signed)
 _ENTRY: TypeAdapter[Entry] = TypeAdapter(Annotated[Entry, Field(discriminator="kind")])
 _SNAPSHOT: TypeAdapter[Snapshot] = TypeAdapter(Snapshot)
+_BASE: TypeAdapter[ChainBase] = TypeAdapter(ChainBase)
 _ENVELOPE: TypeAdapter[Envelope] = TypeAdapter(Envelope)
 _ORDER: TypeAdapter[Order] = TypeAdapter(Order)
 _AMENDMENT: TypeAdapter[AmendmentOrder] = TypeAdapter(AmendmentOrder)
