@@ -7,10 +7,11 @@ Tensors, keys and admission tokens are never logged.
 from __future__ import annotations
 
 import json
-import os
 import sys
+import threading
 import time
 import traceback
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,10 +19,13 @@ from pathlib import Path
 from typing import Literal, TextIO
 
 from geo_diloco.errors import GeoDilocoError
+from geo_diloco.rotation import RotatingFile
 
 Level = Literal["debug", "info", "warning", "error"]
 _RANK: Mapping[str, int] = {"debug": 0, "info": 1, "warning": 2, "error": 3}
 TOPICS_MAX = 1024
+LOG_SEGMENT_BYTES = 512 << 10
+LOG_SEGMENTS_KEPT = 3
 PROGRESS_EVERY_S = 10.0
 
 
@@ -38,8 +42,15 @@ class EventLog:
         level: str = "info",
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.time,
+        keep_history: bool = False,
     ) -> None:
-        self._fd = -1 if path is None else os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        """The file is rotated unless `keep_history` is set."""
+        self.is_redundant: Callable[[str, str], bool] = lambda topic, text: False
+        """Selects warnings and errors to log at debug level, because their cause is reported elsewhere."""
+        size = None if keep_history else LOG_SEGMENT_BYTES
+        self._file = None if path is None else RotatingFile(path, segment_bytes=size, segments_kept=LOG_SEGMENTS_KEPT)
+        self._lines: deque[bytes] = deque(maxlen=4096)
+        self._writing = threading.Lock()
         self._rank = _RANK.get(level, 1)
         self._stream = stream
         self._clock = clock
@@ -52,6 +63,8 @@ class EventLog:
         if len(self._last) >= TOPICS_MAX:
             self._last.clear()
         self._last[topic] = text
+        if level in ("warning", "error") and self.is_redundant(topic, text):
+            level = "debug"
         if _RANK[level] < self._rank:
             return
         self._write({"at": round(self._clock(), 3), "level": level, "topic": topic, "text": text, **facts})
@@ -69,14 +82,28 @@ class EventLog:
         self.note(topic, f"{type(failure).__name__}: {failure}", level="error", traceback=trace)
 
     def close(self) -> None:
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+        if self._file is not None and self._writing.acquire(timeout=1.0):
+            try:
+                self._file.close()
+            finally:
+                self._writing.release()
+
+    def _append(self, file: RotatingFile, line: bytes) -> None:
+        """Whoever holds the lock writes all queued lines. Waiting for it would deadlock a signal handler."""
+        self._lines.append(line)
+        while self._lines and self._writing.acquire(blocking=False):
+            try:
+                while self._lines:
+                    if file.pending_bytes > LOG_SEGMENT_BYTES:
+                        file.drop_pending()
+                    file.rotate_if_full()
+                    file.write(self._lines.popleft())
+            finally:
+                self._writing.release()
 
     def _write(self, record: dict[str, object]) -> None:
-        with suppress(OSError):  # a full disk or a closed terminal must not end what it is told about
-            if self._fd >= 0:
-                os.write(self._fd, json.dumps(record, separators=(",", ":"), default=str).encode() + b"\n")
+        if self._file is not None:
+            self._append(self._file, json.dumps(record, separators=(",", ":"), default=str).encode() + b"\n")
         # ValueError: closed; RuntimeError: a signal came while this thread was writing to the very stream
         with suppress(OSError, ValueError, RuntimeError):
             if self._stream is not None:
@@ -104,9 +131,9 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else "?" for c in text)
 
 
-def stderr_log(path: Path | None, *, level: str) -> EventLog:
+def stderr_log(path: Path | None, *, level: str, keep_history: bool = False) -> EventLog:
     """The log of a process that a person started: into its file, and readable on stderr."""
-    return EventLog(path, level=level, stream=sys.stderr)
+    return EventLog(path, level=level, stream=sys.stderr, keep_history=keep_history)
 
 
 @dataclass

@@ -22,7 +22,7 @@ def replay(
 ) -> None:
     """Replay a peer's recorded events, and verify its decisions and model bit for bit.
 
-    Checks all recorded events, and all updates and contributions that the folder still holds.
+    Checks the events, updates and contributions that the folder still holds, and says what is missing.
     """
     from geo_diloco.node import replay as replay_tape
 
@@ -36,6 +36,12 @@ def replay(
             f"{tape}: {result.num_events} events of {result.num_boots} starts gave the same {result.num_effects} "
             f"effects; {result.updates_checked} updates redone, every digest as committed{_merges(result)}"
         )
+        if result.gaps:
+            answer(
+                f"not checked: the events and merges in {result.gaps} gap(s) of the tape, left by rotation or a full "
+                f"disk. {result.events_not_replayed} later events match their checksums but were not replayed, because "
+                "a replay needs every event since its process started. Use --keep-history to keep the whole tape."
+            )
 
 
 def _merges(result: ReplayResult) -> str:

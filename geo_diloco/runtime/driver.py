@@ -143,8 +143,8 @@ class Driver:
         if self._tape is not None:
             self._tape.event(event, now)
         effects = self.core.handle(event, now)
-        if effects and self._tape is not None:
-            self._tape.effects(effects)
+        if self._tape is not None:
+            self._tape.handled(self.core, event, effects)
         for effect in effects:
             self._do(effect)
         self._wake()

@@ -11,6 +11,8 @@ a hash of that and one over every line of the boot so far: a changed event shows
 because of it. (Events after a boot's last `effects` have no such witness.) The parser is our own and typed by the
 dataclasses themselves: the same text gives the same objects, or `TapeError`.
 Nothing but facts is in it: no tensors, no keys, no tokens.
+
+A long tape is rotated. `segment` continues a boot in a new file, and `totals` carries a learner's token counts forward.
 """
 
 from __future__ import annotations
@@ -21,11 +23,12 @@ from geo_diloco.tape.balance import (
     TokenSummary,
     summarize_boots,
     summarize_tokens,
-    tokens_lost_after,
 )
-from geo_diloco.tape.record import TAPE_VERSION, Boot, TapeBoot, TapeEvent, TapeWriter, read_tape
+from geo_diloco.tape.record import TAPE_VERSION, Boot, TapeBoot, TapeEvent, read_tape
 from geo_diloco.tape.replayer import ReplayResult, replay, replay_boot
 from geo_diloco.tape.serialization import build, effects_hash, from_json, plain, to_json
+from geo_diloco.tape.tail import tokens_lost_after
+from geo_diloco.tape.writer import TapeWriter
 
 __all__ = [
     "TAPE_VERSION",

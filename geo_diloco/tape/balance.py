@@ -6,24 +6,28 @@ is in flight or carried from the books that the replay ends with. Accounts are p
 
 A process that dies takes its books back to its last checkpoint. So of a boot that was resumed from, only the drops up
 to that checkpoint stand; what came after is covered by the next boot's `crashed`.
+
+A rotated tape cannot be replayed to its end, so its last `totals` record stands in. If the process was killed or still
+runs, unmerged work since that record counts as carried. With a compacted chain, the learner's own count of merged
+tokens stands in for the commits that it has adopted.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from pathlib import Path
 
 from geo_diloco.errors import TapeError
-from geo_diloco.manifest import FragmentId, PeerId, Version
+from geo_diloco.manifest import PeerId, Version
 from geo_diloco.protocol.chain.ledger import id_of
-from geo_diloco.protocol.effects import TokensDropped
-from geo_diloco.protocol.events import Resumed, Saved, StepDone
+from geo_diloco.protocol.events import Resumed, StepDone
 from geo_diloco.protocol.messages import Commit, ContributionId, Entry
-from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.tape.record import TapeBoot, read_tape
 from geo_diloco.tape.replayer import replay_boot
+from geo_diloco.tape.totals import MERGED, TokenTotals
 
 
 @dataclass
@@ -77,7 +81,7 @@ class TokenSummary:
 def summarize_tokens(
     learner_tapes: Sequence[Path], chain_entries: Iterable[Entry], num_elements: Sequence[int]
 ) -> TokenSummary:
-    """Add up a run's tokens. `learner_tapes`: of every learner; `chain_entries`: from the first on.
+    """Add up a run's tokens. `learner_tapes`: of every learner; `chain_entries`: all that are held.
 
     Raises TapeError if a tape can't be read.
     """
@@ -90,7 +94,9 @@ def summarize_boots(
     """The same from tapes in memory: the boots of every learner, oldest first."""
     merged: Counter[tuple[PeerId, int]] = Counter()
     consumed: dict[ContributionId, MergedWork] = {}
-    for entry in chain_entries:
+    is_whole = True
+    for seq, entry in enumerate(chain_entries):
+        is_whole = is_whole and entry.header.seq == seq
         for participant in entry.participants if isinstance(entry, Commit) else ():
             assert isinstance(entry, Commit)
             merged[participant.peer, entry.fragment] += participant.tokens_unmerged
@@ -99,7 +105,7 @@ def summarize_boots(
     learners = [
         learner
         for boots in learner_boots
-        if (learner := _learner_balance(boots, len(num_elements), merged, consumed)) is not None
+        if (learner := _learner_balance(boots, len(num_elements), merged if is_whole else None, consumed)) is not None
     ]
     reasons = sorted({reason for each in learners for fragment in each.fragments for reason in fragment.dropped})
     return TokenSummary(
@@ -123,99 +129,77 @@ def _run_wide(tokens: Sequence[Sequence[int]], num_elements: Sequence[int]) -> i
 def _learner_balance(
     tape: Sequence[TapeBoot],
     num_fragments: int,
-    merged: Counter[tuple[PeerId, int]],
+    merged: Counter[tuple[PeerId, int]] | None,
     consumed: Mapping[ContributionId, MergedWork],
 ) -> LearnerBalance | None:
-    """None for a tape without a learner's boots."""
+    """None for a tape without a learner's boots. `merged` is None if the chain was compacted."""
     boots = [part for part in tape if part.boot.role == "learner" and _has_trained(part)]
     if not boots:
         return None
     peer = boots[0].boot.peer
     if any(part.boot.peer != peer for part in boots):
         raise TapeError(f"the tape of {peer[:8]} has boots of another peer")
-    fragments = tuple(FragmentBalance(merged=merged[peer, p]) for p in range(num_fragments))
-    core: PeerMachine | None = None
-    for part, following in zip(boots, [*boots[1:], None], strict=True):
-        core = _add_boot(part, following, fragments)
-    assert core is not None
-    _add_end(core, fragments, consumed)
+    totals = _recorded_totals(boots) if any(part.follows_gap for part in tape) else _replayed_totals(boots)
+    own = {claim: work for claim, work in consumed.items() if claim.peer == peer}
+    fragments = tuple(_fragment_balance(totals, p, own) for p in range(num_fragments))
+    if merged is not None:
+        for p, fragment in enumerate(fragments):
+            fragment.merged = merged[peer, p]
     return LearnerBalance(peer=peer, fragments=fragments)
 
 
 def _has_trained(part: TapeBoot) -> bool:
-    return any(isinstance(record.event, StepDone | Resumed) for record in part.events)
+    return part.totals is not None or any(isinstance(record.event, StepDone | Resumed) for record in part.events)
 
 
-def _add_boot(part: TapeBoot, following: TapeBoot | None, fragments: tuple[FragmentBalance, ...]) -> PeerMachine:
-    """What one process trained, and those of its drops that stand; returns the core as it ended."""
-    began = next((record.event.tokens for record in part.events if isinstance(record.event, Resumed)), 0)
-    last = max((record.event.tokens for record in part.events if isinstance(record.event, StepDone)), default=began)
-    for fragment in fragments:
-        fragment.trained += last - began
-    stands_until = _resumed_at(part, following)
-    core = part.boot.fresh_core()
-    for index, (record, effects) in enumerate(replay_boot(part, core)):
-        if index > stands_until and not isinstance(record.event, Resumed):
-            continue
-        for effect in effects:
-            if isinstance(effect, TokensDropped):
-                fragments[effect.fragment].dropped[effect.reason] += effect.tokens
-    return core
+def _replayed_totals(boots: Iterable[TapeBoot]) -> TokenTotals:
+    totals = TokenTotals()
+    for number, part in enumerate(boots):
+        core = part.boot.fresh_core()
+        for record, effects in replay_boot(part, core):
+            totals.count(str(number), core, record.event, effects)
+        if totals.boot == str(number):
+            totals.read_accounts(core)
+    return totals
 
 
-def _resumed_at(part: TapeBoot, following: TapeBoot | None) -> int:
-    """Index of the event whose checkpoint the following boot resumed from; beyond the end if there is no following
-    boot, before the beginning if the checkpoint is of an earlier one."""
-    if following is None:
-        return len(part.events)
-    resumed = next((record.event for record in following.events if isinstance(record.event, Resumed)), None)
-    if resumed is None:
-        return -1
-    counts = (resumed.step, resumed.tokens)
-    saves = [
-        index
-        for index, record in enumerate(part.events)
-        if isinstance(record.event, Saved) and (record.event.step, record.event.tokens) == counts
-    ]
-    return saves[-1] if saves else -1
+def _recorded_totals(boots: Sequence[TapeBoot]) -> TokenTotals:
+    """Add the last recorded totals to those of the first boots, if their release recorded none."""
+    totals = next((part.totals for part in reversed(boots) if part.totals is not None), None)
+    if totals is None:
+        raise TapeError(f"the tape of {boots[0].boot.peer[:8]} has a gap and no totals, so its tokens can't be counted")
+    earlier = _replayed_totals(takewhile(lambda part: part.totals is None and not part.follows_gap, boots))
+    outcomes = dict(totals.outcomes)
+    for name, tokens in earlier.outcomes_at(totals.origin).items():
+        outcomes[name] = tuple(a + b for a, b in zip(tokens, outcomes.get(name, [0] * len(tokens)), strict=True))
+    return replace(totals, trained=earlier.trained + totals.trained, outcomes=outcomes)
 
 
-def _add_end(
-    core: PeerMachine, fragments: tuple[FragmentBalance, ...], consumed: Mapping[ContributionId, MergedWork]
-) -> None:
-    """Books as the last process left them, and what it would book of commits that it did not live to adopt. What they
-    took of its work in flight is merged; what was not credited of that is dropped. Where they took work of an earlier
-    process, of which this one knows nothing, the fragment would begin anew: see `Account.restart`."""
-    undecided = set(core.undecided())
-    arrived = {claim.fragment: consumed[claim].tokens for claim in undecided if claim in consumed}
-    for p, (balance, books) in enumerate(zip(fragments, core.tokens(), strict=True)):
-        credited = arrived.get(FragmentId(p))
-        if credited is None:
-            balance.in_flight += books.in_flight
-        elif credited < books.in_flight:
-            balance.dropped["implausible"] += books.in_flight - credited
-        forgotten = sum(
-            taken.tokens
-            for claim, taken in consumed.items()
-            if (claim.peer, claim.fragment) == (core.peer, p) and taken.version > books.version
-            if claim not in undecided
-        )
-        if forgotten:
-            balance.dropped["crashed"] += books.restored - forgotten
-            balance.dropped["restarted"] += books.carried - books.restored
-        else:
-            balance.carried += books.carried
+def _fragment_balance(totals: TokenTotals, p: int, own: Mapping[ContributionId, MergedWork]) -> FragmentBalance:
+    """Take the last accounts, and book the commits that the learner had not yet adopted.
 
-
-def tokens_lost_after(path: Path, step: int, tokens: int) -> tuple[int, int]:
-    """(steps, tokens) that the last process on this tape trained after the checkpoint of these counts: they died with
-    it. Nothing is lost where there is no tape."""
-    if not path.exists():
-        return 0, 0
-    for part in reversed(list(read_tape(path))):
-        done = [record.event for record in part.events if isinstance(record.event, StepDone)]
-        if done:
-            return max(0, done[-1].step - step), max(0, done[-1].tokens - tokens)
-        if any(isinstance(record.event, Resumed) for record in part.events):
-            return 0, 0
-    return 0, 0
+    Work in flight that a commit took is merged, and any uncredited part is dropped. A commit of an earlier process's
+    work resets the fragment, as in `Account.restart`.
+    """
+    account = totals.accounts[p]
+    outcomes = Counter({name: tokens[p] for name, tokens in totals.outcomes.items() if tokens[p]})
+    later = {
+        claim: work.tokens for claim, work in own.items() if claim.fragment == p and work.version > account.version
+    }
+    merged = outcomes.pop(MERGED, 0) + sum(later.values())
+    balance = FragmentBalance(trained=totals.trained, merged=merged, dropped=outcomes)
+    credited = next((own[claim].tokens for claim in totals.undecided if claim.fragment == p and claim in own), None)
+    if credited is None:
+        balance.in_flight = account.in_flight
+    elif credited < account.in_flight:
+        balance.dropped["implausible"] += account.in_flight - credited
+    unknown = sum(tokens for claim, tokens in later.items() if claim not in totals.undecided)
+    unrecorded = totals.tokens - account.trained
+    if not unknown:
+        balance.carried = account.carried + unrecorded
+    elif unrecorded and (rest := balance.in_flight + account.carried + unrecorded - unknown) >= 0:
+        balance.in_flight, balance.carried = 0, rest
+    else:
+        balance.dropped["crashed"] += account.restored - unknown
+        balance.dropped["restarted"] += account.carried + unrecorded - account.restored
+    return balance

@@ -1,27 +1,28 @@
-"""A tape as a file: one JSON object a line, appended before the core hears of it."""
+"""Define the records of a tape, and read them from all its segments."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, BinaryIO, cast
 
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunId, RunRules
-from geo_diloco.protocol.effects import Effect
-from geo_diloco.protocol.events import Event
+from geo_diloco.protocol.events import Event, StepDone
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.peer import PeerMachine, Role
-from geo_diloco.tape.serialization import build, effects_hash, from_json, plain, to_json
+from geo_diloco.rotation import closed_segments
+from geo_diloco.tape.serialization import build, from_json
+from geo_diloco.tape.totals import TokenTotals
 
 TAPE_VERSION = 3
 _UNRECORDED_WIRE_VERSION = 5
 """Of a boot record that names none."""
-WAITING_BYTES_MAX = 64 * 1024 * 1024
 LINE_BYTES_MAX = 8 * 1024 * 1024
 """No honest record is near this: an entry is at most 4 MiB."""
 
@@ -63,166 +64,150 @@ class TapeEvent:
     effects: str | None = None
     changed_after: int | None = None
     """A record after that line, up to this event's, is not as it was written."""
+    file: str = ""
+    """The name of the segment that `line` refers to."""
 
 
 @dataclass
 class TapeBoot:
-    """The part of a tape that one process start wrote."""
+    """Consecutive events of one process. Deleted segments split a process into several of these."""
 
     line: int
     boot: Boot
     events: list[TapeEvent] = field(default_factory=list)
+    first_event: int = 0
+    """How many events the process had recorded before these. A replay needs 0."""
+    follows_gap: bool = False
+    """Records directly before this part are missing."""
+    totals: TokenTotals | None = None
+    """The last totals recorded in this part, advanced to its last step."""
 
 
-# ---- writing -------------------------------------------------------------------------------------------------------
-
-
-class TapeWriter:
-    """Appends to a tape, from one thread. Each record is one `write`, so a killed process loses at most a line.
-
-    A disk that is full for a while is waited out in memory; for longer, the tape ends there, and the run goes on.
-    """
-
-    def __init__(self, path: Path, boot: Boot) -> None:
-        torn = path.exists() and _ends_torn(path)
-        self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        self._waiting = bytearray()
-        self._inputs = _inputs_hash()
-        if torn:
-            os.write(self._fd, b"\n")
-        self._write({"kind": "boot", **plain(boot)})
-
-    def event(self, event: Event, at: MonoMs) -> None:
-        self._write({"kind": "event", "t": at, **to_json(event)})
-
-    def effects(self, effects: Sequence[Effect]) -> None:
-        """To be called after `event` if it caused any."""
-        record = {"n": len(effects), "hash": effects_hash(effects), "inputs": self._inputs.hexdigest()}
-        self._write({"kind": "effects", **record})
-
-    def close(self) -> None:
-        if self._fd >= 0:
-            self._flush()
-            os.close(self._fd)
-            self._fd = -1
-
-    def _write(self, record: dict[str, Any]) -> None:
-        if self._fd < 0:
-            return
-        line = json.dumps(record, separators=(",", ":")).encode() + b"\n"
-        self._inputs.update(line)
-        self._waiting += line
-        self._flush()
-        if len(self._waiting) > WAITING_BYTES_MAX:
-            os.close(self._fd)
-            self._fd = -1
-
-    def _flush(self) -> None:
-        try:
-            while self._waiting:
-                del self._waiting[: os.write(self._fd, self._waiting)]
-        except OSError:
-            return  # tried again with the next record
-
-
-def _inputs_hash() -> hashlib.blake2s:
-    """Runs over the lines of one boot. An event that changes nothing asked for would else be nobody's witness."""
+def inputs_hash() -> hashlib.blake2s:
+    """Return the checksum over the lines since a `boot` or `segment` record. It also covers events without effects."""
     return hashlib.blake2s(digest_size=8)
 
 
-def _ends_torn(path: Path) -> bool:
-    with path.open("rb") as file:
-        file.seek(0, os.SEEK_END)
-        if file.tell() == 0:
-            return False
-        file.seek(-1, os.SEEK_END)
-        return file.read(1) != b"\n"
-
-
-# ---- reading -------------------------------------------------------------------------------------------------------
-
-
 def read_tape(path: Path) -> Iterator[TapeBoot]:
-    """The boots of a tape, oldest first. A torn line at a boot's end is ignored, anything else raises TapeError.
+    """Yield the parts of a tape and its closed segments, oldest first.
 
-    What a kill tears is the last line a process wrote, so there is one at most, and at the end of the file it has no
-    end of line: a next process has that written before its own first record.
+    The last line of a process may be torn, and is then ignored. Any other damage raises TapeError.
     """
-    current: TapeBoot | None = None
-    seen = _Seen(0)
-    torn: int | None = None
-    is_cut = False
-    for line, data in _lines(path):
-        record = _parse_line(data)
-        if record is None:
-            if torn is not None or current is None:
-                raise TapeError(f"{path.name}:{torn or line}: not a JSON record")
-            torn, is_cut = line, not data.endswith(b"\n")
-            continue
-        kind = record.pop("kind", None)
-        if torn is not None and kind != "boot":
-            raise TapeError(f"{path.name}:{torn}: not a JSON record")
-        torn = None
-        if kind == "boot":
-            if current is not None:
-                yield current
-            current, seen = TapeBoot(line, _boot_from_record(record, f"{path.name}:{line}")), _Seen(line - 1)
-        elif current is None:
-            raise TapeError(f"{path.name}:{line}: a tape begins with a boot record, this one with {kind!r}")
-        else:
-            _take(current, kind, record, line=line, where=f"{path.name}:{line}")
-            if kind == "effects":
-                current.events[-1].changed_after = seen.why_changed(record, line)
-        seen.lines.update(data)
-    if torn is not None and not is_cut:
-        raise TapeError(f"{path.name}:{torn}: not a JSON record")
-    if current is not None:
-        yield current
-
-
-@dataclass
-class _Seen:
-    """The lines of one boot, as read."""
-
-    verified: int
-    """The last line up to which all is as written."""
-    lines: hashlib.blake2s = field(default_factory=_inputs_hash)
-
-    def why_changed(self, record: dict[str, Any], line: int) -> int | None:
-        """At a record of effects, before it is seen itself: the line after which one was changed, if one was."""
-        if record.get("inputs") != self.lines.hexdigest():
-            return self.verified
-        self.verified = line
-        return None
-
-
-def _take(current: TapeBoot, kind: object, record: dict[str, Any], *, line: int, where: str) -> None:
-    if kind == "event":
-        at = record.pop("t", None)
-        if type(at) is not int:
-            raise TapeError(f"{where}: t must be whole milliseconds, not {at!r}")
-        current.events.append(TapeEvent(line, MonoMs(at), cast(Event, from_json(record, where=where))))
-    elif kind == "effects" and current.events and isinstance(record.get("hash"), str):
-        current.events[-1].effects = record["hash"]
-    else:
-        raise TapeError(f"{where}: unexpected record {kind!r}")
-
-
-def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
+    parser = _TapeParser()
     try:
-        with path.open("rb") as file:
-            number = 0
-            while data := file.readline(LINE_BYTES_MAX + 1):
-                number += 1
-                if len(data) > LINE_BYTES_MAX:
-                    raise TapeError(f"{path.name}:{number}: a line of more than {LINE_BYTES_MAX} bytes")
-                if data.strip():
-                    yield number, data
+        with ExitStack() as stack:
+            for file, follows_gap in _open_segments(path, stack):
+                yield from parser.read(file, follows_gap=follows_gap)
     except OSError as exc:
         raise TapeError(f"can't read the tape {path}: {exc.strerror or exc}") from exc
+    if parser.part is not None:
+        yield parser.part
 
 
-def _parse_line(data: bytes) -> dict[str, Any] | None:
+def _open_segments(path: Path, stack: ExitStack) -> list[tuple[BinaryIO, bool]]:
+    """Open all files before reading any, because a running peer may rotate them. The flag marks a file after a gap."""
+    try:
+        active = stack.enter_context(path.open("rb"))
+    except FileNotFoundError:
+        if not closed_segments(path):
+            raise
+        active = None
+    files: list[tuple[BinaryIO, bool]] = []
+    previous = 0
+    for number, segment in closed_segments(path).items():
+        with suppress(FileNotFoundError):
+            file = stack.enter_context(segment.open("rb"))
+            files.append((file, number != previous + 1))
+            previous = number
+            if active is not None and os.path.sameopenfile(file.fileno(), active.fileno()):
+                return files
+    return files if active is None else [*files, (active, False)]
+
+
+class _TapeParser:
+    """Groups records into parts and verifies their checksums."""
+
+    def __init__(self) -> None:
+        self.part: TapeBoot | None = None
+        self._inputs = inputs_hash()
+        self._verified = 0
+        """The last line of the current file that a checksum has confirmed."""
+
+    def read(self, file: BinaryIO, *, follows_gap: bool) -> Iterator[TapeBoot]:
+        """Yield the parts that end in this file."""
+        name = Path(file.name).name
+        torn: int | None = None
+        is_cut = False
+        for line, data in _lines(file, name):
+            record = parse_line(data)
+            if record is None:
+                if torn is not None or self.part is None:
+                    raise TapeError(f"{name}:{torn or line}: not a JSON record")
+                torn, is_cut = line, not data.endswith(b"\n")
+                continue
+            kind = record.pop("kind", None)
+            if torn is not None and kind != "boot":
+                raise TapeError(f"{name}:{torn}: not a JSON record")
+            torn, previous = None, self.part
+            if kind == "boot":
+                self.part = TapeBoot(line, _boot_from_record(record, f"{name}:{line}"), follows_gap=follows_gap)
+            elif kind == "segment":
+                self._continue(record, name, line)
+            else:
+                self._take(kind, record, name, line)
+            if kind in ("boot", "segment"):
+                self._inputs, self._verified, follows_gap = inputs_hash(), line - 1, False
+            if previous is not None and previous is not self.part:
+                yield previous
+            self._inputs.update(data)
+        if torn is not None and not is_cut:
+            raise TapeError(f"{name}:{torn}: not a JSON record")
+
+    def _continue(self, record: dict[str, Any], name: str, line: int) -> None:
+        num_events, inputs = record.pop("events", None), record.pop("inputs", None)
+        if type(num_events) is not int or num_events < 0:
+            raise TapeError(f"{name}:{line}: events must be a count, not {num_events!r}")
+        boot, part = _boot_from_record(record, f"{name}:{line}"), self.part
+        if part is None or part.boot != boot or part.first_event + len(part.events) != num_events:
+            self.part = TapeBoot(line, boot, first_event=num_events, follows_gap=True)
+        elif part.events and inputs != self._inputs.hexdigest():
+            part.events[-1].changed_after = self._verified
+
+    def _take(self, kind: object, record: dict[str, Any], name: str, line: int) -> None:
+        part, where = self.part, f"{name}:{line}"
+        if part is None:
+            raise TapeError(f"{where}: a tape begins with a boot record, this one with {kind!r}")
+        if kind == "event":
+            at = record.pop("t", None)
+            if type(at) is not int:
+                raise TapeError(f"{where}: t must be whole milliseconds, not {at!r}")
+            event = cast(Event, from_json(record, where=where))
+            part.events.append(TapeEvent(line, MonoMs(at), event, file=name))
+            if isinstance(event, StepDone) and part.totals is not None:
+                part.totals.advance(event)
+        elif kind == "effects" and part.events and isinstance(record.get("hash"), str):
+            part.events[-1].effects = record["hash"]
+            if record.get("inputs") == self._inputs.hexdigest():
+                self._verified = line
+            else:
+                part.events[-1].changed_after = self._verified
+        elif kind == "totals":
+            part.totals = build(TokenTotals, record, where)
+        else:
+            raise TapeError(f"{where}: unexpected record {kind!r}")
+
+
+def _lines(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
+    number = 0
+    while data := file.readline(LINE_BYTES_MAX + 1):
+        number += 1
+        if len(data) > LINE_BYTES_MAX:
+            raise TapeError(f"{name}:{number}: a line of more than {LINE_BYTES_MAX} bytes")
+        if data.strip():
+            yield number, data
+
+
+def parse_line(data: bytes) -> dict[str, Any] | None:
     try:
         record = json.loads(data)
     except (ValueError, RecursionError):

@@ -27,6 +27,10 @@ class ReplayResult:
     merges_missing: int = 0
     """Commits of this peer that could not be: contributions are not held here."""
     divergence: str | None = None
+    gaps: int = 0
+    """Places where records are missing, because segments were deleted or the disk stayed full."""
+    events_not_replayed: int = 0
+    """Events after a gap in their process. Only their format and checksums were verified."""
 
 
 Watch = Callable[[TapeBoot, TapeEvent, Sequence[Effect]], str | None]
@@ -37,26 +41,30 @@ def replay(path: Path, *, watch: Watch | None = None) -> ReplayResult:
     """Feed a tape to fresh cores, one per boot; stop at the first record whose effects differ. Raises TapeError."""
     result = ReplayResult()
     for part in read_tape(path):
+        result.gaps += part.follows_gap
+        if part.first_event:
+            result.events_not_replayed += len(part.events)
+            if changed := next(filter(_changed, part.events), None):
+                result.divergence = f"{_place(changed)}: {_changed(changed)}"
+                return result
+            continue
         result.num_boots += 1
-        for record, effects in _replayed(part, path):
+        for record, effects in replay_boot(part):
             result.num_events += 1
             result.num_effects += len(effects)
             difference = _changed(record) or _difference(record, effects, is_last=record is part.events[-1])
             if difference is None and watch is not None:
                 difference = watch(part, record, effects)
             if difference is not None:
-                result.divergence = f"{path.name}:{record.line}: {type(record.event).__name__}: {difference}"
+                result.divergence = f"{_place(record)}: {difference}"
                 return result
-    if not result.num_boots:
+    if not result.num_boots and not result.gaps:
         raise TapeError(f"{path}: no tape, there is not one record in it")
     return result
 
 
-def _replayed(part: TapeBoot, path: Path) -> Iterator[tuple[TapeEvent, list[Effect]]]:
-    try:
-        yield from replay_boot(part)
-    except TapeError as exc:
-        raise TapeError(f"{path.name}:{exc}") from exc
+def _place(record: TapeEvent) -> str:
+    return f"{record.file}:{record.line}: {type(record.event).__name__}".removeprefix(":")
 
 
 def replay_boot(part: TapeBoot, core: PeerMachine | None = None) -> Iterator[tuple[TapeEvent, list[Effect]]]:
@@ -65,17 +73,16 @@ def replay_boot(part: TapeBoot, core: PeerMachine | None = None) -> Iterator[tup
     Raises TapeError, beginning with the line, for an event that no core was ever given.
     """
     core = core or part.boot.fresh_core()
-    last = part.line
     for record in part.events:
-        last = record.line
         try:
             effects = core.handle(record.event, record.at)
         except Exception as exc:  # a core trusts its shell; a tape may have been through anybody's hands
-            raise TapeError(f"{last}: {type(record.event).__name__}: no core was given this: {_said(exc)}") from exc
+            raise TapeError(f"{_place(record)}: no core was given this: {_said(exc)}") from exc
         yield record, effects
     try:
         core.check_invariants()
     except Exception as exc:
+        last = _place(part.events[-1]) if part.events else part.line
         raise TapeError(f"{last}: the books don't add up after this record: {_said(exc)}") from exc
 
 

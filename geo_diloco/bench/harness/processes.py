@@ -86,13 +86,22 @@ class Children:
     """Launch child processes. On leaving the context, any that still run are killed and reaped."""
 
     def __init__(
-        self, logs: Path, *, program: Sequence[str] | None = None, interrupted: threading.Event | None = None
+        self,
+        logs: Path,
+        *,
+        program: Sequence[str] | None = None,
+        interrupted: threading.Event | None = None,
+        settings: Mapping[str, str] | None = None,
     ) -> None:
+        """`settings` are `PeerConfig` values for all children. By default they keep whole tapes and chains, from which
+        the results are computed."""
         self._logs = logs
         self._program = tuple(program or PROGRAM)
         self._interrupted = interrupted or threading.Event()
         self._running: dict[str, Child] = {}
         self._environment = child_environment(os.environ)
+        for name, value in {"keep_history": "true", **(settings or {})}.items():
+            self._environment[f"GEO_DILOCO_{name.upper()}"] = value
         self._before_exec = _ends_with_parent()
 
     def __enter__(self) -> Children:

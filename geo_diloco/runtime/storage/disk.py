@@ -1,11 +1,12 @@
-"""Write files atomically and translate operating system errors."""
+"""Write files atomically, limit their total size and translate operating system errors."""
 
 from __future__ import annotations
 
 import errno
 import os
 import secrets
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -18,6 +19,32 @@ class DiskError(BlobError):
 
 class StoreFullError(DiskError):
     """No room, on the disk or for unfinished pieces."""
+
+
+class DiskQuota:
+    """Compares a folder's size with `max_disk`. Between measurements, the blob store reports its changes."""
+
+    def __init__(self, limit: int, measure: Callable[[], int]) -> None:
+        self._limit, self._measure = limit, measure
+        self._lock = threading.Lock()
+        self._used = measure()
+
+    def add(self, num_bytes: int) -> None:
+        with self._lock:
+            self._used += num_bytes
+
+    def refresh(self) -> None:
+        """Measure the folder again, which may take long."""
+        before = self._used
+        self.add(self._measure() - before)
+
+    def why_exceeded(self, needed: int) -> str:
+        if self._used + needed <= self._limit:
+            return ""
+        return (
+            f"disk full: {needed / 1e6:,.1f} MB wanted, and this peer uses {self._used / 1e6:,.1f} MB of the "
+            f"{self._limit / 1e6:,.1f} MB that --max-disk allows; restart it with a higher limit"
+        )
 
 
 def atomic_write(path: Path, data: bytes | memoryview, *, mode: int = 0o644, syncs: bool = True) -> None:

@@ -20,6 +20,7 @@ from geo_diloco.errors import BlobError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.disk import (
+    DiskQuota,
     StoreFullError,
     atomic_write,
     disk_errors,
@@ -59,6 +60,9 @@ class BlobStore:
         """Told of a blob that was dropped because its bytes had changed on disk; from any thread."""
         self.on_read: Callable[[BlobRef], None] = lambda ref: None
         """Called, from any thread, when a piece of a complete blob is read for another peer."""
+        self.on_full: Callable[[int], None] = lambda needed: None
+        """Called, from any thread, with the size of a write that was refused for lack of space."""
+        self.quota: DiskQuota | None = None
         self._root = root
         self._is_read_only = is_read_only
         self._budget = budget or OpenBudget()
@@ -79,7 +83,7 @@ class BlobStore:
         claim(ref)
         self._remember(ref, index)
         if not self.has(ref):
-            self._check_space(ref.size)
+            self._take_space(ref.size)
             with disk_errors():
                 atomic_write(self._path(ref), data)
             self._discard_partial(ref)
@@ -116,6 +120,8 @@ class BlobStore:
         self._discard_partial(ref)
         with self._lock:
             self._indexes.pop(ref.digest, None)
+        if self.quota is not None and self.has(ref):
+            self.quota.add(-ref.size)
         with disk_errors():
             self._path(ref).unlink(missing_ok=True)
 
@@ -183,7 +189,7 @@ class BlobStore:
                 self._partials.pop(ref.digest, None)
             return True
         if not partial.has_begun(i):
-            self._check_space(size)
+            self._take_space(size)
         is_held = partial.append(i, offset, chunk, syncs=syncs)
         self._drop_if_over(partial)
         return is_held
@@ -250,7 +256,7 @@ class BlobStore:
         except OSError as exc:
             return f"{self._root} can't be used: {(exc.strerror or str(exc)).lower()}; restore it, or restart"
         if free >= needed + DISK_RESERVE_BYTES:
-            return ""
+            return "" if self.quota is None else self.quota.why_exceeded(needed)
         return (
             f"disk full: {needed} bytes wanted, {free} free of which {DISK_RESERVE_BYTES} are kept back; "
             f"free some space for {self._root}"
@@ -258,7 +264,13 @@ class BlobStore:
 
     def _check_space(self, needed: int) -> None:
         if why := self.why_full(needed):
+            self.on_full(needed)
             raise StoreFullError(why)
+
+    def _take_space(self, needed: int) -> None:
+        self._check_space(needed)
+        if self.quota is not None:
+            self.quota.add(needed)
 
 
 class Place(NamedTuple):

@@ -42,7 +42,7 @@ from geo_diloco.protocol.events import FragmentAccount as Account
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, Contribution, ContributionId, Durable, FragmentHead, Progress
 from geo_diloco.protocol.peer import PeerMachine
-from geo_diloco.tape import record as record_module
+from geo_diloco.tape import writer as writer_module
 
 A, B = PeerId("a" * 64), PeerId("b" * 64)
 DIGEST = Digest("d" * 64)
@@ -319,16 +319,19 @@ def test_a_full_disk_is_waited_out_and_the_tape_goes_on_whole(tmp_path: Path, mo
     assert [each.event for each in part.events] == given
 
 
-def test_a_disk_that_stays_full_ends_the_tape_and_not_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_disk_that_stays_full_leaves_a_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def write(handle: int, data: bytes | bytearray) -> int:
         raise OSError(28, "No space left on device")
 
     path = tmp_path / "tape.jsonl"
     writer = tape.TapeWriter(path, boot())
-    monkeypatch.setattr(record_module, "WAITING_BYTES_MAX", 1000)
-    monkeypatch.setattr(os, "write", write)
-    for number in range(1000):
-        writer.event(Tick(), MonoMs(number))
+    monkeypatch.setattr(writer_module, "WAITING_BYTES_MAX", 5000)
+    with monkeypatch.context() as full:
+        full.setattr(os, "write", write)
+        for number in range(1000):
+            writer.event(Tick(), MonoMs(number))
     writer.close()
-    (part,) = tape.read_tape(path)
-    assert part.events == []
+    before, after = tape.read_tape(path)
+    assert len(before.events) < after.first_event
+    assert [each.at for each in after.events] == list(range(after.first_event, 1000))
+    assert tape.replay(path).gaps == 1

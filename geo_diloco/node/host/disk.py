@@ -1,0 +1,80 @@
+"""Share out `max_disk`, and report a full disk once."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+import time
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.observability import EventLog
+from geo_diloco.runtime.storage.store import PIECE_BYTES, BlobStore
+
+POLL_S = 1.0
+RECOVERY_POLLS = 3
+"""Consecutive polls that must find space, so that a disk at its limit is not reported over and over."""
+REMIND_AFTER_S = 3600.0
+_NO_SPACE = re.compile(r"disk full|no space left on device|dis[ck] quota exceeded", re.IGNORECASE)
+_REMOTE = "answers 507"
+_FINAL_TOPICS = ("driver", "leave")
+"""Failures under these topics are not retried, so they are always shown."""
+
+
+def history_budget(config: PeerConfig, default: int) -> int:
+    """Return the bytes allowed for one kind of optional history, such as the tape or old updates."""
+    return min(default, config.max_disk // 16) if config.max_disk else default
+
+
+class DiskMonitor:
+    """Logs when this peer's disk fills and when it recovers. The failed writes in between go to the debug level.
+
+    It recognises those by their text, because they reach the log through the core and through HTTP responses too.
+    """
+
+    def __init__(self, store: BlobStore, log: EventLog, *, may_serve: bool) -> None:
+        self._store, self._log = store, log
+        self._effect = "refuses contributions and updates" if may_serve else "cannot contribute or follow the run"
+        self._lock = threading.RLock()
+        self._needed = 0
+        """The largest write refused since the disk filled; 0 while it has space."""
+        self._good_polls = 0
+        self._failed_at: dict[str, float] = {}
+        store.on_full = self._check
+        log.is_redundant = self._is_redundant
+
+    async def run(self) -> None:
+        while True:
+            began = time.monotonic()
+            await asyncio.to_thread(self.poll)
+            await asyncio.sleep(min(30.0, max(POLL_S, 50 * (time.monotonic() - began))))  # a large folder takes long
+
+    def poll(self) -> None:
+        if self._store.quota is not None:
+            self._store.quota.refresh()
+        with self._lock:
+            self._good_polls += 1
+            self._check(self._needed or PIECE_BYTES)
+            if self._needed and self._good_polls >= RECOVERY_POLLS:
+                self._needed = 0
+                self._failed_at.clear()
+                self._log.note("disk", "the disk has space again; work continues", level="warning")
+
+    def _check(self, needed: int) -> None:
+        if why := self._store.why_full(needed):
+            with self._lock:
+                was_full = self._needed > 0
+                self._needed, self._good_polls = max(self._needed, needed, PIECE_BYTES), 0
+                if not was_full:
+                    self._log.note("disk", f"{why}. Until then this peer {self._effect}", level="error")
+
+    def _is_redundant(self, topic: str, text: str) -> bool:
+        if topic == "disk" or topic in _FINAL_TOPICS or not _NO_SPACE.search(text):
+            return False
+        if _REMOTE in text:
+            return True
+        self._check(PIECE_BYTES)
+        # A checkpoint may not fit on a disk that still takes blobs. Show the first failure of such a series.
+        previous, now = self._failed_at.get(topic), time.monotonic()
+        self._failed_at[topic] = now
+        return self._needed > 0 or (previous is not None and now - previous < REMIND_AFTER_S)

@@ -1,0 +1,82 @@
+"""Append to a file that is split into numbered segments, of which only a few are kept.
+
+`tape.jsonl` is the active file, and `tape.000001.jsonl` its first closed segment. The first segment is never deleted:
+it shows how the peer began, and holds whatever was written before rotation was turned on, however large.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+
+def closed_segments(path: Path) -> dict[int, Path]:
+    """Return the closed segments of a file by number, oldest first."""
+    pattern = re.compile(rf"{re.escape(path.stem)}\.([0-9]{{6,}}){re.escape(path.suffix)}")
+    matches = ((pattern.fullmatch(each.name), each) for each in path.parent.glob("*"))
+    return dict(sorted((int(match[1]), each) for match, each in matches if match and each.is_file()))
+
+
+class RotatingFile:
+    """Appends lines without buffering, except for what a full disk refuses. Not thread-safe."""
+
+    def __init__(self, path: Path, *, segment_bytes: int | None, segments_kept: int) -> None:
+        """With `segment_bytes=None`, nothing is rotated or deleted. Raises OSError."""
+        self._path, self._segment_bytes, self._segments_kept = path, segment_bytes, segments_kept
+        self.number = max(closed_segments(path), default=0) + 1
+        """The number that the active file gets when it is closed."""
+        self._fd = self._open()
+        self._size = os.fstat(self._fd).st_size
+        is_torn = self._size > 0 and os.pread(self._fd, 1, self._size - 1) != b"\n"
+        self._pending = bytearray(b"\n" if is_torn else b"")
+
+    @property
+    def pending_bytes(self) -> int:
+        return len(self._pending)
+
+    def write(self, data: bytes) -> None:
+        """Append whole lines. What the disk refuses is retried by the next call."""
+        if self._fd < 0:
+            return
+        self._pending += data
+        with suppress(OSError):
+            while self._pending:
+                written = os.write(self._fd, self._pending)
+                self._size += written
+                del self._pending[:written]
+
+    def drop_pending(self) -> None:
+        """Discard the refused lines except the first, which may be partly written."""
+        del self._pending[self._pending.find(b"\n") + 1 :]
+
+    def rotate_if_full(self, *, pinned: Collection[int] = ()) -> bool:
+        """Start a new segment if one is due, and return whether it did. Segments in `pinned` are not deleted."""
+        if self._fd < 0 or self._pending or self._segment_bytes is None or self._size < self._segment_bytes:
+            return False
+        try:
+            with suppress(FileNotFoundError):  # deleted by the user, or renamed by an attempt that then failed
+                self._path.rename(self._path.with_stem(f"{self._path.stem}.{self.number:06d}"))
+            previous, self._fd = self._fd, self._open()
+        except OSError:
+            return False
+        self._size = 0
+        self.number += 1
+        with suppress(OSError):
+            os.close(previous)
+            segments = closed_segments(self._path)
+            deletable = [path for number, path in segments.items() if number != 1 and number not in pinned]
+            for path in deletable[: max(0, len(segments) - self._segments_kept)]:
+                path.unlink()
+        return True
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            self.write(b"")
+            previous, self._fd = self._fd, -1
+            os.close(previous)
+
+    def _open(self) -> int:
+        return os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
