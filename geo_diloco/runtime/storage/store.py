@@ -24,6 +24,7 @@ from geo_diloco.runtime.storage.disk import (
     StoreFullError,
     atomic_write,
     disk_errors,
+    draft_path,
     fsync_folder,
     read_at,
     remove_drafts,
@@ -325,6 +326,31 @@ class ChainStore:
             self._end += len(line)
             self.num_entries += 1
             return place
+
+    @property
+    def path(self) -> Path:
+        return self._path
+
+    def rewrite(self, entries: Collection[Signed]) -> list[Place]:
+        """Replace the log atomically and return where the entries lie. Raises OSError."""
+        draft, places, end = draft_path(self._path), [], 0
+        with self._lock:
+            file = draft.open("a+b", buffering=0)
+            try:
+                for signed in entries:
+                    line = signed.to_line().encode() + b"\n"
+                    _write_all(file.fileno(), line)
+                    places.append(Place(end, len(line)))
+                    end += len(line)
+                os.fsync(file.fileno())
+                draft.replace(self._path)
+                self._file, file = file, self._file
+                self._end, self.num_entries = end, len(places)
+            finally:
+                file.close()
+                draft.unlink(missing_ok=True)
+            fsync_folder(self._path.parent)
+        return places
 
     def load(self) -> list[Signed]:
         """All entries, oldest first."""
