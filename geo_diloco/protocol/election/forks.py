@@ -181,6 +181,18 @@ class Forks:
             self._terms[root.branch, rank.term] = opened
         self._chain, self._base, self._best, self._planted = [node], rank.seq, node, entry.digest
 
+    def replant(self, root: Root) -> None:
+        """Drop the tree and begin again at a durable entry that ranks above all of it."""
+        self._nodes, self._by_place, self._terms, self._used = {}, {}, {}, {}
+        self._settled, self._num_whole = [], 0
+        self.plant(root)
+
+    def compacted(self, below: Seq) -> None:
+        """Drop the digests of forgotten entries before `below`, which can no longer be sent."""
+        count = max(0, below - self._settled_from)
+        self._states.difference_update(self._settled[:count])
+        del self._settled[:count]
+
     # -- growing --------------------------------------------------------------------------------------------------
 
     def take(self, entries: tuple[EntryFacts, ...]) -> Taken:

@@ -193,6 +193,19 @@ class Election:
         """Drop entries before `below`, which is durable, from memory, but for their digests. Returns which."""
         return self._books.forks.forget(below)
 
+    def compacted(self, below: Seq) -> None:
+        """The entries before `below` are deleted from this disk."""
+        self._books.forks.compacted(below)
+
+    def skip_to(self, root: Root, now: MonoMs, *, has_state: bool) -> None:
+        """Continue at a durable entry beyond the head. Without its state on disk, ack nothing until `based_on`."""
+        self._books.forks.replant(root)
+        if not has_state:
+            self._books.forks.unfounded()
+        self._tenure.learn_terms(now)
+        self._books.note_held()
+        self._candidacy.look_frozen()
+
     # -- the machine ----------------------------------------------------------------------------------------------
 
     def handle(self, event: PollEvent, now: MonoMs) -> list[PollEffect]:
