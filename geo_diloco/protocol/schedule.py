@@ -1,4 +1,4 @@
-"""When a fragment's turn comes: phases, the inner clock of the median learner, and the duties of lockstep.
+"""When a fragment's turn comes: phases, the inner clock, and the duties of lockstep.
 
 Pure functions and one small clock. The syncer opens rounds by it; a learner in lockstep mode knows from it, without
 asking, after which inner step it samples and adopts. Phases are those of Streaming DiLoCo (arXiv 2501.18512):
@@ -90,7 +90,7 @@ def _sampled_after(step: int, sync: SyncSpec) -> list[FragmentId]:
 
 @dataclass(slots=True)
 class InnerClock:
-    """Inner steps of the median live learner, extrapolated from the step times that learners report.
+    """Inner steps at the run's pace (`syncer/cadence.py`), extrapolated from reported step times.
 
     It only moves forward; with no live learner it stands still. Micro-steps and milliseconds, integers.
     """
@@ -101,7 +101,7 @@ class InnerClock:
     at: MonoMs = MonoMs(0)
 
     def advance(self, now: MonoMs, step_time_us: int | None) -> None:
-        """Move to `now` at the pace so far, then take that of the median learner: its step time, none without one."""
+        """Move to `now` at the pace so far, then continue with this step time; None stops the clock."""
         if now > self.at:
             self.micro_steps += (now - self.at) * self.pace
             self.at = now
@@ -130,6 +130,10 @@ class FragmentSchedule:
     def take(self) -> FragmentId:
         """The one that is due first."""
         return heapq.heappop(self._waiting)[1]
+
+    def remove(self, fragment: FragmentId) -> None:
+        """Its round opens early."""
+        self._waiting = sorted(each for each in self._waiting if each[1] != fragment)
 
     def give(self, fragment: FragmentId, due: int) -> None:
         """Its round is over."""

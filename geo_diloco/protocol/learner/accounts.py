@@ -8,7 +8,7 @@ tokens by flooring what is kept; the rest is dropped with its reason.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from geo_diloco.manifest import FragmentId, Version
 from geo_diloco.protocol.effects import (
@@ -16,9 +16,11 @@ from geo_diloco.protocol.effects import (
 )
 from geo_diloco.protocol.events import (
     FragmentAccount,
+    SampleTaken,
     UndecidedAccount,
 )
-from geo_diloco.protocol.messages import BlobRef, Contribution
+from geo_diloco.protocol.messages import BlobRef, Contribution, ContributionId, RoundOpen
+from geo_diloco.protocol.status import FragmentTokens
 
 PPM = 1_000_000
 
@@ -35,6 +37,7 @@ class Undecided:
     contribution: Contribution | None = None
     """None until it is encoded."""
     uploaded: bool = False
+    drop_reason: str = "shrunk"
 
 
 @dataclass(slots=True)
@@ -101,8 +104,18 @@ class Account:
         kept = self.undecided.tokens * self.undecided.scale_ppm // PPM
         dropped = self.undecided.tokens - kept
         self.unmerged += kept
-        self.undecided = None
-        return [TokensDropped(self.fragment, dropped, "shrunk")] if dropped else []
+        reason, self.undecided = self.undecided.drop_reason, None
+        return [TokensDropped(self.fragment, dropped, reason)] if dropped else []
+
+    def discard(self, step: int, tokens: int, reason: str) -> list[TokensDropped]:
+        """The replica was reset to its anchor. Work in flight may still be merged, but can't be carried again."""
+        if self.undecided is not None:
+            self.undecided.drop_reason = reason
+        return [replace(each, reason=reason) for each in self.adopt(self.adopted_version, step, tokens, 0)]
+
+    def has_work(self, step: int, tokens: int) -> bool:
+        """Whether the replica holds work that is neither merged nor in flight."""
+        return step > self.first_step and self.unmerged + tokens > self.mark
 
     def restart(self, version: Version, step: int, tokens: int, *, merged: int, last_step: int) -> list[TokensDropped]:
         """The fragment was set to Theta because a commit holds work of an earlier process of ours that this one does
@@ -121,6 +134,35 @@ class Account:
         self._adopted(version, step, tokens)
         self.first_step = max(last_step, step)
         return [correction for correction in corrections if correction.tokens]
+
+    def draft(self, claim: ContributionId, base_version: Version, asked: RoundOpen, event: SampleTaken) -> Contribution:
+        """Book a sample and describe it. The blob is a placeholder until the delta is encoded."""
+        steps, tokens = event.step - self.adopted_step, event.tokens - self.adopted_tokens
+        undecided = self.sample(event.step, event.tokens)
+        if steps <= 0:  # only carried work, from a learner that has stopped
+            steps, tokens = event.step - self.first_step, undecided.tokens
+        return Contribution(
+            id=claim,
+            round=asked.round,
+            attempt=asked.attempt,
+            base_version=base_version,
+            first_step=self.first_step,
+            steps=steps,
+            tokens=tokens,
+            tokens_unmerged=undecided.tokens,
+            cursor=event.cursor,
+            blob=BlobRef(claim.base, 0),
+        )
+
+    def status(self, tokens: int) -> FragmentTokens:
+        return FragmentTokens(
+            trained=tokens,
+            merged=self.merged,
+            in_flight=0 if self.undecided is None else self.undecided.tokens,
+            carried=self.unmerged + tokens - self.mark,
+            restored=self.restored,
+            version=self.adopted_version,
+        )
 
     def skip_steps(self, steps: int) -> None:
         """Step numbers jump ahead by `steps` that this process did not train: fresh counts must not grow by them."""

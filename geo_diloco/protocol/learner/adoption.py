@@ -144,6 +144,13 @@ class Adoptions:
         """Whether an adoption is under way."""
         return bool(self._ordered[fragment])
 
+    def carried_to(self, fragment: FragmentId) -> FragmentHead:
+        """The newest ordered version, if the orders only carry the replica's work along; else the adopted one."""
+        ordered = self._ordered[fragment]
+        if not ordered or any(each.taken or each.abandoned for each in ordered):
+            return self.heads[fragment]
+        return ordered[-1].head
+
     def reached(self, step: Step, contribution: Contribution | None) -> list[Effect]:
         """The outer state reached a version: order its adoption. `contribution`: the one in our books."""
         fragment = step.fragment

@@ -9,6 +9,7 @@ earlier one was merged or refused.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from zlib import crc32
 
 from geo_diloco.manifest import CodecSpec, FragmentId, MonoMs, PeerId, RunRules, Seq, Term, Version
 from geo_diloco.protocol.amendments import rules_at
@@ -37,14 +38,15 @@ from geo_diloco.protocol.events import (
     UploadDone,
     UploadFailed,
     UploadSent,
+    WorkDiscarded,
 )
 from geo_diloco.protocol.learner.accounts import Account
 from geo_diloco.protocol.learner.adoption import Adoptions, ResumePoint
 from geo_diloco.protocol.learner.downlink import Downlink
 from geo_diloco.protocol.learner.uplink import Uplink, UploadQueue
 from geo_diloco.protocol.messages import (
+    Activity,
     Allotment,
-    BlobRef,
     Commit,
     Contribution,
     ContributionId,
@@ -60,6 +62,11 @@ from geo_diloco.protocol.messages import (
 from geo_diloco.protocol.schedule import PROGRESS_MS, progress_due_ms
 from geo_diloco.protocol.shares.holder import ShareHolder
 from geo_diloco.protocol.status import FragmentTokens, TrainingStatus
+
+NO_ROUND = 0
+"""Round number of work that is handed in unasked."""
+HAND_IN_SAMPLES_MAX = 2
+"""Samples that wait in memory for the encoder while a learner hands in all fragments."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +94,8 @@ class LearnerMachine:
         self._shares = ShareHolder(rules)
         self._loader_is_stale = True
         self.started = False
+        self._started_alone = False
+        self._activity: Activity = "training"
         self._base_tokens = 0
         self._cursor = 0
         self._step_time_us = 0
@@ -135,6 +144,16 @@ class LearnerMachine:
             return []
         return [TokensDropped(account.fragment, event.lost_tokens, "crashed") for account in self.accounts]
 
+    def start_alone(self) -> list[Effect]:
+        """Start before any Welcome, on the checkpoint's static share or an arbitrary one that is not claimed."""
+        if self.started or self._sync.lockstep:
+            return []
+        self.started = self._started_alone = True
+        if self.allotment is not None:
+            return [self._start_training(self.allotment)]
+        seed, num_shares = crc32(self._peer.encode()), self._rules.num_shares
+        return [StartTraining(self.step, seed % num_shares, num_shares, cursor=0, pass_number=1 + (seed >> 16))]
+
     def undecided_ids(self) -> tuple[ContributionId, ...]:
         return tuple(contribution.id for contribution in self._undecided())
 
@@ -163,6 +182,8 @@ class LearnerMachine:
         self._shares.welcomed()
         self._loader_is_stale = True
         effects += self.report_shares()
+        if self._activity != "training" or (self._rules.revision >= 1 and self._step_time_us > 0):
+            effects += self._tell(self._progress())
         for account in self.accounts:
             if account.undecided is not None and account.undecided.contribution is not None:
                 account.undecided.uploaded = False
@@ -175,7 +196,7 @@ class LearnerMachine:
         from before, the commit that took that work is still ahead of us and resets the fragment."""
         for account, until in zip(self.accounts, merged_until, strict=False):
             if account.undecided is None and account.restored == 0:
-                account.first_step = max(account.first_step, min(until, self.step))
+                account.first_step = max(account.first_step, until if self._started_alone else min(until, self.step))
 
     def _start_training(self, allotment: Allotment) -> StartTraining:
         if self._saves_allotment:
@@ -233,6 +254,42 @@ class LearnerMachine:
         self._loader_is_stale = False
         return [ReadShares(self._shares.readable(), connected=self._syncer is not None)]
 
+    # -- pausing, leaving and discarding --------------------------------------------------------------------------
+
+    def set_activity(self, activity: Activity) -> list[Effect]:
+        """Tell the syncer that steps stop or resume. Cursors go first, because a stop frees the shares."""
+        if self._activity in (activity, "leaving"):
+            return []
+        self._activity, self._loader_is_stale, self._progress_at = activity, True, None
+        self._again_at.clear()
+        self._shares.set_paused(activity != "training")
+        return [*self.report_shares(), *self._tell(self._progress())]
+
+    @property
+    def _is_stopped(self) -> bool:
+        return self._activity != "training" and not self._sync.lockstep
+
+    def _has_work(self, account: Account) -> bool:
+        return account.has_work(self.step, self.tokens) and self.step >= self._again_at.get(account.fragment, 0)
+
+    def hand_in(self) -> list[Effect]:
+        """While paused or leaving, sample all unmerged work without waiting for rounds. Called after every event."""
+        effects: list[Effect] = []
+        for account in self.accounts if self._is_stopped and self._syncer is not None else ():
+            if len(self._sampling) + len(self._encoding) >= HAND_IN_SAMPLES_MAX:
+                break
+            p, head = account.fragment, self._adoptions.heads[account.fragment]
+            if self._has_work(account) and not self._is_sampled(p) and not self._adoptions.is_ordered(p):
+                self._sampling[p] = RoundOpen(
+                    round=NO_ROUND, fragment=p, attempt=1, version=head.version, base=head.base, collect_at=""
+                )
+                effects.append(TakeSample(p, NO_ROUND))
+        return effects
+
+    def discarded(self, event: WorkDiscarded) -> list[Effect]:
+        self._boundary(event.step, event.tokens, None)
+        return [each for account in self.accounts for each in account.discard(event.step, event.tokens, event.reason)]
+
     # -- rounds ---------------------------------------------------------------------------------------------------
 
     def round_open(self, message: RoundOpen) -> list[Effect]:
@@ -241,7 +298,13 @@ class LearnerMachine:
         self._asked[message.fragment] = message
         self._progress_ms = message.progress_ms
         self._collect_at[message.fragment] = message.collect_at
+        if self._is_stopped and self._syncer is not None:
+            return self._hand_in_again()
         return self._sample_if_ready(message.fragment)
+
+    def _is_sampled(self, fragment: FragmentId) -> bool:
+        is_pending = fragment in self._sampling or fragment in self._encoding
+        return is_pending or self.accounts[fragment].undecided is not None
 
     def _sample_if_ready(self, fragment: FragmentId) -> list[Effect]:
         """Sample once the asked-for version is adopted, at the next inner-step boundary; one step is done on it
@@ -251,9 +314,7 @@ class LearnerMachine:
         never accepted does not spend its link on it."""
         asked = self._asked.get(fragment)
         account = self.accounts[fragment]
-        if asked is None or fragment in self._sampling or fragment in self._encoding:
-            return []
-        if account.undecided is not None:
+        if asked is None or self._is_stopped or self._is_sampled(fragment):
             return []
         if account.adopted_version > asked.version:
             del self._asked[fragment]
@@ -283,24 +344,16 @@ class LearnerMachine:
             return []
         account = self.accounts[event.fragment]
         self._boundary(event.step, event.tokens, event.cursor)
-        if event.step <= account.adopted_step:
-            return []  # the last orders of a process are carried out without a step before them
+        if not (self._has_work(account) if self._is_stopped else event.step > account.adopted_step):
+            return []  # no step was taken since the last adoption or discard
         self._sampled_at[event.fragment] = event.step
-        steps, tokens = event.step - account.adopted_step, event.tokens - account.adopted_tokens
-        undecided = account.sample(event.step, event.tokens)
-        base = self._adoptions.heads[event.fragment].base
-        draft = Contribution(
-            id=ContributionId(self._peer, event.fragment, base, event.step),
-            round=asked.round,
-            attempt=asked.attempt,
-            base_version=account.adopted_version,
-            first_step=account.first_step,
-            steps=steps,
-            tokens=tokens,
-            tokens_unmerged=undecided.tokens,
-            cursor=event.cursor,
-            blob=BlobRef(base, 0),
-        )
+        base, version = self._adoptions.heads[event.fragment].base, account.adopted_version
+        newest = self._adoptions.carried_to(event.fragment)
+        may_rebase = self._rules.revision >= 1 and self._sync.kappa > 0 and not self._sync.lockstep
+        if may_rebase and newest.version - version > self._sync.staleness_max // 2:
+            # One step outlasted many rounds. The work is carried to the newest version at this same boundary.
+            base, version = newest.base, newest.version
+        draft = account.draft(ContributionId(self._peer, event.fragment, base, event.step), version, asked, event)
         codec = self._uplink.take_codec(rules_at(self._rules, self._ledger.amended))
         self._encoding[event.fragment] = _PendingSample(draft, codec)
         return self._tell(Sampled(round=asked.round, fragment=event.fragment, attempt=asked.attempt))
@@ -348,6 +401,8 @@ class LearnerMachine:
 
     def upload_failed(self, event: UploadFailed) -> list[Effect]:
         note = Note("upload", f"upload of {event.blob.digest[:12]} failed: {event.reason}", "warning")
+        if self._rules.revision >= 1 and "unannounced" in event.reason:
+            note = replace(note, level="debug")  # usual after a restart: the work was decided meanwhile
         self._uploads.over(event.blob)
         return [note, *self._next_upload()]
 
@@ -365,9 +420,11 @@ class LearnerMachine:
         return effects + self._next_upload()
 
     def handing_in(self) -> bool:
-        """Whether sampled work is still on its way to the syncer."""
+        """Whether a sample is still being sent or, when leaving with a budget, any work is unmerged."""
         if self._syncer is None:
             return False
+        if self._activity == "leaving" and self._is_stopped and self._ledger.finished is None:
+            return any(each.undecided is not None or self._has_work(each) for each in self.accounts)
         return bool(self._encoding) or not self._uploads.is_idle
 
     # -- decisions ------------------------------------------------------------------------------------------------
@@ -383,7 +440,8 @@ class LearnerMachine:
             return []  # the chain outranks a refusal
         blob = undecided.contribution.blob
         dropped = account.refuse()
-        self._again_at[account.fragment] = self.step + self._sync.interval_steps
+        if not self._is_stopped or undecided.contribution.round == NO_ROUND:
+            self._again_at[account.fragment] = self.step + self._sync.interval_steps
         self._uploads.let_go(blob)
         note = Note("contribution", f"fragment {account.fragment} refused, carried on: {message.reason}")
         effects: list[Effect] = [*dropped, ForgetBlob(blob), note, *self._next_upload()]
@@ -452,6 +510,7 @@ class LearnerMachine:
             cursor=self._cursor,
             turn=self._uplink.turn(),
             uplink=self.uplink(),
+            activity=self._activity,
         )
 
     def uplink(self) -> str:
@@ -488,14 +547,4 @@ class LearnerMachine:
 
     def fragment_tokens(self) -> tuple[FragmentTokens, ...]:
         """Where this process's tokens are, per fragment, as of the last boundary."""
-        return tuple(
-            FragmentTokens(
-                trained=self.tokens,
-                merged=account.merged,
-                in_flight=0 if account.undecided is None else account.undecided.tokens,
-                carried=account.unmerged + self.tokens - account.mark,
-                restored=account.restored,
-                version=account.adopted_version,
-            )
-            for account in self.accounts
-        )
+        return tuple(account.status(self.tokens) for account in self.accounts)

@@ -29,6 +29,7 @@ class ShareHolder:
         self._reading_since: MonoMs | None = None
         self._finished_at: deque[MonoMs] = deque(maxlen=HELD_MAX)
         self._wanted = 0
+        self._is_paused = False
         self.must_report = False
         """The next report should not wait for the next Progress or sample."""
 
@@ -51,8 +52,12 @@ class ShareHolder:
         self._unreported = {share.number for share in self.saved()}
         self._grant_seq, self.must_report = -1, self.is_reading
 
+    def set_paused(self, is_paused: bool) -> None:
+        """The syncer frees a paused learner's shares, so reading resumes only with a new grant."""
+        self._is_paused, self._is_confirmed, self.must_report = is_paused, False, self.is_reading
+
     def granted(self, grant: ShareGrant) -> None:
-        if grant.seq <= self._grant_seq:
+        if self._is_paused or grant.seq <= self._grant_seq:
             return
         self._grant_seq, self._is_confirmed = grant.seq, True
         granted = dict(grant.shares[:HELD_MAX])
@@ -80,4 +85,4 @@ class ShareHolder:
             return None
         shares = tuple(ShareCursor(number, self._cursors[number]) for number in sorted(self._unreported))
         self._unreported, self.must_report = set(), False
-        return ShareReport(shares=shares, wanted=self._wanted)
+        return ShareReport(shares=shares, wanted=0 if self._is_paused else self._wanted)

@@ -51,6 +51,7 @@ from geo_diloco.protocol.messages import (
 )
 from geo_diloco.protocol.status import LearnerStatus, RoundStatus, Waiting
 from geo_diloco.protocol.syncer.allocator import ShareAllocator
+from geo_diloco.protocol.syncer.cadence import Cadence
 from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryQueue, Make, TermInfo, always
 from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
 from geo_diloco.protocol.syncer.inbox import Inbox
@@ -69,7 +70,8 @@ class SyncerMachine:
         self._office, self._rules = office, rules
         self._sync = rules.sync
         self._ledger = ledger
-        self._membership = Membership(rules.num_shares, checks_claims=office.checks_claims)
+        cadence = Cadence(rules.tokens_per_step) if rules.revision >= 1 and not rules.sync.lockstep else None
+        self._membership = Membership(rules.num_shares, checks_claims=office.checks_claims, cadence=cadence)
         self._now = MonoMs(0)
         self._shares = ShareAllocator(rules.leased_shares, ledger.leases)
         self._holdings = Inbox(ledger, rules.sync)
@@ -166,7 +168,7 @@ class SyncerMachine:
         where somebody else is reached. Nobody trains once the run is finished."""
         patience_ms = 2 * round(self._rules.election.lease_seconds * 1000)
         live = self._membership.num_live(now)
-        if self._rules.leased_shares and live < self._sync.quorum:
+        if (self._rules.leased_shares or self._rules.revision >= 1) and live < self._sync.quorum:
             live += self._membership.num_loading(now)  # another syncer would not speed up their first batch
         is_enough = live >= self._sync.quorum or live == self._membership.num_known_learners()
         if not self._serving or self._ledger.finished is not None or is_enough:
@@ -262,6 +264,9 @@ class SyncerMachine:
         match message:
             case Progress():
                 self._membership.progress(sender, message, now)
+                if member.activity != "training":
+                    self._shares.left(sender, now)
+                    self._rounds.handed_in(sender)
             case Sampled():
                 self._rounds.sampled(sender, message, now)
             case Contribution():
@@ -392,6 +397,10 @@ class SyncerMachine:
         member = self._membership[peer]
         if not member.connected:
             return "away"
+        if member.activity != "training":
+            return member.activity
+        if member.step_time_us == 0:
+            return "starting"
         if not member.live(now):
             return "silent"
         uploading = self._holdings.uploading(peer)

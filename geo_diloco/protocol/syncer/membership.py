@@ -16,9 +16,11 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from geo_diloco.manifest import BootId, FragmentId, MonoMs, PeerId
-from geo_diloco.protocol.messages import Allotment, Hello, Progress
+from geo_diloco.protocol.chain.plausibility import Pace
+from geo_diloco.protocol.messages import Activity, Allotment, Hello, Progress
 from geo_diloco.protocol.schedule import MICRO, live_for_ms, moving_average
 from geo_diloco.protocol.status import LearnerStatus
+from geo_diloco.protocol.syncer.cadence import Cadence, is_slow
 
 AWAY_MS = 60_000
 """A learner gone for longer gives back its share."""
@@ -65,6 +67,20 @@ class Member:
     """Of work that is not valid yet: when its round was opened, and when it said that it sampled."""
     allotment: Allotment | None = None
     said_goodbye: bool = False
+    activity: Activity = "training"
+    batch: int = 0
+    """Tokens per step between its last two reports; 0 if unknown."""
+    is_demoted: bool = False
+    """It held up a round without delivering, so its claimed speed is ignored until it delivers."""
+
+    @property
+    def pace(self) -> Pace:
+        """Lifetime counts are only a fallback: a restart may skip step numbers or change the batch size."""
+        return Pace(1, self.batch, self.step_time_us) if self.batch else Pace(self.step, self.tokens, self.step_time_us)
+
+    @property
+    def is_active(self) -> bool:
+        return self.trains and self.activity == "training"
 
     def mark(self, now: MonoMs) -> None:
         """It has told how far it is."""
@@ -101,7 +117,7 @@ class Member:
         return MonoMs(self.heard_at + live_for_ms(self.step_time_us))
 
     def live(self, now: MonoMs) -> bool:
-        return self.connected and self.trains and now <= self.heard_until
+        return self.connected and self.is_active and now <= self.heard_until
 
 
 @dataclass(slots=True)
@@ -116,7 +132,9 @@ class _Share:
 class Membership:
     """All peers the syncer has met in this term, in sorted order wherever they are iterated."""
 
-    def __init__(self, num_shares: int, *, checks_claims: bool = False) -> None:
+    def __init__(self, num_shares: int, *, checks_claims: bool = False, cadence: Cadence | None = None) -> None:
+        """Without `cadence`, as on old tapes, the median learner sets the pace and none counts as slow."""
+        self.cadence = cadence
         self._checks_claims = checks_claims
         self._members: dict[PeerId, Member] = {}
         self._gone: dict[PeerId, Member] = {}
@@ -155,7 +173,7 @@ class Membership:
 
     def num_loading(self, now: MonoMs) -> int:
         """Connected learners that are not live because they have yet to report a step."""
-        learners = (each for each in self._members.values() if each.connected and each.trains)
+        learners = (each for each in self._members.values() if each.connected and each.is_active)
         return sum(each.step_time_us == 0 and not each.live(now) for each in learners)
 
     def live_peers(self) -> list[PeerId]:
@@ -172,6 +190,24 @@ class Membership:
         num = len(self._step_times_us) - first
         return self._step_times_us[first + num // 2] if num else None
 
+    def pace_us(self, *, told: bool = True) -> int | None:
+        """The step time that rounds are scheduled by."""
+        if self.cadence is None or self.cadence.step_us is None:
+            return self.median_us(told=told)
+        return self.cadence.step_us
+
+    def is_awaited(self, peer: PeerId) -> bool:
+        """False for a learner that is slow, starting, paused or leaving."""
+        member = self._members.get(peer)
+        if self.cadence is None or member is None:
+            return True
+        return member.is_active and not is_slow(member.step_time_us, self.cadence.step_us)
+
+    def set_demoted(self, member: Member, is_demoted: bool, now: MonoMs) -> None:
+        if member.is_demoted != is_demoted:
+            member.is_demoted = is_demoted
+            self._look_at(member, now)
+
     def take_changed(self) -> list[PeerId]:
         """Learners that have become live, or not, or have other habits, since this was asked last."""
         changed, self._changed = self._changed, {}
@@ -179,7 +215,7 @@ class Membership:
 
     def num_known_learners(self) -> int:
         """Those who train, and those who did when they were last heard of; whoever said Goodbye is not one."""
-        return sum(member.trains and not member.said_goodbye for member in self._members.values())
+        return sum(member.is_active and not member.said_goodbye for member in self._members.values())
 
     def take_paced(self) -> list[PeerId]:
         """Peers that have told how far they are, or have become live, or not, since this was asked last."""
@@ -196,6 +232,7 @@ class Membership:
             self._members[peer] = known
         known.connected, known.gone_at, known.heard_at, known.said_goodbye = True, None, now, False
         known.address = hello.address
+        known.activity = "training"  # a paused learner says so again after every Welcome
         known.step, known.tokens = max(known.step, hello.step), max(known.tokens, hello.tokens)
         if known.trains:
             known.allotment = self._allot(known)
@@ -211,8 +248,15 @@ class Membership:
             return
         if progress.step > member.step or member.step_time_us == 0:
             member.heard_at = now
+        if member.activity != progress.activity:
+            member.activity, member.heard_at, member.marks = progress.activity, now, ()
+            member.sampled.clear()
+            self._changed[peer] = None
+        if self.cadence is not None and progress.step > member.step:
+            member.batch = max(0, progress.tokens - member.tokens) // (progress.step - member.step)
         member.step, member.tokens = progress.step, progress.tokens
-        member.step_time_us = min(max(progress.step_time_us, 1), 3_600 * MICRO)
+        if progress.step_time_us > 0 or self.cadence is None:
+            member.step_time_us = min(max(progress.step_time_us, 1), 3_600 * MICRO)
         member.upload_bytes_per_s, member.cursor = progress.upload_bytes_per_s, progress.cursor
         member.loss, member.uplink = progress.loss, progress.uplink[:HOST_CHARACTERS_MAX]
         member.mark(now)
@@ -227,6 +271,8 @@ class Membership:
     def delivered(self, peer: PeerId, fragment: FragmentId, now: MonoMs) -> None:
         """A contribution became valid, and says how long its learner takes, unless an earlier term asked for it."""
         member = self._members.get(peer)
+        if member is not None:
+            self.set_demoted(member, False, now)
         times = None if member is None else member.sampled.pop(fragment, None)
         if member is not None and times is not None:
             member.delivery_ms = moving_average(member.delivery_ms, now - times[0])
@@ -277,6 +323,8 @@ class Membership:
         step_time_us = member.step_time_us if member.live(now) else None
         if step_time_us is not None:
             self._all_heard_until = min(self._all_heard_until, member.heard_until)
+        if self.cadence is not None:
+            self._update_cadence(self.cadence, member, member.pace if step_time_us else None)
         if step_time_us == counted:
             return
         self._changed[peer] = None
@@ -286,6 +334,15 @@ class Membership:
         if step_time_us is not None:
             insort(self._step_times_us, step_time_us)
             self._live[peer] = step_time_us
+
+    def _update_cadence(self, cadence: Cadence, member: Member, pace: Pace | None) -> None:
+        before = cadence.step_us
+        cadence.update(member.peer, pace, is_demoted=member.is_demoted)
+        cadence.refresh()
+        if cadence.step_us != before:
+            for peer, each in self._members.items():
+                if is_slow(each.step_time_us, before) != is_slow(each.step_time_us, cadence.step_us):
+                    self._changed[peer] = None
 
     def look_at_silent(self, now: MonoMs) -> None:
         """Whoever has fallen silent by now is not live any more."""

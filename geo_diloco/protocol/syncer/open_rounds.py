@@ -17,11 +17,12 @@ from geo_diloco.protocol.events import Merged, MergeFailed
 from geo_diloco.protocol.messages import Commit, RoundOpen, Sampled
 from geo_diloco.protocol.schedule import MICRO, FragmentSchedule, InnerClock, moving_average, progress_every_ms
 from geo_diloco.protocol.status import RoundStatus, Waiting
+from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR
 from geo_diloco.protocol.syncer.inbox import Inbox
-from geo_diloco.protocol.syncer.membership import Membership
+from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
 from geo_diloco.protocol.syncer.quorum import decide
 from geo_diloco.protocol.syncer.rounds import Closing, Round, close_round, merge_inputs
-from geo_diloco.protocol.syncer.tally import Estimates, Outlook, StragglerTracker, standing_of
+from geo_diloco.protocol.syncer.tally import INTERVALS, Estimates, Outlook, StragglerTracker, standing_of
 from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 MERGE_RETRY_MS = 1000
@@ -38,6 +39,8 @@ class OpenRounds:
         self._ledger, self._membership = ledger, membership
         self._holdings, self._crediting = holdings, crediting
         self._rounds: dict[FragmentId, Round] = {}
+        self._handed_in: dict[FragmentId, int] = {}
+        """Fragments with valid work of a paused or leaving learner, and the highest token rate among those."""
         self._number = 0
         self._clock = InnerClock()
         self._turns = FragmentSchedule(rules.sync, ())
@@ -72,7 +75,7 @@ class OpenRounds:
     # -- time -----------------------------------------------------------------------------------------------------
 
     def move_clock(self, now: MonoMs) -> None:
-        self._clock.advance(now, self._membership.median_us(told=True))
+        self._clock.advance(now, self._membership.pace_us())
 
     def waits(self, now: MonoMs, *, is_ending: bool) -> list[MonoMs]:
         """When to look again, though nothing happens. Nobody is woken for a fragment that can't be opened then."""
@@ -92,6 +95,10 @@ class OpenRounds:
     def open_due(self, now: MonoMs) -> list[Effect]:
         sync = self.rules.sync
         effects: list[Effect] = []
+        for fragment in sorted(self._handed_in):
+            if fragment not in self._rounds and self._is_flushed(fragment):
+                self._turns.remove(fragment)
+                effects += self._open(fragment, now)
         if not sync.lockstep and not self._membership.num_live(now):
             return effects
         while (due := self._turns.next_due) is not None:
@@ -143,11 +150,27 @@ class OpenRounds:
     def delivered(self, peer: PeerId) -> None:
         """Some work of it became valid."""
         self._patience.begin_again(peer)
+        self.handed_in(peer)
+
+    def handed_in(self, peer: PeerId) -> None:
+        """Note the valid work of a learner, if it is paused or leaving."""
+        member, cadence = self._membership.get(peer), self._membership.cadence
+        if member is None or member.is_active or cadence is None:
+            return
+        for item in self._holdings.of_peer(peer):
+            if item.ready:
+                fragment = item.contribution.id.fragment
+                self._handed_in[fragment] = max(self._handed_in.get(fragment, 0), cadence.rate(member.pace))
+
+    def _is_flushed(self, fragment: FragmentId) -> bool:
+        """Whether handed-in work is merged at once, because only much slower learners remain, or none."""
+        cadence = self._membership.cadence
+        return cadence is not None and self._handed_in.get(fragment, 0) > SLOW_FACTOR * cadence.total_rate
 
     def _count_changed(self) -> None:
         changed = self._membership.take_changed()
         for peer in changed:
-            if self._membership.live_member(peer) is None:
+            if self._membership.live_member(peer) is None or not self._membership.is_awaited(peer):
                 self._patience.begin_again(peer)
         for peer in [*changed, *self._patience.take_changed(self._clock.micro_steps)]:
             for round_ in self._rounds.values():
@@ -159,6 +182,8 @@ class OpenRounds:
     def _count(self, round_: Round, peer: PeerId) -> None:
         live, item = self._membership.live_member(peer), self._holdings.of_fragment(round_.fragment).get(peer)
         standing = standing_of(live, item, base=round_.base, sampled_ms=round_.sampled.get(peer))
+        if standing is not None and not self._membership.is_awaited(peer):
+            standing = None if standing.is_missing else replace(standing, is_extra=True)
         if standing is not None and standing.is_missing:
             self._patience.awaited(peer, self._clock.micro_steps)
             standing = replace(standing, is_given_up=self._patience.is_over(peer))
@@ -172,7 +197,7 @@ class OpenRounds:
         self._count_changed()
         outlook = Outlook(
             live=self._membership.num_live(now),
-            median_us=self._membership.median_us(told=False),
+            median_us=self._membership.pace_us(told=False),
             pace=self._clock.pace,
             estimates=self._estimates,
             ending=ending,
@@ -181,7 +206,7 @@ class OpenRounds:
         effects: list[Effect] = []
         for fragment in sorted(self._rounds):
             round_ = self._rounds[fragment]
-            round_.touched = round_.touched or is_new
+            round_.touched = round_.touched or is_new or self._is_flushed(fragment)
             if round_.closing is not None or (round_.retry_at is not None and now < round_.retry_at):
                 continue
             if round_.touched or (round_.look_at is not None and now >= round_.look_at):
@@ -190,17 +215,42 @@ class OpenRounds:
 
     def _look(self, round_: Round, outlook: Outlook, now: MonoMs) -> list[Effect]:
         sync = self.rules.sync
+        is_flushed, overdue_at = self._is_flushed(round_.fragment), self._overdue_at(round_)
+        is_overdue = overdue_at is not None and now >= overdue_at
+        round_.tally.is_forced = is_flushed or is_overdue or outlook.ending is not None
         facts = round_.facts(now, outlook, self._clock.ms_until(round_.due_again), sync)
         decision = decide(facts, sync)
         round_.reason, round_.look_at = decision.reason, decision.until
         close, reason = decision.close, decision.reason
+        if overdue_at is not None and not is_overdue:
+            round_.look_at = min(overdue_at, decision.until or overdue_at)
+        if is_flushed and facts.fresh + facts.late >= sync.quorum:
+            close, reason = True, "handed in" if facts.fresh >= sync.quorum else "only late work: handed in"
         if outlook.ending is not None and facts.fresh >= sync.quorum:
             close, reason = True, f"the run ends: {outlook.ending}"
         if close and self._may_commit_more():
             round_.touched = False
+            for member in self._membership.live(now) if is_overdue else ():
+                if self._patience.is_over(member.peer):
+                    self._membership.set_demoted(member, True, now)
             return [self._close(round_, now, reason)]
         round_.touched = close
         return []
+
+    def _overdue_at(self, round_: Round) -> MonoMs | None:
+        """When a round with only extra work stops waiting for the learners that claim to be faster."""
+        if not round_.tally.has_extra:
+            return None
+        step_us = max(self._membership.median_us(told=True) or 0, INTERVALS * (self._membership.pace_us() or 0))
+        return MonoMs(round_.opened_at + self.rules.sync.interval_steps * step_us // 1000)
+
+    def _absent(self, live: list[Member], taken: set[PeerId], fragment: FragmentId, now: MonoMs) -> list[PeerId]:
+        """Learners whose weight a merge leaves room for. Those that stop together share their last merges."""
+        members = [each for each in live if each.step_time_us > 0 or self._membership.is_awaited(each.peer)]
+        if self._is_flushed(fragment):
+            stopped = (each for each in self._membership.connected() if each.activity != "training")
+            members += [each for each in stopped if now - each.heard_at < AWAY_MS]
+        return [each.peer for each in members if each.peer not in taken and not self._patience.is_over(each.peer)]
 
     def _may_commit_more(self) -> bool:
         """A run that stops after a number of commits stops at exactly that number."""
@@ -214,9 +264,9 @@ class OpenRounds:
         closing = close_round(round_, held, live, now=now, reason=reason, outer=outer)
         counted = self._crediting.count(closing.taken, round_.fragment, now)
         taken = {item.contribution.id.peer for item in closing.taken}
-        absent = [each.peer for each in live if each.peer not in taken and not self._patience.is_over(each.peer)]
-        portion = self._crediting.portion(counted, absent)
-        round_.closing = closing = replace(closing, counted=counted, portion=portion)
+        portion = self._crediting.portion(counted, self._absent(live, taken, round_.fragment, now))
+        rbar_min = self._crediting.rbar_min(counted)
+        round_.closing = closing = replace(closing, counted=counted, portion=portion, rbar_min=rbar_min)
         round_.retry_at = round_.look_at = None
         for item in closing.taken:
             item.merging = True
@@ -264,6 +314,10 @@ class OpenRounds:
         closing = round_.closing
         assert closing is not None
         self._turns.give(entry.fragment, round_.due_again)
+        if self._handed_in.pop(entry.fragment, None) is not None:
+            for peer, item in self._holdings.of_fragment(entry.fragment).items():
+                if not item.merging:
+                    self.handed_in(peer)
         self._crediting.merged(entry.fragment, closing.taken, closing.counted)
         self._estimates = Estimates(
             moving_average(self._estimates.quorum_ms, closing.quorum_wait_ms),
@@ -296,7 +350,10 @@ class OpenRounds:
             return Waiting(fragment=fragment, reason=self._rounds[fragment].reason)
         due_ms = self._clock.ms_until(self._turns.due(fragment))
         if not self._membership.num_live(now):
-            reason = "no learner is here"
+            is_paused = any(each.activity == "paused" for each in self._membership.connected())
+            reason = "learners are paused" if is_paused else "no learner is here"
+            if self._membership.num_loading(now):
+                reason = "no learner has told its step time yet"
         elif due_ms is None:
             reason = "no learner has told its step time yet"
         elif due_ms == 0 and len(self._rounds) >= self.rules.sync.rounds_in_flight_max:

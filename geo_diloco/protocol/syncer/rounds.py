@@ -36,6 +36,8 @@ class Closing:
     """What of each of `taken` counts."""
     portion: float = 1.0
     """Of those who train, how much of their work is in it (`syncer/weights.py`)."""
+    rbar_min: float = 0.0
+    """The weighted mean norm. The short deltas of slow learners must not tighten a fast learner's carry cap."""
 
 
 @dataclass(slots=True)
@@ -187,7 +189,7 @@ def commit_of(round_: Round, merged: Merged, header: EntryHeader, *, tokens_tota
         quorum_wait_ms=closing.quorum_wait_ms,
         grace_ms=closing.grace_ms,
         close_reason=closing.reason,
-        rbar=merged.rbar,
+        rbar=max(merged.rbar, closing.rbar_min),
         rho=merged.rho,
         tokens_total=tokens_total,
         progress=progress,

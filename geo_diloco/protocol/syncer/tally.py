@@ -19,7 +19,7 @@ from geo_diloco.protocol.syncer.membership import Member
 from geo_diloco.protocol.syncer.quorum import RoundFacts, window_ms
 
 INTERVALS = 8
-"""So many times a fragment came due while somebody was awaited: H inner steps of the median learner each."""
+"""So many times a fragment came due while somebody was awaited: H inner steps at the run's pace each."""
 
 
 class StragglerTracker:
@@ -86,6 +86,8 @@ class DeliveryState:
     """`fresh`: its link does not keep up with every round."""
     is_given_up: bool = False
     """Not delivered, as ever: it has been awaited for long."""
+    is_extra: bool = False
+    """Delivered by a learner that rounds do not wait for."""
 
     @property
     def is_missing(self) -> bool:
@@ -131,7 +133,7 @@ class Outlook:
 
     live: int
     median_us: int | None
-    """Step time of the median live learner, those who have not told theirs counting as fastest."""
+    """The step time that sets the pace."""
     pace: int
     """Of the inner clock: it moves the time at which a fragment is due again."""
     estimates: Estimates
@@ -158,11 +160,28 @@ class Tally:
     """Of those who are not expected in every round, sorted."""
     _habits_ms: list[int] = field(default_factory=list)
     """Of the others not heard of in this round, sorted."""
+    _extra_fresh: int = 0
+    _extra_late: int = 0
+    is_forced: bool = False
+    """Extra work counts towards the quorum even though the awaited learners have not delivered."""
 
     @property
     def fresh(self) -> int:
-        """How many have delivered fresh work."""
-        return len(self._fresh_us)
+        """Fresh contributions that count towards the quorum."""
+        return len(self._fresh_us) + (self._extra_fresh if self._counts_extra else 0)
+
+    @property
+    def has_extra(self) -> bool:
+        return self._extra_fresh + self._extra_late > 0
+
+    @property
+    def _missing(self) -> int:
+        return len(self._coming_ms) + len(self._resting_ms) + len(self._habits_ms)
+
+    @property
+    def _counts_extra(self) -> bool:
+        """Extra work only completes a quorum. If it closed rounds first, most tokens would arrive late."""
+        return self.is_forced or (self._missing == self._given_up and len(self._fresh_us) + self._late > 0)
 
     def look(self, peer: PeerId, standing: DeliveryState | None) -> bool:
         """Count that peer by where it stands now. False if nothing changed."""
@@ -180,6 +199,10 @@ class Tally:
     def _count(self, standing: DeliveryState, one: Literal[1, -1]) -> None:
         self._given_up += one if standing.is_given_up else 0
         match standing.kind:
+            case "fresh" if standing.is_extra:
+                self._extra_fresh += one
+            case "late" if standing.is_extra:
+                self._extra_late += one
             case "late":
                 self._late += one
             case "coming":
@@ -209,9 +232,9 @@ class Tally:
             opened_at=opened_at,
             quorum_at=quorum_at,
             fresh=self.fresh,
-            late=self._late,
+            late=self._late + (self._extra_late if self._counts_extra else 0),
             live=outlook.live,
-            missing=len(self._coming_ms) + len(self._resting_ms) + len(self._habits_ms),
+            missing=self._missing,
             given_up=self._given_up,
             expected_missing=self._expected(
                 window_ms(opened_at, quorum_at, due_again_at, sync, was_due=was_due), was_due=was_due

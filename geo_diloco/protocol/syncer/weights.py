@@ -13,7 +13,7 @@ that up. So that all work moves Theta by what it would in lockstep, whenever it 
     G = portion * merge(g_m, w_m),   portion = sum(w_m of those in it) / sum(w_m of all who train)
     w_m = (tokens / steps)^2 * span
 
-span: the inner steps that the learner does while the median learner does H. That is the paper's tokens^2 / steps for
+span: the inner steps that the learner does while the pace advances by H. That is the paper's tokens^2 / steps for
 one interval, the same for all: what was trained since the last adoption, often a step or two where links are thin, says
 nothing of a delta that stands for several. Where everybody has delivered, the portion is 1. A learner that has been
 awaited for long and delivers nothing (`StragglerTracker`) is not missed.
@@ -22,13 +22,16 @@ awaited for long and delivers nothing (`StragglerTracker`) is not missed.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.plausibility import (
     BATCH_FACTOR,
+    LENGTHS_KEPT,
+    LENGTHS_MIN,
     STEP_TIME_US_MIN,
     WEIGHT_FACTOR,
     Counted,
@@ -38,6 +41,7 @@ from geo_diloco.protocol.chain.plausibility import (
     lower_median,
     tokens_per_second,
 )
+from geo_diloco.protocol.syncer.cadence import RATE_FACTOR
 from geo_diloco.protocol.syncer.inbox import InboxItem
 from geo_diloco.protocol.syncer.membership import Membership
 
@@ -49,7 +53,7 @@ class Interval:
     steps: int
     """H."""
     median_us: int | None
-    """Step time of the median learner; none until somebody has told."""
+    """The step time that sets the pace; none until somebody has told."""
     tokens_per_step: int
     """Of the manifest's batches; 0 if it names none."""
 
@@ -69,15 +73,21 @@ class Interval:
         return tokens_per_step * tokens_per_step * self.span(pace.step_time_us)
 
 
-def portion(present: Sequence[float], absent: Sequence[float | None]) -> float:
+def weight_cap(weights: Sequence[float], reference: float) -> float:
+    """The largest weight that counts. `reference` is the weight of the typical source of tokens."""
+    usual = lower_median(weights)
+    return WEIGHT_FACTOR * max(usual, min(reference, RATE_FACTOR * usual))
+
+
+def portion(present: Sequence[float], absent: Sequence[float | None], reference: float = 0.0) -> float:
     """Of those in a merge, by weight, beside all who train. Who has no weight yet counts as the median participant; no
-    weight counts for more than WEIGHT_FACTOR times the median: a learner that exaggerates shrinks others' steps no more
+    weight counts for more than `weight_cap`: a learner that exaggerates shrinks others' steps no more
     than it could have pushed them aside."""
     if not absent:
         return 1.0
     usual = lower_median(present)
     missing = [usual if weight is None else weight for weight in absent]
-    weight_max = WEIGHT_FACTOR * lower_median([*present, *missing])
+    weight_max = weight_cap([*present, *missing], reference)
     held = sum(min(weight, weight_max) for weight in present)
     return held / (held + sum(min(weight, weight_max) for weight in missing))
 
@@ -104,6 +114,8 @@ class WeightPolicy:
         self._met_at: dict[PeerId, int] = {}
         """The median's sum when a peer was met."""
         self._credited: dict[tuple[PeerId, FragmentId], int] = {}
+        self._lengths: dict[FragmentId, deque[float]] = {}
+        """Norms of this term's latest deltas, without those of negligible weight."""
 
     def begin(self, *, away_ms: int) -> None:
         """This process serves; nobody did for `away_ms` before it."""
@@ -123,12 +135,39 @@ class WeightPolicy:
         self._advance(now)
         credits = [self._credit(item.contribution.id.peer, fragment) for item in taken]
         claims = [(item.contribution, item.norm) for item in taken]
-        lengths = self._ledger.lengths.get(fragment, ())
+        lengths = self._usual_lengths(fragment)
         sync, spans = self._rules.sync, None
         if self._weighs_absent:
             interval = self._interval()
             spans = [interval.span(self._pace(item.contribution.id.peer).step_time_us) for item in taken]
-        return count(claims, credits, lengths, token_weights=sync.token_weights, spans=spans)
+        counted = count(claims, credits, lengths, token_weights=sync.token_weights, spans=spans)
+        reference = self._reference_weight()
+        if not reference:
+            return counted
+        steps = [claim.steps for claim, _ in claims]
+        weights = [(each.tokens / n) ** 2 * span for each, n, span in zip(counted, steps, spans or steps, strict=True)]
+        cap = weight_cap(weights, reference)
+        return tuple(replace(each, weight=min(weight, cap)) for each, weight in zip(counted, weights, strict=True))
+
+    def rbar_min(self, counted: Sequence[Counted]) -> float:
+        if self._membership.cadence is None:
+            return 0.0
+        return sum(each.weight * each.norm for each in counted) / sum(each.weight for each in counted)
+
+    def _usual_lengths(self, fragment: FragmentId) -> Sequence[float]:
+        recorded, own = self._ledger.lengths.get(fragment, ()), self._lengths.get(fragment, ())
+        if len(own) >= LENGTHS_MIN:
+            return own
+        if recorded and not all(map(self._membership.is_awaited, self._membership.live_peers())):
+            return [max([*recorded, *own])] * len(recorded)  # most recorded norms may be those of slow learners
+        return recorded
+
+    def _reference(self) -> Pace | None:
+        return None if self._membership.cadence is None else self._membership.cadence.reference
+
+    def _reference_weight(self) -> float:
+        pace = self._reference()
+        return 0.0 if pace is None or not self._rules.sync.token_weights else self._interval().weight(pace) or 0.0
 
     def portion(self, counted: Sequence[Counted], absent: Iterable[PeerId]) -> float:
         """Of a merge of these: `absent` train, and are not in it."""
@@ -136,7 +175,7 @@ class WeightPolicy:
             return 1.0
         interval, by_tokens = self._interval(), self._rules.sync.token_weights
         missing = [interval.weight(self._pace(peer)) if by_tokens else 1.0 for peer in absent]
-        return portion([each.weight for each in counted], missing)
+        return portion([each.weight for each in counted], missing, self._reference_weight())
 
     @property
     def _weighs_absent(self) -> bool:
@@ -146,17 +185,21 @@ class WeightPolicy:
     def _interval(self) -> Interval:
         return Interval(
             steps=self._rules.sync.interval_steps,
-            median_us=self._membership.median_us(told=True),
+            median_us=self._membership.pace_us(),
             tokens_per_step=self._rules.tokens_per_step,
         )
 
     def _pace(self, peer: PeerId) -> Pace:
         """As it told it; zeros of one that this process has not met."""
         member = self._membership.get(peer)
-        return Pace(0, 0, 0) if member is None else Pace(member.step, member.tokens, member.step_time_us)
+        return Pace(0, 0, 0) if member is None else member.pace
 
     def merged(self, fragment: FragmentId, taken: Sequence[InboxItem], counted: Sequence[Counted]) -> None:
         """A commit says so."""
+        if self._membership.cadence is not None:
+            least = max(each.weight for each in counted) / WEIGHT_FACTOR
+            lengths = self._lengths.setdefault(fragment, deque(maxlen=LENGTHS_KEPT))
+            lengths.extend(each.norm for each in counted if each.weight >= least)
         for item, each in zip(taken, counted, strict=True):
             key = item.contribution.id.peer, fragment
             self._credited[key] = self._credited.get(key, 0) + each.tokens_unmerged
@@ -170,7 +213,11 @@ class WeightPolicy:
 
     def _advance(self, now: MonoMs) -> None:
         """The faster of the median's pace before and now: one that stalls for a moment costs nobody credit."""
-        rate = self._median_rate(now) or self._rate
+        rate = self._median_rate(now)
+        if (reference := self._reference()) is not None:
+            claimed = tokens_per_second(reference, self._rules.tokens_per_step) or 0
+            rate = max(rate, min(claimed // WEIGHT_FACTOR, RATE_FACTOR * max(1, rate)))
+        rate = rate or self._rate
         if self._at is not None:
             self._median_trained += max(rate, self._rate) * max(0, now - self._at)
         self._at, self._rate, self._rate_max = now, rate, max(self._rate_max, rate)
@@ -182,7 +229,7 @@ class WeightPolicy:
             member, counted = self._membership.live_member(peer), self._rates.pop(peer, None)
             if counted is not None:
                 del self._sorted_rates[bisect_left(self._sorted_rates, counted)]
-            pace = Pace(0, 0, 0) if member is None else Pace(member.step, member.tokens, member.step_time_us)
+            pace = Pace(0, 0, 0) if member is None else member.pace
             rate = tokens_per_second(pace, self._rules.tokens_per_step)
             if rate is not None:
                 insort(self._sorted_rates, rate)

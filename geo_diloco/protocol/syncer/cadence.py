@@ -1,0 +1,94 @@
+"""Derive the pace of rounds from the learners that produce most of the tokens.
+
+Each live learner has a vote in proportion to its token rate, and the weighted median step time sets the pace. Rates
+are claims, so votes and the pace are bounded relative to the plain median, which a minority cannot move.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate
+
+from geo_diloco.manifest import PeerId
+from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR, STEP_TIME_US_MIN, Pace, lower_median
+
+RATE_FACTOR = 256
+"""A learner's token rate counts for at most this many times the median's."""
+SPEEDUP_MAX = 4096
+"""The pace is at most this many times the median learner's."""
+SLOW_FACTOR = 4
+"""No round waits for a learner whose steps take longer than this many steps of the pace."""
+REFRESH_DIVISOR = 8
+"""Medians are recomputed once 1/8 of the learners or of the token rate has changed, which amortizes the sort."""
+
+
+def weighted_median_index(weights: Sequence[float]) -> int:
+    """The first position at which the running sum exceeds half of the total. Weights must be positive."""
+    sums = list(accumulate(weights))
+    return next(index for index, partial in enumerate(sums) if 2 * partial > sums[-1])
+
+
+def pace_index(step_times: Sequence[float], rates: Sequence[float]) -> int:
+    """The learner that sets the pace. Large batches cannot make it slower than the median learner."""
+    order = sorted(range(len(rates)), key=lambda index: step_times[index])
+    vote_max = RATE_FACTOR * lower_median(rates)
+    return order[min(weighted_median_index([min(rates[index], vote_max) for index in order]), len(order) // 2)]
+
+
+def is_slow(step_time_us: int, pace_us: int | None) -> bool:
+    """A learner in its first step (0) is slow until it reports otherwise."""
+    return pace_us is not None and not 0 < step_time_us <= SLOW_FACTOR * pace_us
+
+
+class Cadence:
+    """Tracks the pace and the typical source of tokens among live learners that have reported a step."""
+
+    def __init__(self, tokens_per_step: int) -> None:
+        self._batch_max = BATCH_FACTOR * tokens_per_step
+        self._paces: dict[PeerId, Pace] = {}
+        self._demoted: set[PeerId] = set()
+        self._num_changes = 0
+        self._rate_change = 0
+        self.total_rate = 0
+        self.step_us: int | None = None
+        self.reference: Pace | None = None
+        """The learner with the weighted median token rate. Caps on claims leave room for it."""
+
+    def rate(self, pace: Pace) -> int:
+        """Tokens per 1,000 seconds, at least 1."""
+        batch = pace.tokens // max(1, pace.step)
+        return max(1, min(batch, self._batch_max or batch) * 10**9 // max(pace.step_time_us, STEP_TIME_US_MIN))
+
+    def update(self, peer: PeerId, pace: Pace | None, *, is_demoted: bool = False) -> None:
+        """Record a learner's pace, or None if it has none. A demoted learner has at most the median's vote."""
+        old = self._paces.pop(peer, None)
+        if old is None and pace is None:
+            return
+        before, after = (0 if each is None else self.rate(each) for each in (old, pace))
+        self.total_rate += after - before
+        self._num_changes += 1
+        self._rate_change += abs(after - before) if is_demoted == (peer in self._demoted) else max(before, after)
+        self._demoted.discard(peer)
+        if pace is not None:
+            self._paces[peer] = pace
+            if is_demoted:
+                self._demoted.add(peer)
+
+    def refresh(self) -> None:
+        """Recompute the medians if enough has changed."""
+        is_current = REFRESH_DIVISOR * self._num_changes < len(self._paces)
+        if is_current and REFRESH_DIVISOR * self._rate_change < self.total_rate:
+            return
+        self._num_changes = self._rate_change = 0
+        if not self._paces:
+            self.step_us = self.reference = None
+            return
+        rates, peers = zip(*sorted(((self.rate(pace), peer) for peer, pace in self._paces.items())), strict=True)
+        usual = lower_median(rates)
+        votes = [
+            min(rate, usual if peer in self._demoted else RATE_FACTOR * usual)
+            for rate, peer in zip(rates, peers, strict=True)
+        ]
+        step_times = [self._paces[peer].step_time_us for peer in peers]
+        self.step_us = max(step_times[pace_index(step_times, votes)], lower_median(step_times) // SPEEDUP_MAX)
+        self.reference = self._paces[peers[-1 - weighted_median_index(votes[::-1])]]
