@@ -500,13 +500,6 @@ class WorkDiscarded:
     reason: str = "diverged"
 
 
-@dataclass(frozen=True, slots=True)
-class SampleFailed:
-    """Replaces `DeltaEncoded` for a sample that could not be encoded."""
-
-    fragment: FragmentId
-
-
 Event = (
     Tick
     | EntryArrived
@@ -551,5 +544,4 @@ Event = (
     | Paused
     | Unpaused
     | WorkDiscarded
-    | SampleFailed
 )

@@ -42,6 +42,7 @@ from geo_diloco.protocol.events import (
     HandoverAsked,
     Merged,
     MergeFailed,
+    Paused,
     Received,
     Resumed,
     SampleTaken,
@@ -52,14 +53,17 @@ from geo_diloco.protocol.events import (
     SnapshotKept,
     SnapshotLoaded,
     StandbyDialled,
+    StartRequested,
     StepDone,
     StopRequested,
     Tick,
+    Unpaused,
     UpdateLost,
     UploadDone,
     UploadFailed,
     UploadSent,
     VotePersisted,
+    WorkDiscarded,
 )
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer, election_of
 from geo_diloco.protocol.learner.machine import LearnerMachine
@@ -130,6 +134,7 @@ class PeerMachine:
         )
         self._rules = rules
         self._leaving_until: MonoMs | None = None
+        self._has_budget = False
         self._told_finished = False
         self._ready_to_leave = False
 
@@ -161,6 +166,10 @@ class PeerMachine:
         """What a learner encodes its sample of that fragment with."""
         chosen = None if self._learner is None else self._learner.codec_for(fragment)
         return chosen or self.rules.codec_up
+
+    def wants_delta(self, fragment: FragmentId) -> bool:
+        """Whether the sample just taken holds work and must be encoded."""
+        return self._learner is not None and self._learner.codec_for(fragment) is not None
 
     def why_not_amend(self, asked: AmendmentAsked) -> str | None:
         """Why this peer can't append that amendment now, for whoever asks; none if it can."""
@@ -210,7 +219,7 @@ class PeerMachine:
         effects += self._carry_out(self._serving.advance(now), now)
         effects += self._session.advance(now)
         if self._learner is not None:
-            effects += self._learner.update_loader()
+            effects += self._learner.update_loader() + self._learner.hand_in()
         return effects + self._finish() + self._leave(now)
 
     # -- routing --------------------------------------------------------------------------------------------------
@@ -267,7 +276,7 @@ class PeerMachine:
             case Received():
                 return self._received(event, now)
             case StopRequested():
-                return self._stop_requested(now)
+                return [*self._stop_requested(now), *self._budget(event.within_ms, now)]
             case Sealed():
                 return self._serving.sealed(event, now)
             case BlobArrived() | ContributionChecked() | Merged() | MergeFailed() | Evaluated():
@@ -358,6 +367,17 @@ class PeerMachine:
         self._leaving_until, self._serving.leaves = MonoMs(now + LEAVE_MS), True
         return [] if self._syncer is None else self._serving.hand_over(HandoverAsked(None))
 
+    def _budget(self, within_ms: int, now: MonoMs) -> list[Effect]:
+        """Give a leaving learner time to get its work merged. Later requests can only shorten it."""
+        if self._learner is None or self._leaving_until is None:
+            return []
+        if self._has_budget:
+            self._leaving_until = min(self._leaving_until, MonoMs(now + (within_ms or LEAVE_MS)))
+        elif within_ms > 0:
+            self._has_budget, self._leaving_until = True, MonoMs(now + within_ms)
+            return self._learner.set_activity("leaving")
+        return []
+
     def _leave(self, now: MonoMs) -> list[Effect]:
         """Leave as soon as nothing is in the way, at the latest when time is up."""
         if self._leaving_until is None or self._ready_to_leave:
@@ -440,5 +460,11 @@ def _learner_event(learner: LearnerMachine, event: Event, now: MonoMs) -> list[E
             return learner.adopted(event)
         case Saved():
             return learner.saved(event)
+        case StartRequested():
+            return learner.start_alone()
+        case Paused() | Unpaused():
+            return learner.set_activity("paused" if isinstance(event, Paused) else "training")
+        case WorkDiscarded():
+            return learner.discarded(event)
         case _:
             raise AssertionError(f"unrouted event {event!r}")
