@@ -8,6 +8,7 @@ from functools import cached_property
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.host.disk import DiskMonitor
 from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.numerics.fragments import Layout
@@ -17,6 +18,7 @@ from geo_diloco.runtime.driver import Worker
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import ChainCopy
+from geo_diloco.runtime.storage.disk import DiskQuota
 from geo_diloco.runtime.storage.snapshots import SnapshotStore
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
@@ -50,6 +52,9 @@ class NodeContext:
             self.layout, with_momentum=not self.trains, with_residual=self.may_serve, updates_kept=kept
         )
         self.store = BlobStore(self.run_dir.blobs)
+        if self.config.max_disk:
+            self.store.quota = DiskQuota(self.config.max_disk, self.run_dir.num_bytes)
+        self.disk = DiskMonitor(self.store, self.log, may_serve=self.may_serve)
         if not self.trains:
             self.run_dir.state.mkdir(exist_ok=True)
         self.snapshots = SnapshotStore(

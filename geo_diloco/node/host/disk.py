@@ -21,6 +21,11 @@ _FINAL_TOPICS = ("driver", "leave")
 """Failures under these topics are not retried, so they are always shown."""
 
 
+def keeps_history(config: PeerConfig) -> bool:
+    """Whether tapes and logs stay whole. Kept contributions are useless without the tape."""
+    return config.keep_history or config.keep_contributions
+
+
 def history_budget(config: PeerConfig, default: int) -> int:
     """Return the bytes allowed for one kind of optional history, such as the tape or old updates."""
     return min(default, config.max_disk // 16) if config.max_disk else default
