@@ -249,6 +249,15 @@ async def fetch_proof(
             raise RemoteProtocolError(f"{base_url} shows more than {entries_max} entries as a proof")
 
 
+async def fetch_base(
+    session: Session, base_url: str, next_seq: int, state_seq: int, *, counters: ByteCounters | None = None
+) -> Signed | None:
+    """Return an unverified chain base, or None if the peer's entries from `next_seq` on are enough to catch up."""
+    url = f"{base_url}/v1/base?from={next_seq:d}&state={state_seq:d}"
+    body = await _ask(session, url, bytes_max=LINE_BYTES_MAX, counters=counters)
+    return Signed.from_line(body) if body else None
+
+
 async def fetch_snapshot(
     session: Session,
     base_url: str,

@@ -79,6 +79,9 @@ class ServerPort(Protocol):
         """Of who serves: durable `found`, `roster` and `open` entries, counted from 0."""
 
     async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None: ...
+    async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
+        """The chain base for a peer that needs entry `next_seq` and has the weights as of `state_seq`, if any."""
+
     def status(self) -> dict[str, Any]: ...
     def contacts(self) -> Contacts:
         """Of this peer and of others, for one to whom no bootstrap answers."""
@@ -159,6 +162,7 @@ class HttpServer:
             ("GET", "/v1/layout", self._layout),
             ("GET", "/v1/chain", self._chain),
             ("GET", "/v1/proof", self._proof),
+            ("GET", "/v1/base", self._base),
             ("GET", "/v1/snapshot", self._snapshot),
             ("GET", "/v1/status", self._status),
             ("GET", "/v1/contacts", self._contacts),
@@ -231,6 +235,11 @@ class HttpServer:
                 break
             lines.append(line)
         return await self._answer(request, b"".join(lines), "application/jsonl")
+
+    async def _base(self, request: web.Request) -> web.StreamResponse:
+        state_seq = number(request.query["state"], "state") if "state" in request.query else None
+        signed = await self._port.base(number(request.query.get("from", "0"), "from"), state_seq)
+        return await self._entries(request, [signed] if signed else [])
 
     async def _snapshot(self, request: web.Request) -> web.StreamResponse:
         wanted = request.query.get("fragments")

@@ -102,6 +102,10 @@ class SourcePool:
             return url_from_address(address, peer=peer) if address else None
         return None
 
+    def urls(self) -> list[str]:
+        """Base URLs of all known listening peers, the syncer's first."""
+        return [url for url in dict.fromkeys((self._url, *self._others())) if url]
+
     def _others(self, *, without: Collection[PeerId] = ()) -> list[str]:
         """Everybody else whom the chain or the directory names."""
         urls: dict[str, None] = {}
