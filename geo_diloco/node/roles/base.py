@@ -22,6 +22,7 @@ from geo_diloco.node.handlers.links import Links, Sealer
 from geo_diloco.node.handlers.reconnect import Place, Reconnector
 from geo_diloco.node.handlers.resync import ResyncHandler
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.disk import history_budget, keeps_history
 from geo_diloco.node.host.hardware import machine_name
 from geo_diloco.node.host.rundir import disk_failure
 from geo_diloco.node.roles.locator import PeerLocator
@@ -50,6 +51,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.tape import Boot, TapeWriter
+from geo_diloco.tape.writer import TAPE_BYTES_KEPT
 
 UPDATES_BYTES_KEPT = 256 << 20
 """A small run keeps every update; a large one hardly more than it needs."""
@@ -103,7 +105,9 @@ class Node(ABC):
             seat=_local_peer(ctx),
             rules=ctx.manifest.rules(),
         )
-        self.driver = driver = Driver(boot.fresh_core(), log=ctx.log, tape=TapeWriter(ctx.run_dir.tape, boot))
+        tape_bytes = None if keeps_history(ctx.config) else history_budget(ctx.config, TAPE_BYTES_KEPT)
+        tape = TapeWriter(ctx.run_dir.tape, boot, bytes_kept=tape_bytes)
+        self.driver = driver = Driver(boot.fresh_core(), log=ctx.log, tape=tape)
         self.core = driver.core
         self.locator = PeerLocator(ctx, driver, self.directory, self.book, self.bulk, hello.address)
         self.sources = sources = SourcePool(self.bulk, ctx.store, own=peer, is_mirror=ctx.may_serve)
@@ -172,6 +176,7 @@ class Node(ABC):
         if first is not None:
             self.reconnector.begin_at(first)
         self._spawn(self._seek(), name="seek")
+        self._spawn(self.ctx.disk.run(), name="disk")
         if self.ctx.may_serve:
             self._spawn(self.locator.publish(), name="publish")
         self._spawn(self.driver.wait_closed(), name="driver")
@@ -320,6 +325,7 @@ def directory_status(directory: Directory) -> dict[str, Any]:
 
 def _local_peer(ctx: NodeContext) -> LocalPeer:
     record = read_vote_record(ctx.run_dir.vote) if ctx.may_elect else None
+    updates_bytes = history_budget(ctx.config, UPDATES_BYTES_KEPT)
     return LocalPeer(
         may_serve=ctx.may_serve,
         may_elect=ctx.may_elect,
@@ -327,7 +333,7 @@ def _local_peer(ctx: NodeContext) -> LocalPeer:
         fresh_enrolment=secrets.token_hex(8),
         machine=machine_name(ctx.run),
         jitter=secrets.randbits(32),
-        updates_bytes_kept=None if ctx.may_serve and ctx.config.keep_contributions else UPDATES_BYTES_KEPT,
+        updates_bytes_kept=None if ctx.may_serve and ctx.config.keep_contributions else updates_bytes,
         entries_kept=ENTRIES_KEPT,
         saves_allotment=not ctx.manifest.data.leased_shares,
     )
