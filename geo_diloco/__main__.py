@@ -22,6 +22,10 @@ def main() -> None:
     try:
         from geo_diloco.cli.app import main as run_command
 
+        if TAKES_PART.intersection(sys.argv[1:2]):
+            from geo_diloco.node.control.deadline import LeaveDeadline
+
+            LeaveDeadline.covers_exit = True
         run_command()
     except KeyboardInterrupt:
         raise SystemExit(128 + signal.SIGINT) from None

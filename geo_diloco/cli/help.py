@@ -9,11 +9,12 @@ from typing import Any
 
 from typer.core import TyperCommand, TyperGroup
 
-_NETWORK = "--announce --host --port --dht-host --dht-port --bootstrap"
+_NETWORK = "--announce --host --port --dht-host --dht-port --port-mapping --bootstrap"
 _BANDWIDTH = "--max-up --max-down --quota --mirror --congestion"
 SECTIONS = {
     "": {
         "Everyday commands": "demo init start join status export",
+        "Control a peer on this machine": "pause resume leave",
         "Manage a run": "amend handover reform bootstrap",
         "Simulate, measure and verify": "simulate bench replay",
     },
@@ -21,14 +22,15 @@ SECTIONS = {
     "start": {
         "Network": _NETWORK,
         "Bandwidth": _BANDWIDTH,
-        "Advanced": "--keep-contributions --resource-check --log-level",
+        "Sharing this machine": "--max-memory --max-disk --leave-within",
+        "Advanced": "--keep-contributions --keep-history --resource-check --log-level",
     },
     "join": {
         "Sharing this machine": "--volunteer --hours --when-idle --pause-on-battery --max-memory --max-disk "
         "--leave-within",
         "Memory": "--dtype --micro-batch --activation-checkpointing --resource-check",
         "Data": "--data-dir --data-cache --allow-private-urls",
-        "Network": f"{_NETWORK} --contact --port-mapping",
+        "Network": f"{_NETWORK} --contact",
         "Bandwidth": _BANDWIDTH,
         "Advanced": "--elector --save-every-s --keep-contributions --keep-history --pace --log-level",
     },

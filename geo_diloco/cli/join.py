@@ -131,6 +131,8 @@ def join(
         raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce HOST:PORT")
     if pace and no_train:
         raise ConfigError(f"--pace {pace}: only a peer that trains has inner steps; leave out --no-train")
+    if no_train and (hours or when_idle or pause_on_battery):
+        raise ConfigError("--hours, --when-idle and --pause-on-battery pause training; leave them out with --no-train")
     _greet(parsed, settings)
     if no_train:
         raise typer.Exit(_stay(parsed, settings))

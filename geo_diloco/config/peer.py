@@ -37,6 +37,8 @@ _Port = Annotated[int, Field(ge=0, le=65535)]
 
 
 NO_LIMIT = "none"
+LIMIT_MIN = 100_000
+"""A smaller limit in bytes was meant in another unit."""
 
 
 def _read_rate(said: object) -> object:
@@ -53,7 +55,7 @@ def _read_size(said: object) -> object:
 
 def _read_limit(value: object) -> object:
     size = 0 if value == NO_LIMIT else _read_size(value)
-    if isinstance(size, str | int | float) and 0 < (int(size) if isinstance(size, str) else size) < 1000:
+    if isinstance(size, str | int | float) and 0 < (int(size) if isinstance(size, str) else size) < LIMIT_MIN:
         raise ValueError("the unit is missing")
     return size
 

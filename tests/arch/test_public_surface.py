@@ -31,10 +31,11 @@ PUBLIC_NAMES = [
 PEER_FLAGS = [
     *("--announce", "--bootstrap", "--config", "--dht-host", "--dht-port", "--host", "--log-level", "--port"),
     *("--congestion", "--max-down", "--max-up", "--mirror", "--quota"),
+    *("--keep-history", "--leave-within", "--max-disk", "--max-memory", "--port-mapping"),
 ]
 COMMANDS: dict[str, list[str]] = {
     "demo": ["--chaos", "--json", "--learners", "--minutes", "--plain", "--run-dir"],
-    "bootstrap": ["--announce", "--host", "--json", "--port", "--state-dir"],
+    "bootstrap": ["--announce", "--host", "--json", "--port", "--port-mapping", "--state-dir"],
     "init": [
         "--data",
         "--device",
@@ -62,7 +63,6 @@ COMMANDS: dict[str, list[str]] = {
         [
             *PEER_FLAGS,
             *("--volunteer", "--hours", "--when-idle", "--pause-on-battery"),
-            *("--keep-history", "--leave-within", "--max-disk", "--max-memory", "--port-mapping"),
             "--activation-checkpointing",
             "--allow-private-urls",
             "--data-cache",
@@ -81,6 +81,9 @@ COMMANDS: dict[str, list[str]] = {
             "--threads",
         ]
     ),
+    "pause": ["--json", "--wait"],
+    "resume": ["--json", "--wait"],
+    "leave": ["--json", "--wait"],
     "status": ["--contact", "--json"],
     "handover": ["--to"],
     "amend": ["--contact", "--key", "--set", "--wait"],

@@ -13,6 +13,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.rundir import disk_failures
 from geo_diloco.node.host.settings import as_before
@@ -107,6 +108,7 @@ class Founder(ListeningPeer):
         quiet: bool = True,
         check: Callable[[], None] = lambda: None,
         preparing: Callable[[], AbstractContextManager[None]] = nullcontext,
+        supervisor: PeerSupervisor | None = None,
     ) -> None:
         """`check` is called while starting, which may wait for bootstraps for ever; what it raises ends the start.
         `preparing` is entered while the model is built, when nothing has to be undone yet."""
@@ -117,6 +119,8 @@ class Founder(ListeningPeer):
         try:
             with disk_failures(self._ctx.run_dir.root):
                 self._ctx.config = as_before(self._ctx.run_dir, config)
+                if supervisor is not None:
+                    supervisor.start(self._ctx.run, self._ctx.run_dir, self._ctx.config, self._ctx.log)
                 self._node = self._thread.call(lambda: ListeningNode(self._ctx))
                 self.info = self._thread.wait(self._node.start(), check=check)
         except BaseException:

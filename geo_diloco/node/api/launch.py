@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from geo_diloco.node.api.founder import Founder, ListeningPeer
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.standby import Standby
+from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.startup.found import FounderInfo
 from geo_diloco.runtime.wire.invite import Invite
 
@@ -107,8 +109,10 @@ def run_founder(source: Path, config: PeerConfig, *, on_ready: Callable[[Founder
     if config.threads > 0:
         torch.set_num_threads(config.threads)
     with (
-        StopSignals() as signals,
-        Founder(source, config, quiet=False, check=signals.check, preparing=signals.raising) as founder,
+        _supervised("founder", config) as (supervisor, signals),
+        Founder(
+            source, config, quiet=False, check=signals.check, preparing=signals.raising, supervisor=supervisor
+        ) as founder,
     ):
         spare_collector()
         on_ready(founder.info)
@@ -121,12 +125,28 @@ def run_standby(invite: str | Invite, config: PeerConfig) -> int:
     if config.threads > 0:
         torch.set_num_threads(config.threads)
     with (
-        StopSignals() as signals,
-        Standby(_invite(invite), config, check=signals.check, preparing=signals.raising) as standby,
+        _supervised("standby", config) as (supervisor, signals),
+        Standby(
+            _invite(invite), config, check=signals.check, preparing=signals.raising, supervisor=supervisor
+        ) as standby,
     ):
         spare_collector()
         _stay(standby, signals)
     return 0
+
+
+@contextmanager
+def _supervised(role: str, config: PeerConfig) -> Iterator[tuple[PeerSupervisor, StopSignals]]:
+    """Make a signal, `geo-diloco leave` or an exceeded limit set `StopSignals.told`."""
+    supervisor: PeerSupervisor = PeerSupervisor(role, lambda: signals.told.set())
+    signals = StopSignals(supervisor.leave)
+    signals.has_deadline = config.leave_within > 0
+    try:
+        with signals, closing(supervisor):
+            yield supervisor, signals
+    finally:
+        if supervisor.failure is not None:
+            raise supervisor.failure
 
 
 def _stay(peer: ListeningPeer, signals: StopSignals) -> None:
@@ -139,7 +159,7 @@ def _stay(peer: ListeningPeer, signals: StopSignals) -> None:
         idle_since = (idle_since or time.monotonic()) if idle else None
         if idle_since is not None and time.monotonic() - idle_since > LINGER_S:
             return
-        signals.told.wait(LOOK_S)
+        time.sleep(LOOK_S)
 
 
 def run_follower(invite: str | Invite, config: PeerConfig) -> int:

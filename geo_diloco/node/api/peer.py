@@ -7,7 +7,6 @@ exists, the signal raises SystemExit.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from types import TracebackType
 from typing import Any
@@ -18,12 +17,14 @@ from torch import Tensor, nn
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import LayoutError, ModelError, UserError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.api.sidecar import Sidecar, learners_own
+from geo_diloco.node.api.sidecar import STANDBY_PERCENT, Sidecar, learners_own, split_limits
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.control.supervisor import PeerSupervisor
+from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.handlers.batches import LeasedBatches
 from geo_diloco.node.host.hardware import pick_device, pick_dtype
-from geo_diloco.node.host.resources import check_resources
+from geo_diloco.node.host.resources import check_limits, check_resources, fit_to_limits
 from geo_diloco.node.host.rundir import RunDir, disk_failure, disk_failures, hold_slot
 from geo_diloco.node.roles.outbound import InitialState, OutboundNode
 from geo_diloco.node.startup.consent import record_learner
@@ -53,10 +54,9 @@ class Peer:
         self._config = config
         self.device: torch.device = pick_device(config.device)
         self.dtype: torch.dtype = pick_dtype(config.dtype)
-        if config.threads > 0:
-            torch.set_num_threads(config.threads)
-        self._stop = threading.Event()
-        self._signals = StopSignals(self._on_signal)
+        self._supervisor = PeerSupervisor("learner", self._stop_sidecar)
+        self.control = self._supervisor.control
+        self._signals = StopSignals(self._supervisor.leave)
         self._is_closed = False
         self._layout: Layout | None = None
         self._sidecar: Sidecar | None = None
@@ -72,12 +72,17 @@ class Peer:
         self._thread = NodeThread("geo_diloco peer")
         self._signals.take_over()
         try:
+            config = apply_volunteer(config, self._run_dir.root, self._log, accelerator=self.device.type != "cpu")
+            self._config, self._signals.has_deadline = config, config.leave_within > 0
+            if config.threads > 0:
+                torch.set_num_threads(config.threads)
+            own = self._own_config()
+            self._supervisor.start(invite.run, self._run_dir, own, self._log, cuda=self.device.type == "cuda")
             with self._signals.raising():
                 load_library()
             with disk_failures(self._run_dir.root):
-                own = learners_own(config) if config.announce else config
-                join = self._thread.wait(enter(invite, self._run_dir, own, self._log), check=self._check)
-                self._node = self._thread.call(lambda: OutboundNode(join, own))
+                join = self._thread.wait(enter(invite, self._run_dir, own, self._log, serves=False), check=self._check)
+                self._node = self._thread.call(lambda: OutboundNode(join, own, self.control))
                 record_learner(self._run_dir)
                 self._downloader = join.downloader()
                 self._downloads = BlobStore(self._run_dir.cache / "downloads")
@@ -96,6 +101,8 @@ class Peer:
     ) -> None:
         exited = kind is SystemExit and self._learner is not None and self._learner.finished  # sys.exit() after step()
         self.close(save=kind is None or exited)
+        if self._supervisor.failure is not None and kind in (None, SystemExit):
+            raise self._supervisor.failure
 
     # ---- facts
 
@@ -185,6 +192,7 @@ class Peer:
             save_every_s=self._config.save_every_s,
             sets_learning_rate=sets_learning_rate,
             pace_ms=self._config.pace_ms,
+            control=self.control,
         )
         self._layout, self._learner = layout, Learner(model, optimizer, handler.mailbox, setup)
         if not self.finished:
@@ -212,9 +220,7 @@ class Peer:
 
     def request_stop(self, reason: str) -> None:
         """Have `Learner.step` return True at its next call. From any thread."""
-        self._stop.set()
-        if self._node is not None and self._node.learner is not None:
-            self._node.learner.mailbox.finish(reason)
+        self.control.leave(reason)
 
     def _begin(self, layout: Layout) -> InitialState:
         node = self._joined
@@ -251,11 +257,24 @@ class Peer:
         handler = None if self._node is None else self._node.learner
         return 0 if handler is None or handler.allotment is None else handler.allotment.cursor
 
+    def _own_config(self) -> PeerConfig:
+        return learners_own(self._config) if self._config.announce else self._config
+
     def _check_resources(self, layout: Layout, allocated: int = 0) -> None:
-        if not self._is_checked:
-            root = self._run_dir.root
-            check_resources(self.manifest, layout, "learner", self._config, root, allocated_bytes=allocated)
-            self._is_checked = True
+        if self._is_checked:
+            return
+        manifest = self.manifest
+        changes = fit_to_limits(manifest, layout, self._own_config())
+        config = self._config = self._config.model_copy(update=changes)
+        check_resources(manifest, layout, "learner", self._own_config(), self._run_dir.root, allocated_bytes=allocated)
+        if config.announce:
+            check_limits(manifest, layout, "syncer", config.model_copy(update=split_limits(config, STANDBY_PERCENT)))
+        if "micro_batch" in changes:
+            self._log.note("limits", f"using --micro-batch {config.micro_batch} to fit --max-memory")
+        if "data_cache" in changes:
+            self._log.note("limits", f"using --data-cache {config.data_cache / 1e6:.0f}MB to fit --max-disk")
+            self._data = PeerData(manifest, self._run_dir, config, self._log, self._fetch_chunk)
+        self._is_checked = True
 
     def _next_batch(self) -> Tensor | None:
         handler, spec = self._joined.learner, self.manifest.data
@@ -295,6 +314,7 @@ class Peer:
 
     def follow(self) -> None:
         """Follow the chain until the run is finished or this peer is told to stop."""
+        self._supervisor.role = "follower"
         check_resources(self.manifest, self.layout, "follower", self._config, self._run_dir.root)
         with disk_failures(self._run_dir.root):
             self._thread.wait(self._joined.start(self.layout, trains=False), check=self._check)
@@ -304,17 +324,15 @@ class Peer:
 
     def _check(self) -> None:
         """While waiting: leave if told to, raise what ended the peer."""
-        if self._stop.is_set():
+        if self.control.leave_reason is not None:
             raise SystemExit(0)
         node = self._node
         if node is not None and node.failure is not None:
             raise node.failure
 
-    def _on_signal(self, name: str) -> None:
-        self._log.note("leave", f"{name}: leaving")
+    def _stop_sidecar(self) -> None:
         if self._sidecar is not None:
             self._sidecar.tell_to_leave()
-        self.request_stop(name)
 
     def close(self, *, save: bool = False) -> None:
         """Leave. May be called again. `save`: the model is between two inner steps, so a last checkpoint is taken."""
@@ -338,8 +356,10 @@ class Peer:
             if sidecar is not None:
                 sidecar.close()
             self._thread.stop()
+            self._supervisor.report_contribution("contributed in total")
             self._log.close()
             self._run_dir.release()
+            self._supervisor.close()
             self._signals.give_back()
 
     def _save_last(self, node: OutboundNode) -> int | None:
@@ -347,8 +367,7 @@ class Peer:
         if learner is None or node.learner is None or node.failure is not None:
             return None
         try:
-            learner.carry_out_orders()
-            learner.save()
+            learner.close()
         except Exception as exc:  # no memory for the copies, a device that is gone: leave all the same
             self._log.failure("leave", exc)
             return None

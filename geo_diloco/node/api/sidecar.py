@@ -15,7 +15,7 @@ import threading
 from pathlib import Path
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.config.peer import ENVIRONMENT_PREFIX
+from geo_diloco.config.peer import ENVIRONMENT_PREFIX, LIMIT_MIN
 from geo_diloco.config.quantities import RATE_MIN
 from geo_diloco.observability import EventLog
 from geo_diloco.runtime.discovery import watchdog
@@ -57,20 +57,30 @@ SETTINGS_OF_BOTH = {
 }
 """What is about neither training nor being reached. A bandwidth limit is one for both together: each has half."""
 RATES = ("max_up", "max_down")
+SIZES = ("max_memory", "max_disk")
+STANDBY_PERCENT = 40
+"""The standby's part of the memory and disk limits, roughly in proportion to its needs per parameter."""
 
 
 def learners_own(config: PeerConfig) -> PeerConfig:
     """The settings that are left to a learner which has a standby: it dials out only, as any other, and of one machine
     only one disk can be elector, and that is the standby's."""
     settings = config.model_dump(exclude_unset=True, include=LEARNERS_ALONE | SETTINGS_OF_BOTH)
+    settings |= split_limits(config, 100 - STANDBY_PERCENT)
     return PeerConfig.model_validate(settings | _halves(config) | {"elector": False})
 
 
 def standbys_own(config: PeerConfig) -> dict[str, str]:
     """The standby's settings, as its environment."""
     settings = config.model_dump(exclude_unset=True, exclude=LEARNERS_ALONE) | _halves(config)
+    settings |= split_limits(config, STANDBY_PERCENT)
     settings |= {"threads": 1, "device": "cpu"}  # the accelerator is the learner's
     return {ENVIRONMENT_PREFIX + name.upper(): _text(name, value) for name, value in settings.items() if value != ""}
+
+
+def split_limits(config: PeerConfig, percent: int) -> dict[str, int]:
+    """Return one process's part of the memory and disk limits."""
+    return {name: max(LIMIT_MIN, size * percent // 100) for name in SIZES if (size := getattr(config, name))}
 
 
 def _halves(config: PeerConfig) -> dict[str, int]:

@@ -27,9 +27,11 @@ class StopSignals:
         """Whether the first signal also ends what the main thread is doing."""
         self.is_saving = False
         """While the last checkpoint is written, a repeated SIGTERM is ignored. SIGINT still interrupts."""
+        self.has_deadline = False
+        """A repeated SIGTERM is also ignored if `--leave-within` bounds the shutdown."""
         self.told = threading.Event()
         self._on_told = on_told
-        self._told_at = 0.0
+        self._told_at: float | None = None
         self._before: dict[signal.Signals, Any] = {}
 
     def take_over(self) -> None:
@@ -67,8 +69,9 @@ class StopSignals:
             self.raises = before
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if self.told.is_set():
-            if time.monotonic() - self._told_at >= AGAIN_S and not (self.is_saving and number == signal.SIGTERM):
+        if self._told_at is not None:
+            is_ignored = number == signal.SIGTERM and (self.is_saving or self.has_deadline)
+            if time.monotonic() - self._told_at >= AGAIN_S and not is_ignored:
                 raise KeyboardInterrupt
             return
         self._told_at = time.monotonic()

@@ -10,9 +10,13 @@ import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 
+import torch
+
 from geo_diloco.config import PeerConfig
 from geo_diloco.node.api.founder import ListeningPeer
 from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.control.supervisor import PeerSupervisor
+from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold_slot
 from geo_diloco.node.host.settings import as_before
@@ -39,6 +43,7 @@ class Standby(ListeningPeer):
         *,
         check: Callable[[], None] = lambda: None,
         preparing: Callable[[], AbstractContextManager[None]] = nullcontext,
+        supervisor: PeerSupervisor | None = None,
     ) -> None:
         """`check` is called while starting, which may wait for the run for ever; what it raises ends the start."""
         with preparing():
@@ -48,7 +53,11 @@ class Standby(ListeningPeer):
         super().__init__(NodeThread("geo_diloco standby"))
         try:
             with disk_failures(self._held.root):
-                config = as_before(self._held, config)
+                config = apply_volunteer(as_before(self._held, config), self._held.root, self._log)
+                if config.volunteer and config.threads > 0:
+                    torch.set_num_threads(config.threads)
+                if supervisor is not None:
+                    supervisor.start(invite.run, self._held, config, self._log)
                 self._node = self._thread.wait(_join(invite, self._held, config, self._log), check=check)
                 self.info: FounderInfo = self._thread.wait(self._node.start(), check=check)
             ready = f"ready at {self.info.http} to take over if the syncer is lost; its files: {self._held.root}"

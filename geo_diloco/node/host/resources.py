@@ -19,7 +19,16 @@ from geo_diloco.node.host.memory import available_memory
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 
-__all__ = ["ResourceEstimate", "Role", "available_memory", "check_resources", "estimate"]
+__all__ = [
+    "ResourceEstimate",
+    "Role",
+    "available_memory",
+    "check_limits",
+    "check_resources",
+    "disk_space",
+    "estimate",
+    "fit_to_limits",
+]
 
 Role = Literal["learner", "follower", "syncer"]
 
@@ -78,6 +87,41 @@ def _activation_bytes(manifest: RunManifest, layout: Layout, config: PeerConfig)
     return int(sequences * manifest.data.sequence_length * (saved * (4 if config.dtype == "float32" else 3) + logits))
 
 
+def _main_memory_bytes(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig) -> int:
+    needs = estimate(manifest, layout, role, config)
+    if role == "learner" and pick_device(config.device).type == "cuda":
+        return needs.memory_bytes - needs.device_bytes + 12 * sum(layout.num_elements)  # offloaded during a pause
+    return needs.memory_bytes
+
+
+def fit_to_limits(manifest: RunManifest, layout: Layout, config: PeerConfig) -> dict[str, int]:
+    """Return the learner's settings that must shrink to fit `max_memory` and `max_disk`, with their new values."""
+    changes: dict[str, int] = {}
+    size = min(config.micro_batch or manifest.data.batch_size, manifest.data.batch_size)
+    while config.max_memory and size > 1:
+        if _main_memory_bytes(manifest, layout, "learner", config.model_copy(update=changes)) <= config.max_memory:
+            break
+        changes["micro_batch"] = size = (size + 1) // 2
+    if config.max_disk:  # the other half is for updates, tapes and logs
+        spare = max(0, config.max_disk - estimate(manifest, layout, "learner", config).disk_bytes) // 2
+        if spare < config.data_cache:
+            changes["data_cache"] = spare
+    return changes
+
+
+def check_limits(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig) -> None:
+    """Raise ResourceError if the role does not fit `max_memory` or `max_disk`."""
+    for flag, limit, needed in (
+        ("--max-memory", config.max_memory, _main_memory_bytes(manifest, layout, role, config)),
+        ("--max-disk", config.max_disk, estimate(manifest, layout, role, config).disk_bytes),
+    ):
+        if config.resource_check and 0 < limit < needed:
+            raise ResourceError(
+                f"a {role} of this run needs about {needed / 1e6:,.1f} MB, and {flag} allows it {limit / 1e6:,.1f} MB; "
+                f"pass a higher {flag}, or try anyway with --no-resource-check"
+            )
+
+
 def check_resources(
     manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig, folder: Path, *, allocated_bytes: int = 0
 ) -> None:
@@ -88,6 +132,7 @@ def check_resources(
     """
     if not config.resource_check:
         return
+    check_limits(manifest, layout, role, config)
     needs = estimate(manifest, layout, role, config)
 
     def require(needed: int, available: int, what: str, remedy: str) -> None:
@@ -108,10 +153,10 @@ def check_resources(
         require(needs.memory_bytes - needs.device_bytes, available, "memory", remedy)
     else:
         require(needs.memory_bytes, available + allocated_bytes, "memory", advice)
-    require(needs.disk_bytes, _disk_space(folder), f"disk space in {folder}", "free some or choose another --run-dir")
+    require(needs.disk_bytes, disk_space(folder), f"disk space in {folder}", "free some or choose another --run-dir")
 
 
-def _disk_space(folder: Path) -> int:
+def disk_space(folder: Path) -> int:
     """Free bytes plus those that the folder occupies. The folder need not exist."""
     existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
     space = shutil.disk_usage(existing).free

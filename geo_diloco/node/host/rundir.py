@@ -238,6 +238,12 @@ class RunDir:
         if self._identity_lock is None:
             self._identity_lock = IdentityLock(peer, self.root)
 
+    def record_socket(self, path: Path) -> None:
+        """Write the path of this process's command socket into the lock file."""
+        with contextlib.suppress(OSError):
+            os.ftruncate(self._lock_fd, 0)
+            os.pwrite(self._lock_fd, os.fsencode(path), 0)
+
     def release(self) -> None:
         if self._identity_lock is not None:
             self._identity_lock.end()

@@ -8,7 +8,7 @@ import pytest
 
 from geo_diloco.config import PeerConfig, load_peer_config, peer_config_from
 from geo_diloco.manifest import RunId
-from geo_diloco.node.api.sidecar import LEARNERS_ALONE, RATES, learners_own, standbys_own
+from geo_diloco.node.api.sidecar import LEARNERS_ALONE, RATES, SIZES, learners_own, standbys_own
 from geo_diloco.runtime.wire.invite import Invite
 
 MADDR = "/ip4/192.0.2.1/tcp/31330/p2p/QmS3GLgjqzHA3WXTxwQTnLF5fxx5DzAMPu7rK1vLfH7Kuo"
@@ -72,9 +72,14 @@ def test_every_setting_that_is_not_about_training_gets_there(name: str) -> None:
         "log_level": "debug",
         "allow_private_urls": True,
         "resource_check": False,
+        "port_mapping": False,
+        "keep_history": True,
+        "max_memory": "10GB",
+        "max_disk": "10GB",
+        "leave_within": "2m",
     }
     config = peer_config_from({name: said[name]})
-    wanted = getattr(config, name)
+    wanted = getattr(config, name) - (getattr(learners_own(config), name)) if name in SIZES else getattr(config, name)
     assert getattr(standbys(config), name) == (wanted // 2 if name in RATES else wanted)
 
 

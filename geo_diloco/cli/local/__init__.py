@@ -1,0 +1,1 @@
+"""Commands that act on this machine rather than on a run."""

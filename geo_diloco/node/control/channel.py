@@ -1,0 +1,145 @@
+"""The Unix socket through which `pause`, `resume` and `leave` reach a peer.
+
+Sockets are in a folder that only their user can enter. A request is one word and the reply is a `PeerState` as JSON.
+No request is stored, so none can affect a later process.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import selectors
+import socket
+import sys
+import threading
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+
+from geo_diloco.config.peer import state_root
+from geo_diloco.errors import SlowError
+
+REPLY_S = 30.0
+REQUEST_S = 2.0
+REPLY_BYTES_MAX = 1 << 16
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeerState:
+    """What a running peer reports about itself."""
+
+    run: str
+    run_dir: str
+    pid: int
+    role: str
+    state: str
+    pause_reasons: Sequence[str] = ()
+    steps: int = 0
+    tokens_trained: int = 0
+    tokens_merged: int = 0
+    share: float = 0.0
+
+    def contribution_text(self) -> str:
+        return (
+            f"{self.tokens_merged:,} tokens merged ({self.share:.1%} of the run so far), "
+            f"{self.tokens_trained:,} trained in {self.steps:,} steps"
+        )
+
+
+def sockets_of(run: str = "") -> list[Path]:
+    """List this user's sockets, optionally of one run. Some may belong to dead processes or other hosts."""
+    return sorted((state_root() / "peers").glob(f"*-{run[:8] or '*'}-*-*"))
+
+
+def send_request(path: Path, request: str) -> PeerState | None:
+    """Return the peer's state after the request, or None if nothing listens. Raises SlowError or PermissionError."""
+    try:
+        if path.stat().st_uid != os.geteuid():
+            raise PermissionError
+        with _connect(path) as connection, connection.makefile("rb") as reader:
+            connection.sendall(request.encode())
+            line = reader.readline(REPLY_BYTES_MAX)
+    except (FileNotFoundError, ConnectionError):
+        return None
+    except (TimeoutError, BlockingIOError) as exc:
+        pid = path.name.rpartition("-")[2]
+        raise SlowError(f"the peer in process {pid} does not answer; if it is suspended, continue it first") from exc
+    if not line.endswith(b"\n"):
+        return None
+    reply = json.loads(line)
+    return PeerState(**{each.name: reply[each.name] for each in fields(PeerState) if each.name in reply})
+
+
+class CommandServer:
+    """Answers requests in its own thread, so it works while training or the event loop is busy."""
+
+    def __init__(self, run: str, handle: Callable[[str], PeerState]) -> None:
+        """Raises OSError, or ConfigError if this user has no state folder."""
+        folder = state_root().absolute() / "peers"
+        folder.mkdir(parents=True, exist_ok=True)
+        folder.chmod(0o700)
+        host = f"{zlib.crc32(os.fsencode(socket.gethostname())):08x}"  # a cluster's nodes share the home folder
+        _remove_dead(folder.glob(f"{host}-*"))
+        self.path = folder / f"{host}-{run[:8]}-{secrets.token_hex(3)}-{os.getpid()}"
+        self._handle = handle
+        self._listener = socket.socket(socket.AF_UNIX)
+        draft = folder / secrets.token_hex(8)  # a socket looks dead between bind and listen
+        try:
+            with _address(draft) as address:
+                self._listener.bind(address)
+            self._listener.listen()
+            draft.rename(self.path)
+        except OSError:
+            self._listener.close()
+            raise
+        self._closing, self._closer = socket.socketpair()
+        self._thread = threading.Thread(target=self._serve, name="geo_diloco commands", daemon=True)
+        self._thread.start()
+
+    def _serve(self) -> None:
+        with self._listener, self._closing, selectors.DefaultSelector() as selector:
+            for each in (self._listener, self._closing):
+                selector.register(each, selectors.EVENT_READ)
+            while all(key.fileobj is self._listener for key, _ in selector.select()):
+                with suppress(OSError), self._listener.accept()[0] as connection:
+                    connection.settimeout(REQUEST_S)
+                    state = self._handle(connection.recv(64).decode(errors="replace"))
+                    connection.sendall(json.dumps(asdict(state)).encode() + b"\n")
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self.path.unlink()
+        with self._closer, suppress(OSError):
+            self._closer.send(b"\0")
+        self._thread.join(REQUEST_S)
+
+
+def _remove_dead(paths: Iterator[Path]) -> None:
+    for path in paths:
+        with suppress(OSError):
+            try:
+                with _connect(path):
+                    pass
+            except ConnectionRefusedError:
+                path.unlink()
+
+
+@contextmanager
+def _connect(path: Path) -> Iterator[socket.socket]:
+    with socket.socket(socket.AF_UNIX) as connection, _address(path) as address:
+        connection.settimeout(REPLY_S)
+        connection.connect(address)
+        yield connection
+
+
+@contextmanager
+def _address(path: Path) -> Iterator[str]:
+    """Yield an address for `path`. Addresses are limited to about 100 bytes, which a descriptor avoids on Linux."""
+    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield f"/proc/self/fd/{folder}/{path.name}" if sys.platform == "linux" else str(path)
+    finally:
+        os.close(folder)

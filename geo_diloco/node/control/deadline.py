@@ -1,0 +1,104 @@
+"""Kills this process if it has not left within `--leave-within` of SIGTERM.
+
+Python runs signal handlers between bytecodes, so a step that hangs in native code never sees SIGTERM, and may hold the
+GIL too. The timer is therefore a child process that reads the interpreter's wakeup descriptor, which is written as
+soon as a signal arrives. The child runs this file, so it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import ClassVar
+
+_CANCEL = 0
+_wakeup_fds: set[int] = set()
+
+
+class LeaveDeadline:
+    """Owns the timer process. Create and close it in the same thread."""
+
+    covers_exit: ClassVar[bool] = False
+    """Keep a started timer after `close`. The command line sets this; a script may have more to do after leaving."""
+
+    def __init__(self, within_s: float, on_start: Callable[[], None]) -> None:
+        """`on_start` is called from another thread when the timer starts."""
+        kill_s = within_s - min(1.0, 0.05 * within_s)  # the kernel needs time to free a large process
+        self.work_s = kill_s - min(3.0, 0.1 * within_s)
+        """The part of the time that is available for uploading and saving."""
+        self._is_started = False
+        reader, self._fd = os.pipe()
+        os.set_blocking(self._fd, False)
+        command = [sys.executable, "-I", "-S", __file__, str(os.getpid()), str(kill_s)]
+        self._process = subprocess.Popen(command, stdin=reader, stdout=subprocess.PIPE, start_new_session=True)
+        os.close(reader)
+        if threading.current_thread() is threading.main_thread():
+            previous = signal.set_wakeup_fd(self._fd, warn_on_full_buffer=False)
+            if previous == -1:
+                _wakeup_fds.add(self._fd)
+            else:  # the script's event loop needs it
+                signal.set_wakeup_fd(previous)
+        threading.Thread(target=self._watch, args=(on_start,), name="geo_diloco deadline", daemon=True).start()
+
+    def _watch(self, on_start: Callable[[], None]) -> None:
+        assert self._process.stdout is not None
+        with self._process:
+            if os.read(self._process.stdout.fileno(), 1):
+                on_start()
+
+    def start(self) -> None:
+        """Start the timer unless it is running."""
+        self._is_started = True
+        self._send(signal.SIGTERM)
+
+    def close(self) -> None:
+        if self._fd < 0 or (self._is_started and self.covers_exit):
+            return
+        if self._fd in _wakeup_fds:
+            _release_wakeup_fd()
+        self._send(_CANCEL)  # a forked child may keep the pipe open
+        fd, self._fd = self._fd, -1
+        os.close(fd)
+
+    def _send(self, byte: int) -> None:
+        with suppress(OSError):
+            os.write(self._fd, bytes([byte]))
+
+
+def _release_wakeup_fd() -> None:
+    if _wakeup_fds:
+        signal.set_wakeup_fd(-1)
+        _wakeup_fds.clear()
+
+
+os.register_at_fork(after_in_child=_release_wakeup_fd)  # SIGTERM to a data loader's worker is not for the peer
+
+
+def _run_timer(owner: int, kill_s: float) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # schedulers signal every process of a job
+    kill_at: float | None = None
+    while os.getppid() == owner:
+        left_s = 1.0 if kill_at is None else kill_at - time.monotonic()
+        if left_s <= 0:
+            os.kill(owner, signal.SIGKILL)
+            os.write(2, b"leave: killed at the --leave-within deadline; the last complete save is kept\n")
+            return
+        if select.select([0], [], [], min(1.0, left_s))[0]:
+            received = os.read(0, 4096)
+            if not received or _CANCEL in received:
+                return
+            if signal.SIGTERM in received and kill_at is None:
+                kill_at = time.monotonic() + kill_s
+                os.write(1, b"\n")
+
+
+if __name__ == "__main__":
+    with suppress(OSError):
+        _run_timer(int(sys.argv[1]), float(sys.argv[2]))

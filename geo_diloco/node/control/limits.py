@@ -1,0 +1,57 @@
+"""Enforce `--max-memory` and `--max-disk` while a peer runs."""
+
+from __future__ import annotations
+
+import math
+
+import psutil
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ResourceError
+from geo_diloco.node.host.memory import release_free_memory
+from geo_diloco.node.host.rundir import RunDir
+
+GRACE_S = 30.0
+"""How long a limit may be exceeded, which gives a smaller micro-batch or pruning time to work."""
+DISK_EVERY_S = 10.0
+
+
+class UsageLimits:
+    """Compares this process and its folder with the configured limits."""
+
+    def __init__(self, config: PeerConfig, run_dir: RunDir) -> None:
+        self._config, self._run_dir = config, run_dir
+        self._process = psutil.Process()
+        self._library_bytes = getattr(self._process.memory_info(), "shared", 0)
+        self._over_since: dict[str, float] = {}
+        self._disk_checked_at = -math.inf
+
+    def over_memory(self) -> bool:
+        return 0 < self._config.max_memory < self._memory_bytes()
+
+    def check(self, now: float) -> None:
+        """Raise ResourceError if a limit has been exceeded for too long."""
+        if self._config.max_memory:
+            self._compare("--max-memory", self._memory_bytes(), self._config.max_memory, now)
+        if self._config.max_disk and now - self._disk_checked_at >= DISK_EVERY_S:
+            self._disk_checked_at = now
+            self._compare("--max-disk", self._run_dir.num_bytes(), self._config.max_disk, now)
+
+    def _compare(self, flag: str, used: int, limit: int, now: float) -> None:
+        if used <= limit:
+            self._over_since.pop(flag, None)
+        elif now - self._over_since.setdefault(flag, now) >= GRACE_S:
+            raise ResourceError(
+                f"this peer left because it used {used / 1e6:,.0f} MB and {flag} allows it {limit / 1e6:,.0f} MB; "
+                "start it again with a higher limit"
+            )
+
+    def _memory_bytes(self) -> int:
+        if self._resident_bytes() > self._config.max_memory:
+            release_free_memory()
+        return self._resident_bytes()
+
+    def _resident_bytes(self) -> int:
+        """Exclude files mapped since the start, such as checkpoints: the kernel can reclaim them."""
+        info = self._process.memory_info()
+        return int(info.rss - max(0, getattr(info, "shared", 0) - self._library_bytes))

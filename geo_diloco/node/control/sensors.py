@@ -1,0 +1,100 @@
+"""Measure how much people and other programs are using this machine."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+import psutil
+
+PROBE_S = 5.0
+_GNOME = (
+    "gdbus call --session --dest org.gnome.Mutter.IdleMonitor --object-path /org/gnome/Mutter/IdleMonitor/Core "
+    "--method org.gnome.Mutter.IdleMonitor.GetIdletime"
+)
+
+
+@dataclass(frozen=True)
+class MachineUse:
+    """One sample, without this peer's own load. None means that a value cannot be read."""
+
+    cpu: float = 0.0
+    """Fraction of all cores."""
+    gpu: float | None = None
+    input_age_s: float | None = None
+
+
+class UseSensor:
+    """Samples the use since the previous sample."""
+
+    def __init__(self, *, cuda: bool) -> None:
+        self._cuda = cuda
+        self._before = _cpu_seconds()
+
+    def sample(self) -> MachineUse:
+        before, self._before = self._before, _cpu_seconds()
+        others, total = (now - then for now, then in zip(self._before, before, strict=True))
+        cpu = max(0.0, others / total) if total > 0 else 0.0
+        return MachineUse(cpu, _gpu_load() if self._cuda else None, _input_age_s())
+
+
+def on_battery() -> bool | None:
+    """Return None if there is no battery or its state is unknown."""
+    with suppress(AttributeError, OSError, ValueError):
+        battery = psutil.sensors_battery()
+        if battery is not None and battery.power_plugged is not None:
+            return not battery.power_plugged
+    return None
+
+
+def _cpu_seconds() -> tuple[float, float]:
+    """Return the CPU time used outside this process tree, and the total including idle time."""
+    times, process, own = psutil.cpu_times(), psutil.Process(), 0.0
+    for each in (process, *process.children(recursive=True)):
+        with suppress(psutil.Error):
+            used = each.cpu_times()
+            own += used.user + used.system + used.children_user + used.children_system
+    busy = times.user + times.nice + times.system
+    return busy - own, busy + times.idle + getattr(times, "iowait", 0.0)
+
+
+def _gpu_load() -> float | None:
+    """Return other processes' load on our GPU, or None if ours cannot be told apart, as in a container."""
+    rows = re.findall(r"^ *(\d+) +(\d+) +\S+ +(\d+|-) ", _output("nvidia-smi pmon -c 1 -s u"), re.MULTILINE)
+    own = str(os.getpid())
+    gpus = {gpu for gpu, pid, _ in rows if pid == own}
+    if not gpus:
+        return None
+    return sum(int(load) for gpu, pid, load in rows if gpu in gpus and pid != own and load != "-") / 100
+
+
+def _input_age_s() -> float | None:
+    """Return the time since the last input on a login terminal or the desktop."""
+    ages = []
+    for user in psutil.users():
+        with suppress(OSError):
+            if user.terminal:
+                ages.append(abs(time.time() - os.stat(f"/dev/{user.terminal}").st_atime))
+    desktops = (
+        (sys.platform == "darwin", "ioreg -c IOHIDSystem -d 4", r'"HIDIdleTime" = (\d+)', 1e-9),
+        ("GNOME" in os.environ.get("XDG_CURRENT_DESKTOP", ""), _GNOME, r"uint64 (\d+)", 1e-3),
+        ("DISPLAY" in os.environ, "xprintidle", r"^(\d+)$", 1e-3),
+    )
+    for applies, command, pattern, unit_s in desktops:
+        if applies and (match := re.search(pattern, _output(command))):
+            ages.append(int(match[1]) * unit_s)
+            break
+    return min(ages, default=None)
+
+
+def _output(command: str) -> str:
+    try:
+        ran = subprocess.run(command.split(), stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_S)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return ran.stdout.decode(errors="replace")

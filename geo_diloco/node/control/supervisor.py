@@ -1,0 +1,123 @@
+"""Connect commands, pause conditions, limits and the leave deadline to one running peer."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import asdict
+
+import psutil
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ConfigError, ResourceError
+from geo_diloco.node.control.channel import CommandServer, PeerState
+from geo_diloco.node.control.conditions import PauseConditions
+from geo_diloco.node.control.deadline import LeaveDeadline
+from geo_diloco.node.control.limits import UsageLimits
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.observability import EventLog
+from geo_diloco.training.lifecycle.control import TrainingControl
+
+CHECK_S = 2.0
+REPORT_S = 60.0
+MANUAL_PAUSE = "on request (until `geo-diloco resume`)"
+
+
+class PeerSupervisor:
+    """Passes every request to `control`. Peers that do not train read only its `leave_reason`."""
+
+    def __init__(self, role: str, on_leave: Callable[[], None] = lambda: None) -> None:
+        self.role = role
+        self.control = TrainingControl()
+        self.failure: ResourceError | None = None
+        """The exceeded limit that made the peer leave."""
+        self._on_leave = on_leave
+        self._log = EventLog()
+        self._run = self._folder = ""
+        self._server: CommandServer | None = None
+        self._deadline: LeaveDeadline | None = None
+        self._conditions: PauseConditions | None = None
+        self._closed = threading.Event()
+
+    def start(self, run: str, run_dir: RunDir, config: PeerConfig, log: EventLog, *, cuda: bool = False) -> None:
+        """Call once the peer holds its folder."""
+        self._run, self._folder, self._log = run, str(run_dir.root.resolve()), log
+        if config.leave_within:
+            self._deadline = LeaveDeadline(config.leave_within, lambda: self.leave("SIGTERM"))
+        if self.role == "learner":
+            self._conditions = PauseConditions(config, self.control, log, cuda=cuda)
+            self._conditions.check(time.time())
+        else:  # a syncer over its disk limit refuses contributions, but stays in the run
+            config = config.model_copy(update={"max_disk": 0})
+        limits = UsageLimits(config, run_dir)
+        self.control.over_memory = limits.over_memory
+        try:
+            self._server = CommandServer(run, self._handle)
+            run_dir.record_socket(self._server.path)
+        except (OSError, ConfigError) as exc:
+            text = f"`pause`, `resume` and `leave` cannot reach this peer ({exc}); set XDG_STATE_HOME to a local folder"
+            log.note("commands", text, level="warning")
+        threading.Thread(target=self._monitor, args=(limits,), name="geo_diloco supervisor", daemon=True).start()
+
+    def leave(self, reason: str) -> None:
+        """Ask the peer to leave, from any thread or a signal handler. Ctrl-C has no deadline."""
+        deadline = None if reason == "SIGINT" else self._deadline
+        is_first = self.control.leave_reason is None
+        self.control.leave(reason, None if deadline is None else deadline.work_s)
+        if deadline is not None:
+            deadline.start()
+        self._on_leave()
+        if is_first:
+            self._log.note("leave", f"{reason}: leaving")
+
+    def report_contribution(self, topic: str = "contributed") -> None:
+        if self.control.work.steps:
+            self._log.note(topic, self._state().contribution_text())
+
+    def close(self) -> None:
+        """Call after the folder is released, because `geo-diloco leave` returns when the socket closes."""
+        self._closed.set()
+        if self._server is not None:
+            self._server.close()
+        if self._deadline is not None:
+            self._deadline.close()
+
+    def _handle(self, request: str) -> PeerState:
+        if request == "pause":
+            self.control.pause(MANUAL_PAUSE)
+        elif request == "resume":
+            self.control.resume(MANUAL_PAUSE)
+        elif request == "leave":
+            self.leave("`geo-diloco leave`")
+        return self._state()
+
+    def _state(self) -> PeerState:
+        control = self.control
+        return PeerState(
+            run=self._run,
+            run_dir=self._folder,
+            pid=os.getpid(),
+            role=self.role,
+            state=control.state,
+            pause_reasons=control.pause_reasons,
+            **asdict(control.work),
+        )
+
+    def _monitor(self, limits: UsageLimits) -> None:
+        reported_at = time.monotonic()
+        while not self._closed.wait(CHECK_S) and self.control.leave_reason is None:
+            now = time.monotonic()
+            try:
+                limits.check(now)
+                if self._conditions is not None and self.role == "learner":
+                    self._conditions.check(time.time())
+            except ResourceError as exc:
+                self.failure = exc
+                self.leave("a resource limit was exceeded")
+            except (OSError, psutil.Error) as exc:
+                self._log.note("limits", f"could not read this machine's state, will retry: {exc}", level="warning")
+            if now - reported_at >= REPORT_S and self.control.state == "training":
+                reported_at = now
+                self.report_contribution()

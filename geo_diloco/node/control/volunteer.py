@@ -1,0 +1,65 @@
+"""The settings and process priority that `--volunteer` selects."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.node.host.resources import disk_space
+from geo_diloco.observability import EventLog
+
+NICE = 19
+IO_LEVEL = 7
+"""The lowest best-effort level. The idle class could starve the last checkpoint."""
+LEAVE_WITHIN_S = 30.0
+
+
+def apply_volunteer(config: PeerConfig, folder: Path, log: EventLog, *, accelerator: bool = False) -> PeerConfig:
+    """If `volunteer` is set, lower the priority, fill in the settings that were not given and log the result."""
+    if not config.volunteer:
+        return config
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    defaults = {
+        "threads": max(1, min(cores, psutil.cpu_count(logical=False) or cores) // 2),
+        "max_memory": psutil.virtual_memory().total // 2,
+        "max_disk": max(10**6, disk_space(folder) // 2),
+        "leave_within": LEAVE_WITHIN_S,
+        "pause_on_battery": True,
+        "when_idle": accelerator,  # priority does not apply to a GPU
+    }
+    config = PeerConfig.model_validate(defaults | config.model_dump(exclude_unset=True))
+    priority = "low priority" if lower_priority() else "the priority could not be fully lowered"
+    log.note("volunteer", f"{priority}; {' '.join(_flag(name, getattr(config, name)) for name in defaults)}")
+    return config
+
+
+def _flag(name: str, value: float) -> str:
+    flag = name.replace("_", "-")
+    if isinstance(value, bool):
+        return f"--{flag}" if value else f"--no-{flag}"
+    if name.startswith("max_") and value:
+        return f"--{flag} {round(value / 1e9, 3):g}GB"
+    return f"--{flag} {value:g}{'s' if name == 'leave_within' else ''}"
+
+
+def lower_priority() -> bool:
+    """Lower the CPU and I/O priority of this process tree. Later threads and children inherit it."""
+    own, succeeded = psutil.Process(), True
+    for process in (own, *own.children(recursive=True)):
+        with suppress(psutil.Error):
+            # Linux keeps both priorities per thread.
+            for task in [each.id for each in process.threads()] if sys.platform == "linux" else [process.pid]:
+                try:
+                    os.setpriority(os.PRIO_PROCESS, task, NICE)
+                    if sys.platform == "linux":
+                        psutil.Process(task).ionice(psutil.IOPRIO_CLASS_BE, IO_LEVEL)
+                except (ProcessLookupError, psutil.NoSuchProcess):
+                    continue
+                except (OSError, psutil.Error):
+                    succeeded = False
+    return succeeded

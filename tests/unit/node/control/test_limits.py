@@ -1,0 +1,55 @@
+"""Reading, fitting and enforcing the limits."""
+
+from pathlib import Path
+
+import pytest
+
+from geo_diloco.config import PeerConfig, load_peer_config, peer_config_from
+from geo_diloco.errors import ConfigError, ResourceError
+from geo_diloco.node.control.limits import GRACE_S, UsageLimits
+from geo_diloco.node.host.resources import check_limits, estimate, fit_to_limits
+from geo_diloco.node.host.rundir import RunDir
+from tests.unit.node.host.test_resources import LAYOUT, MANIFEST
+
+
+def test_units_are_read_from_flags_the_environment_and_a_file(tmp_path: Path) -> None:
+    file = tmp_path / "peer.toml"
+    file.write_text('max_memory = "2 GiB"')
+    config = load_peer_config({"max_disk": "1.5GB"}, environment={"GEO_DILOCO_LEAVE_WITHIN": "2m"}, file=file)
+    assert (config.max_memory, config.max_disk, config.leave_within) == (2 << 30, 1_500_000_000, 120)
+
+
+@pytest.mark.parametrize(
+    ("key", "values"),
+    [
+        ("hours", ["22:00", "25:00-07:00", "07:00-07:00", "1:60-2:00", "1:00-2:00,", 22]),
+        ("max_memory", ["8", 8192, True, "-1GB", "1,5GB", "9" * 5000]),
+        ("leave_within", ["soon", "-1s", "nan", "25h", True]),
+    ],
+)
+def test_bad_values_name_their_setting(key: str, values: list[object]) -> None:
+    for value in values:
+        with pytest.raises(ConfigError, match=f"{key} = .*allowed is"):
+            peer_config_from({key: value})
+
+
+def test_the_micro_batch_and_cache_shrink_until_the_run_fits() -> None:
+    disk = estimate(MANIFEST, LAYOUT, "learner").disk_bytes
+    config = PeerConfig(device="cpu", max_memory=2 * 10**9, max_disk=disk + 1000)
+    changes = fit_to_limits(MANIFEST, LAYOUT, config)
+    assert changes == {"micro_batch": 2, "data_cache": 500}
+    check_limits(MANIFEST, LAYOUT, "learner", config.model_copy(update=changes))
+    assert not fit_to_limits(MANIFEST, LAYOUT, PeerConfig())
+
+
+@pytest.mark.parametrize("key", ["max_memory", "max_disk"])
+def test_a_limit_is_checked_at_the_start_and_while_running(key: str, tmp_path: Path) -> None:
+    config, folder, flag = peer_config_from({key: "1MB"}), RunDir(tmp_path), key.replace("_", "-")
+    with pytest.raises(ResourceError, match=flag):
+        check_limits(MANIFEST, LAYOUT, "follower", config)
+    folder.chain.write_bytes(bytes(2 * 10**6))
+    limits = UsageLimits(config, folder)
+    assert limits.over_memory() == (key == "max_memory")
+    limits.check(0)
+    with pytest.raises(ResourceError, match=flag):
+        limits.check(GRACE_S)
