@@ -33,6 +33,8 @@ class _Pipeline:
     replacing: bool = False
     rewound: Digest | None = None
     """While a version is awaited that lies behind the one held: its base."""
+    gap: int = 0
+    """No update leads to this version: its commits were skipped."""
     overtaken: int = 0
     """Replacements asked for before that; their answers count for nothing."""
     ahead: deque[tuple[Version, Digest]] = field(default_factory=deque)
@@ -136,6 +138,14 @@ class Fold:
             return None, self._replace(pipeline)
         return None, self._apply_next(pipeline)
 
+    def skip(self, commit: Commit, digest: Digest) -> list[Effect]:
+        """The ledger skipped to the version of this gap commit, which only a snapshot can reach."""
+        pipeline = self._pipelines[commit.fragment]
+        pipeline.ahead.clear()
+        pipeline.commits.append(commit)
+        pipeline.bases[commit.version], pipeline.gap = digest, commit.version
+        return self._replace(pipeline)
+
     def _replace_own(self, pipeline: _Pipeline, commit: Commit, digest: Digest) -> list[Effect]:
         note = Note("chain", f"fragment {commit.fragment}: another version {commit.version} is durable than ours")
         pipeline.ahead.clear()
@@ -199,6 +209,8 @@ class Fold:
         if pipeline.applying or pipeline.replacing or not pipeline.commits:
             return []
         commit = pipeline.commits[0]
+        if commit.version <= pipeline.gap:
+            return self._replace(pipeline)
         if commit.version not in pipeline.fetched:
             return []
         pipeline.applying = True

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field, fields, replace
+from typing import Any, TypeVar
 
 from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended, newest_number, with_amendment
 from geo_diloco.protocol.ballots import Amends, Elector, EntryFacts, Opened
 from geo_diloco.protocol.chain.momentum import mu_max
 from geo_diloco.protocol.chain.plausibility import LENGTHS_KEPT
-from geo_diloco.protocol.events import SnapshotLoaded
+from geo_diloco.protocol.events import SnapshotLoaded, Totals
 from geo_diloco.protocol.messages import (
     Amendment,
     Commit,
@@ -37,7 +38,14 @@ from geo_diloco.protocol.shares.table import LeaseTable
 BASES_KEPT = 64
 """Versions of a fragment whose bases are remembered; S_max may not be larger."""
 
+MERGED_ROWS_MAX = 32_768
+"""Pairs of learner and fragment whose last merged step is remembered, unless MERGED_PEERS_MIN needs more."""
+MERGED_PEERS_MIN = 2048
+SERIES_MAX = 2048
+"""Rows of held-out losses, and of totals."""
+
 NO_SEQ = Seq(-1)
+Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 @dataclass(slots=True)
@@ -73,10 +81,12 @@ class Ledger:
     lengths: dict[FragmentId, deque[float]] = field(default_factory=dict)
     """L2 norms of the deltas merged lately, as merged."""
     leases: LeaseTable = field(default_factory=LeaseTable)
-    """Kept by peers that may serve, which have the whole chain."""
+    """Kept by peers that may serve, from the whole chain or a base."""
     num_commits: int = 0
     progress: float = 0.0
     heldout: list[tuple[Seq, float]] = field(default_factory=list)
+    totals: list[Totals] = field(default_factory=list)
+    """After each commit; thinned like `heldout`."""
     amended: tuple[Amended, ...] = ()
     """What is in force beside the manifest (`amendments.rules_at`)."""
     finished: str | None = None
@@ -129,6 +139,7 @@ class Ledger:
             consumed={base: dict(steps) for base, steps in self.consumed.items()},
             lengths={fragment: deque(lengths, maxlen=LENGTHS_KEPT) for fragment, lengths in self.lengths.items()},
             heldout=list(self.heldout),
+            totals=list(self.totals),
             leases=self.leases.copy(),
         )
 
@@ -201,7 +212,7 @@ class Ledger:
             case Commit():
                 self._commit(entry, digest)
             case Record():
-                self.heldout.append((entry.measured_seq, entry.heldout_loss))
+                _append_thinned(self.heldout, (entry.measured_seq, entry.heldout_loss))
             case Amendment():
                 self.amended = with_amendment(self.amended, _amended_of(entry))
             case Finished():
@@ -231,8 +242,12 @@ class Ledger:
             self.tokens[fragment] += participant.tokens_unmerged
             if self.only is None or self.only == participant.peer:
                 steps = self.consumed.setdefault((fragment, participant.base), {})
+                self.merged_until.pop((participant.peer, fragment), None)  # keeps the order of last use
                 steps[participant.peer] = self.merged_until[participant.peer, fragment] = participant.last_step
+        while len(self.merged_until) > max(MERGED_ROWS_MAX, MERGED_PEERS_MIN * len(self.heads)):
+            del self.merged_until[next(iter(self.merged_until))]
         self.progress = entry.progress
+        _append_thinned(self.totals, Totals(self.seq, self.num_commits, entry.tokens_total, entry.progress))
 
     def _remember_base(self, fragment: FragmentId, digest: Digest, version: Version) -> None:
         bases = self.bases[fragment]
@@ -253,6 +268,20 @@ class Ledger:
         if fragment is not None:
             weighted += self.num_elements[fragment] * more
         return weighted // max(1, sum(self.num_elements))
+
+
+def _append_thinned(series: list[Row], row: Row) -> None:
+    """Append a row that starts with a seq. A full series keeps its newest rows and an even sample of the others."""
+    series.append(row)
+    if len(series) <= SERIES_MAX:
+        return
+    older = series[: -SERIES_MAX // 8]
+    span = max(each[0] for each in older) - min(each[0] for each in older)
+    shift = (span // (SERIES_MAX // 2)).bit_length()
+    sample: dict[int, Row] = {}
+    for each in older:
+        sample.setdefault(each[0] >> shift, each)
+    series[: len(older)] = sample.values()
 
 
 def head_of(commit: Commit, digest: Digest) -> FragmentHead:

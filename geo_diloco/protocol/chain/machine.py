@@ -11,18 +11,29 @@ Methods return effects and `News` in the order in which they are to be carried o
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from geo_diloco.manifest import BranchId, Digest, MonoMs, PeerId, Seq, Term, Version
+from geo_diloco.manifest import BranchId, Digest, FragmentId, MonoMs, PeerId, Seq, Term, Version
 from geo_diloco.protocol.amendments import newest_number
 from geo_diloco.protocol.ballots import Head, Rank, Root
+from geo_diloco.protocol.chain.base import OwnWork, gap_commit, ledger_from
 from geo_diloco.protocol.chain.fold import Fold, Step
 from geo_diloco.protocol.chain.ledger import NO_SEQ, Ledger, facts_of
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT, History, RetentionPolicy
 from geo_diloco.protocol.chain.tail import Tail
-from geo_diloco.protocol.effects import Effect, FetchEntries, KeepEntry, Note, PersistVote, Prune, Send, SendEntries
+from geo_diloco.protocol.effects import (
+    DialStandby,
+    Effect,
+    FetchEntries,
+    KeepEntry,
+    Note,
+    PersistVote,
+    Prune,
+    Send,
+    SendEntries,
+)
 from geo_diloco.protocol.election.events import (
     ChainMoved,
     DurableReached,
@@ -44,12 +55,14 @@ from geo_diloco.protocol.election.machine import Election
 from geo_diloco.protocol.events import (
     Applied,
     ApplyFailed,
+    ChainBase,
     EntryArrived,
     EntryStored,
     FoundRun,
     FragmentReplaced,
     SnapshotKept,
     SnapshotLoaded,
+    Tick,
     UpdateLost,
 )
 from geo_diloco.protocol.messages import Commit, Entry, Found, Open
@@ -68,6 +81,17 @@ News: TypeAlias = (
     Step | SyncerChanged | SealFound | SealOpen | SealRoster | ServiceBegan | ServiceEnded | DurableReached
 )
 Outcome: TypeAlias = list["Effect | News"]
+
+
+def _root_of(at: SnapshotLoaded) -> Root:
+    return Root(
+        head=Head(Rank(at.lineage, at.term, at.seq), at.head_digest),
+        branch=at.branch,
+        roster=at.roster,
+        roster_seq=at.roster_seq,
+        opened=at.opened,
+        amendments=newest_number(at.amended),
+    )
 
 
 class Chain:
@@ -124,14 +148,7 @@ class Chain:
         if not snapshot.whole_chain:
             self.ledger.load(snapshot)
             self._history = History(self.ledger.copy(), entries_kept=self._entries_kept)
-            self._root = Root(
-                head=self._durable,
-                branch=snapshot.branch,
-                roster=snapshot.roster,
-                roster_seq=snapshot.roster_seq,
-                opened=snapshot.opened,
-                amendments=newest_number(snapshot.amended),
-            )
+            self._root = _root_of(snapshot)
         self.election.based_on(snapshot.head_digest)
         self._pruning.snapshot_kept(snapshot.seq)
 
@@ -291,6 +308,76 @@ class Chain:
             outcome.append(self._keep(digest))
         return outcome
 
+    # -- compaction -----------------------------------------------------------------------------------------------
+
+    @property
+    def floor(self) -> Seq:
+        """No entry up to here can change the ledger any more."""
+        return self._history.floor
+
+    @property
+    def oldest_needed(self) -> Ledger | None:
+        """The ledger at the oldest entry that a rollback can reach, once both snapshots on this disk contain it."""
+        floor = self._pruning.floor
+        return self._history.oldest if floor is not None and floor >= self._history.floor else None
+
+    def compacted(self, below: Seq) -> Outcome:
+        self._pruning.compacted(below)
+        self.election.compacted(below)
+        return []
+
+    def would_skip(self, base: ChainBase) -> bool:
+        """Whether the base is ahead of all that this peer knows, so that loading it takes nothing back."""
+        at, ledger, election = base.position, self.ledger, self.election
+        if self._loading is not None:
+            return True
+        if election.role == "syncer" or at.lineage < election.record.lineage:
+            return False
+        if at.seq <= ledger.seq or _root_of(at).head.rank <= election.head.rank:
+            return False
+        pairs = zip(at.heads, ledger.heads, strict=False)
+        return all(new.version > old.version or new.base == old.base for new, old in pairs)
+
+    def load_base(self, base: ChainBase, own: Sequence[OwnWork], now: MonoMs) -> Outcome:
+        """Continue at a durable entry without those before it. `own` has a learner's work for each fragment."""
+        at, root = base.position, _root_of(base.position)
+        if self.election.digest_at(at.seq) == at.head_digest:
+            later = self._durable if self._durable_seq > at.seq else root.head
+            self._durable = root.head
+            outcome = self._advance()
+            self._durable = later
+            return [*outcome, self.ask_again()]
+        if not self.would_skip(base):
+            return []
+        has_state = self._pruning.has_snapshot_from(at.seq)
+        outcome = self._skip_to(ledger_from(base, gain_max=self.ledger.gain_max, only=self.ledger.only), own)
+        if self._durable_seq <= at.seq:
+            self._durable = root.head
+        self.election.skip_to(root, now, has_state=has_state)
+        if not has_state:
+            outcome.append(Note("chain", f"too far behind; skipping to entry {at.seq} and fetching its weights"))
+        if self._loading is not None:
+            return outcome
+        if at.opened is not None:
+            outcome.append(SyncerChanged(at.term, at.opened.syncer, at.opened.address))
+        return [*outcome, *self._elect(Tick(), now), self.ask_again()]
+
+    def _skip_to(self, after: Ledger, own: Sequence[OwnWork]) -> Outcome:
+        ledger = self.ledger
+        outcome: Outcome = []
+        for p, head in enumerate(after.heads):
+            commit = gap_commit(ledger, after, FragmentId(p), own[p] if own else None)
+            is_new = not ledger.heads or head.version > ledger.heads[p].version
+            if is_new and not self.fold.contains(commit):
+                self._on_folded(commit)
+                outcome += self.fold.skip(commit, head.base)
+        ledger.become(after)
+        # Reported last, so that no checkpoint resumes at the base before every gap is adopted.
+        self._on_folded(gap_commit(ledger, ledger, FragmentId(0), None))
+        self._tail.skip()
+        self._history = History(ledger.copy(), entries_kept=self._entries_kept)
+        return [*outcome, *self.fold.revert([head.version for head in ledger.heads])]
+
     # -- back -----------------------------------------------------------------------------------------------------
 
     def _moved(self, moved: ChainMoved) -> Outcome:
@@ -372,7 +459,7 @@ class Chain:
                 return [effect, *self.durable(effect.seq, effect.digest)]
             case ChainMoved():
                 return self._moved(effect)
-            case Note() | PersistVote() | SendEntries():
+            case Note() | PersistVote() | SendEntries() | DialStandby():
                 return [effect]
             case SealFound() | SealOpen() | SealRoster() | ServiceBegan() | ServiceEnded():
                 return [effect]

@@ -36,6 +36,11 @@ class History:
         """There is no way back behind this entry."""
         return self._base.seq
 
+    @property
+    def oldest(self) -> Ledger:
+        """The ledger at `floor`."""
+        return self._base
+
     def folded(self, entry: Entry, digest: Digest) -> None:
         """The ledger took that entry."""
         self._folded.append((entry, digest))
@@ -103,6 +108,16 @@ class RetentionPolicy:
     def floor(self) -> Seq | None:
         """Up to there two snapshots on this disk contain everything; none while there are not two."""
         return self._snapshots[0]
+
+    def has_snapshot_from(self, seq: Seq) -> bool:
+        """Whether the newest snapshot on this disk contains that entry."""
+        return self._snapshots[1] is not None and self._snapshots[1] >= seq
+
+    def compacted(self, below: Seq) -> None:
+        """The updates of the entries before `below` are deleted."""
+        for updates in self._updates:
+            while updates and updates[0].seq < below:
+                self._forget(updates.popleft().blob)
 
     def start(self, num_fragments: int) -> None:
         self._updates = [deque() for _ in range(num_fragments)]

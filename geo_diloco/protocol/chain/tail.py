@@ -81,6 +81,10 @@ class Tail:
         self._stored.discard(digest)
         self._bare.discard(digest)
 
+    def skip(self) -> None:
+        """The ledger skipped past all entries here. Updates that the fold waits for stay awaited."""
+        self._entries, self._stored, self._bare, self._parted = {}, set(), set(), None
+
     def take_back(self, digest: Digest, entry: Entry) -> None:
         """The owner's reform left it behind: it is not on the ledger any more."""
         self._entries[digest] = entry

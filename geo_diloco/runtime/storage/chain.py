@@ -1,23 +1,72 @@
 """Keep a peer's verified log of chain entries, indexed by digest.
 
-The log is append-only and includes forks: the core decides which entries count, and `counting_chain` does so for the
+The log includes forks: the core decides which entries count, and `counting_chain` does so for the
 folder of a stopped peer. Recent entries stay in memory. Writes happen in order, off the event loop.
+Compaction deletes the oldest entries; a founder or standby keeps a base in their place.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
+
+from blake3 import blake3
 
 from geo_diloco.errors import BlobError, LocalProtocolError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import Digest, RunId, Seq
+from geo_diloco.protocol.events import ChainBase
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Reform
+from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import ChainStore, Place
-from geo_diloco.runtime.wire.signed import Signed, open_entry
+from geo_diloco.runtime.wire.signed import Signed, open_base, open_entry
 
 Link = tuple[Signed, Entry]
+
+
+@dataclass(frozen=True)
+class StoredBase:
+    """A chain base, as signed by this peer, and the election proof up to it."""
+
+    base: ChainBase
+    signed: Signed
+    proof: tuple[Signed, ...]
+
+    @property
+    def seq(self) -> Seq:
+        return self.base.position.seq
+
+    def to_bytes(self) -> bytes:
+        """One signed line each, then a checksum, which spares a restart from verifying the proof again."""
+        lines = "\n".join(each.to_line() for each in (self.signed, *self.proof)).encode()
+        return lines + b"\n" + _checksum(lines) + b"\n"
+
+
+def _checksum(data: bytes) -> bytes:
+    return json.dumps({"blake3": blake3(data).hexdigest()}).encode()
+
+
+def base_path(log: Path) -> Path:
+    return log.with_stem(f"{log.stem}-base")
+
+
+def read_base(log: Path, run: RunId) -> StoredBase | None:
+    """Read the base beside a chain log, if there is one. Raises RunDirError."""
+    try:
+        lines, _, checksum = base_path(log).read_bytes().rstrip().rpartition(b"\n")
+        if checksum != _checksum(lines):
+            raise ValueError("checksum mismatch")
+        signed, *proof = map(Signed.from_line, lines.splitlines())
+        return StoredBase(open_base(signed, run), signed, tuple(proof))
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, RemoteProtocolError) as exc:
+        raise RunDirError(
+            f"{base_path(log)} is damaged ({exc}); restore it, or remove it if another peer serves the run"
+        ) from exc
 
 
 class ChainCopy:
@@ -35,15 +84,22 @@ class ChainCopy:
         """Where on disk, of those that are written."""
         self.updates: dict[Digest, Digest] = {}
         """Update blobs that entries here name and that were not let go of, and the entry."""
+        self.base: StoredBase | None = None
+        self.first_seq = Seq(0)
+        """The log has no entry before it, except reforms."""
+        self._writing_base = asyncio.Lock()
 
     def load(self) -> list[Link]:
         """Read and verify the copy on disk. Raises RunDirError if it is not of this run."""
+        self.base = read_base(self._store.path, self._run)
         for signed, place in self._store.load_placed():
             try:
                 self._add(signed, self.verify(signed))
                 self._places[signed.digest] = place
             except RemoteProtocolError as exc:
                 raise RunDirError(f"the chain on disk can't be used: {exc}{self._store.repair}") from exc
+        seqs = (entry.header.seq for _, entry in self._entries.values() if not isinstance(entry, Reform))
+        self.first_seq = min(seqs, default=Seq(0))
         return self.entries()
 
     def verify(self, signed: Signed) -> Entry:
@@ -96,6 +152,35 @@ class ChainCopy:
         loop = asyncio.get_running_loop()
         place = await loop.run_in_executor(self._writer, lambda: self._store.append(signed, sync=sync))
         self._places.setdefault(signed.digest, place)
+
+    async def write_base(self, stored: StoredBase) -> None:
+        """Replace the base on disk, unless that one is newer. Raises OSError."""
+        async with self._writing_base:
+            if self.base is None or stored.seq > self.base.seq:
+                await asyncio.to_thread(lambda: atomic_write(base_path(self._store.path), stored.to_bytes()))
+                self.base = stored
+
+    async def drop_before(self, seq: Seq) -> list[Digest]:
+        """Delete the entries before `seq` and return the updates that only they name. Raises OSError or BlobError."""
+        places = await asyncio.get_running_loop().run_in_executor(self._writer, self._rewrite, seq)
+        dropped = self._places.keys() - places.keys()
+        self._places, self.first_seq = places, seq
+        self._entries = {digest: link for digest, link in self._entries.items() if digest not in dropped}
+        unused = [update for update, entry in self.updates.items() if entry in dropped]
+        self.updates = {update: entry for update, entry in self.updates.items() if entry not in dropped}
+        return unused
+
+    def _rewrite(self, seq: Seq) -> dict[Digest, Place]:
+        """Reforms stay: they show a peer of an old branch that it must leave it."""
+        kept: dict[Digest, Signed] = {}
+        for signed in self._store.load():
+            try:
+                fields = json.loads(signed.body)
+                if fields["header"]["seq"] >= seq or fields["kind"] == "reform":
+                    kept[signed.digest] = signed
+            except (ValueError, KeyError, TypeError) as exc:
+                raise BlobError(f"{self._store.path} is damaged{self._store.repair}") from exc
+        return dict(zip(kept, self._store.rewrite(kept.values()), strict=True))
 
     def let_go(self, digests: Iterable[Digest], updates: Iterable[BlobRef]) -> None:
         """Take these entries out of memory, as far as they are on disk, and don't count on these updates any more."""
@@ -183,9 +268,13 @@ def counting_chain(entries: Iterable[tuple[Digest, Entry]]) -> list[tuple[Digest
     known = dict(entries)
     if not known:
         return []
-    lineages: dict[str, int] = {}
+    lineages: dict[str, float] = {}
     for digest, entry in known.items():  # what an entry follows came before it
-        before = lineages.get(entry.header.prev, 0)
+        header = entry.header
+        if header.prev not in lineages and header.branch not in lineages:
+            # After a gap, a branch whose reform was skipped is newer than those before it.
+            lineages[header.branch] = max(lineages.values(), default=-0.5) + 0.5
+        before = lineages[header.prev if header.prev in lineages else header.branch]
         lineages[digest] = entry.lineage if isinstance(entry, Reform) else before
     at: Digest | None = max(known, key=lambda each: (lineages[each], known[each].header.term, known[each].header.seq))
     path: list[tuple[Digest, Entry]] = []

@@ -13,12 +13,14 @@ from dataclasses import dataclass, field
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import BranchId, PeerId, RunId, Seq, Term
 from geo_diloco.protocol.ballots import Opened, Roster
+from geo_diloco.protocol.chain.base import is_well_formed
 from geo_diloco.protocol.chain.ledger import facts_of, opened_of
 from geo_diloco.protocol.election.validity import why_not_elected, why_not_next_roster
+from geo_diloco.protocol.events import ChainBase
 from geo_diloco.protocol.messages import Entry, Found, Open, Reform, RosterChange, Snapshot
 from geo_diloco.runtime.wire.signed import Signed, open_entry
 
-PROOF_ENTRIES_MAX = 65_536
+PROOF_ENTRIES_MAX = 262_144
 
 
 @dataclass
@@ -38,7 +40,7 @@ class Authority:
     @property
     def term(self) -> Term:
         """The highest that is shown to be open."""
-        return max(self.opened, default=Term(0))
+        return next(reversed(self.opened), Term(0))
 
     @property
     def seq(self) -> Seq:
@@ -130,6 +132,40 @@ def check_snapshot(signed: Signed, snapshot: Snapshot, authority: Authority) -> 
     parts = {len(part) for part in (snapshot.heads, snapshot.theta, snapshot.momentum, snapshot.num_elements)}
     if len(parts) != 1 or len(snapshot.tokens_per_fragment) not in parts:
         raise _wrong(signed, "a snapshot whose parts don't fit together")
+
+
+def check_base(
+    signed: Signed, base: ChainBase, proof: Sequence[Signed], *, run: RunId, founder: PeerId
+) -> tuple[Signed, ...]:
+    """Return the part of the proof that a base covers.
+
+    Raises RemoteProtocolError unless the base agrees with the proof and is signed by the newest syncer or by an elector
+    that can serve. An election may need the vote of the peer that is behind, so a syncer cannot be required.
+    """
+    at, authority = base.position, read_proof(proof[:1], run=run, founder=founder)
+
+    def in_force() -> tuple[object, ...]:
+        term = max(Term(1), authority.term)
+        return authority.branch, authority.lineage, term, authority.opened.get(term), *authority.rosters[-1]
+
+    count, shown = 1, in_force()
+    for each in proof[1:]:
+        authority.add(each, open_entry(each))
+        if authority.seq <= at.seq:
+            count, shown = count + 1, in_force()
+    trusted = {elector.peer for elector in authority.rosters[-1][1] if elector.address}
+    if authority.opened:
+        trusted.add(authority.opened[authority.term].syncer)
+    if signed.signer not in trusted:
+        raise _wrong(signed, "a chain base that neither the syncer nor a standby on the roster signed")
+    if at.seq < 0 or (at.branch, at.lineage, at.term, at.opened, at.roster_seq, at.roster) != shown:
+        raise _wrong(signed, "a chain base that names another branch, syncer or roster than the proof")
+    if any(each.owner != founder or each.seq > at.seq for each in at.amended):
+        raise _wrong(signed, "a chain base with amendments that the run's owner did not order")
+    layout = authority.found.layout_digest, authority.found.num_elements
+    if (at.layout_digest, at.num_elements) != layout or not is_well_formed(base):
+        raise _wrong(signed, "a chain base whose parts don't fit together")
+    return tuple(proof[:count])
 
 
 def _wrong(signed: Signed, why: str) -> RemoteProtocolError:
