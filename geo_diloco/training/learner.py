@@ -24,9 +24,14 @@ from torch.optim.lr_scheduler import LRScheduler
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.fragments import Layout
+from geo_diloco.observability import Level
+from geo_diloco.protocol.events import Event, Paused, StopRequested, Unpaused, WorkDiscarded
 from geo_diloco.protocol.schedule import lockstep_duties
 from geo_diloco.training.checkpoint import LearnerCheckpoint, capture_state, restore_state, saved_schedulers
 from geo_diloco.training.lifecycle.control import TrainingControl
+from geo_diloco.training.lifecycle.deadline import plan_leave
+from geo_diloco.training.lifecycle.divergence import DivergenceGuard, is_finite
+from geo_diloco.training.lifecycle.memory import Offload
 from geo_diloco.training.replica import Merge, Replica
 from geo_diloco.training.schedule import LearningRates
 from geo_diloco.training.schedule import schedule_factor as schedule_factor
@@ -39,6 +44,11 @@ SAVE_REST_S = 300.0
 """`SAVE_SHARE` stretches the interval up to this; beyond it `SAVE_SHARE_MAX` applies."""
 SAVE_SHARE_MAX = 0.05
 SAVE_REST_S_MAX = 3600.0
+PAUSE_POLL_S = 0.2
+PAUSED_SAVE_S = 600.0
+"""Shortest interval of checkpoints during a pause. They let the node delete old updates."""
+RESTORE_RETRY_S = 30.0
+LEAVE_POLL_S = 0.02
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -115,8 +125,17 @@ class NodePort(Protocol):
     def is_saving(self) -> bool:
         """Whether a checkpoint is still being written."""
 
-    def note(self, topic: str, text: str) -> None:
+    def estimate_save_s(self, num_bytes: int) -> float | None:
+        """Seconds until a checkpoint of this size would be on disk; None before the first measurement."""
+
+    def wait_released(self, limit_s: float) -> bool:
+        """Wait up to `limit_s` for the node to finish handing in work, and return whether it has."""
+
+    def note(self, topic: str, text: str, level: Level = "info") -> None:
         """Tell the user."""
+
+    def send(self, event: Event) -> None:
+        """Report an event that carries no tensors."""
 
     def take_orders(self) -> list[Order]:
         """What has come in since, oldest first. Does not wait."""
@@ -187,6 +206,7 @@ class Learner:
         self._first_tokens = self.num_tokens
         self._first_step = self.num_steps
         self._num_saves = 0
+        self._guard = DivergenceGuard(model, optimizer, self.replica, setup.manifest)
         if setup.checkpoint is None:
             for fragment, theta in enumerate(setup.theta):
                 self.replica.reset(fragment, theta)
@@ -194,6 +214,8 @@ class Learner:
         else:
             self._warm_from = restore_state(setup.checkpoint, self.model, self.optimizer, self.replica)
             self._num_saves = setup.checkpoint.save
+            if self._guard.check_state() is not None:
+                self._recover("the checkpoint")
         self._rates = LearningRates(optimizer, self._note_own_schedule) if setup.sets_learning_rate else None
         if self._rates is not None:
             self._rates.apply_at_first_step(self._rate_factor())
@@ -207,7 +229,8 @@ class Learner:
 
         tokens: what this step trained on, at least 1; weights the learner's contribution.
         loss: mean nats per token of this step, for people to watch.
-        Raises whatever ended the rest of the peer, if it failed; UserError if it is called with something else.
+        Blocks while the peer is paused. Raises whatever ended the rest of the peer, if it failed; ModelError if the
+        model keeps diverging; UserError for invalid arguments.
         """
         self._keep_pace()
         boundary = self.boundary(tokens, loss)
@@ -216,7 +239,7 @@ class Learner:
             try:
                 accept = boundary.send(order)
             except StopIteration as over:
-                return bool(over.value)
+                return bool(over.value) or (bool(self.control.pause_reasons) and self.wait_if_paused())
             began = self._setup.clock()
             order = self._port.wait_order(accept)
             self.seconds_waited += self._setup.clock() - began
@@ -229,6 +252,16 @@ class Learner:
         if self._port.failed is not None:
             raise self._port.failed
         return self.finished or self._port.is_over
+
+    def wait_if_paused(self) -> bool:
+        """Block while the peer is paused, then return `should_stop()`. The weights may change meanwhile."""
+        if self.control.pause_reasons and not self.should_stop():
+            self._pause()
+        return self.should_stop()
+
+    def warn(self, topic: str, text: str) -> None:
+        """Write a warning to the peer's log."""
+        self._port.note(topic, text, "warning")
 
     def register_scheduler(self, scheduler: LRScheduler) -> None:
         """Save a scheduler with every checkpoint, and restore it now if this learner resumed from one.
@@ -258,16 +291,18 @@ class Learner:
         tokens = _whole(tokens)
         if self._port.failed is not None:
             raise self._port.failed
-        self._read_loss(loss)
+        diverged = self._read_loss(loss)
         self.num_steps += 1
         self.num_tokens += tokens
         step_time_us = round((entered - self._left_at) * 1e6)
         self._port.step_done(self.num_steps, self.num_tokens, step_time_us, self._loss, self.cursor)
+        if diverged:
+            self._recover("the loss")
         if self._setup.manifest.sync.lockstep:
             yield from self._do_duties()
         else:
             self.carry_out_orders()
-        self._save_if_due(entered)
+        self._save_if_due(entered, self._setup.save_every_s)
         if self._rates is not None:
             self._rates.apply(self._rate_factor())
         self._left_at = self._setup.clock()
@@ -301,6 +336,8 @@ class Learner:
 
     def save(self) -> None:
         """Take a checkpoint of model, optimizer and anchors. Waits if the previous one is still being written."""
+        if (where := self._guard.check_state()) is not None:
+            self._recover(where)
         self._num_saves += 1
         rates = [group.get("lr") for group in self.optimizer.param_groups]
         states = [{"class": type(s).__name__, "state": s.state_dict(), "rates": rates} for s in self._schedulers]
@@ -314,14 +351,78 @@ class Learner:
         self._port.save(self._num_saves, self.num_steps, self.num_tokens, tensors, extra)
 
     def close(self) -> None:
-        """Carry out the remaining orders and take the last checkpoint. The peer calls this when it leaves."""
+        """Take the last checkpoint; with a deadline, hand in unmerged work first. The peer calls this to leave."""
         self.carry_out_orders()
+        if (left_s := self.control.seconds_left()) is not None:
+            tensors, _ = capture_state(self.model, self.optimizer, self.replica, warm_from=None)
+            save_s = self._port.estimate_save_s(sum(t.nbytes for t in tensors.values()))
+            del tensors  # adoptions replace the anchors
+            plan = plan_leave(left_s, save_s)
+            self._hand_in(plan.upload_s, reserved_s=left_s - plan.upload_s)
+            if not plan.saves:
+                text = f"a checkpoint takes about {save_s:.0f} s, so the previous one stays; raise --leave-within"
+                self.warn("leave", text)
+                return
         self.save()
+
+    def _hand_in(self, upload_s: float, *, reserved_s: float) -> None:
+        self._port.send(StopRequested("leaving", within_ms=max(1, round(upload_s * 1000))))
+        is_released = False
+        while not is_released and (self.control.seconds_left() or 0.0) > reserved_s:
+            is_released = self._port.wait_released(LEAVE_POLL_S)
+            self.carry_out_orders()
+
+    def _pause(self) -> None:
+        control, port = self.control, self._port
+        port.send(Paused())
+        self.save()
+        self._saved_at = self._setup.clock()
+        offload = Offload(self.model, self.optimizer)
+        if not (control.host_has_room(offload.num_bytes) and offload.to_host()):
+            self.warn("memory", "main memory is too small for the training state, so the accelerator is not freed")
+        control.activity = "paused"
+        retry_at = -math.inf
+        while not self.should_stop():
+            if reasons := control.pause_reasons:
+                port.note("pause", f"paused: {', '.join(reasons)}")
+            elif self._setup.clock() >= retry_at:
+                if offload.restore():
+                    port.send(Unpaused())
+                    port.note("pause", "resumed")
+                    break
+                self.warn("pause", "still paused: waiting for free memory on the accelerator")
+                retry_at = self._setup.clock() + RESTORE_RETRY_S
+            port.wait_over(PAUSE_POLL_S)
+            self._follow_run()
+        else:
+            offload.restore()  # the script may still use its model
+        control.activity = "training"
+        self._left_at = self._setup.clock()
+        if self._rates is not None and self.num_steps > self._first_step:
+            self._rates.apply(self._rate_factor())
+
+    def _follow_run(self) -> None:
+        """Adopt new versions without training, so that no orders or updates pile up."""
+        if not self._setup.manifest.sync.lockstep:
+            self.carry_out_orders()
+            every = self._setup.save_every_s
+            self._save_if_due(self._setup.clock(), every and max(every, PAUSED_SAVE_S))
+
+    def _recover(self, where: str) -> None:
+        """Drop the unmerged work and warm up again from the run's model."""
+        self._guard.reset()
+        self._warm_from = self.num_steps
+        self._port.send(WorkDiscarded(self.num_steps, self.num_tokens, reason="diverged"))
+        self._guard.count_reset(self.num_steps, where)
+        self.warn("diverged", f"NaN or infinity in {where} at step {self.num_steps}; reset to the run's model")
 
     def _carry_out(self, order: Order) -> None:
         sync = self._setup.manifest.sync
         if isinstance(order, SampleOrder):
             delta = self.replica.sample(order.fragment)
+            if not is_finite(delta):
+                self._recover("the weights")
+                delta.zero_()
             self._port.sampled(order, delta, self.num_steps, self.num_tokens, self.cursor)
         elif isinstance(order, CatchUpOrder):
             merges = (load() for _, load in order.versions)
@@ -358,22 +459,23 @@ class Learner:
                     return
                 done = isinstance(order, wanted)
 
-    def _read_loss(self, loss: Tensor | float | None) -> None:
+    def _read_loss(self, loss: Tensor | float | None) -> bool:
+        """Return True if the loss shows that the model has diverged."""
         if isinstance(loss, Tensor):
             if loss.device.type != "cpu" and (self.num_steps - self._first_step) % LOSS_EVERY_STEPS != 0:
-                return
+                return False
             loss = loss.detach()
         if loss is None:
-            return
+            return False
         try:
             value = float(loss)
         except (TypeError, ValueError, RuntimeError) as error:
             said = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else repr(loss)[:60]
             raise UserError(f"step(loss=...) takes one number, the mean of this step, not {said}") from error
         self._loss = value if math.isfinite(value) else None
+        return self._guard.check_loss(value)
 
-    def _save_if_due(self, now: float) -> None:
-        every = self._setup.save_every_s
+    def _save_if_due(self, now: float, every: float) -> None:
         is_due = every > 0 and now - self._saved_at >= max(every, self._save_rest_s)
         if is_due and not self.finished and not self._port.is_saving:
             began = self._setup.clock()

@@ -1,7 +1,7 @@
-"""The command line's own learner: the training loop a user would write, on the public API and nothing else.
+"""The training loop of `geo-diloco join`.
 
-Worth reading before writing another: it is the script of `examples/01_join_a_run.py` with the manifest's optimizer,
-clipping, mixed precision and gradient accumulation.
+It extends `examples/01_join_a_run.py` with the manifest's optimizer, clipping, mixed precision, gradient accumulation
+and recovery from running out of memory.
 """
 
 from __future__ import annotations
@@ -17,9 +17,11 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.errors import ConfigError, ModelError
+from geo_diloco.errors import ConfigError, ModelError, ResourceError
 from geo_diloco.manifest import InnerSpec, RunManifest
 from geo_diloco.training.learner import Learner
+from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers
+from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
 
 
 class LoopSettings(Protocol):
@@ -69,7 +71,20 @@ class TrainingSummary:
 
 
 def train(peer: TrainingPeer) -> TrainingSummary:
-    """Train until the run is done or the peer leaves."""
+    """Train until the run is done or the peer leaves. Raises ResourceError if training does not fit in memory."""
+    try:
+        return _train(peer)
+    except (RuntimeError, MemoryError) as error:
+        if not is_out_of_memory(error):
+            raise
+        cause = str(error).partition("\n")[0] or type(error).__name__
+        raise ResourceError(
+            f"training on {peer.device} ran out of memory, and a smaller micro-batch cannot help ({cause}). Close "
+            "other programs, raise --max-memory if it is set, or try --dtype bfloat16 or another --device"
+        ) from error
+
+
+def _train(peer: TrainingPeer) -> TrainingSummary:
     inner, config = peer.manifest.inner, peer.config
     model = peer.build_model(initialize=False).to(peer.device)
     if config.activation_checkpointing:
@@ -77,16 +92,15 @@ def train(peer: TrainingPeer) -> TrainingSummary:
     optimizer = make_optimizer(model, inner)
     learner = peer.learner(model, optimizer)
     began = time.perf_counter()
-    for batch in peer.data():
-        batch = batch.to(peer.device)
-        loss = accumulate_gradients(
-            model, batch, micro_batch=config.micro_batch, dtype=peer.dtype, should_stop=learner.should_stop
-        )
-        if loss is None:
-            break
-        optimizer_step(model, optimizer, gradient_clip=inner.gradient_clip)
-        if learner.step(tokens=batch.numel(), loss=loss):
-            break
+    passes = _GradientPasses(learner, config, peer.dtype)
+    with checks_between_layers(model, passes.check):
+        for batch in peer.data():
+            loss = passes.run(batch.to(peer.device))
+            if loss is None:
+                break
+            optimizer_step(model, optimizer, gradient_clip=inner.gradient_clip)
+            if learner.step(tokens=batch.numel(), loss=loss):
+                break
     learner.carry_out_orders()
     return TrainingSummary(
         num_steps=learner.num_steps,
@@ -95,6 +109,61 @@ def train(peer: TrainingPeer) -> TrainingSummary:
         seconds_inside=learner.seconds_inside,
         finish_reason=learner.finish_reason,
     )
+
+
+class _GradientPasses:
+    """Computes a batch's gradients, starting again after a pause or an allocation failure."""
+
+    def __init__(self, learner: Learner, config: LoopSettings, dtype: torch.dtype) -> None:
+        self._learner, self._dtype = learner, dtype
+        self._micro_batch = config.micro_batch
+        self._recomputes = config.activation_checkpointing
+
+    def run(self, batch: Tensor) -> Tensor | None:
+        """Return the loss, or None if training should end."""
+        model = self._learner.model
+        while not self._learner.wait_if_paused():
+            try:
+                loss = accumulate_gradients(
+                    model, batch, micro_batch=self._micro_batch, dtype=self._dtype, should_stop=self._is_interrupted
+                )
+                if loss is not None:
+                    return loss
+            except StepInterrupted:
+                pass
+            except (RuntimeError, MemoryError) as error:
+                if not is_out_of_memory(error) or not self._use_less_memory(len(batch)):
+                    raise
+            # Outside the handler, because the traceback keeps the activations alive.
+            model.zero_grad(set_to_none=True)
+            empty_caches([batch.device])
+        return None
+
+    def check(self) -> None:
+        if self._is_interrupted():
+            raise StepInterrupted
+        if self._learner.control.over_memory():
+            raise MemoryError("the process exceeds --max-memory")
+
+    def _is_interrupted(self) -> bool:
+        return self._learner.should_stop() or bool(self._learner.control.pause_reasons)
+
+    def _use_less_memory(self, batch_size: int) -> bool:
+        """Halve the micro-batch, or else recompute activations. Returns False if neither is possible."""
+        size = min(self._micro_batch or batch_size, batch_size)
+        if size > 1:
+            self._micro_batch = (size + 1) // 2
+            remedy = f"--micro-batch {self._micro_batch}"
+        elif self._recomputes:
+            return False
+        else:
+            try:
+                enable_activation_checkpointing(self._learner.model)
+            except ConfigError:
+                return False
+            self._recomputes, remedy = True, "--micro-batch 1 --activation-checkpointing"
+        self._learner.warn("memory", f"out of memory; retrying the batch with {remedy}")
+        return True
 
 
 def accumulate_gradients(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -45,3 +45,12 @@ def unflatten(data: Any, tensors: Mapping[str, Tensor], devices: Mapping[str, to
     if kind == "deque":
         return deque(items, data["maxlen"])
     return _MAPPINGS[kind](dict(items)) if kind in _MAPPINGS else _SEQUENCES[kind](items)
+
+
+def tensors_in(value: object) -> Iterator[Tensor]:
+    """Yield the tensors in nested containers, leaving out dictionary keys."""
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, Mapping | list | tuple | set | deque):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from tensors_in(item)

@@ -12,13 +12,13 @@ from dataclasses import dataclass, replace
 from urllib.parse import unquote
 
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
+from geo_diloco.training.data.index import BYTES_PER_TOKEN
 from geo_diloco.training.data.sources import Location, discover, is_remote
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
 from geo_diloco.training.models.builder import run_layout, vocabulary_of
 from geo_diloco.training.models.hub import is_hub_name
 from geo_diloco.training.models.pretrained import context_length, resolve_manifest
 
-BYTES_PER_TOKEN = 4
 TOKENS_PER_PARAMETER = 20
 STEPS_MIN = 100
 """A small corpus gets smaller steps, and then more passes, so that a run has this many."""

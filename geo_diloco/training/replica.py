@@ -56,6 +56,12 @@ class Replica:
         self._anchors[fragment] = theta
         self.undecided_scale[fragment] = 1.0
 
+    def discard_work(self) -> None:
+        """Go back to the anchors. An undecided delta is no longer in the model, so its merge subtracts nothing."""
+        for fragment in range(self.layout.num_fragments):
+            self.reset(fragment, self.anchor(fragment))
+            self.undecided_scale[fragment] = 0.0
+
     def restore(self, anchors: Sequence[Tensor], undecided_scale: Sequence[float]) -> None:
         """Take up saved anchors without touching the model, whose own weights came from the same checkpoint."""
         self._anchors = list(anchors)

@@ -13,6 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from geo_diloco.manifest import FragmentId, Version
+from geo_diloco.observability import Level
 from geo_diloco.protocol.events import Adopted, Event, SampleTaken, Saved, StepDone
 from geo_diloco.training.checkpoint import copy_state
 from geo_diloco.training.learner import SampleOrder
@@ -36,12 +37,21 @@ class Reporter:
     is_over = False
     is_saving = False
 
-    def note(self, topic: str, text: str) -> None:
+    def note(self, topic: str, text: str, level: Level = "info") -> None:
         """Ignored by a carrier that has no log."""
 
     def _report(self, report: Report) -> None:
         """Carry it to the core. Does not wait."""
         raise NotImplementedError
+
+    def estimate_save_s(self, num_bytes: int) -> float | None:
+        return None
+
+    def wait_released(self, limit_s: float) -> bool:
+        return True
+
+    def send(self, event: Event) -> None:
+        self._report(Report(event))
 
     def step_done(self, step: int, tokens: int, step_time_us: int, loss: float | None, cursor: int) -> None:
         self._report(Report(StepDone(step, tokens, step_time_us, loss, cursor)))

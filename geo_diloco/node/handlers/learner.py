@@ -11,13 +11,13 @@ import json
 import re
 import threading
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from functools import partial
 
 from torch import Tensor
 
-from geo_diloco.errors import BlobError, ModelError, NonFiniteFrame, RefusedError, RunDirError, TransferError
+from geo_diloco.errors import BlobError, RefusedError, RunDirError, TransferError
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId
 from geo_diloco.node.handlers.follower import Backoff, FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
@@ -40,6 +40,7 @@ from geo_diloco.protocol.events import (
     SampleTaken,
     Saved,
     SnapshotKept,
+    StepDone,
     UploadDone,
     UploadFailed,
     UploadSent,
@@ -92,10 +93,17 @@ class LearnerHandler:
         """Admitted, or the run is over."""
         self.finished = asyncio.Event()
         self.allotment: StartTraining | None = None
+        self.on_report: Callable[[], None] = lambda: None
         self._saves: dict[int, Report] = {}
         self._prefetched: weakref.WeakSet[_CachedMerge] = weakref.WeakSet()
         """At most one own delta waits decoded. The others stay on disk until they are adopted."""
-        self._num_saved = 0
+        self.trained = (0, 0)
+        """Steps and tokens, across restarts."""
+        self.tokens_merged: Counter[int] = Counter()
+        """By fragment, across restarts."""
+        self._num_save_attempts = 0
+        self._pinned: deque[set[Digest]] = deque(maxlen=KEPT)
+        """The contributions that each checkpoint on disk needs."""
         self._saved = asyncio.Condition()
         self._newest_saved = 0
         self._not_saved: tuple[int, str] = (0, "")
@@ -114,7 +122,7 @@ class LearnerHandler:
             Upload: lambda effect: start(self._upload(effect), name="upload"),
             Adopt: self._adopt,
             Reset: self._adopt,
-            PersistAccounts: lambda effect: start(self._persist(effect), name="save"),
+            PersistAccounts: lambda effect: start(self._persist(effect, dict(self.tokens_merged)), name="save"),
             ForgetBlob: self._forget,
             RunFinished: self._run_finished,
             RefusedForGood: self._refuse,
@@ -188,10 +196,13 @@ class LearnerHandler:
         event = report.event
         if isinstance(event, Saved):
             self._saves[event.save] = report
+        elif isinstance(event, StepDone):
+            self.trained = event.step, event.tokens
         self._driver.feed(event)
         if isinstance(event, SampleTaken) and report.delta is not None:
             spec = self._driver.core.codec_for(event.fragment)
             self._driver.start(self._encode(event, report.delta, spec), name="encode")
+        self.on_report()
         self.mailbox.set_progress(self._driver.core.ledger.progress)
 
     async def _encode(self, event: SampleTaken, delta: Tensor, spec: CodecSpec) -> None:
@@ -210,12 +221,6 @@ class LearnerHandler:
             except BlobError as exc:
                 ctx.log.note("contribution", f"can't be stored, retrying: {exc}", level="warning")
                 await backoff.wait()
-            except NonFiniteFrame as exc:
-                raise ModelError(
-                    f"this learner's model diverged: fragment {event.fragment} has values that are NaN or infinite "
-                    f"after step {event.step}, so it can't be merged. Lower the learning rate; to begin again from the "
-                    f"run's state, remove {ctx.run_dir.checkpoint}"
-                ) from exc
         self._untried.add(blob)
         self._driver.feed(DeltaEncoded(event.fragment, event.round, blob, norm))
 
@@ -257,25 +262,35 @@ class LearnerHandler:
 
     # ---- checkpoints
 
-    async def _persist(self, effect: PersistAccounts) -> None:
+    def restore(self, accounts: PersistAccounts, accounts_json: str) -> None:
+        """Continue from the checkpoint that this process loaded."""
+        self.trained = accounts.step, accounts.tokens
+        self._pinned.append(blobs_to_keep(set(), accounts))
+        self.tokens_merged.update({int(p): n for p, n in json.loads(accounts_json).get("merged", {}).items()})
+
+    async def _persist(self, effect: PersistAccounts, merged: dict[int, int]) -> None:
         report = self._saves.pop(effect.save)
         assert report.finish_save is not None
-        accounts = {"peer": self._driver.core.peer} | to_json(effect)
+        accounts = {"peer": self._driver.core.peer, "merged": merged} | to_json(effect)
         accounts_json = json.dumps(accounts, separators=(",", ":"))
+        is_written, was_failing = False, self._not_saved[0] > self._newest_saved
         try:
             await asyncio.to_thread(report.finish_save, accounts_json)
+            is_written = True
+            self._pinned.append(blobs_to_keep(set(), effect))
         except RunDirError as exc:
-            self._ctx.log.note("save", f"checkpoint failed; keeping the previous one: {exc}", level="warning")
+            if not was_failing:
+                self._ctx.log.note("save", f"checkpoint failed; keeping the previous one: {exc}", level="warning")
             async with self._saved:
                 self._not_saved = effect.save, str(exc)
                 self._saved.notify_all()
             return
         finally:
-            self.mailbox.save_ended()
-        self._num_saved += 1
+            self.mailbox.save_ended(is_written=is_written)
+            self._delete_forgotten()
+        if was_failing:
+            self._ctx.log.note("save", "checkpoints are being written again")
         self._driver.feed(SnapshotKept(effect.resume_at.seq))
-        while self._forgotten and self._forgotten[0][0] + KEPT < self._num_saved:
-            self._ctx.store.delete(self._forgotten.popleft()[1])
         async with self._saved:
             self._newest_saved = max(self._newest_saved, effect.save)
             self._saved.notify_all()
@@ -289,7 +304,17 @@ class LearnerHandler:
 
     def _forget(self, effect: ForgetBlob) -> None:
         self._untried.discard(effect.blob)
-        self._forgotten.append((self._num_saved, effect.blob))
+        self._forgotten.append((self._num_save_attempts, effect.blob))
+
+    def _delete_forgotten(self) -> None:
+        """Runs after failed checkpoints too, or old contributions would keep a full disk full."""
+        self._num_save_attempts += 1
+        for _ in range(len(self._forgotten)):
+            attempt, blob = self._forgotten.popleft()
+            if attempt + KEPT >= self._num_save_attempts or any(blob.digest in each for each in self._pinned):
+                self._forgotten.append((attempt, blob))
+            else:
+                self._ctx.store.delete(blob)
 
 
 def blobs_to_keep(digests: set[Digest], accounts: PersistAccounts | None) -> set[Digest]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
@@ -17,7 +18,7 @@ from typing import Any
 
 from torch import Tensor
 
-from geo_diloco.observability import EventLog
+from geo_diloco.observability import EventLog, Level
 from geo_diloco.protocol.events import Saved, StepDone
 from geo_diloco.training.checkpoint import begin_save
 from geo_diloco.training.learner import CatchUpOrder, FinishOrder, Order
@@ -46,6 +47,10 @@ class Mailbox(Reporter):
         self._failed: BaseException | None = None
         self._progress = 0.0
         self._resume = (0, 0)
+        self._is_released = False
+        self._save_began = 0.0
+        self._save_bytes = 1
+        self._save_s_per_byte: float | None = None
         self.last_save = 0
         """Number of the newest checkpoint that was handed over."""
 
@@ -66,10 +71,18 @@ class Mailbox(Reporter):
                 return True
         return False
 
-    def save_ended(self) -> None:
+    def save_ended(self, *, is_written: bool = True) -> None:
         """The checkpoint is on disk or has failed, so the next may begin."""
         with self._changed:
+            if is_written:
+                self._save_s_per_byte = (time.monotonic() - self._save_began) / self._save_bytes
             self.is_saving = False
+            self._changed.notify_all()
+
+    def release(self) -> None:
+        """The node is leaving and needs no more samples."""
+        with self._changed:
+            self._is_released = True
             self._changed.notify_all()
 
     def close(self) -> None:
@@ -131,6 +144,16 @@ class Mailbox(Reporter):
         with self._changed:
             self._changed.wait_for(lambda: self.is_over, limit_s)
 
+    def wait_released(self, limit_s: float) -> bool:
+        with self._changed:
+            return self._changed.wait_for(lambda: self._is_released or self._failed is not None, limit_s)
+
+    def estimate_save_s(self, num_bytes: int) -> float | None:
+        if (rate := self._save_s_per_byte) is None:
+            return None
+        busy_s = self._save_began + rate * self._save_bytes - time.monotonic() if self.is_saving else 0.0
+        return max(0.0, busy_s) + rate * num_bytes
+
     def wait_order(self, accept: Callable[[Order], bool]) -> Order | None:
         with self._changed:
             while True:
@@ -146,13 +169,14 @@ class Mailbox(Reporter):
             self._changed.wait_for(lambda: not self.is_saving or self._is_closed)
             if self._is_closed:
                 return
+        self._save_began, self._save_bytes = time.monotonic(), max(1, sum(t.nbytes for t in tensors.values()))
         report = Report(Saved(save, step, tokens), finish_save=begin_save(self._checkpoints, tensors, extra))
         self.is_saving = True
         self._report(report)
         self.last_save = save
 
-    def note(self, topic: str, text: str) -> None:
-        self._log.note(topic, text)
+    def note(self, topic: str, text: str, level: Level = "info") -> None:
+        self._log.note(topic, text, level=level)
 
     def _report(self, report: Report) -> None:
         with self._reports_lock:

@@ -21,6 +21,7 @@ from geo_diloco.manifest import FragmentId, PeerId, Seq
 from geo_diloco.node.handlers.learner import LearnerHandler, blobs_to_keep
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.hardware import hello_facts
+from geo_diloco.node.host.memory import available_memory
 from geo_diloco.node.host.settings import limits_text
 from geo_diloco.node.roles.base import LEAVE_S, UPDATES_BYTES_KEPT, Node, directory_status
 from geo_diloco.node.startup.join import (
@@ -31,15 +32,17 @@ from geo_diloco.node.startup.join import (
     joined_blobs,
 )
 from geo_diloco.numerics.fragments import Layout, bytes_from_vector
-from geo_diloco.protocol.effects import PersistAccounts
-from geo_diloco.protocol.events import Resumed, SnapshotLoaded, StopRequested
+from geo_diloco.protocol.effects import PersistAccounts, ReadyToLeave, TokensMerged
+from geo_diloco.protocol.events import Resumed, SnapshotLoaded, StartRequested, StopRequested
 from geo_diloco.protocol.messages import Snapshot
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import loaded_from, snapshots_in
 from geo_diloco.tape import from_json, tokens_lost_after
 from geo_diloco.training.checkpoint import LearnerCheckpoint, load_learner
-from geo_diloco.training.lifecycle.control import TrainingControl
+from geo_diloco.training.lifecycle.control import TrainingControl, WorkDone
 
+WELCOME_WAIT_S = 5.0
+"""How long a learner waits to be admitted before it trains without a syncer."""
 SAVE_NOTE_S = 5.0
 """How long leaving waits for a checkpoint before it says so."""
 
@@ -60,6 +63,7 @@ class OutboundNode(Node):
         super().__init__(join.bulk, join.book, join.directory)
         self.join = join
         self.control = control or TrainingControl()
+        self.control.host_has_room = lambda num_bytes: num_bytes <= available_memory()
         self._config = config
         self._last_save: int | None = None
         self.learner: LearnerHandler | None = None
@@ -87,11 +91,23 @@ class OutboundNode(Node):
         self._ctx = ctx
         theta = [ctx.outer.theta(FragmentId(p)) for p in range(layout.num_fragments)]
         resumed = None if accounts is None else self._resumed(accounts)  # reads the tape before this process writes
+        # If the checkpoint was removed, only a syncer knows which step numbers this peer has used.
+        knows_its_steps = saved is not None or not ctx.run_dir.tape.exists()
         self._build(hello_facts(pace_ms=ctx.config.pace_ms if trains else 0, limits=limits_text(ctx.config)))
+        if self.learner is not None and saved is not None and accounts is not None:
+            self.learner.restore(accounts, saved.accounts_json)
         self._load(away_ms=0, resumed=resumed)
-        self._start_tasks(place or (None, join.url))
+        self._start_tasks(place or ((None, join.url) if join.url else None))
+        self._update_work()
+        if self.learner is not None and knows_its_steps:
+            self._spawn(self._start_without_syncer(self.learner), name="start training")
         self._spawn(self.progress.run(), name="progress")
         return InitialState(theta=theta, checkpoint=None if saved is None else replace(saved, anchors=theta))
+
+    async def _start_without_syncer(self, learner: LearnerHandler) -> None:
+        await asyncio.sleep(WELCOME_WAIT_S)
+        if not learner.started.is_set():
+            self.driver.feed(StartRequested())
 
     async def _restore_snapshot(self, ctx: NodeContext, newest: Snapshot) -> None:
         """Load a follower's own snapshot, if one is usable, so that only later updates are downloaded."""
@@ -140,7 +156,23 @@ class OutboundNode(Node):
         )
         self.control.on_leave(self.learner.mailbox.finish)
         self.finished = self.learner.finished
-        return self.learner.interpreters()
+        self.learner.on_report = self._update_work
+        return {**self.learner.interpreters(), TokensMerged: self._count_merged}
+
+    def _count_merged(self, effect: TokensMerged) -> None:
+        assert self.learner is not None
+        self.learner.tokens_merged[effect.fragment] += effect.tokens
+        self.progress.merged(effect)
+
+    def _update_work(self) -> None:
+        """Weight fragments by their size, as the run's token count does."""
+        if self.learner is None:
+            return
+        sizes, (steps, tokens) = self.ctx.layout.num_elements, self.learner.trained
+        merged = sum(sizes[p] * n for p, n in self.learner.tokens_merged.items()) // sum(sizes)
+        share = merged / max(1, merged, self.core.ledger.tokens_total())
+        # After a crash, the run may hold work that the checkpoint does not count.
+        self.control.work = WorkDone(steps=steps, tokens_trained=max(tokens, merged), tokens_merged=merged, share=share)
 
     def _fail(self, failure: BaseException) -> None:
         super()._fail(failure)
@@ -155,6 +187,11 @@ class OutboundNode(Node):
         """Leave once checkpoint number `last_save` is on disk. That is the only wait without a time limit."""
         self._last_save = last_save
         await super().leave()
+
+    def _on_ready_to_leave(self, effect: ReadyToLeave) -> None:
+        super()._on_ready_to_leave(effect)
+        if self.learner is not None:
+            self.learner.mailbox.release()
 
     async def _drain(self) -> None:
         """Finish uploads and the last checkpoint, then let Goodbye go out."""
@@ -173,7 +210,7 @@ class OutboundNode(Node):
             self._write_summary(self.status())
 
     async def _wait_saved(self) -> None:
-        if self.learner is None or self._last_save is None:
+        if self.learner is None or not self._last_save:
             return
         log = self.ctx.log
         saving = asyncio.ensure_future(self.learner.wait_saved(self._last_save))
@@ -209,6 +246,8 @@ class OutboundNode(Node):
         if status.training is not None:
             mine = status.training
             facts |= {"step": mine.step, "tokens": mine.tokens, "loss": mine.loss}
+            facts |= {"state": self.control.state, "pause_reasons": list(self.control.pause_reasons)}
+            facts |= {"tokens_merged": self.control.work.tokens_merged, "share": self.control.work.share}
         return facts | {
             "role": status.role,
             "term": status.term,
@@ -237,6 +276,7 @@ def _accounts_of(saved: LearnerCheckpoint | None, peer: PeerId) -> PersistAccoun
     try:
         fields = json.loads(saved.accounts_json)
         owner = fields.pop("peer", peer)
+        fields.pop("merged", None)
         accounts = from_json(fields, where="accounts.json")
     except (ValueError, AttributeError, TapeError) as exc:
         raise RunDirError(f"the checkpoint's accounts.json can't be read: {exc}") from exc

@@ -37,7 +37,9 @@ class TrainingControl:
         self.activity: Literal["starting", "training", "paused"] = "starting"
         """Updated by the training thread."""
         self.over_memory: Callable[[], bool] = lambda: False
-        """Called by the built-in loop after each forward pass. True counts as running out of memory."""
+        """Called by the built-in loop between layers. True counts as running out of memory."""
+        self.host_has_room: Callable[[int], bool] = lambda num_bytes: True
+        """Asked before a pause moves that many bytes off the accelerator."""
 
     @property
     def state(self) -> TrainingState:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from geo_diloco.manifest import InnerSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable
+from geo_diloco.protocol.events import Event
 from geo_diloco.training.checkpoint import copy_state
 from geo_diloco.training.learner import Order, SampleOrder
 from geo_diloco.training.models.builder import model_factory
@@ -68,8 +69,19 @@ class ScriptedPort:
         self.paced: list[float] = []
         self.is_over = self.is_saving = False
         self.notes: list[str] = []
+        self.events: list[Event] = []
+        self.save_s: float | None = None
 
-    def note(self, topic: str, text: str) -> None:
+    def send(self, event: Event) -> None:
+        self.events.append(event)
+
+    def estimate_save_s(self, num_bytes: int) -> float | None:
+        return self.save_s
+
+    def wait_released(self, limit_s: float) -> bool:
+        return True
+
+    def note(self, topic: str, text: str, level: str = "info") -> None:
         self.notes.append(text)
 
     def take_orders(self) -> list[Order]:

@@ -1,0 +1,30 @@
+"""Run a check between the layers of a model, so that a long forward or backward pass can be abandoned."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+import torch
+from torch import nn
+
+
+class StepInterrupted(Exception):
+    """Raised by a check to abandon the current batch."""
+
+
+@contextmanager
+def checks_between_layers(model: nn.Module, check: Callable[[], None]) -> Iterator[None]:
+    """Call `check` in both passes at each item of the outermost module lists, and after the model's forward pass."""
+    with ExitStack() as hooks:
+        for layer in (model, *_layers(model)):
+            if not isinstance(layer, torch.jit.ScriptModule):
+                hooks.enter_context(layer.register_forward_hook(lambda *_: check()))
+            if (weight := next((p for p in layer.parameters() if p.requires_grad), None)) is not None:
+                hooks.enter_context(weight.register_post_accumulate_grad_hook(lambda _: check()))
+        yield
+
+
+def _layers(module: nn.Module) -> Iterator[nn.Module]:
+    for child in module.children():
+        yield from [child] if isinstance(module, nn.ModuleList | nn.Sequential) else _layers(child)

@@ -1,0 +1,71 @@
+"""Recognise allocation failures, and move training state off an accelerator and back."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor, nn
+
+from geo_diloco.training.nested import tensors_in
+
+_ALLOCATION_FAILURES = ("out of memory", "DefaultCPUAllocator", "bad_alloc", "_ALLOC_FAILED", "Invalid buffer size")
+"""Outside CUDA's caching allocator, PyTorch raises a plain RuntimeError with one of these in its text."""
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    if isinstance(error, MemoryError | torch.OutOfMemoryError):
+        return True
+    return isinstance(error, RuntimeError) and any(text in str(error) for text in _ALLOCATION_FAILURES)
+
+
+def empty_caches(devices: Iterable[torch.device]) -> None:
+    """Free unreachable tensors and return cached accelerator memory to the driver."""
+    gc.collect()
+    for kind in {device.type for device in devices} & {"cuda", "mps", "xpu"}:
+        getattr(torch, kind).empty_cache()
+
+
+def training_tensors(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[list[Tensor]]:
+    """Return parameters, gradients, buffers and optimizer state, with tied tensors grouped together."""
+    parameters = list(model.parameters())
+    groups: dict[object, list[Tensor]] = {}
+    for tensor in tensors_in([parameters, [p.grad for p in parameters], list(model.buffers()), optimizer.state]):
+        if type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided and not tensor.is_meta:
+            key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+            groups.setdefault(key, []).append(tensor)
+    return list(groups.values())
+
+
+class Offload:
+    """Moves tensors by assigning `.data`, as `Module.to` does, so all references to them stay valid."""
+
+    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        self._groups = [(tied[0].device, tied) for tied in training_tensors(model, optimizer) if not tied[0].is_cpu]
+        self.num_bytes = sum(tied[0].nbytes for _, tied in self._groups)
+
+    def to_host(self) -> bool:
+        """Move everything to the CPU. Returns False if some of it did not fit."""
+        fits = all(_move(tied, torch.device("cpu")) for _, tied in self._groups)
+        empty_caches(device for device, _ in self._groups)
+        return fits
+
+    def restore(self) -> bool:
+        """Move everything back. If it does not fit, free the accelerator again and return False."""
+        fits = all(_move(tied, device) for device, tied in self._groups)
+        if not fits:
+            self.to_host()
+        return fits
+
+
+def _move(tied: list[Tensor], device: torch.device) -> bool:
+    try:
+        moved = tied[0].detach().to(device)
+    except (RuntimeError, MemoryError) as error:
+        if not is_out_of_memory(error):
+            raise
+        return False
+    for tensor in tied:
+        tensor.data = moved
+    return True
