@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -39,6 +39,9 @@ class HookedPeer(OnePeer):
         learner = super().learner(model, optimizer)
         self.control = learner.control
         return learner
+
+    def data(self) -> Iterator[torch.Tensor]:
+        yield torch.randint(32, (4, 11), generator=torch.Generator().manual_seed(0))
 
     def _backward(self, module: nn.Module, inputs: Any, outputs: Any) -> None:
         self.sizes.append(len(outputs[0]))
