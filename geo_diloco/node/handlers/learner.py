@@ -199,7 +199,11 @@ class LearnerHandler:
         elif isinstance(event, StepDone):
             self.trained = event.step, event.tokens
         self._driver.feed(event)
-        if isinstance(event, SampleTaken) and report.delta is not None:
+        if (
+            isinstance(event, SampleTaken)
+            and report.delta is not None
+            and self._driver.core.wants_delta(event.fragment)
+        ):
             spec = self._driver.core.codec_for(event.fragment)
             self._driver.start(self._encode(event, report.delta, spec), name="encode")
         self.on_report()
