@@ -1,6 +1,6 @@
 """`bench failover`: kill or hand over the syncer repeatedly, and measure the gaps in commits.
 
-A founder, two standbys and two learners, all five electors, at the manifest's default lease. Whoever serves is killed
+A founder, two standbys and two learners run at the manifest's default lease. Whoever serves is killed
 (SIGKILL) over and over; once another has committed, the killed one is started again from its own folder, and the next
 kill waits until it has caught up and sits on the roster. Then whoever serves is told to hand over, a few times. What is
 measured is read afterwards from what the processes left on disk (`gaps.py`).
@@ -20,7 +20,7 @@ from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.bench.harness.processes import Child, Children
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.errors import GeoDilocoError, RemoteProtocolError, TransferError
-from geo_diloco.manifest import ElectionSpec
+from geo_diloco.manifest import ElectionSpec, RunManifest
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.host.settings import read_ports
 from geo_diloco.runtime.driver import now_ms
@@ -36,7 +36,7 @@ SETTLE_S = (2.0, 3.3, 4.6, 5.9)
 BEHIND_MAX = 4
 """Entries that one who is well may be behind."""
 _LOOK_S = 0.1
-_LEAVE_S = 20.0
+_LEAVE_S = 60.0
 
 
 def measure_failover(*, num_kills: int, num_handovers: int, keep: Path | None, say: Callable[[str], None]) -> Any:
@@ -47,7 +47,7 @@ def measure_failover(*, num_kills: int, num_handovers: int, keep: Path | None, s
     with kept_folder(keep, prefix="geo-diloco-bench-") as folder:
         with Children(folder) as children:
             rig = FailoverRig(folder, children)
-            rig.begin()
+            rig.begin(long_demo())
             kills = []
             for number in range(num_kills):
                 rig.settle(number)
@@ -74,12 +74,14 @@ class FailoverRig:
         self._running: dict[str, Child] = {}
         self._invite = ""
 
-    def begin(self) -> None:
-        run = replace(long_demo(), election=ElectionSpec(one_machine=True))
-        self._running["founder"], info = start_founder(self._children, self._folder, run)
+    def begin(self, run: RunManifest, *, limit_s: float = WAIT_LIMIT_S) -> None:
+        """Start all peers and wait until they are ready."""
+        run = replace(run, election=ElectionSpec(one_machine=True))
+        self._running["founder"], info = start_founder(self._children, self._folder, run, limit_s=limit_s)
         self._invite = info["invite"]
         for name in (*REACHABLE[1:], *LEARNERS):
             self._start(name)
+        self._wait(lambda: not self.why_unhealthy(), self.why_unhealthy, limit_s)
 
     def _start(self, name: str) -> None:
         run_dir = str(self._folder / name)
@@ -146,7 +148,7 @@ class FailoverRig:
         status = said[serving[0]]
         assert status.election is not None
         roster = status.election.roster
-        if len(roster) != len(REACHABLE) + len(LEARNERS):
+        if any(each.peer not in roster for each in said.values()):
             return f"{len(roster)} electors: {status.election.roster_plan}"
         for name in REACHABLE:
             if name == serving[0]:
@@ -156,7 +158,7 @@ class FailoverRig:
             if said[name].seq < status.seq - BEHIND_MAX:
                 return f"{name} is {status.seq - said[name].seq} entries behind"
         connected = sum(learner.connected for learner in status.learners)
-        return "" if connected == len(LEARNERS) else f"{connected} learners are connected"
+        return "" if connected >= len(LEARNERS) else f"{connected} learners are connected"
 
     def _hold_the_same(self) -> bool:
         return len({str(self.status(name).versions) for name in REACHABLE}) == 1
@@ -179,10 +181,10 @@ class FailoverRig:
         self._wait(is_committing, lambda: f"no successor of {beside} has committed")
         return time.monotonic() - began
 
-    def _wait(self, done: Callable[[], bool], what: Callable[[], str]) -> None:
-        deadline = time.monotonic() + WAIT_LIMIT_S
+    def _wait(self, done: Callable[[], bool], what: Callable[[], str], limit_s: float = WAIT_LIMIT_S) -> None:
+        deadline = time.monotonic() + limit_s
         while not done():
             self._children.check()
             if time.monotonic() > deadline:
-                raise GeoDilocoError(f"timed out after {WAIT_LIMIT_S:.0f} s: {what()}")
+                raise GeoDilocoError(f"timed out after {limit_s:.0f} s: {what()}")
             time.sleep(_LOOK_S)

@@ -141,7 +141,7 @@ class ProgressLogger:
         if status.num_commits != self._commits or not status.waiting or not status.learners:
             return ""
         held_up = [f"fragment {each.fragment} waits: {each.reason}" for each in status.waiting if each.due_ms is None]
-        if why := self._why_full() or next(iter(held_up), ""):
+        if why := "waiting for the disk" if self._why_full() else next(iter(held_up), ""):
             return f"no commit {'in the last minute' if status.num_commits else 'yet'}: {why}"
         return f"the next round is due in {min(each.due_ms or 0 for each in status.waiting) / 1000:.0f} s"
 

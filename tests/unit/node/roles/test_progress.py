@@ -155,7 +155,7 @@ def test_a_syncer_without_learners_or_commits_says_what_it_waits_for(peer: Peer)
     assert said.endswith("no commit in the last minute: fragment 1 waits: quorum: 0 of 2")
     peer.why_full = "disk full"
     (said,) = peer.look(EVERY_S)
-    assert said.endswith("no commit in the last minute: disk full"), "the quorum is missing because nothing is taken"
+    assert said.endswith("no commit in the last minute: waiting for the disk")
 
 
 def test_a_standby_says_that_it_is_one_and_when_it_takes_over(peer: Peer) -> None:

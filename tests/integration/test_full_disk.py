@@ -1,0 +1,80 @@
+"""Fill the disks of a learner and a founder. Each runs on a small tmpfs in its own mount namespace."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from geo_diloco import tape
+from geo_diloco.bench.harness.files import toml_from_manifest
+from geo_diloco.bench.harness.processes import PROGRAM, Child, Children
+from geo_diloco.bench.harness.runs import long_demo
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.host.settings import read_ports
+from geo_diloco.runtime.net.client import poll_status
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+
+def disk_lines(child: Child, since: int) -> list[str]:
+    lines = child.output()[since:].decode().splitlines()
+    return [line for line in lines if any(word in line for word in ("disk full", "space", "answers 507"))]
+
+
+def fill(path: Path) -> None:
+    with path.open("wb", buffering=0) as file, pytest.raises(OSError, match="No space"):
+        file.writelines(iter(lambda: bytes(1 << 20), b""))
+
+
+def test_a_full_disk_is_reported_once_by_its_owner(tmp_path: Path) -> None:
+    disk = tmp_path / "mount"
+    disk.mkdir()
+    mounted = ("unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=200m tmpfs "$0" && exec "$@"', str(disk))
+    if not shutil.which("unshare") or subprocess.run([*mounted, "true"], capture_output=True).returncode:
+        pytest.skip("needs mount namespaces")
+    run = long_demo(hidden_size=32, num_hidden_layers=1)
+    run = replace(run, data=replace(run.data, batch_size=1), sync=replace(run.sync, interval_steps=8))
+    (tmp_path / "run.toml").write_text(toml_from_manifest(run))
+    with Children(tmp_path, program=(*mounted, *PROGRAM)) as children:
+        here = ("--run-dir", str(disk / "run"))
+        founder = children.start("founder", "start", str(tmp_path / "run.toml"), *here, "--port", "0", "--json")
+        invite = children.wait_ready(founder, "invite")["invite"]
+        learner = children.start("learner", "join", invite, *here, "--pace", "100", "--save-every-s", "1")
+        url = read_ports(RunDir(Path(f"/proc/{founder.pid}/root{disk}/run"))).url
+
+        def advance(*, commits: int = 0, steps: int = 0) -> None:
+            def position() -> tuple[int, int]:
+                children.check()
+                status = poll_status(url, timeout_s=60)
+                return status.commits or 0, sum(each.step for each in status.learners)
+
+            before = position()
+            wait_until(lambda: position()[0] >= before[0] + commits, "commits")
+            wait_until(lambda: position()[1] >= before[1] + steps, "steps")
+
+        def check(owner: Child, other: Child, effect: str) -> None:
+            inside = Path(f"/proc/{owner.pid}/root{disk}")
+            own_start, other_start = len(owner.output()), len(other.output())
+            fill(inside / "filler")
+            wait_until(lambda: bool(disk_lines(owner, own_start)), "the report")
+            advance(steps=80)
+            os.remove(inside / "filler")
+            wait_until(lambda: b"space again" in owner.output(), "the recovery")
+            advance(commits=8)
+            lines = disk_lines(owner, own_start)
+            assert len(lines) == 2, lines
+            assert effect in lines[0]
+            assert disk_lines(other, other_start) == []
+            assert (inside / "run" / "log.jsonl").read_text().count('"topic":"disk"') == 2
+            result = tape.replay(inside / "run" / "tape.jsonl")
+            assert (result.divergence, result.gaps) == (None, 0)
+
+        advance(commits=4)
+        check(learner, founder, "cannot contribute")
+        check(founder, learner, "refuses contributions")

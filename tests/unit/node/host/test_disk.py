@@ -1,0 +1,49 @@
+"""The blob store keeps to `max_disk`, and a lack of space is reported once."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import pytest
+
+from geo_diloco.node.host.disk import RECOVERY_POLLS, DiskMonitor
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.observability import EventLog
+from geo_diloco.runtime.storage.disk import DiskQuota, StoreFullError
+from geo_diloco.runtime.storage.store import PIECE_BYTES, BlobStore, blob_ref
+
+
+def test_the_limit_covers_the_folder_and_is_reported_once(tmp_path: Path) -> None:
+    folder, console = RunDir(tmp_path), io.StringIO()
+    store, log = BlobStore(folder.blobs), EventLog(stream=console)
+    folder.chain.write_bytes(bytes(PIECE_BYTES))
+    store.quota = DiskQuota(3 * PIECE_BYTES, folder.num_bytes)
+    monitor = DiskMonitor(store, log, may_serve=True)
+    held = store.put(bytes(2 * PIECE_BYTES))
+    for size in range(1, 10):
+        with pytest.raises(StoreFullError, match="--max-disk") as refusal:
+            store.put(bytes(size))
+        with pytest.raises(StoreFullError):
+            store.append_piece(blob_ref(bytes(size)), 0, 0, bytes(size))
+        log.note("merge", f"fragment {size}: {refusal.value}", level="warning")
+        monitor.poll()
+    assert folder.num_bytes() == 3 * PIECE_BYTES
+    store.delete(held)
+    assert store.has(store.put(b"fits"))
+    for _ in range(2 * RECOVERY_POLLS):
+        monitor.poll()
+    full, recovered = console.getvalue().splitlines()
+    assert "refuses contributions" in full
+    assert "space again" in recovered
+
+
+def test_only_repeats_and_other_peers_disks_are_hidden(tmp_path: Path) -> None:
+    console = io.StringIO()
+    log = EventLog(stream=console)
+    DiskMonitor(BlobStore(tmp_path), log, may_serve=False)
+    for number in range(3):
+        log.note("upload", f"PUT /{number} answers 507 disk full", level="warning")
+        log.note("save", f"save-{number}: No space left on device", level="warning")
+    log.note("save", "Permission denied", level="warning")
+    assert console.getvalue().splitlines() == ["save: save-0: No space left on device", "save: Permission denied"]
