@@ -351,26 +351,23 @@ class Learner:
         self._port.save(self._num_saves, self.num_steps, self.num_tokens, tensors, extra)
 
     def close(self) -> None:
-        """Take the last checkpoint; with a deadline, hand in unmerged work first. The peer calls this to leave."""
+        """Hand in unmerged work and take the last checkpoint, within any deadline. The peer calls this to leave."""
         self.carry_out_orders()
-        if (left_s := self.control.seconds_left()) is not None:
-            tensors, _ = capture_state(self.model, self.optimizer, self.replica, warm_from=None)
-            save_s = self._port.estimate_save_s(sum(t.nbytes for t in tensors.values()))
-            del tensors  # adoptions replace the anchors
-            plan = plan_leave(left_s, save_s)
-            self._hand_in(plan.upload_s, reserved_s=left_s - plan.upload_s)
-            if not plan.saves:
-                text = f"a checkpoint takes about {save_s:.0f} s, so the previous one stays; raise --leave-within"
-                self.warn("leave", text)
-                return
-        self.save()
-
-    def _hand_in(self, upload_s: float, *, reserved_s: float) -> None:
-        self._port.send(StopRequested("leaving", within_ms=max(1, round(upload_s * 1000))))
+        save_s = self._port.estimate_save_s(self._state_bytes())
+        plan = plan_leave(self.control.seconds_left(), save_s)
+        self._port.send(StopRequested("leaving", within_ms=max(1, round(plan.upload_s * 1000))))
         is_released = False
-        while not is_released and (self.control.seconds_left() or 0.0) > reserved_s:
+        while not is_released and ((left_s := self.control.seconds_left()) is None or left_s > plan.reserved_s):
             is_released = self._port.wait_released(LEAVE_POLL_S)
             self.carry_out_orders()
+        if plan.saves:
+            self.save()
+        else:
+            self.warn("leave", f"a checkpoint takes {save_s:.0f} s, so the previous one stays; raise --leave-within")
+
+    def _state_bytes(self) -> int:
+        tensors, _ = capture_state(self.model, self.optimizer, self.replica, warm_from=None)
+        return sum(tensor.nbytes for tensor in tensors.values())
 
     def _pause(self) -> None:
         control, port = self.control, self._port

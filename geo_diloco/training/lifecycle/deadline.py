@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+UPLOAD_S = 10.0
+"""Time limit for uploading when there is no deadline."""
 EXIT_S = 4.0
 """Reserved for closing connections and ending the process, but at most half of the time."""
 SAVE_MARGIN = 2.0
@@ -12,14 +14,17 @@ SAVE_MARGIN = 2.0
 
 class LeavePlan(NamedTuple):
     upload_s: float
+    reserved_s: float
+    """Uploading ends when only this much is left before the deadline, which may still move."""
     saves: bool
 
 
-def plan_leave(left_s: float, save_s: float | None) -> LeavePlan:
+def plan_leave(left_s: float | None, save_s: float | None) -> LeavePlan:
     """`save_s` is the estimated time of a checkpoint, if known. One that cannot finish in time is skipped."""
-    usable_s = max(left_s - EXIT_S, left_s / 2)
-    if save_s is None:
-        return LeavePlan(usable_s / 2, saves=True)
-    if save_s > max(left_s, EXIT_S):  # a quick checkpoint is worth trying even when late
-        return LeavePlan(usable_s, saves=False)
-    return LeavePlan(max(0.0, usable_s - SAVE_MARGIN * save_s), saves=True)
+    if left_s is None:
+        return LeavePlan(UPLOAD_S, EXIT_S + SAVE_MARGIN * (save_s or 0.0), saves=True)
+    upload_s = max(left_s - EXIT_S, left_s / 2)
+    saves = save_s is None or save_s <= max(left_s, EXIT_S)  # a quick checkpoint is worth trying even when late
+    if saves:
+        upload_s = upload_s / 2 if save_s is None else max(0.0, upload_s - SAVE_MARGIN * save_s)
+    return LeavePlan(upload_s, left_s - upload_s, saves)
