@@ -23,6 +23,7 @@ from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.handlers.batches import LeasedBatches
+from geo_diloco.node.host.disk import keeps_history
 from geo_diloco.node.host.hardware import pick_device, pick_dtype
 from geo_diloco.node.host.resources import check_limits, check_resources, fit_to_limits
 from geo_diloco.node.host.rundir import RunDir, disk_failure, disk_failures, hold_slot
@@ -380,7 +381,7 @@ def _counts(initial: InitialState) -> tuple[int, int]:
 
 def _open_log(run_dir: RunDir, config: PeerConfig) -> EventLog:
     try:
-        return stderr_log(run_dir.log, level=config.log_level)
+        return stderr_log(run_dir.log, level=config.log_level, keep_history=keeps_history(config))
     except OSError as exc:
         run_dir.release()
         raise disk_failure(run_dir.root, exc) from exc

@@ -17,7 +17,7 @@ from pathlib import Path
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.peer import ENVIRONMENT_PREFIX, LIMIT_MIN
 from geo_diloco.config.quantities import RATE_MIN
-from geo_diloco.observability import EventLog
+from geo_diloco.observability import LOG_SEGMENT_BYTES, EventLog
 from geo_diloco.runtime.discovery import watchdog
 from geo_diloco.runtime.wire.invite import Invite
 
@@ -127,11 +127,16 @@ class Sidecar:
                 start_new_session=True,
             )
         log.note("standby", f"beside this learner a standby can take over, at {config.announce}; its files: {folder}")
-        threading.Thread(target=self._wait, name="standby", daemon=True).start()
+        threading.Thread(target=self._wait, args=(folder / "console.log",), name="standby", daemon=True).start()
 
-    def _wait(self) -> None:
+    def _wait(self, console: Path) -> None:
         """Training goes on without it, but not silently."""
-        status = self._process.wait()
+        while (status := self._process.poll()) is None:
+            with contextlib.suppress(OSError):
+                if console.stat().st_size > LOG_SEGMENT_BYTES:  # its log.jsonl has the same lines
+                    os.truncate(console, 0)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(60)
         if not self._may_end:
             text = f"this learner's standby exited (exit status {status}): see console.log in its folder"
             self._log.note("standby", text, level="warning")

@@ -17,6 +17,7 @@ from geo_diloco.node.api.founder import ListeningPeer
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
+from geo_diloco.node.host.disk import keeps_history
 from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold_slot
 from geo_diloco.node.host.settings import as_before
@@ -49,7 +50,7 @@ class Standby(ListeningPeer):
         with preparing():
             load_library()
         self._held = hold_slot(invite.run, config.run_dir)
-        self._log = stderr_log(self._held.log, level=config.log_level)
+        self._log = stderr_log(self._held.log, level=config.log_level, keep_history=keeps_history(config))
         super().__init__(NodeThread("geo_diloco standby"))
         try:
             with disk_failures(self._held.root):

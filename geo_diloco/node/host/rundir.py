@@ -22,6 +22,7 @@ from geo_diloco.config import default_root, manifest_from_bytes
 from geo_diloco.errors import ManifestError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import PeerId, RunId, RunManifest, run_id_from_bytes
 from geo_diloco.protocol.messages import Snapshot
+from geo_diloco.rotation import closed_segments
 from geo_diloco.runtime.storage.disk import remove_drafts
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
 
@@ -231,7 +232,8 @@ class RunDir:
     def num_bytes(self) -> int:
         """What this peer's own files take on the disk, as far as that can be read. May take long."""
         parts = (self.chain, self.tape, self.log, self.blobs, self.assets, self.cache, self.state, self.checkpoint)
-        return sum(_num_bytes(part) for part in parts)
+        rotated = (*closed_segments(self.tape).values(), *closed_segments(self.log).values())
+        return sum(_num_bytes(part) for part in (*parts, *rotated))
 
     def appear_as(self, peer: PeerId) -> None:
         """Lock the identity until `release`. Raises RunDirError if a process with a copy of this folder has it."""
