@@ -37,7 +37,7 @@ from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.tail import TAIL_MAX
 from geo_diloco.protocol.messages import Envelope, Hello
 from geo_diloco.runtime.discovery.contacts import Contacts
-from geo_diloco.runtime.net.client import Session, fetch_entries, give_order, make_session
+from geo_diloco.runtime.net.client import Session, TransferRefused, fetch_entries, give_order, make_session
 from geo_diloco.runtime.net.control import connect_control
 from geo_diloco.runtime.wire.identity import Identity, admission_proof
 from geo_diloco.runtime.wire.invite import Invite, place_of
@@ -94,7 +94,11 @@ async def check_head(
     authority = await fetch_authority(session, url, run=run, founder=founder)
     seq = max(authority.seq + 1, entry.header.seq - TAIL_MAX)  # the newest terms may not be durable
     while seq <= entry.header.seq:
-        entries = await fetch_entries(session, url, seq)
+        try:
+            entries = await fetch_entries(session, url, seq)
+        except TransferRefused:
+            seq = await _first_kept(session, url, seq + 1, entry.header.seq)
+            continue
         if not entries:
             raise TransferError(f"{url} shows no entry {seq}")
         for each in entries:
@@ -106,6 +110,18 @@ async def check_head(
     if shown_rank != rank:
         raise RemoteProtocolError(f"{url} shows an entry of {_text(shown_rank)} and calls it {_text(rank)}")
     return authority
+
+
+async def _first_kept(session: Session, url: str, low: int, high: int) -> int:
+    """Find the first entry from `low` on that is not compacted. Those before it are durable, so the proof has them."""
+    while low < high:
+        middle = (low + high) // 2
+        try:
+            await fetch_entries(session, url, middle, limit=1)
+            high = middle
+        except TransferRefused:
+            low = middle + 1
+    return low
 
 
 def _text(rank: Rank) -> str:

@@ -23,7 +23,7 @@ from geo_diloco.protocol.effects import Effect, Merge, Seal
 from geo_diloco.protocol.events import Applied, FoundRun, FragmentReplaced, Merged, MergeFailed, Sealed, SnapshotLoaded
 from geo_diloco.protocol.messages import Commit, Found, Snapshot
 from geo_diloco.runtime.outer_state import MergeError, MergeOutcome, OuterState
-from geo_diloco.runtime.storage.chain import counting_chain, read_log
+from geo_diloco.runtime.storage.chain import base_path, counting_chain, read_log
 from geo_diloco.runtime.storage.snapshots import load_snapshot, snapshots_in
 from geo_diloco.runtime.storage.store import BlobStore, blob_ref
 from geo_diloco.tape import ReplayResult, TapeBoot, TapeEvent
@@ -115,6 +115,9 @@ class UpdateReplay:
 
     def _redo(self, commit: Commit) -> bool:
         standing = self._standing.get(commit.fragment)
+        if standing is not None and commit.version > standing + 1:  # the commits between are compacted
+            self._begin_beyond(commit.fragment, Version(commit.version - 1))
+            standing = self._standing.get(commit.fragment)
         if standing is None or commit.version <= standing:
             return False
         if commit.version == standing + 1 and self.store.has(commit.update):
@@ -282,8 +285,11 @@ def difference_to_chain(folder: RunDir, sealed: Sequence[tuple[Commit, Digest]])
     """The first commit that this peer sealed and that its chain does not have, or has otherwise. Read after the tape:
     an entry is on disk before the tape says so. Raises RunDirError."""
     log = dict(read_log(folder.chain))
+    first = min((entry.header.seq for entry in log.values() if entry.kind != "reform"), default=0)
     for commit, digest in sealed:
         entry = log.get(digest)
+        if commit.header.seq < first and base_path(folder.chain).exists():
+            continue
         if entry is None:
             return f"{folder.chain.name}: {name_of(commit)} was sealed as {digest[:12]}, which is not there"
         if entry != commit:

@@ -78,6 +78,8 @@ class FollowerHandler:
         self._wanted_from: int | None = None
         self._is_fetching = False
         self._asked = asyncio.Event()
+        self.refused = asyncio.Event()
+        """Set when the syncer no longer has the entries that this peer needs (`catchup.py`)."""
         self._awaited: dict[Digest, tuple[BlobRef, asyncio.Event]] = {}
         """Updates that are on their way, by their own digest; set when somebody has brought it."""
         self._reached: dict[FragmentId, tuple[Version, Tensor]] = {}
@@ -119,7 +121,10 @@ class FollowerHandler:
             try:
                 await self._fetch_entries_once(from_seq)
                 backoff.reset()
-            except (TransferError, RemoteProtocolError):
+            except (TransferError, RemoteProtocolError) as exc:
+                if isinstance(exc, TransferRefused):
+                    self.refused.set()
+                    from_seq = max(from_seq, self._driver.core.ledger.seq + 1)  # a base may have been loaded since
                 again = self._wanted_from
                 self._wanted_from = from_seq if again is None else min(again, from_seq)
                 if again is None:

@@ -7,7 +7,11 @@ digest, and only versions known to be durable are loaded.
 
 from __future__ import annotations
 
+import asyncio
+import math
+import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Protocol
 
 from geo_diloco.errors import (
@@ -25,8 +29,12 @@ from geo_diloco.protocol.effects import ApplyUpdate
 from geo_diloco.protocol.events import FragmentReplaced
 from geo_diloco.protocol.messages import BlobRef, Commit, Snapshot
 from geo_diloco.runtime.driver import Driver
+from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.snapshots import load_snapshot
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
+
+REUSE_S = 5.0
+"""Fragments that are fetched within this time share one request for snapshots."""
 
 
 class SnapshotDonor(Protocol):
@@ -41,6 +49,9 @@ class ResyncHandler:
 
     def __init__(self, ctx: NodeContext, driver: Driver, sources: SnapshotDonor) -> None:
         self._ctx, self._driver, self._sources = ctx, driver, sources
+        self._downloading = asyncio.Lock()
+        """One fragment at a time, each at its newest version: on a slow link, all at once would arrive outdated."""
+        self._offered: tuple[float, list[Signed]] = -math.inf, []
 
     async def replace(self, fragment: FragmentId, version: Version) -> FragmentReplaced:
         """However long that takes. Raises nothing but bugs."""
@@ -48,11 +59,13 @@ class ResyncHandler:
         backoff = Backoff()
         while event is None:
             try:
-                event = await self._from_donor(fragment, version)
+                async with self._downloading:
+                    event = await self._from_donor(fragment, version)
             except (TransferError, RemoteProtocolError, BlobError, DigestMismatch) as exc:
                 self._ctx.log.note(
                     "chain", f"fragment {fragment} could not be restored, retrying: {exc}", level="warning"
                 )
+                self._offered = -math.inf, []
                 await backoff.wait()
         return event
 
@@ -113,18 +126,40 @@ class ResyncHandler:
         ledger = self._driver.core.ledger
         await self._driver.wait_until(lambda: ledger.heads[fragment].version >= head.version)
         self._check(snapshot, fragment)
-        await self._sources.blob(snapshot.theta[fragment])
-        if self._ctx.outer.with_momentum:
-            await self._sources.blob(snapshot.momentum[fragment])
-        await self._ctx.worker.call(load_snapshot, snapshot, self._ctx.outer, self._ctx.store.get, only=fragment)
-        for blob in (snapshot.theta[fragment], snapshot.momentum[fragment]):
-            if blob.digest not in self._ctx.snapshots.named:
-                self._ctx.store.delete(blob)
+        try:
+            await self._download(snapshot.theta[fragment])
+            if self._ctx.outer.with_momentum:
+                await self._download(snapshot.momentum[fragment])
+            await self._ctx.worker.call(load_snapshot, snapshot, self._ctx.outer, self._ctx.store.get, only=fragment)
+        finally:
+            for blob in (snapshot.theta[fragment], snapshot.momentum[fragment]):
+                if blob.digest not in self._ctx.snapshots.named:
+                    self._ctx.store.delete(blob)
         self._ctx.snapshots.hurry()  # the updates before it are not here, nor may they come any more
         return FragmentReplaced(fragment, head.version, head.state_digest)
 
+    async def _download(self, blob: BlobRef) -> None:
+        """Resume after interruptions until the syncer says that the blob is gone."""
+        backoff = Backoff()
+        while True:
+            try:
+                return await self._sources.blob(blob)
+            except TransferRefused:
+                raise
+            except TransferError as exc:
+                self._ctx.log.note("chain", f"a download was interrupted, resuming: {exc}", level="warning")
+                await backoff.wait()
+
     async def _fetch(self, fragment: FragmentId, version: Version) -> Snapshot:
-        for signed in await self._sources.signed_snapshots():
+        if time.monotonic() - self._offered[0] < REUSE_S:
+            with suppress(TransferError):
+                return self._choose(self._offered[1], fragment, version)
+        offered = await self._sources.signed_snapshots()
+        self._offered = time.monotonic(), offered
+        return self._choose(offered, fragment, version)
+
+    def _choose(self, offered: list[Signed], fragment: FragmentId, version: Version) -> Snapshot:
+        for signed in offered:
             snapshot = open_snapshot(signed)
             sizes = [len(part) for part in (snapshot.heads, snapshot.theta, snapshot.momentum)]
             if snapshot.run != self._ctx.run or sizes != [len(self._ctx.outer.layout.num_elements)] * 3:

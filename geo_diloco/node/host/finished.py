@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.host.rundir import RunDir, read_manifest
-from geo_diloco.protocol.messages import Commit, Entry, Finished, Found, Record
-from geo_diloco.runtime.storage.chain import counting_chain, read_log
+from geo_diloco.protocol.messages import Commit, Finished, Found, Record
+from geo_diloco.runtime.storage.chain import counting_chain, read_base, read_log
 from geo_diloco.runtime.wire.status import LossRow, RunStatus
 
 
@@ -58,9 +58,13 @@ def _of_folder(run: RunId, folder: RunDir) -> RunStatus | None:
     finished = next((each for each in reversed(entries) if isinstance(each, Finished)), None)
     if manifest.run_id() != run or finished is None:
         return None
-    heldout: list[LossRow] = [
-        (each.measured_seq, each.heldout_loss, 0.0) for each in entries if isinstance(each, Record)
-    ]
+    heldout: list[LossRow] = []
+    commits = 0 if isinstance(entries[0], Found) else None
+    if stored := read_base(folder.chain, run):
+        entries = [each for each in entries if each.header.seq > stored.seq]
+        heldout = [(seq, loss, 0.0) for seq, loss in stored.base.heldout]
+        commits = sum(head.version for head in stored.base.position.heads)
+    heldout += [(each.measured_seq, each.heldout_loss, 0.0) for each in entries if isinstance(each, Record)]
     return RunStatus(
         run=run,
         name=manifest.name,
@@ -71,7 +75,7 @@ def _of_folder(run: RunId, folder: RunDir) -> RunStatus | None:
         finish_reason=finished.reason,
         heldout=heldout,
         tokens_total=finished.tokens_total,
-        commits=_num_commits(entries),
+        commits=None if commits is None else commits + sum(isinstance(each, Commit) for each in entries),
         progress=1.0,
         served_by=None,
         learners=[],
@@ -89,8 +93,3 @@ def left_at_the_end(folder: RunDir) -> bool:
         return json.loads(folder.summary.read_bytes()).get("finished") is True
     except (OSError, ValueError, AttributeError, RecursionError):
         return False
-
-
-def _num_commits(entries: Sequence[Entry]) -> int | None:
-    """Of the run; none where the chain is not here from its beginning."""
-    return sum(isinstance(each, Commit) for each in entries) if isinstance(entries[0], Found) else None

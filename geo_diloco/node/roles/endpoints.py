@@ -10,17 +10,17 @@ from geo_diloco.manifest import Digest, PeerId, Seq
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.settings import http_address
 from geo_diloco.node.roles.base import Node, directory_status
+from geo_diloco.node.roles.proof import ProofCache
 from geo_diloco.observability import Counters
+from geo_diloco.protocol.chain.ledger import SERIES_MAX
 from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
 from geo_diloco.protocol.messages import BlobRef, Envelope, Record, Reform
-from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.driver import LagProbe
 from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
-from geo_diloco.runtime.storage.chain import ChainCopy
+from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.wire.identity import proof_is_valid
-from geo_diloco.runtime.wire.proof import is_of_proof
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import build_status
 
@@ -63,40 +63,6 @@ class AdminHandler:
         self._ctx.log.note("amend", f"the run's owner requested amendment {number}")
         self._node.driver.feed(asked)
         return f"amendment {number} is being appended"
-
-
-class ProofCache:
-    """Caches the durable entries that prove to a joining peer who the syncer is (`runtime/wire/proof.py`).
-
-    A reform is included before any entry after it is durable, because the owner needs its proof to reform again.
-    """
-
-    def __init__(self, core: PeerMachine, chain: ChainCopy) -> None:
-        self._core = core
-        self._chain = chain
-        self._entries: list[Signed] = []
-        self._seq = Seq(-1)
-        self._last: Digest | None = None
-        """The entry there."""
-
-    def entries(self, first: int, limit: int) -> list[Signed]:
-        self.collect()
-        return self._entries[first : first + limit]
-
-    def collect(self) -> None:
-        """What is durable by now; done as a rule while it is in memory, not when somebody asks."""
-        ledger, chain = self._core.ledger, self._chain
-        if self._last != self._core.election.digest_at(self._seq):  # a reform has left some of it behind
-            self._entries, self._seq, self._last = [], Seq(-1), None
-        while self._seq < ledger.seq:
-            digest = self._core.election.digest_at(Seq(self._seq + 1))
-            entry = None if digest is None else chain.entry(digest)
-            signed = None if digest is None else chain.signed(digest)
-            if entry is None or signed is None:
-                break
-            self._seq, self._last = Seq(self._seq + 1), digest
-            if is_of_proof(entry):
-                self._entries.append(signed)
 
 
 class Endpoints:
@@ -145,6 +111,9 @@ class Endpoints:
     def sealed(self, entry: object) -> None:
         """By this peer as syncer."""
         if isinstance(entry, Record):
+            if len(self._heldout_at) > 2 * SERIES_MAX:
+                kept = dict(self._node.core.ledger.heldout)
+                self._heldout_at = {seq: at for seq, at in self._heldout_at.items() if seq in kept}
             self._heldout_at[entry.measured_seq] = self.counters.uptime_s
 
     # ---- the chain
@@ -161,7 +130,13 @@ class Endpoints:
             if signed is None:
                 break
             found.append(signed)
+        base = self._ctx.chain.base
+        if limit and not found and base is not None and from_seq <= base.seq:
+            raise Refusal(410, "compacted", f"the chain continues at entry {base.seq + 1}; /v1/base replaces the rest")
         return found
+
+    async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
+        return await self._node.compactor.base_for(next_seq, state_seq) if self.has_begun else None
 
     def proof(self, first: int, limit: int) -> list[Signed]:
         return self._proof.entries(first, limit) if self.has_begun else []

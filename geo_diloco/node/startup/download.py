@@ -2,7 +2,7 @@
 
 Only the proven syncer's snapshot is trusted, but its blobs are addressed by digest and can come from any peer with the
 same fragment version. Pieces already on disk are not fetched again. An interrupted download continues with its original
-snapshot if that leaves less to fetch and is not too far behind.
+snapshot if that leaves less to fetch, however old it is: on an unreliable link, starting over might never end.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from geo_diloco.observability import EventLog
 from geo_diloco.protocol.messages import BlobRef, Snapshot
 from geo_diloco.runtime.net.client import fetch_snapshot
 from geo_diloco.runtime.storage.pieces import piece_size
-from geo_diloco.runtime.storage.snapshots import SAVE_EVERY_COMMITS
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
@@ -33,8 +32,6 @@ HEAD_START_S = 1.0
 """Of their answers, before the first blob is fetched from the syncer alone."""
 TOLD_EVERY_S = 10.0
 """How often whoever waits reads how much is here."""
-BEHIND_MAX = SAVE_EVERY_COMMITS
-"""Entries after a snapshot for which everybody still has the updates."""
 
 
 class SnapshotDownload:
@@ -138,7 +135,7 @@ def goes_on_with(begun: Snapshot, newest: Snapshot, store: BlobStore, *, with_mo
     """Whether what was begun is the better way to a state. Reads the disk."""
     if (begun.branch, begun.lineage) != (newest.branch, newest.lineage):
         return False
-    if not 0 < newest.seq - begun.seq <= BEHIND_MAX:
+    if begun.seq >= newest.seq:
         return False
     lefts = [bytes_left(blobs_of(each, with_momentum=with_momentum), store) for each in (begun, newest)]
     return lefts[0] < lefts[1]

@@ -22,6 +22,7 @@ from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutErro
 from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, RunId, RunManifest, Version
 from geo_diloco.node.handlers.elector import read_vote_record
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.disk import keeps_history
 from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
 from geo_diloco.node.startup.consent import record_founder
@@ -33,7 +34,7 @@ from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.protocol.messages import Found, FragmentHead
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
-from geo_diloco.runtime.storage.chain import ChainCopy
+from geo_diloco.runtime.storage.chain import ChainCopy, base_path
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from
 from geo_diloco.runtime.storage.store import ChainStore
@@ -130,7 +131,7 @@ def _complete_manifest(
 ) -> tuple[RunManifest, nn.Module, Layout]:
     """Load the model, index the corpus, and write the assets and the founder's key."""
     store = AssetStore.create(run_dir.assets)
-    with contextlib.closing(stderr_log(run_dir.log, level=config.log_level)) as log:
+    with contextlib.closing(stderr_log(run_dir.log, level=config.log_level, keep_history=keeps_history(config))) as log:
         if manifest.model.factory is None:  # its size is known without loading weights
             resolved = resolve_manifest(manifest)
             check_resources(resolved, run_layout(resolved), "syncer", config, run_dir.root)
@@ -180,6 +181,9 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext
     if restore_state(ctx):
         return ctx
     _start_from_theta_0(ctx, build_model(manifest.model, with_weights=True))
+    if (base := ctx.chain.base) is not None:
+        entries = [(base.proof[0], ctx.chain.verify(base.proof[0]))]
+        ctx.log.note("start", f"no snapshot is usable. Unless another peer serves the run, {_REPAIR}", level="warning")
     if entries:
         signed, found = entries[0]
         if not isinstance(found, Found):
@@ -191,6 +195,9 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext
 
 def _warn_of_lost_entries(ctx: NodeContext) -> None:
     """Other peers may have them and bring them. A founder that is alone would wait for them, and not say for what."""
+    if ctx.chain.first_seq > (0 if ctx.chain.base is None else ctx.chain.base.seq + 1):
+        text = f"{base_path(ctx.run_dir.chain)} is missing or too old. Unless another peer serves the run, {_REPAIR}"
+        ctx.log.note("start", text, level="warning")
     record = read_vote_record(ctx.run_dir.vote)
     if record is None:
         return
@@ -260,7 +267,7 @@ def _open(run_dir: RunDir, manifest: RunManifest, layout: Layout, config: PeerCo
             raise RunDirError(f"{run_dir.layout} is damaged: {exc}; remove it and start again") from exc
         if difference is not None:
             raise RunDirError(f"{run_dir.root}: the manifest builds another model here than when founded: {difference}")
-    log = EventLog(run_dir.log, level=config.log_level) if quiet else stderr_log(run_dir.log, level=config.log_level)
+    log = (EventLog if quiet else stderr_log)(run_dir.log, level=config.log_level, keep_history=keeps_history(config))
     token = _read_token(run_dir)
     chain = ChainCopy(ChainStore(run_dir.chain, repair=f"{_REPAIR}; {_OR_ASK_OTHERS}"), run=manifest.run_id())
     return NodeContext("syncer", run_dir, manifest, layout, config, identity, token, log, chain)

@@ -311,11 +311,6 @@ class Chain:
     # -- compaction -----------------------------------------------------------------------------------------------
 
     @property
-    def floor(self) -> Seq:
-        """No entry up to here can change the ledger any more."""
-        return self._history.floor
-
-    @property
     def oldest_needed(self) -> Ledger | None:
         """The ledger at the oldest entry that a rollback can reach, once both snapshots on this disk contain it."""
         floor = self._pruning.floor

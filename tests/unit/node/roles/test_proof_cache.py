@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from geo_diloco.node.roles.endpoints import ProofCache
+from geo_diloco.node.roles.proof import ProofCache
 from geo_diloco.protocol.messages import Commit, Found, Open, Reform
 from tests.support.protocol.chains import ChainBuilder
 
@@ -18,7 +18,7 @@ def test_it_holds_what_proves_something_as_soon_as_that_is_durable_and_begins_an
     core: Any = SimpleNamespace(
         ledger=ledger, election=SimpleNamespace(digest_at=lambda seq: order[seq] if 0 <= seq < len(order) else None)
     )
-    chain: Any = SimpleNamespace(entry=entries.get, signed=entries.get)
+    chain: Any = SimpleNamespace(base=None, entry=entries.get, signed=entries.get)
     shelf = ProofCache(core, chain)
     assert [type(entry) for entry in shelf.entries(0, 10)] == [Found], "the term is not durable yet"
     ledger.seq = 1
@@ -46,7 +46,7 @@ def test_a_reform_that_nobody_has_opened_yet_is_proven() -> None:
     order: list[Any] = [event.digest for event in events]
     election = SimpleNamespace(digest_at=lambda seq: order[seq] if 0 <= seq < len(order) else None)
     core: Any = SimpleNamespace(ledger=SimpleNamespace(seq=1, lineage=0), election=election)
-    chain: Any = SimpleNamespace(entry=entries.get, signed=entries.get)
+    chain: Any = SimpleNamespace(base=None, entry=entries.get, signed=entries.get)
     shelf = ProofCache(core, chain)
     assert [type(entry) for entry in shelf.entries(0, 10)] == [Found, Open]
     order[1] = "r"
@@ -64,7 +64,7 @@ def test_what_can_not_be_read_ends_the_proof_there_until_it_can() -> None:
         read = dict(entries)
         del read[order[0]]
         reads: dict[str, Any] = {"entry": entries.get, "signed": entries.get} | {unread: read.get}
-        shelf = ProofCache(core, SimpleNamespace(**reads))  # type: ignore[arg-type]
+        shelf = ProofCache(core, SimpleNamespace(base=None, **reads))  # type: ignore[arg-type]
         assert shelf.entries(0, 10) == []
         read[order[0]] = entries[order[0]]
         assert [type(entry) for entry in shelf.entries(0, 10)] == [Found, Open]

@@ -18,7 +18,7 @@ from geo_diloco.errors import TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq, Term, Version
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup.contacts import ContactBook
-from geo_diloco.node.startup.download import BEHIND_MAX, goes_on_with
+from geo_diloco.node.startup.download import goes_on_with
 from geo_diloco.node.startup.join import JoinContext, _catch_up_from, blobs_at_hand, joined_blobs
 from geo_diloco.numerics.fragments import bytes_from_vector, fragment_digest, layout_from_module
 from geo_diloco.observability import EventLog
@@ -282,11 +282,11 @@ def test_what_was_begun_and_nobody_has_any_more_is_given_up(tmp_path: Path) -> N
     with_run(tmp_path, go)
 
 
-def test_what_was_begun_long_ago_or_in_another_branch_is_not_gone_on_with(tmp_path: Path) -> None:
+def test_an_old_download_continues_only_on_the_same_branch(tmp_path: Path) -> None:
     async def go(run: Run) -> None:
         begun, newest = run.snapshot(10, 1, 2), run.snapshot(11, 0, 3)
         run.store.put(bytes_from_vector(STATES[1]))
-        for seq, wanted in ((11, True), (10 + BEHIND_MAX, True), (11 + BEHIND_MAX, False), (10, False), (9, False)):
+        for seq, wanted in ((11, True), (100_000, True), (10, False), (9, False)):
             assert goes_on_with(begun, replace(newest, seq=Seq(seq)), run.store, with_momentum=False) is wanted
         assert not goes_on_with(replace(begun, lineage=1), newest, run.store, with_momentum=False)
         run.store.put(bytes_from_vector(STATES[0]))

@@ -1,0 +1,87 @@
+"""Compacts a node's chain log, and gives chain bases to peers that are behind it (docs/design/compaction.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+
+from geo_diloco.errors import BlobError, LocalProtocolError, RemoteProtocolError
+from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.roles.proof import ProofCache
+from geo_diloco.protocol.chain.base import base_of
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.chain.tail import TAIL_MAX
+from geo_diloco.protocol.events import ChainBase, ChainCompacted
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.driver import Driver
+from geo_diloco.runtime.storage.chain import StoredBase
+from geo_diloco.runtime.wire.signed import Signed, seal_base
+
+COMPACT_FROM = 8192
+"""A chain with fewer entries is never compacted."""
+RETRY_S = 30.0
+BASE_AGE_S = 5.0
+"""Requests within this time share one export of the current ledger."""
+
+
+class Compactor:
+    """Deletes the entries that the state machine no longer needs. Exports, signs and writes on other threads."""
+
+    def __init__(self, ctx: NodeContext, driver: Driver) -> None:
+        self._ctx, self._driver, self._core = ctx, driver, driver.core
+        self.proof = ProofCache(driver.core, ctx.chain)
+        self._current: tuple[float, Signed | None] = -math.inf, None
+        self._exporting = asyncio.Lock()
+
+    async def run(self) -> None:
+        while not (self._ctx.config.keep_history or self._ctx.config.keep_contributions):
+            await self._driver.wait_until(self.is_due)
+            try:
+                if self.is_due():
+                    await self.compact()
+            except (OSError, BlobError, LocalProtocolError, RemoteProtocolError) as exc:
+                self._ctx.log.note("compaction", f"old entries could not be deleted: {exc}", level="warning")
+                await asyncio.sleep(RETRY_S)
+
+    def is_due(self) -> bool:
+        """Whether a fifth of the log can go. This limits how often an entry is copied."""
+        oldest, head = self._core.chain.oldest_needed, self._core.ledger.seq
+        if oldest is None or head < COMPACT_FROM:
+            return False
+        return 4 * (oldest.seq - self._ctx.chain.first_seq) > head - oldest.seq
+
+    async def compact(self) -> None:
+        """Write the base, replace the log, then delete the updates. A crash at any point only leaves extra data."""
+        ctx, oldest = self._ctx, self._core.chain.oldest_needed
+        assert oldest is not None
+        ledger = oldest.copy()
+        if ctx.may_serve:
+            proof = self.proof.up_to(ledger.seq)
+            await ctx.chain.write_base(StoredBase(*await asyncio.to_thread(self._export, ledger), proof))
+        updates = await ctx.chain.drop_before(ledger.seq)
+        self._driver.feed(ChainCompacted(ledger.seq))
+
+        def delete() -> None:
+            for digest in updates:
+                if digest not in ctx.chain.updates:
+                    ctx.store.delete(BlobRef(digest, 0))
+
+        await asyncio.to_thread(delete)
+        ctx.log.note("compaction", f"deleted the entries before {ledger.seq}", level="debug")
+
+    async def base_for(self, next_seq: int, state_seq: int | None) -> Signed | None:
+        """Return the stored base for a peer with recent weights and no ledger, the current one for old weights."""
+        stored, ledger = self._ctx.chain.base, self._core.ledger
+        first = -1 if stored is None else stored.seq
+        if state_seq is not None and state_seq >= max(first, ledger.seq - TAIL_MAX):
+            return stored.signed if stored is not None and next_seq <= first else None
+        async with self._exporting:
+            if ledger.heads and time.monotonic() - self._current[0] > BASE_AGE_S:
+                _, signed = await asyncio.to_thread(self._export, (ledger.before_the_end or ledger).copy())
+                self._current = time.monotonic(), signed
+        return self._current[1]
+
+    def _export(self, ledger: Ledger) -> tuple[ChainBase, Signed]:
+        base = base_of(ledger, staleness_max=self._ctx.manifest.sync.staleness_max)
+        return base, seal_base(base, self._ctx.identity)
