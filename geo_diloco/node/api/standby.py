@@ -18,10 +18,11 @@ from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.host.disk import keeps_history
-from geo_diloco.node.host.resources import check_resources
+from geo_diloco.node.host.resources import check_resources, estimate
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold_slot
 from geo_diloco.node.host.settings import as_before
 from geo_diloco.node.roles.listening import ListeningNode
+from geo_diloco.node.startup.assets import check_download
 from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.node.startup.found import FounderInfo, restore_state
 from geo_diloco.node.startup.join import JoinContext, catch_up, enter
@@ -85,19 +86,24 @@ async def _join(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventL
         check_resources(join.manifest, layout, "syncer", config, run_dir.root)
         ctx = await asyncio.to_thread(join.open_node, "syncer", layout, config)
         on_failure.push_async_callback(ctx.close)
-        await _copy_corpus(join, ctx.assets, config)
+        await _copy_corpus(join, ctx.assets, config, estimate(join.manifest, layout, "syncer").disk_bytes)
         place = (None, join.url) if await ctx.worker.call(restore_state, ctx) else await catch_up(join, ctx)
         on_failure.pop_all()
     await join.bulk.close()
     return ListeningNode(ctx, directory=join.directory, first=place)
 
 
-async def _copy_corpus(join: JoinContext, assets: AssetStore, config: PeerConfig) -> None:
+async def _copy_corpus(join: JoinContext, assets: AssetStore, config: PeerConfig, state_bytes: int) -> None:
     """Download a served corpus before this standby counts as ready, so that the data outlives the founder."""
     refs = await asyncio.to_thread(served_blobs, join.manifest, assets.root, mirror=config.mirror)
+    remedy = ", or join with --no-mirror"
+    if refs and config.resource_check:
+        check_download(
+            "the corpus", state_bytes + sum(ref.size for ref in refs), max_disk=config.max_disk, remedy=remedy
+        )
     try:
         # The run may need the vote of a standby that comes back, so that one does not wait for ever.
         async with asyncio.timeout(REPAIR_S if join.run_dir.joined.exists() else None):
-            await join.downloader().fetch_all(refs, assets, "the corpus", remedy=", or join with --no-mirror")
+            await join.downloader().fetch_all(refs, assets, "the corpus", remedy=remedy)
     except TimeoutError:
         join.log.note("join", "this copy of the corpus is incomplete; the next start fetches more", level="warning")

@@ -34,9 +34,10 @@ class LeaveDeadline:
         self.work_s = kill_s - min(3.0, 0.1 * within_s)
         """The part of the time that is available for uploading and saving."""
         self._is_started = False
+        self._owner = os.getpid()
         reader, self._fd = os.pipe()
         os.set_blocking(self._fd, False)
-        command = [sys.executable, "-I", "-S", __file__, str(os.getpid()), str(kill_s)]
+        command = [sys.executable, "-I", "-S", __file__, str(self._owner), str(kill_s)]
         self._process = subprocess.Popen(command, stdin=reader, stdout=subprocess.PIPE, start_new_session=True)
         os.close(reader)
         if threading.current_thread() is threading.main_thread():
@@ -68,8 +69,9 @@ class LeaveDeadline:
         os.close(fd)
 
     def _send(self, byte: int) -> None:
-        with suppress(OSError):
-            os.write(self._fd, bytes([byte]))
+        if os.getpid() == self._owner:  # a forked child inherits the signal handlers
+            with suppress(OSError):
+                os.write(self._fd, bytes([byte]))
 
 
 def _release_wakeup_fd() -> None:

@@ -102,8 +102,8 @@ def fit_to_limits(manifest: RunManifest, layout: Layout, config: PeerConfig) -> 
         if _main_memory_bytes(manifest, layout, "learner", config.model_copy(update=changes)) <= config.max_memory:
             break
         changes["micro_batch"] = size = (size + 1) // 2
-    if config.max_disk:  # the other half is for updates, tapes and logs
-        spare = max(0, config.max_disk - estimate(manifest, layout, "learner", config).disk_bytes) // 2
+    if config.max_disk:  # an eighth is for history; half of the rest stays free for updates
+        spare = max(0, config.max_disk * 7 // 8 - estimate(manifest, layout, "learner", config).disk_bytes) // 2
         if spare < config.data_cache:
             changes["data_cache"] = spare
     return changes

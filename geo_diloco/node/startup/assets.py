@@ -24,6 +24,15 @@ FALLBACK_S = 2.0
 MIRRORS_REFRESH_S = 60.0
 
 
+def check_download(what: str, needed: int, *, max_disk: int, remedy: str = "") -> None:
+    """Raise ResourceError if a download would take the peer's folder beyond `max_disk`."""
+    if 0 < max_disk < needed:
+        raise ResourceError(
+            f"with {what}, this peer needs {needed / 1e6:,.1f} MB, and --max-disk allows it {max_disk / 1e6:,.1f} MB; "
+            f"pass a higher --max-disk{remedy}"
+        )
+
+
 class Downloader:
     """For the event loop's thread."""
 

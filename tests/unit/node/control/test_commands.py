@@ -3,6 +3,8 @@
 import os
 import shutil
 import socket
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -94,3 +96,11 @@ def test_pause_waits_for_the_step_and_resume_keeps_other_reasons(start: Start) -
     control.activity = "paused"
     control.pause("battery")
     assert send_command("resume", None, wait_s=60).pause_reasons == ["battery"]
+
+
+def test_the_commands_load_no_heavy_library(start: Start, repository: Path) -> None:
+    start("a")
+    command = [sys.executable, "-X", "importtime", "-m", "geo_diloco", "pause"]
+    ran = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True)
+    assert "is starting and will pause" in ran.stdout
+    assert not {"torch", "numpy", "aiohttp", "hivemind"} & set(ran.stderr.split())

@@ -31,6 +31,7 @@ def test_a_signal_to_a_forked_worker_or_after_close_starts_nothing() -> None:
 deadline = LeaveDeadline(0.01, print)
 if not (worker := os.fork()):
     signal.raise_signal(signal.SIGTERM)
+    deadline.start()
     os._exit(0)
 os.waitpid(worker, 0)
 time.sleep(0.3)

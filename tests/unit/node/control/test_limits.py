@@ -9,6 +9,7 @@ from geo_diloco.errors import ConfigError, ResourceError
 from geo_diloco.node.control.limits import GRACE_S, UsageLimits
 from geo_diloco.node.host.resources import check_limits, estimate, fit_to_limits
 from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.startup.assets import check_download
 from tests.unit.node.host.test_resources import LAYOUT, MANIFEST
 
 
@@ -35,9 +36,9 @@ def test_bad_values_name_their_setting(key: str, values: list[object]) -> None:
 
 def test_the_micro_batch_and_cache_shrink_until_the_run_fits() -> None:
     disk = estimate(MANIFEST, LAYOUT, "learner").disk_bytes
-    config = PeerConfig(device="cpu", max_memory=2 * 10**9, max_disk=disk + 1000)
+    config = PeerConfig(device="cpu", max_memory=2 * 10**9, max_disk=800_000_000)
     changes = fit_to_limits(MANIFEST, LAYOUT, config)
-    assert changes == {"micro_batch": 2, "data_cache": 500}
+    assert changes == {"micro_batch": 2, "data_cache": (700_000_000 - disk) // 2}
     check_limits(MANIFEST, LAYOUT, "learner", config.model_copy(update=changes))
     assert not fit_to_limits(MANIFEST, LAYOUT, PeerConfig())
 
@@ -53,3 +54,10 @@ def test_a_limit_is_checked_at_the_start_and_while_running(key: str, tmp_path: P
     limits.check(0)
     with pytest.raises(ResourceError, match=flag):
         limits.check(GRACE_S)
+
+
+def test_a_download_larger_than_the_disk_limit_is_refused() -> None:
+    check_download("the corpus", 10**7, max_disk=0)
+    check_download("the corpus", 10**7, max_disk=10**7)
+    with pytest.raises(ResourceError, match=r"10\.0 MB.*1\.0 MB"):
+        check_download("the corpus", 10**7, max_disk=10**6)
