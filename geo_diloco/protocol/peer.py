@@ -14,6 +14,7 @@ from typing import Literal
 from geo_diloco.manifest import BootId, CodecSpec, Digest, FragmentId, MonoMs, PeerId, RunId, RunRules, Seq
 from geo_diloco.protocol.amendments import codecs_up, rules_at
 from geo_diloco.protocol.ballots import Ballot, Refuse
+from geo_diloco.protocol.chain.base import OwnWork
 from geo_diloco.protocol.chain.fold import Step
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
@@ -26,7 +27,9 @@ from geo_diloco.protocol.events import (
     AmendmentAsked,
     Applied,
     ApplyFailed,
+    BaseLoaded,
     BlobArrived,
+    ChainCompacted,
     ChainLoaded,
     Connected,
     ContributionChecked,
@@ -142,6 +145,10 @@ class PeerMachine:
     def ledger(self) -> Ledger:
         """Of what is durable."""
         return self._chain.ledger
+
+    @property
+    def chain(self) -> Chain:
+        return self._chain
 
     @property
     def election(self) -> Election:
@@ -277,6 +284,10 @@ class PeerMachine:
                 return self._received(event, now)
             case StopRequested():
                 return [*self._stop_requested(now), *self._budget(event.within_ms, now)]
+            case BaseLoaded():
+                return self._chain.load_base(event.base, self._own_work(), now)
+            case ChainCompacted():
+                return self._chain.compacted(event.seq)
             case Sealed():
                 return self._serving.sealed(event, now)
             case BlobArrived() | ContributionChecked() | Merged() | MergeFailed() | Evaluated():
@@ -291,6 +302,12 @@ class PeerMachine:
         if self._learner is not None:
             self._learner.start()
         return []
+
+    def _own_work(self) -> list[OwnWork]:
+        return [
+            OwnWork(self.peer, each.first_step, None if each.undecided is None else each.undecided.contribution)
+            for each in ([] if self._learner is None else self._learner.accounts)
+        ]
 
     def _on_folded(self, entry: Entry) -> None:
         if self._learner is not None:

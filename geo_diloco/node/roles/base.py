@@ -16,6 +16,7 @@ from typing import Any
 
 from geo_diloco.errors import RefusedError, RunDirError
 from geo_diloco.manifest import BootId, FragmentId, PeerId
+from geo_diloco.node.handlers.catchup import CatchUpHandler
 from geo_diloco.node.handlers.elector import ElectorHandler, read_vote_record
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.links import Links, Sealer
@@ -25,6 +26,7 @@ from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.disk import history_budget, keeps_history
 from geo_diloco.node.host.hardware import machine_name
 from geo_diloco.node.host.rundir import disk_failure
+from geo_diloco.node.roles.compaction import Compactor
 from geo_diloco.node.roles.locator import PeerLocator
 from geo_diloco.node.roles.progress import ProgressLogger
 from geo_diloco.node.roles.snapshots import SnapshotKeeper
@@ -34,6 +36,7 @@ from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
 from geo_diloco.protocol.chain.tail import contained
 from geo_diloco.protocol.effects import ReadyToLeave, RefusedForGood, RunFinished, TokensMerged
 from geo_diloco.protocol.events import (
+    BaseLoaded,
     ChainLoaded,
     EntryArrived,
     EntryLost,
@@ -143,6 +146,7 @@ class Node(ABC):
             why_full=ctx.store.why_full,
         )
         self.keeper = SnapshotKeeper(driver, ctx.worker, ctx.snapshots, log=ctx.log)
+        self.compactor = Compactor(ctx, driver)
         ctx.store.on_damaged = self._blob_damaged
         self._is_built = True
         for handler in (self.follower, self.links, ElectorHandler(ctx, driver, self.links, sources), self.reconnector):
@@ -165,6 +169,8 @@ class Node(ABC):
         assert ctx.loaded is not None
         entries = list(entries_on_disk(ctx.chain, ctx.store, ctx.loaded))
         self.driver.feed(ctx.loaded)
+        if ctx.loaded.whole_chain and ctx.chain.base is not None:
+            self.driver.feed(BaseLoaded(ctx.chain.base.base))
         for entry in entries:
             self.driver.feed(entry)
         self.driver.feed(ChainLoaded(away_ms))
@@ -183,6 +189,9 @@ class Node(ABC):
         self._spawn(self.locator.look_around(lambda: self.reconnector.connection != 0), name="look around")
         self._spawn(self.locator.contact_updater().run(), name="contacts")
         self._spawn(self._end_if_stranded(), name="stranded")
+        self._spawn(self.compactor.run(), name="compaction")
+        catch_up = CatchUpHandler(self.ctx, self.driver, self.bulk, self.sources.urls)
+        self._spawn(catch_up.run(self.follower.refused, lambda: self.reconnector.connection != 0), name="catch up")
         if not self.ctx.trains:
             self._spawn(self.keeper.run(), name="snapshots")
 
@@ -341,7 +350,8 @@ def _local_peer(ctx: NodeContext) -> LocalPeer:
 
 def entries_on_disk(chain: ChainCopy, store: BlobStore, snapshot: SnapshotLoaded) -> Iterable[EntryArrived]:
     """The log as the core is given it: all of it, or what continues the snapshot's entry, in the order it came."""
-    known: set[str] = {"" if snapshot.whole_chain else snapshot.head_digest}
+    first = "" if chain.base is None else chain.base.base.position.head_digest
+    known: set[str] = {first if snapshot.whole_chain else snapshot.head_digest}
     log = chain.entries()
     needless = contained(((signed.digest, entry) for signed, entry in log), snapshot)
     for signed, entry in log:
