@@ -54,9 +54,9 @@ class EntryQueue:
     def idle(self) -> bool:
         return self._entry is None and not self._drafts
 
-    def draft(self, make: Make, gate: Gate, *, now_or_never: bool = False) -> None:
-        """`now_or_never`: dropped, if its gate is shut when its turn comes."""
-        self._drafts.append(_Draft(make, gate, now_or_never))
+    def draft(self, make: Make, gate: Gate, *, now_or_never: bool = False, first: bool = False) -> None:
+        """`now_or_never`: dropped, if its gate is shut when its turn comes. `first`: ahead of waiting drafts."""
+        self._drafts.insert(0 if first else len(self._drafts), _Draft(make, gate, now_or_never))
 
     def next(self) -> list[Effect]:
         """Ask for the next seal, if none is under way and the gate is open."""

@@ -142,7 +142,9 @@ class SyncerMachine:
             return RosterChange(header=header, roster=roster)
 
         if self._ledger.finished is None:
-            self._sealing.draft(make, lambda: self._office.gate(True), now_or_never=True)
+            self._sealing.draft(
+                make, lambda: self._office.gate(True), now_or_never=True, first=self._rules.revision >= 1
+            )
 
     def amend(self, asked: AmendmentAsked) -> None:
         """Draft an amendment that `amending` has nothing against."""
