@@ -184,7 +184,7 @@ def _check_machines(fleet: Fleet) -> None:
 
 def read_syncer(path: Path) -> TapeBoot:
     """The process start of which most merges are on that tape. Raises TapeError."""
-    boots = list(read_tape(path))
+    boots = [boot for boot in read_tape(path) if not boot.first_event]  # the others cannot be replayed
     if len(peers := sorted({boot.boot.peer for boot in boots})) > 1:
         raise TapeError(f"{path.name}: of {len(peers)} peers ({peers[0][:8]}, {peers[1][:8]}); wanted is that of one")
     numbers = [sum(isinstance(record.event, Merged) for record in boot.events) for boot in boots]
