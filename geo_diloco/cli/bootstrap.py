@@ -46,6 +46,7 @@ def bootstrap(
         for maddr in maddrs:
             say(f"  geo-diloco start run.toml --bootstrap {maddr}")
 
+    from geo_diloco.runtime.discovery.addresses import listen_maddrs
     from geo_diloco.runtime.discovery.bootstrap import run_bootstrap
     from geo_diloco.runtime.discovery.dht import load_library
     from geo_diloco.runtime.discovery.records import maddr_of
@@ -54,7 +55,7 @@ def bootstrap(
     asyncio.run(
         _until_told(
             run_bootstrap(
-                listen=[maddr_of(host, port)],
+                listen=listen_maddrs(host, port)[0],
                 announce=[maddr_of(announced_host, announced_port or port)] if announce else [],
                 state_dir=state_dir if state_dir is not None else state_root() / "bootstrap",
                 port_mapping=port_mapping is not False,

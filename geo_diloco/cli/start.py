@@ -84,7 +84,6 @@ def _print_text(info: FounderInfo) -> None:
     else:
         say("\njoin from any machine that reaches this one:\n")
     say(f"  geo-diloco join {info.invite}\n")
-    say(f"(if `join` reports that no bootstrap answers, add --contact {info.http}, or another peer's address)")
     say("press Ctrl-C to stop; resume with")
     say(f"  geo-diloco start {folder}")
 

@@ -20,6 +20,7 @@ from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError,
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.host.settings import read_ports
+from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
 from geo_diloco.runtime.discovery.bootstrap import DEFAULT_HTTP_PORT
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts
 from geo_diloco.runtime.discovery.dht import Directory
@@ -130,7 +131,7 @@ class PeerFinder:
 
     async def _discover(self, known: Contacts, after_s: float) -> None:
         await asyncio.sleep(after_s)
-        for address in known.addresses:
+        for address in (*known.addresses, *self.invite.contacts):
             self.learn(address)
         try:
             async with visited_directory(self.invite, known, lambda status: None) as directory:
@@ -155,7 +156,10 @@ def known_contacts(run: RunId, given: Sequence[str]) -> Contacts:
 
 def likely_urls(invite: Invite, known: Contacts) -> list[str]:
     """List the contacts, a founder on this machine, and the default port of each host in the invite."""
-    urls = [*map(url_from_address, known.addresses), read_ports(RunDir(default_root(invite.run))).url]
+    urls = [
+        *map(url_from_address, (*known.addresses, *invite.contacts)),
+        read_ports(RunDir(default_root(invite.run))).url,
+    ]
     urls += [url_from_host(place[0], DEFAULT_HTTP_PORT) for place in map(tcp_of_maddr, invite.bootstraps) if place]
     return [url for url in dict.fromkeys(urls) if url]
 
@@ -185,7 +189,7 @@ async def visited_directory(invite: Invite, known: Contacts, on_status: OnStatus
     with tempfile.TemporaryDirectory(prefix="geo-diloco-visit-") as folder:
         directory = await Directory.start(
             initial_peers=invite.bootstraps,
-            listen=(maddr_of("127.0.0.1", 0),),
+            addresses=DirectoryAddresses(listen=(maddr_of("127.0.0.1", 0),)),
             client_mode=True,
             state_dir=Path(folder),
             on_status=on_status,

@@ -16,6 +16,7 @@ from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder, known_contacts
 from geo_diloco.node.host.finished import ended_status, folders_of
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.startup.contacts import first_answer
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts
 from geo_diloco.runtime.discovery.records import by_claim
 from geo_diloco.runtime.net.client import make_session
@@ -84,7 +85,7 @@ async def _fetch(invite: Invite, known: Contacts, *, folders: Sequence[RunDir] =
         if ended is not None and ended.end_is_durable:
             return ended.to_json()
         try:
-            return await _from_directory(finder, known, None)
+            return await _keep_searching(finder, known)
         except DirectoryError as exc:
             if ended is not None:
                 return ended.to_json()
@@ -92,6 +93,21 @@ async def _fetch(invite: Invite, known: Contacts, *, folders: Sequence[RunDir] =
             if folders:
                 hint = f"{folders[0].root} has no record that the run finished"
             raise DirectoryError(f"{exc}; {hint}") from exc
+
+
+async def _keep_searching(finder: PeerFinder, known: Contacts) -> dict[str, Any]:
+    """Search the DHT while the known addresses get more time: behind a slow proxy, only they can answer."""
+    standbys = list[dict[str, Any]]()
+    try:
+        found = await first_answer([finder.first(partial(_if_syncer, standbys)), _from_directory(finder, known, None)])
+    except DirectoryError as exc:
+        if standbys:
+            return standbys[0]
+        if finder.why_not in str(exc):
+            raise
+        raise DirectoryError(f"{exc}; {finder.why_not}") from exc
+    assert found is not None
+    return found
 
 
 async def _if_syncer(others: list[dict[str, Any]], peer: LocatedPeer) -> dict[str, Any] | None:

@@ -191,6 +191,8 @@ class Links:
         """
         async with self._connect(url, expected) as link:
             peer = link.peer
+            if peer == self._driver.core.peer:
+                raise TransferError(f"{url} is this peer itself")
             if peer not in self._held:
                 self._held.add(peer)
                 try:

@@ -75,6 +75,7 @@ class Reconnector:
         self._is_finished = is_finished
         self._log = log
         self._hint: Place | None = None
+        self._first: Place | None = None
         self._news = asyncio.Event()
         self._dials: list[_Dial] = []
         """Oldest first. If one of them is up it is the only one that is not being ended."""
@@ -102,13 +103,13 @@ class Reconnector:
 
     def begin_at(self, place: Place) -> None:
         """Where to look first."""
-        self._hint = place
+        self._hint = self._first = place if place[1] else None
 
     def _seek(self, effect: SeekSyncer) -> None:
         if effect.peer is not None and effect.peer != self._own:
-            url = None
+            url, address = None, self._sources.working_address(effect.peer, effect.address)
             with suppress(RemoteProtocolError):
-                url = url_from_address(effect.address, peer=effect.peer) if effect.address else None
+                url = url_from_address(address, peer=effect.peer) if address else None
             url = url or self._sources.url_of(effect.peer)
             self._hint = None if url is None else (effect.peer, url)
         self._cancel_dials()
@@ -156,7 +157,7 @@ class Reconnector:
         return self._driver.core.election.role == "syncer"
 
     async def _places(self) -> AsyncGenerator[Place]:
-        """The hint, if there is one; then whom the chain names; then whom the directory names."""
+        """Yield the hint, the peers in the chain, those in the directory, and the address this peer joined at."""
         if self._hint is not None:
             place, self._hint = self._hint, None
             yield place
@@ -168,14 +169,17 @@ class Reconnector:
                 if place[1] not in tried:
                     tried.add(place[1])
                     yield place
+        if self._first is not None and self._first[1] not in tried:
+            yield self._first
 
     def _dialable(self, addresses: Sequence[tuple[PeerId | None, str]]) -> list[Place]:
         places: list[Place] = []
         for peer, address in addresses:
             if peer == self._own or not address:
                 continue
+            working = address if peer is None else self._sources.working_address(peer, address)
             try:
-                places.append((peer, url_from_address(address, peer=peer or "unknown")))
+                places += [(peer, url_from_address(each, peer=peer or "unknown")) for each in (working, address)]
             except RemoteProtocolError as exc:
                 self._log.note("link", str(exc), level="warning")
         return places
@@ -255,6 +259,7 @@ class Reconnector:
         """It serves: work may be handed in there."""
         if self._is_up and self._at[0] == peer:
             self._sources.serves_at(self._at[1])
+            self._sources.reached(peer, self._at[1])
             for dial in self._dials:
                 dial.has_served |= dial.is_up
 

@@ -8,23 +8,14 @@ import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geo_diloco.config import PeerConfig, peer_config_from, split_announce
+from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
 from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, DirectoryAddresses, listen_maddrs
 from geo_diloco.runtime.discovery.records import maddr_of, tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.transfer.context import TransferContext, make_bulk
-from geo_diloco.runtime.wire.urls import host_port, url_from_host
-
-_ANY = ("0.0.0.0", "::", "")
-
-
-@dataclass(frozen=True, kw_only=True)
-class DirectoryAddresses:
-    """Multiaddrs for `Directory.start`."""
-
-    listen: tuple[str, ...]
-    announce: tuple[str, ...]
+from geo_diloco.runtime.wire.urls import host_port, is_private, url_from_host
 
 
 def http_address(config: PeerConfig, bound_port: int) -> str:
@@ -32,19 +23,33 @@ def http_address(config: PeerConfig, bound_port: int) -> str:
     if config.announce:
         host, port = split_announce(config.announce)
         return host_port(host, port or bound_port)
-    if config.host in _ANY:
+    if config.host in WILDCARD_HOSTS:
         raise ConfigError(f"host = {config.host}: listening everywhere needs --announce HOST, as others reach it")
     return host_port(config.host, bound_port)
 
 
+def address_warning(config: PeerConfig, address: str) -> str:
+    """Explain why others may not reach this peer at its published address; empty if nothing suggests that."""
+    if is_loopback(config.host) and not is_loopback(address):
+        return (
+            f"--announce {config.announce}, but this process listens on {config.host} only: others can't reach it "
+            "there without port forwarding; use --host 0.0.0.0 to listen on all interfaces"
+        )
+    if is_private(address):
+        return (
+            f"{address} is a private address, which only machines in the same network or VPN can reach; for others, "
+            "forward the port on the router and --announce its public address"
+        )
+    return ""
+
+
 def directory_addresses(config: PeerConfig) -> DirectoryAddresses:
     """Where p2pd listens; a port is picked here if it has to be announced."""
-    port = config.dht_port
+    listen, port = listen_maddrs(config.dht_host, config.dht_port)
     announce: tuple[str, ...] = ()
-    if config.announce and config.dht_host in _ANY:
-        port = port or free_port(config.dht_host)
+    if config.announce and config.dht_host in WILDCARD_HOSTS:
         announce = (maddr_of(split_announce(config.announce)[0], port),)
-    return DirectoryAddresses(listen=(maddr_of(config.dht_host, port),), announce=announce)
+    return DirectoryAddresses(listen=listen, announce=announce, port_mapping=config.port_mapping)
 
 
 SAID = (
@@ -83,7 +88,7 @@ class Ports:
     @property
     def url(self) -> str:
         """For who is on the same machine; empty if it is not known."""
-        host = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}.get(self.host, self.host)
+        host = "127.0.0.1" if self.host in WILDCARD_HOSTS else self.host
         return url_from_host(host, self.http) if self.http else ""
 
 

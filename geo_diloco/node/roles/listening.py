@@ -22,7 +22,7 @@ from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.hardware import hello_facts
 from geo_diloco.node.host.memory import release_free_memory
-from geo_diloco.node.host.settings import bulk_of, directory_addresses, read_ports, write_ports
+from geo_diloco.node.host.settings import address_warning, bulk_of, directory_addresses, read_ports, write_ports
 from geo_diloco.node.roles.base import Node
 from geo_diloco.node.roles.endpoints import Endpoints, ProofCache
 from geo_diloco.node.startup.contacts import ContactBook
@@ -68,6 +68,8 @@ class ListeningNode(Node):
         await self._evaluation.prepare()
         earlier = read_ports(ctx.run_dir)
         port = await self._endpoints.listen(config.port or earlier.http)
+        if warning := address_warning(config, self._endpoints.address):
+            ctx.log.note("address", warning, level="warning")
         if self._directory is None:
             self._directory = await self._join_directory(config.dht_port or earlier.dht)
         write_ports(ctx.run_dir, http=port, host=config.host, maddrs=self._directory.visible_maddrs)
@@ -126,9 +128,7 @@ class ListeningNode(Node):
         where = directory_addresses(config.model_copy(update={"dht_port": port}))
         directory = await Directory.start(
             initial_peers=config.bootstraps,
-            listen=where.listen,
-            announce=where.announce,
-            port_mapping=config.port_mapping,
+            addresses=where,
             identity=ctx.identity,
             identity_path=ctx.run_dir.root / "dht.key",
             state_dir=ctx.run_dir.directory,

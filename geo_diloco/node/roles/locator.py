@@ -85,12 +85,14 @@ class PeerLocator:
         """Who claims to serve, highest term first; then who could. Contacts, where the directory shows nobody."""
         try:
             async with asyncio.timeout(LOOK_S):
-                await self._refresh()
+                if self._directory.num_contacts:  # otherwise `look_around` rejoins it, without delaying a failover
+                    await self._refresh()
         except TimeoutError:
             self._ctx.log.note("directory", f"no answer within {LOOK_S:.0f} s", level="debug")
         if self._ctx.may_elect:
             self._report_sightings()
-        return candidates(self._records, self._book.known)
+        found = [*candidates(self._records, self._book.known), *candidates((), self._book.given)]
+        return [(peer, address) for peer, address in found if address != self._address]
 
     async def look_around(self, is_connected: Callable[[], bool]) -> None:
         """Keep the records current: often if an election or a reconnection may depend on them, otherwise rarely."""

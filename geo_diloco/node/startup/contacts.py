@@ -44,21 +44,32 @@ T = TypeVar("T")
 class ContactBook:
     """The contacts that one peer knows. For the event loop's thread; files are read and written in another."""
 
-    def __init__(self, run: RunId, log: EventLog, *, own: Path | None = None, given: Sequence[str] = ()) -> None:
-        """`own`: a file in the peer's folder, if it has one. `given`: what its owner named by hand."""
+    def __init__(
+        self,
+        run: RunId,
+        log: EventLog,
+        *,
+        own: Path | None = None,
+        given: Sequence[str] = (),
+        invited: Sequence[str] = (),
+    ) -> None:
+        """`own` is a file in the peer's folder. `given` comes from --contact, and `invited` from the invite."""
         self._log = log
         machine = RunDir(default_root(run)).contacts
         self._paths = [machine] if own is None else list(dict.fromkeys((machine, own)))
-        self._given = Contacts(tuple(given))
+        self.given = Contacts(tuple(given))
+        self._invited = Contacts(tuple(invited))
         self._kept = Contacts()
 
     @property
     def known(self) -> Contacts:
-        """By hand, then as it was kept."""
-        return self._given.before(self._kept)
+        """Given contacts first, then the invite's, then stored ones."""
+        return self.given.before(self._invited).before(self._kept)
 
     def origin(self, address: str) -> str:
-        return "given by --contact" if address in self._given.addresses else "known from an earlier time"
+        if address in self.given.addresses:
+            return "given by --contact"
+        return "named in the invite" if address in self._invited.addresses else "known from an earlier time"
 
     async def read(self) -> Contacts:
         """All that is known now; others on this machine may have written since."""

@@ -2,8 +2,8 @@
 
 The invite's bootstraps lead to the directory. If they are slow, stored contacts are tried in parallel (`contacts.py`).
 
-Directory records are not trusted. The manifest must hash to the run id, the snapshot's signer must be the proven syncer
-of its term (`runtime/wire/proof.py`), and all state must match its digests. Slow or unreachable peers are retried, with
+Directory records are not trusted. The manifest must hash to the run id, the snapshot must agree with the proof of
+its term (`donors.py`), and all state must match its digests. Slow or unreachable peers are retried, with
 the reason logged. A different wire version, layout or run is an error that names the difference.
 """
 
@@ -17,6 +17,7 @@ from pathlib import Path
 from geo_diloco.config import PeerConfig, manifest_from_bytes
 from geo_diloco.errors import (
     BlobError,
+    ConfigError,
     DigestMismatch,
     DirectoryError,
     LayoutError,
@@ -26,7 +27,7 @@ from geo_diloco.errors import (
     RunOverError,
     TransferError,
 )
-from geo_diloco.manifest import Digest, RunId, RunManifest
+from geo_diloco.manifest import Digest, RunId, RunManifest, run_id_from_bytes
 from geo_diloco.node.handlers.follower import Backoff
 from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.host.context import NodeContext
@@ -36,10 +37,12 @@ from geo_diloco.node.host.rundir import RunDir, joined_snapshot
 from geo_diloco.node.host.settings import bulk_of, directory_addresses
 from geo_diloco.node.startup.assets import Downloader
 from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_answer, first_introduction
+from geo_diloco.node.startup.donors import check_contents, check_donated
 from geo_diloco.node.startup.download import SnapshotDownload, begun_snapshot, blobs_of, goes_on_with
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.messages import Snapshot
+from geo_diloco.proxies import Proxy, ProxyError, proxy_for
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord, by_claim
@@ -59,7 +62,7 @@ from geo_diloco.runtime.storage.store import ChainStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, check_snapshot, read_proof
+from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, read_proof
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
@@ -68,6 +71,8 @@ OVER_S = 10.0
 """For somebody who still serves a run to answer, where this machine knows that the run is finished."""
 HEAD_START_S = 3.0
 """Of bootstraps, before contacts are asked; and of the directory, once it is open."""
+ALONE_S = 8.0
+"""How long a learner with a checkpoint looks for peers before it resumes without them."""
 REASONS_MAX = 3
 
 
@@ -84,7 +89,7 @@ class JoinContext:
     book: ContactBook
     manifest: RunManifest = field(default_factory=RunManifest)
     url: str = ""
-    """Where the syncer was found last."""
+    """Where the run was found; empty if a learner resumes while no peer answers."""
 
     @property
     def session(self) -> Session:
@@ -104,6 +109,8 @@ class JoinContext:
 
     async def find_records(self) -> list[PeerRecord]:
         """Return the run's directory records, or none if the directory is slow or unreachable."""
+        if not self.directory.num_contacts:
+            return []
         with suppress(DirectoryError, TimeoutError):
             async with asyncio.timeout(HEAD_START_S):
                 return await self.directory.find(self.invite.run)
@@ -117,7 +124,7 @@ class JoinContext:
         for address in (*listed[:CLAIMS_MAX], *(await self.book.read()).addresses):
             with suppress(RemoteProtocolError):
                 urls.append(url_from_address(address))
-        return list(dict.fromkeys([*urls, self.url]))
+        return [url for url in dict.fromkeys([*urls, self.url]) if url]
 
     async def close(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -135,18 +142,18 @@ async def enter(
     """
     identity = Identity.load_or_create(run_dir.identity_key)
     run_dir.appear_as(identity.peer_id)
+    if proxy := _proxy_to((*config.contacts, *invite.contacts)):
+        log.note("proxy", f"connecting through {proxy}")
     where = directory_addresses(config)
     directory = await Directory.start(
         initial_peers=[*invite.bootstraps, *config.bootstraps],
-        listen=where.listen,
-        announce=where.announce,
-        port_mapping=config.port_mapping,
+        addresses=where,
         identity=identity,
         client_mode=not serves,  # records held by volunteers would leave with them
         state_dir=run_dir.directory,
-        on_status=lambda status: log.note("directory", status),
+        on_status=lambda status: log.note("directory", status, level="debug" if proxy else "info"),
     )
-    book = ContactBook(invite.run, log, own=run_dir.contacts, given=config.contacts)
+    book = ContactBook(invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts)
     join = JoinContext(invite, run_dir, identity, log, directory, bulk_of(config, run_dir), book)
     try:
         await _find_run_or_its_end(join)
@@ -157,11 +164,23 @@ async def enter(
     return join
 
 
+def _proxy_to(addresses: tuple[str, ...]) -> Proxy | None:
+    """Return the proxy that any of these peers is reached through. The DHT can't use it. Raises ConfigError."""
+    try:
+        for address in Contacts(addresses).addresses:
+            with suppress(ValueError):  # reported when it is dialed
+                if proxy := proxy_for(url_from_address(address), is_peer=True):
+                    return proxy
+    except ProxyError as exc:
+        raise ConfigError(str(exc)) from exc
+    return None
+
+
 async def _find_run_or_its_end(join: JoinContext) -> None:
     run = join.invite.run
     message = await asyncio.to_thread(finished_message, run, [join.run_dir, *folders_of(run)])
     if not message:
-        return await _find_run(join)
+        return await _find_run(join, stored=await asyncio.to_thread(_checkpoint_manifest, join))
     try:
         async with asyncio.timeout(OVER_S):
             await _find_run(join)
@@ -169,12 +188,21 @@ async def _find_run_or_its_end(join: JoinContext) -> None:
         raise RunOverError(message) from exc
 
 
-async def _find_run(join: JoinContext) -> None:
-    """By the directory or by a contact, whichever is first."""
+def _checkpoint_manifest(join: JoinContext) -> bytes:
+    """Return the stored manifest if this peer has a checkpoint of the run, and otherwise nothing."""
+    with suppress(OSError):
+        stored = join.run_dir.manifest.read_bytes()
+        if run_id_from_bytes(stored) == join.invite.run and any(join.run_dir.checkpoint.glob("save-*")):
+            return stored
+    return b""
+
+
+async def _find_run(join: JoinContext, stored: bytes = b"") -> None:
+    """Take the manifest from the directory or a contact. If neither answers in time, use the `stored` one, if any."""
     ways = [asyncio.ensure_future(way(join)) for way in (_by_directory, _by_contacts)]
     try:
-        done, _ = await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
-        _take_manifest(join, *done.pop().result())
+        done, _ = await asyncio.wait(ways, timeout=ALONE_S if stored else None, return_when=asyncio.FIRST_COMPLETED)
+        _take_manifest(join, *(done.pop().result() if done else (stored, "")))
     finally:
         for task in ways:
             task.cancel()
@@ -195,12 +223,12 @@ async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
         found = await first_introduction(join.session, join.invite.run, known.addresses)
         if isinstance(found, Introduction):
             is_silent = directory.silent_since is not None or not directory.num_contacts
-            why = "no bootstrap answers" if is_silent else "the directory lists no peer of the run"
+            why = "no bootstrap answers" if is_silent else "the directory lists no reachable peer"
             join.log.note("join", f"{why}: joining through {found.address}, {join.book.origin(found.address)}")
             await join.book.remember(Contacts((found.address,)), found.contacts)
             directory.learn(found.contacts.maddrs)
             return found.manifest, found.url
-        if not directory.num_contacts:
+        if found or not directory.num_contacts:
             join.log.note("contacts", _why_no_way(found), level="warning")
         await backoff.wait()
 
@@ -209,8 +237,8 @@ def _why_no_way(problems: dict[str, str]) -> str:
     waiting = "waiting for a peer of the run, which may be over"
     if not problems:
         return f"{waiting}: no contacts are stored; --contact HOST:PORT names one"
-    reasons = "; ".join(list(problems.values())[:REASONS_MAX])
-    return f"{waiting}: no stored contact or --contact address answers ({len(problems)} asked): {reasons}"
+    reasons = "; ".join(sorted(problems.values())[:REASONS_MAX])
+    return f"{waiting}: no known address answers ({len(problems)} asked): {reasons}"
 
 
 async def _by_directory(join: JoinContext) -> tuple[bytes, str]:
@@ -232,7 +260,7 @@ async def _manifest_from(join: JoinContext, record: PeerRecord) -> tuple[bytes, 
         url = url_from_address(record.address, peer=record.peer)
         return await fetch_manifest(join.session, url, join.invite.run, counters=join.counters), url
     except (TransferError, RefusedError, RemoteProtocolError) as exc:
-        join.log.note("join", f"no manifest from {record.address}: {exc}", level="warning")
+        join.log.note(f"join {record.address}", f"no manifest from {record.address}: {exc}", level="warning")
         return None
 
 
@@ -241,6 +269,9 @@ def _take_manifest(join: JoinContext, canonical: bytes, url: str) -> None:
         join.manifest = manifest_from_bytes(canonical)
     except ManifestError as exc:
         raise RefusedError(f"this software can't take part in the run: {exc}") from exc
+    if not url:
+        join.log.note("join", "no peer of the run answers; resuming from this peer's checkpoint")
+        return
     atomic_write(join.run_dir.manifest, canonical)
     join.url = url
     join.log.note("join", f"found run {join.invite.run[:12]} ({join.manifest.name}) at {address_from_url(url)}")
@@ -261,18 +292,18 @@ async def claimed_syncers(join: JoinContext) -> list[PeerRecord]:
 
 
 async def catch_up(join: JoinContext, ctx: NodeContext) -> Place:
-    """Load the proven syncer's snapshot into `ctx` and return where that syncer is. Raises LayoutError."""
+    """Load a verified snapshot into `ctx` and return the peer that it came from. Raises LayoutError."""
     backoff = Backoff()
     urls = [join.url]
     while True:
-        for url in urls:
+        for url in filter(None, urls):
             try:
                 return await _catch_up_from(join, url, ctx)
             except (TransferError, RemoteProtocolError, BlobError, DigestMismatch) as exc:
                 join.log.note("join", f"the run's state could not be fetched, retrying: {exc}", level="warning")
         await backoff.wait()
         urls = [join.url]
-        for record in (await claimed_syncers(join))[:CLAIMS_MAX]:
+        for record in by_claim(await join.find_records())[:CLAIMS_MAX]:
             with suppress(RemoteProtocolError):
                 urls.append(url_from_address(record.address, peer=record.peer))
         urls += [url_from_address(address) for address in (await join.book.read()).addresses]
@@ -280,21 +311,21 @@ async def catch_up(join: JoinContext, ctx: NodeContext) -> Place:
 
 
 async def _catch_up_from(join: JoinContext, url: str, ctx: NodeContext, *, followed: bool = False) -> Place:
-    """From there, or from the one who is proven there to serve."""
+    """Load the state from the syncer that `url` proves, or from `url` itself if that syncer's address fails."""
     session, counters = join.session, join.counters
     lines = await fetch_proof(session, url, entries_max=PROOF_ENTRIES_MAX, counters=counters)
     authority = read_proof(lines, run=join.invite.run, founder=join.manifest.founder)
     found = authority.found
     await check_same_layout(join, url, found.layout_digest, found.num_elements, ctx.layout)
     serving = url_from_address(authority.opened[authority.term].address) if authority.opened else url
-    if serving != url and not followed:
+    if serving != url and not followed and await _answers(join, serving):
         return await _catch_up_from(join, serving, ctx, followed=True)
     signed = await fetch_snapshot(session, url, counters=counters)
     if signed is None:
-        raise TransferError("the syncer has no snapshot yet")
-    check_snapshot(signed, snapshot := open_snapshot(signed), authority)
-    _check_sizes(snapshot, ctx.layout)
-    serves = snapshot.opened.syncer
+        raise TransferError(f"{url} has no snapshot yet")
+    _check_sizes(snapshot := open_snapshot(signed), ctx.layout)
+    await check_donated(session, url, signed, snapshot, authority, may_serve=ctx.may_serve)
+    serves = signed.signer
     others = await _donors(join, snapshot)
     download = SnapshotDownload(join.bulk, ctx.store, syncer=url, others=others, log=join.log)
     signed, snapshot = await _download_snapshot(ctx, download, (signed, snapshot), authority)
@@ -303,6 +334,15 @@ async def _catch_up_from(join: JoinContext, url: str, ctx: NodeContext, *, follo
     join.run_dir.joining.unlink(missing_ok=True)
     ctx.loaded = loaded_from(snapshot, whole_chain=ctx.may_serve)
     return serves, url
+
+
+async def _answers(join: JoinContext, url: str) -> bool:
+    try:
+        await fetch_manifest(join.session, url, join.invite.run, counters=join.counters)
+    except (TransferError, RefusedError, RemoteProtocolError) as exc:
+        join.log.note("syncer", f"its announced address fails, so the state comes from one that answers: {exc}")
+        return False
+    return True
 
 
 async def _download_snapshot(
@@ -330,7 +370,7 @@ def _begun(file: Path, authority: Authority, layout: Layout) -> tuple[Signed, Sn
         return None
     try:
         snapshot = open_snapshot(signed)
-        check_snapshot(signed, snapshot, authority)
+        check_contents(signed, snapshot, authority)  # its signer was accepted before it was stored
         _check_sizes(snapshot, layout)
     except RemoteProtocolError:
         return None

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
 from geo_diloco.runtime.discovery.dht import Directory
 
 DEFAULT_HTTP_PORT = 31340
@@ -31,9 +32,7 @@ async def run_bootstrap(
     """
     directory = await Directory.start(
         initial_peers=(),
-        listen=listen,
-        announce=announce,
-        port_mapping=port_mapping,
+        addresses=DirectoryAddresses(listen=listen, announce=announce, port_mapping=port_mapping),
         identity_path=state_dir / "identity.key",
         state_dir=state_dir,
         on_status=on_status,

@@ -24,6 +24,7 @@ from typing import Any
 
 from geo_diloco.errors import DirectoryError
 from geo_diloco.runtime.discovery import records
+from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
 from geo_diloco.runtime.discovery.directory import DirectoryRules, Greeting, LookupResult, OnStatus
 from geo_diloco.runtime.discovery.p2pd import Daemon, DaemonOptions, StateFolder, unusable
 from geo_diloco.runtime.discovery.records import PeerRecord, by_claim, maddr_of
@@ -55,9 +56,7 @@ class Directory(DirectoryRules):
         cls,
         *,
         initial_peers: Sequence[str],
-        listen: Sequence[str],
-        announce: Sequence[str] = (),
-        port_mapping: bool = True,
+        addresses: DirectoryAddresses,
         identity_path: Path | None = None,
         identity: Identity | None = None,
         client_mode: bool = False,
@@ -72,7 +71,7 @@ class Directory(DirectoryRules):
         DirectoryError if p2pd can't be started here or an address can't be read.
         """
         home = await asyncio.to_thread(_import_hivemind)
-        _check_maddrs(initial_peers=initial_peers, listen=listen, announce=announce)
+        _check_maddrs(initial_peers=initial_peers, listen=addresses.listen, announce=addresses.announce)
         if identity_path is not None:
             try:
                 await asyncio.to_thread(_prepare_identity, identity_path)
@@ -80,11 +79,11 @@ class Directory(DirectoryRules):
                 raise unusable(identity_path.parent, error) from error
         options = DaemonOptions(
             binary=home / "hivemind_cli" / "p2pd",
-            listen=tuple(listen),
-            announce=tuple(announce),
+            listen=tuple(addresses.listen),
+            announce=tuple(addresses.announce),
             identity_path=identity_path,
             client_mode=client_mode,
-            port_mapping=port_mapping,
+            port_mapping=addresses.port_mapping,
         )
         self = cls(
             HivemindOverlay(options, StateFolder(state_dir), identity),

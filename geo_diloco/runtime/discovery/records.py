@@ -197,11 +197,11 @@ def _is_msgpack_bytes(value: bytes) -> bool:
 
 
 def maddr_of(host: str, port: int) -> str:
-    """The multiaddr of a TCP port: `/ip4/...`, `/ip6/...` or, for a name, `/dns4/...`."""
+    """The multiaddr of a TCP port: `/ip4/...`, `/ip6/...` or, for a name, `/dns/...`."""
     try:
         family = f"ip{ipaddress.ip_address(host).version}"
     except ValueError:
-        family = "dns4"
+        family = "dns"
     return f"/{family}/{host}/tcp/{port}"
 
 

@@ -6,6 +6,7 @@ aiohttp's exceptions become TransferError, response sizes are bounded, and a req
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import socket
@@ -21,10 +22,12 @@ from blake3 import blake3
 
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import Digest, RunId, run_id_from_bytes
+from geo_diloco.proxies import TunnelConnector
 from geo_diloco.runtime.discovery.contacts import CONTACTS_BYTES_MAX, Contacts, contacts_from_json
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, prepare
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.urls import is_private
 
 Session = aiohttp.ClientSession
 Response = aiohttp.ClientResponse
@@ -74,7 +77,7 @@ def make_session(*, congestion: Sequence[str] = (), receive_bytes: int = 0, dial
 
     return aiohttp.ClientSession(
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
-        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=60, socket_factory=make_socket),
+        connector=TunnelConnector(limit=0, keepalive_timeout=60, socket_factory=make_socket),
         cookie_jar=aiohttp.DummyCookieJar(),
         headers={"Accept-Encoding": "identity"},
         auto_decompress=False,
@@ -168,20 +171,37 @@ async def asking(url: str) -> AsyncIterator[None]:
     """The HTTP library's exceptions become TransferError."""
     try:
         yield
+    except aiohttp.ConnectionTimeoutError as exc:
+        raise StallError(f"{url}: can't connect: no answer ({_likely_cause(url, errno.ETIMEDOUT)})") from exc
     except TimeoutError as exc:
         raise StallError(f"{url}: no progress in time") from exc
     except (aiohttp.ClientError, HttpProcessingError, OSError) as exc:
-        raise TransferError(f"{url}: {_why(exc)}") from exc
+        raise TransferError(f"{url}: {_why(url, exc)}") from exc
 
 
-def _why(failure: Exception) -> str:
+def _why(url: str, failure: Exception) -> str:
     """In the operating system's words where it is its: the library's are for those who know the library."""
     if isinstance(failure, aiohttp.ClientConnectorError):
         error = failure.os_error
         number = error.errno or 0
         said = os.strerror(number) if number > 0 else error.strerror or str(error)
-        return f"can't connect: {said.lower()}"
+        is_dns = isinstance(failure, aiohttp.ClientConnectorDNSError)
+        cause = "check the host name and this machine's DNS" if is_dns else _likely_cause(url, number)
+        return f"can't connect: {said.lower()}" + (f" ({cause})" if cause else "")
     return str(failure) or type(failure).__name__
+
+
+def _likely_cause(url: str, number: int) -> str:
+    if number == errno.ECONNREFUSED:
+        return "the peer is not running, or listens on another address or port"
+    if number not in (errno.ETIMEDOUT, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+        return ""
+    blocked = "the peer is down or a firewall blocks the port"
+    if is_private(url):
+        return f"a private address works only inside its own network; if this machine is in it, {blocked}"
+    if number in (errno.ETIMEDOUT, errno.EHOSTUNREACH):
+        return f"{blocked}; if this network requires a proxy, set HTTP_PROXY"
+    return "this machine may have no IPv6" if "[" in url else "this machine is offline, or needs HTTP_PROXY"
 
 
 async def raise_for_status(response: Response) -> None:

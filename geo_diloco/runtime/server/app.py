@@ -18,6 +18,7 @@ from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, Tr
 from geo_diloco.manifest import Digest, PeerId, RunId
 from geo_diloco.protocol.ballots import Ballot
 from geo_diloco.protocol.messages import BlobRef, Envelope, Hello
+from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.client import ByteCounters
 from geo_diloco.runtime.net.control import (
@@ -187,7 +188,10 @@ class HttpServer:
         limiter = ConnectionLimiter(handlers, most=connections_max())
         try:
             loop = asyncio.get_running_loop()
-            listener = await loop.create_server(limiter.make_protocol, host, port, backlog=128)
+            if host in WILDCARD_HOSTS:
+                listener = await loop.create_server(limiter.make_protocol, sock=wildcard_socket(port), backlog=128)
+            else:
+                listener = await loop.create_server(limiter.make_protocol, host, port, backlog=128)
             for each in listener.sockets:  # what is accepted inherits it
                 prepare(each, congestion=self._lanes.controls, receive_bytes=self._lanes.receive_bytes)
         except OSError as exc:

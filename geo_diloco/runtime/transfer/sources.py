@@ -20,7 +20,7 @@ from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source, fetch_blob
 from geo_diloco.runtime.transfer.upload import There, upload_blob
 from geo_diloco.runtime.wire.signed import Signed
-from geo_diloco.runtime.wire.urls import url_from_address
+from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
 KNOWN_MAX = 1024
 """Addresses remembered of what peers say in Hello."""
@@ -49,6 +49,8 @@ class SourcePool:
         self._serving = asyncio.Event()
         self._uploading: set[asyncio.Future[int]] = set()
         self._said: dict[PeerId, str] = {}
+        self._working: dict[tuple[PeerId, str], str] = {}
+        """Maps a peer and its announced address to the address at which it last answered."""
         self.roster_addresses: Callable[[], Sequence[tuple[PeerId, str]]] = lambda: ()
         """The chain's word: whoever serves, then the electors that could."""
         self.directory_addresses: Callable[[], Sequence[tuple[PeerId, str]]] = lambda: ()
@@ -88,12 +90,22 @@ class SourcePool:
         while len(self._said) > KNOWN_MAX:
             del self._said[next(iter(self._said))]
 
+    def reached(self, peer: PeerId, base_url: str) -> None:
+        """Use this URL for a peer that proved its identity there, until it announces a new address."""
+        named = (*self.roster_addresses(), *self.directory_addresses())
+        self._working |= {each: address_from_url(base_url) for each in named if each[0] == peer and each[1]}
+        while len(self._working) > KNOWN_MAX:
+            del self._working[next(iter(self._working))]
+
+    def working_address(self, peer: PeerId, announced: str) -> str:
+        return self._working.get((peer, announced), announced)
+
     def address_of(self, peer: PeerId) -> str:
         """`host:port`; empty if that peer can't be dialed."""
         for known in (self.directory_addresses(), self.roster_addresses(), tuple(self._said.items())):
             for each, address in known:
                 if each == peer and address:
-                    return address
+                    return self.working_address(peer, address)
         return ""
 
     def url_of(self, peer: PeerId) -> str | None:
@@ -112,7 +124,7 @@ class SourcePool:
         for peer, address in (*self.roster_addresses(), *self.directory_addresses()):
             with suppress(RemoteProtocolError):
                 if peer != self._own and address and peer not in without:
-                    urls[url_from_address(address, peer=peer)] = None
+                    urls[url_from_address(self.working_address(peer, address), peer=peer)] = None
         return [url for url in urls if url != self._syncer]
 
     @property

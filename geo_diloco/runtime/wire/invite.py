@@ -1,4 +1,4 @@
-"""Encode and parse invites: the run id, the bootstrap addresses and an optional admission token.
+"""Encode and parse invites: the run id, bootstrap and HTTP addresses, and an optional admission token.
 
 The format, `gd1-` plus base64url, survives chat programs, shells and double clicks. An invite with a token is a secret.
 The checksum detects typos and truncation, not forgery.
@@ -15,14 +15,16 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from geo_diloco.errors import InviteError
+from geo_diloco.errors import InviteError, RemoteProtocolError
 from geo_diloco.manifest import RunId
+from geo_diloco.runtime.wire.urls import url_from_address
 
 PREFIX = "gd1-"
 CHECK_BYTES = 4
 LENGTH_MAX = 8192
 """Characters."""
 BOOTSTRAPS_MAX = 16
+CONTACTS_MAX = 4
 TEXT_MAX = 256
 """Characters of a bootstrap's address, the token or the name."""
 
@@ -42,12 +44,21 @@ class Invite:
     """Admission token, empty if the run is open to all."""
     name: str = ""
     """The run's name, for people."""
+    contacts: tuple[str, ...] = ()
+    """HTTP addresses (`host:port`) of the run's peers, for machines that can't reach the DHT."""
 
     def __post_init__(self) -> None:
         """Raises InviteError that names what can't be used."""
         if not _RUN.fullmatch(self.run):
             raise InviteError(f"invite: run id {self.run[:60]!r} is not 40 hex characters")
-        if not 0 < len(self.bootstraps) <= BOOTSTRAPS_MAX:
+        if len(self.contacts) > CONTACTS_MAX:
+            raise InviteError(f"invite: {len(self.contacts)} contacts, wanted at most {CONTACTS_MAX}")
+        for address in self.contacts:
+            try:
+                url_from_address(address)
+            except RemoteProtocolError as error:
+                raise InviteError(f"invite: contact {address[:80]!r} is not of the form HOST:PORT") from error
+        if len(self.bootstraps) > BOOTSTRAPS_MAX or not (self.bootstraps or self.contacts):
             raise InviteError(f"invite: {len(self.bootstraps)} bootstraps, wanted 1 to {BOOTSTRAPS_MAX}")
         for maddr in self.bootstraps:
             if len(maddr) > TEXT_MAX or not _MADDR.fullmatch(maddr):
@@ -66,6 +77,8 @@ class Invite:
             fields["token"] = self.token
         if self.name:
             fields["name"] = self.name
+        if self.contacts:
+            fields["contacts"] = list(self.contacts)
         body = json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
         return PREFIX + base64.urlsafe_b64encode(_check(body) + body).decode().rstrip("=")
 
@@ -78,13 +91,16 @@ class Invite:
         fields = _fields(_body(compact))
         run, bootstraps = fields.pop("run", None), fields.pop("bootstraps", None)
         token, name = fields.pop("token", ""), fields.pop("name", "")
+        contacts = fields.pop("contacts", [])
+        if not isinstance(contacts, list) or not all(isinstance(address, str) for address in contacts):
+            raise InviteError("invite: contacts must be a list of addresses; ask for a new one")
         if fields:
             raise InviteError(f"invite: unknown field {min(fields)[:40]!r}; this release is older than the invite")
         if not isinstance(run, str) or not isinstance(token, str) or not isinstance(name, str):
             raise InviteError("invite: run, token and name must be text; ask for a new one")
         if not isinstance(bootstraps, list) or not all(isinstance(maddr, str) for maddr in bootstraps):
             raise InviteError("invite: bootstraps must be a list of addresses; ask for a new one")
-        return cls(run=RunId(run), bootstraps=tuple(bootstraps), token=token, name=name)
+        return cls(run=RunId(run), bootstraps=tuple(bootstraps), token=token, name=name, contacts=tuple(contacts))
 
 
 def place_of(where: str) -> Path | Invite:

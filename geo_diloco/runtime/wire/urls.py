@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 
 from geo_diloco.errors import RemoteProtocolError
@@ -30,3 +31,13 @@ def url_from_address(address: str, *, peer: str = "unknown") -> str:
 
 def address_from_url(url: str) -> str:
     return url.removeprefix(_SCHEME)
+
+
+def is_private(address: str) -> bool:
+    """Whether `host:port` or a URL names an IP address that the internet does not route. Loopback does not count."""
+    host = address_from_url(address).partition("/")[0].rpartition(":")[0].strip("[]")
+    try:
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return not ip.is_global and not ip.is_loopback

@@ -79,6 +79,12 @@ class Peer:
     def found_at(self, url: str) -> None:
         self.found.append(url)
 
+    def working_address(self, peer: PeerId, announced: str) -> str:
+        return announced
+
+    def reached(self, peer: PeerId, url: str) -> None:
+        pass
+
     def serves_at(self, url: str) -> None:
         self.serving.append(url)
 

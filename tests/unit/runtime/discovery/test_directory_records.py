@@ -196,7 +196,7 @@ def test_the_syncer_is_who_claims_the_highest_term() -> None:
     [
         ("0.0.0.0", "/ip4/0.0.0.0/tcp/31330"),
         ("::1", "/ip6/::1/tcp/31330"),
-        ("boot.example.org", "/dns4/boot.example.org/tcp/31330"),
+        ("boot.example.org", "/dns/boot.example.org/tcp/31330"),
     ],
 )
 def test_a_host_and_port_become_a_multiaddr_and_back(host: str, maddr: str) -> None:

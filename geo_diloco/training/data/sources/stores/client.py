@@ -13,8 +13,10 @@ from typing import IO, Any, TypeVar
 
 import aiohttp
 from fsspec.asyn import get_loop
+from yarl import URL
 
 from geo_diloco.errors import ConsentError
+from geo_diloco.proxies import Proxy, ProxyError, TunnelConnector, forward_by_proxy, proxy_for
 from geo_diloco.training.data.sources.stores import check_size
 
 _T = TypeVar("_T")
@@ -23,6 +25,7 @@ _TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=20, sock_read=60)
 _WINDOW_MIN, _WINDOW_MAX = 1 << 16, 1 << 23
 _PAGE_BYTES_MAX = 1 << 25
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
+_PUBLIC_STORES = re.compile(r"(.+\.)?(huggingface\.co|hf\.co|s3(\.[a-z]+(-[a-z]+)+-\d)?\.amazonaws\.com)")
 
 
 def is_public(address: str) -> bool:
@@ -37,11 +40,52 @@ def is_public(address: str) -> bool:
     return ip.is_global and not ip.is_multicast and not ip.is_reserved
 
 
+def _needs_consent(problem: str) -> ConsentError:
+    return ConsentError(f"the corpus URL {problem}; pass --allow-private-urls if you trust the run's founder")
+
+
+class _GuardedConnector(TunnelConnector):
+    """Connects to public addresses only, one connection at a time. The user's own proxy may have any address."""
+
+    def __init__(self) -> None:
+        super().__init__(socket_factory=self._socket)
+        self.refused: str | None = None
+        self._is_proxied = False
+
+    def _socket(self, info: Any) -> socket.socket:
+        family, kind, protocol, _, address = info
+        if not self._is_proxied:
+            self._check(address[0])
+        return socket.socket(family, kind, protocol)
+
+    def _check(self, address: str) -> None:
+        if not is_public(address):
+            self.refused = address
+            raise PermissionError("not a public address")
+
+    async def route(self, url: URL) -> tuple[Proxy | None, URL]:
+        proxy, host, is_tls = proxy_for(url), url.raw_host or "", url.scheme == "https"
+        self._is_proxied = proxy is not None
+        if proxy is None:
+            return None, url
+        try:
+            found = await asyncio.get_running_loop().getaddrinfo(host, url.port, type=socket.SOCK_STREAM)
+        except socket.gaierror as error:
+            if is_tls and _PUBLIC_STORES.fullmatch(host):
+                return proxy, url
+            problem = _needs_consent(f"names {host}, which does not resolve here and may be private behind {proxy}")
+            raise (ProxyError(str(problem)) if error.errno == socket.EAI_AGAIN else problem) from error
+        addresses = [str(info[4][0]) for info in found]
+        for address in addresses:
+            self._check(address)
+        # The proxy could resolve the name differently. TLS detects that; without it, request the checked address.
+        return proxy, url if is_tls else url.with_host(min(addresses, key=lambda address: ":" in address))
+
+
 class Client:
     """One connection and one response at a time. Faults that may pass raise ConnectionError.
 
-    The guard of a restricted client sees the address of each socket, after DNS resolution and redirects. Such a client
-    ignores .netrc and proxies: a proxy would resolve the name itself.
+    A restricted client checks each address after DNS resolution and redirects, and ignores .netrc.
     """
 
     def __init__(self, *, restricted: bool, headers: Mapping[str, str] | None = None) -> None:
@@ -49,14 +93,7 @@ class Client:
         self._headers = {"Accept-Encoding": "identity", **(headers or {})}
         self._session: aiohttp.ClientSession | None = None
         self._response: aiohttp.ClientResponse | None = None
-        self._refused: str | None = None
-
-    def _socket(self, info: Any) -> socket.socket:
-        family, kind, protocol, _, address = info
-        if self._restricted and not is_public(address[0]):
-            self._refused = address[0]
-            raise PermissionError("not a public address")
-        return socket.socket(family, kind, protocol)
+        self._guard: _GuardedConnector | None = None
 
     def _run(self, call: Callable[[], Awaitable[_T]]) -> _T:
         async def run() -> _T:
@@ -69,17 +106,16 @@ class Client:
         except aiohttp.ClientConnectorCertificateError as error:
             raise OSError(str(error)) from error
         except (aiohttp.ClientError, TimeoutError) as error:
-            if self._refused is not None:
-                raise ConsentError(
-                    f"the corpus URL leads to the private or local address {self._refused}; "
-                    "pass --allow-private-urls if you trust the run's founder"
-                ) from error
+            if self._guard is not None and self._guard.refused is not None:
+                raise _needs_consent(f"leads to the private or local address {self._guard.refused}") from error
             raise ConnectionError(str(error) or "timed out") from error
 
     async def _get(self, url: str, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
         if self._session is None:
+            self._guard = _GuardedConnector() if self._restricted else None
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(socket_factory=self._socket),
+                connector=self._guard,
+                middlewares=() if self._restricted else (forward_by_proxy,),
                 timeout=_TIMEOUT,
                 auto_decompress=False,
                 requote_redirect_url=False,  # signed URLs must stay as they are
@@ -88,7 +124,8 @@ class Client:
         if self._response is not None:
             self._response.release()
         self._response = await self._session.get(url, headers={**self._headers, **headers})
-        self._refused = None
+        if self._guard is not None:
+            self._guard.refused = None
         return self._response
 
     def get(self, url: str, headers: Mapping[str, str] | None = None) -> aiohttp.ClientResponse:

@@ -16,6 +16,7 @@ from typing import IO, Any
 from urllib.parse import parse_qsl, quote, urlencode
 from xml.etree import ElementTree
 
+from geo_diloco.proxies import ProxyError, proxy_for
 from geo_diloco.training.data.sources.files import Notes, check_name
 from geo_diloco.training.data.sources.stores import Store, check_size, depth_of, matching, split_glob
 from geo_diloco.training.data.sources.stores.client import Client, RemoteFile, open_url
@@ -31,6 +32,17 @@ def _has_credentials() -> bool:
         or os.path.isfile(os.path.expanduser(os.getenv("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")))
         or os.getenv("AWS_EC2_METADATA_DISABLED", "").lower() == "false"
     )
+
+
+def _proxy_options(url: str) -> dict[str, Any] | None:
+    try:
+        proxy = proxy_for(url)
+    except ProxyError as error:
+        raise OSError(str(error)) from error
+    if proxy is None:
+        return None
+    where = {"scheme": proxy.url.scheme, "host": proxy.url.host, "port": proxy.url.port}
+    return {**where, "username": proxy.user, "password": proxy.password}
 
 
 @contextmanager
@@ -93,9 +105,18 @@ class S3Store(Store):
         os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")  # instance roles are opt-in
         from pyarrow import fs
 
+        proxy = _proxy_options(self._bucket_url)
+        if proxy and not self._region:  # pyarrow's lookup would not use the proxy
+            self._region = os.getenv("AWS_REGION") or os.getenv("AWS_DEFAULT_REGION") or ""
+            if not self._region:
+                raise OSError("the bucket's region can't be looked up through a proxy; add ?region=NAME to the URL")
         self._region = self._region or fs.resolve_s3_region(self._bucket)
         return fs.S3FileSystem(
-            endpoint_override=self._endpoint or None, region=self._region, connect_timeout=20, request_timeout=60
+            endpoint_override=self._endpoint or None,
+            region=self._region,
+            connect_timeout=20,
+            request_timeout=60,
+            proxy_options=proxy,
         )
 
     def open(self, name: str, size: int | None) -> IO[bytes]:
