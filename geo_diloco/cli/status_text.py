@@ -88,7 +88,7 @@ def _election_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
         lines[-1] += f"; {plain_text(election.roster_plan)}"
         if len(election.roster) == 1:
             lines.append("  training works with one elector; failover needs three, normally on separate machines")
-    return [*lines, *_missing_lines(election), *_standby_lines(status, election)]
+    return [*lines, *_missing_lines(election), *_standby_lines(status, election), *_unreachable_lines(election)]
 
 
 def _served_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
@@ -155,6 +155,13 @@ def _standby_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
     if election.standbys is None or election.role != "syncer":
         return []
     return ["no standby: nobody can take over from the syncer (join ... --announce HOST:PORT adds one)"]
+
+
+def _unreachable_lines(election: ElectionInfo) -> list[str]:
+    names = [f"standby {each.peer[:8]}{_at(each.address)}" for each in election.unreachable]
+    if election.dialled is False and election.role != "syncer":
+        names.append("this standby")
+    return [f"{name} is unreachable and can't take over: check its firewall and --announce" for name in names]
 
 
 def _bootstrap_lines(status: RunStatus) -> list[str]:

@@ -8,6 +8,7 @@ from typing import Any
 
 HOMES: dict[str, tuple[str, ...]] = {
     "aiohttp": (
+        "proxies.py",
         "runtime/server/responses.py",
         "runtime/server/blobs.py",
         "runtime/net/control.py",
@@ -46,6 +47,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     ),
     "transformers": ("training/",),
     "typer": ("cli/",),
+    "yarl": ("proxies.py", "training/data/sources/"),
     "zstandard": ("node/", "numerics/codecs/frame.py", "training/"),
 }
 FORBIDDEN = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "yaml", "requests"}

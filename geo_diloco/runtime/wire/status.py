@@ -109,6 +109,8 @@ class ElectionInfo(_StatusModel):
     roster: list[str]
     electors: list[SeatInfo] = []
     standbys: list[SeatInfo] | None = None  # None if the peer does not report them
+    unreachable: list[SeatInfo] = []  # standbys that the syncer could not dial
+    dialled: bool | None = None  # on a standby: whether the syncer could dial it
     follows: str | None = None
     syncer: Annotated[tuple[str, str], Strict(False)] | None = None
     lease_ms: int | None = None  # negative once the lease has expired
@@ -262,6 +264,8 @@ def _election(election: ElectionStatus, lease_ms: int | None) -> ElectionInfo:
         roster=list(election.roster),
         electors=[seat(each) for each in election.seats],
         standbys=[seat(each) for each in election.standbys],
+        unreachable=[seat(each) for each in election.unreachable],
+        dialled=election.dialled,
         lease_ms=lease_ms,
         **{name: getattr(election, name) for name in copied},
     )

@@ -23,6 +23,7 @@ import pytest
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import BootId, PeerId, RunId, Seq, Term
 from geo_diloco.runtime.discovery import dht
+from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
 from geo_diloco.runtime.discovery.bootstrap import run_bootstrap
 from geo_diloco.runtime.discovery.dht import Directory, PeerRecord, by_claim
 from geo_diloco.runtime.discovery.p2pd import FOLDER_PREFIX, StateFolder
@@ -41,6 +42,7 @@ folder, bootstrap, skew_s = Path(sys.argv[1]), sys.argv[2], float(sys.argv[3])
 clock = time.time
 time.time = lambda: clock() + skew_s
 from geo_diloco.manifest import BootId, RunId, Seq, Term
+from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
 from geo_diloco.runtime.discovery.dht import Directory, PeerRecord
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.discovery import dht, directory as rules, p2pd
@@ -49,7 +51,8 @@ rules.WITHDRAW_S = dht.WAIT_S = p2pd.CLOSE_S = 60.0
 async def main():
     identity = Identity.generate()
     directory = await Directory.start(
-        initial_peers=[bootstrap], listen=["/ip4/127.0.0.1/tcp/0"], identity=identity, state_dir=folder,
+        initial_peers=[bootstrap], addresses=DirectoryAddresses(listen=["/ip4/127.0.0.1/tcp/0"]),
+        identity=identity, state_dir=folder,
         on_status=lambda status: print("status", status, flush=True),
     )
     await directory.wait_joined()
@@ -99,7 +102,8 @@ class Site:
     async def start(self, *bootstraps: str, listen: list[str] = LOOPBACK, **more: Any) -> Directory:
         self.count += 1
         more.setdefault("state_dir", self.folder / f"directory-{self.count}")
-        directory = await Directory.start(initial_peers=bootstraps, listen=listen, on_status=self.told.append, **more)
+        where = DirectoryAddresses(listen=listen, announce=more.pop("announce", ()))
+        directory = await Directory.start(initial_peers=bootstraps, addresses=where, on_status=self.told.append, **more)
         self.stack.push_async_callback(directory.close)
         await directory.wait_joined()
         return directory
@@ -317,7 +321,7 @@ def test_what_is_wrong_on_this_machine_is_said_at_once(tmp_path: Path) -> None:
 def test_a_name_can_be_announced_and_dialled(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         port = free_port()
-        announced = f"/dns4/localhost/tcp/{port}"
+        announced = f"/dns/localhost/tcp/{port}"
         bootstrap = await site.start(listen=[f"/ip4/0.0.0.0/tcp/{port}"], announce=[announced])
         (maddr,) = bootstrap.visible_maddrs
         assert maddr.startswith(f"{announced}/p2p/")
