@@ -8,10 +8,10 @@ beside the chain and its blobs. Times in ballots are the sender's own and only e
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, MonoMs, PeerId, Seq, Term, Version
+from geo_diloco.manifest import OPTIONAL, BootId, BranchId, Digest, FragmentId, MonoMs, PeerId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Changes
 
 ELECTORS_MAX = 7
@@ -225,6 +225,8 @@ class Append:
     head: Head
     durable_seq: Seq
     sent_at: MonoMs
+    dialled: bool | None = field(default=None, metadata=OPTIONAL)
+    """Whether the syncer reached the receiver at its announced address, if that is known."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -238,6 +240,8 @@ class Ack:
     enrolment: str
     host: str
     address: str
+    exits_in_ms: int | None = field(default=None, metadata=OPTIONAL)
+    """Set by a peer that is leaving: how much longer it waits to be removed from the roster."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -67,5 +67,6 @@ def election_of(peer: PeerId, boot: BootId, rules: RunRules, seat: LocalPeer, ad
         tail_max=rules.sync.num_fragments,
         electors_wanted=spec.electors,
         one_machine=spec.one_machine,
+        revision=rules.revision,
     )
     return Election(me, times, seat.record, jitter=seat.jitter)

@@ -65,12 +65,13 @@ async def _hand_over(root: Path, identity: Identity, url: str, run: RunId, *, to
 def _named(to: str, status: RunStatus) -> PeerId | None:
     if not to:
         return None
-    electors = status.election.roster if status.election else []
-    found = [peer for peer in electors if peer.startswith(to)]
+    if status.peer.startswith(to):
+        raise ConfigError(f"--to {to}: that is this peer itself, which serves already; name a standby")
+    standbys = [each.peer for each in status.election.standbys or ()] if status.election else []
+    found = [peer for peer in standbys if peer.startswith(to)]
     if len(found) != 1:
-        raise ConfigError(f"--to {to}: names {len(found)} of the electors {', '.join(peer[:8] for peer in electors)}")
-    if found[0] == status.peer:
-        raise ConfigError(f"--to {to}: that is this peer itself, which serves already; name another elector")
+        names = ", ".join(peer[:8] for peer in standbys) or "none"
+        raise ConfigError(f"--to {to}: names {len(found)} of the standbys that can take over ({names})")
     return PeerId(found[0])
 
 

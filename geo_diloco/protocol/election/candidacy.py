@@ -20,6 +20,7 @@ from geo_diloco.protocol.ballots import (
     Vote,
     majority,
 )
+from geo_diloco.protocol.effects import Note
 from geo_diloco.protocol.election.state import ElectionState, ElectionTimer
 from geo_diloco.protocol.election.voting import Verdict, text
 from geo_diloco.protocol.status import SeatStatus
@@ -34,6 +35,8 @@ OFFERS_MAX = 64
 """Remembered; those off the roster make room first, oldest first."""
 HASTE_MS = 5_000
 """How long a released target asks without delay."""
+WARN_AFTER_MS = 5_000
+WARN_AGAIN_MS = 300_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +66,7 @@ class Candidacy:
         self._offers: dict[PeerId, _Offered] = {}
         self._ask_at: MonoMs | None = None
         self._backoff = 1
+        self._warn_at: MonoMs | None = None
         self._hasty_until: MonoMs | None = None
         self._deferred_until = MonoMs(0)
 
@@ -86,8 +90,8 @@ class Candidacy:
         """Of that roster, for people: whom we follow is here, and whoever offers is."""
         found: list[SeatStatus] = []
         for elector in roster:
-            known = self._offers.get(elector.peer)
-            heard_ms = None if known is None or known.offer.enrolment != elector.enrolment else now - known.at
+            heard_at = self._books.heard_at.get(elector.peer)
+            heard_ms = None if heard_at is None else now - heard_at
             if self._books.is_me(elector) or elector.peer == follows:
                 heard_ms = 0
             here = heard_ms is not None and heard_ms < OFFER_FRESH_MS
@@ -95,9 +99,9 @@ class Candidacy:
         return tuple(found)
 
     def standbys(self, now: MonoMs) -> tuple[SeatStatus, ...]:
-        """Who could serve, for people: ourselves, and whoever offers and can be reached."""
+        """Who could serve, for people: ourselves, and the serving electors that offer."""
         own = [SeatStatus(elector=self._books.seat, heard_ms=0, here=True)] if self._books.me.may_serve else []
-        fresh = [elector for elector, _ in self.offers(now) if elector.address]
+        fresh = [elector for elector, _ in self.offers(now) if elector.address and self._books.is_elector(elector.peer)]
         return (*own, *(SeatStatus(elector=e, heard_ms=now - self._offers[e.peer].at, here=True) for e in fresh))
 
     def offer(self, sender: PeerId, offer: Offer, now: MonoMs) -> None:
@@ -164,6 +168,7 @@ class Candidacy:
         if self.asking is not None:
             self._go_on(now)
             return
+        self._warn_without_majority(now)
         verdict = self.may_ask(now)
         if verdict.yes and now < self._deferred_until:
             verdict = Verdict(False, "somebody else is being elected")
@@ -178,6 +183,23 @@ class Candidacy:
         if hasty or now >= self._ask_at:
             self._hasty_until = None
             self.ask(now)
+
+    def _warn_without_majority(self, now: MonoMs) -> None:
+        books, roster = self._books, self._books.forks.best_roster
+        missing = [each.elector.peer[:8] for each in self.seats(roster, None, now) if not each.here]
+        needed = majority(len(roster)) - (len(roster) - len(missing))
+        if books.rules.revision < 1 or not missing or needed <= 0 or books.forks.is_finished:
+            self._warn_at = None
+        elif self._warn_at is None:
+            self._warn_at = MonoMs(now + WARN_AFTER_MS)
+        elif now >= self._warn_at:
+            self._warn_at = MonoMs(now + WARN_AGAIN_MS)
+            warning = (
+                f"no syncer answers, and an election needs {needed} more of these electors: {', '.join(missing)}. "
+                "Restart them; if they are permanently lost, the owner can run "
+                "`geo-diloco reform RUN_DIR --electors all-live`"
+            )
+            books.ask_for(Note("election", warning, "warning"))
 
     def ask(self, now: MonoMs) -> None:
         """Begin an attempt in the next term, on what we hold whole. Our own vote obeys the rule for all votes."""
@@ -241,7 +263,7 @@ class Candidacy:
     def stand_down(self, reason: str) -> None:
         """Somebody serves, or we do: start afresh later."""
         self.asking, self._ask_at, self._hasty_until = None, None, None
-        self._backoff = 1
+        self._backoff, self._warn_at = 1, None
         self.reason = reason
 
     def deadline(self, now: MonoMs) -> ElectionTimer:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from geo_diloco.manifest import MonoMs, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import Ack, Append, Ask, Head, Need, Offer, PeerBoot, Rank, Refuse, Vote
 from geo_diloco.protocol.effects import SendEntries
+from geo_diloco.protocol.election.reachability import verdict_note
 from geo_diloco.protocol.election.state import ElectionState, ElectionTimer
 from geo_diloco.protocol.election.voting import Promise, binds, may_vote, text
 from geo_diloco.protocol.events import Sighting
@@ -31,6 +32,7 @@ class ElectorDuty:
     def __init__(self, books: ElectionState) -> None:
         self.promise: Promise | None = None
         self.vote_reason = "not asked yet"
+        self.dialled: bool | None = None
         self._books = books
         self._offer_at = MonoMs(0)
         self._heard: tuple[PeerBoot, MonoMs] | None = None
@@ -78,11 +80,14 @@ class ElectorDuty:
         if self._heard is None or self._heard[0] != syncer or append.sent_at > self._heard[1]:
             self._heard = syncer, append.sent_at
             self._durable_seq = append.durable_seq
+        if append.dialled is not None and append.dialled != self.dialled:
+            self.dialled = append.dialled
+            books.ask_for(verdict_note(books.me.address, ok=append.dialled))
         if not books.forks.knows(append.head.digest):
             books.need(syncer.peer, books.forks.points(), now)
-        self.ack()
+        self.ack(now)
 
-    def ack(self) -> None:
+    def ack(self, now: MonoMs) -> None:
         """What is whole here of the chain, in the term of its syncer; at once, and again when more is stored."""
         books, promise, heard = self._books, self.promise, self._heard
         if heard is None or promise is None or promise.holder != heard[0] or promise.term != books.record.term:
@@ -94,6 +99,7 @@ class ElectorDuty:
             enrolment=seat.enrolment,
             host=seat.host,
             address=seat.address,
+            exits_in_ms=None if books.departure is None else max(0, books.departure.exits_at - now),
         )
         books.say(heard[0].peer, ack)
 

@@ -10,8 +10,16 @@ from dataclasses import dataclass
 
 from geo_diloco.manifest import BootId, BranchId, Digest, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import Ballot, EntryFacts, Head, Root, Roster, SignedVote
-from geo_diloco.protocol.effects import Note, PersistVote, SendEntries
-from geo_diloco.protocol.events import EntryLost, EntryStored, HandoverAsked, Sighted, Tick, VotePersisted
+from geo_diloco.protocol.effects import DialStandby, Note, PersistVote, SendEntries
+from geo_diloco.protocol.events import (
+    EntryLost,
+    EntryStored,
+    HandoverAsked,
+    Sighted,
+    StandbyDialled,
+    Tick,
+    VotePersisted,
+)
 
 # ---- events ------------------------------------------------------------------------------------------------------
 
@@ -59,6 +67,13 @@ class EntrySealed:
     entry: EntryFacts
 
 
+@dataclass(frozen=True, slots=True)
+class LeaveAsked:
+    """This process exits within that time and should give up its seat first."""
+
+    within_ms: int
+
+
 PollEvent = (
     Tick
     | Started
@@ -71,6 +86,8 @@ PollEvent = (
     | VotePersisted
     | Sighted
     | HandoverAsked
+    | StandbyDialled
+    | LeaveAsked
 )
 
 # ---- effects -----------------------------------------------------------------------------------------------------
@@ -154,6 +171,7 @@ PollEffect = (
     Note
     | PersistVote
     | Tell
+    | DialStandby
     | SendEntries
     | TakeEntries
     | ChainMoved

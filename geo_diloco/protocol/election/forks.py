@@ -152,6 +152,12 @@ class Forks:
         node = self._nodes.get(digest)
         return None if node is None else node.head.rank
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether the chain has ended. Only `open` may follow `finished`."""
+        kinds = (node.entry.kind for node in reversed(self._chain))
+        return next((kind for kind in kinds if kind != "open"), None) == "finished"
+
     def last_syncer(self) -> PeerId | None:
         """Who appended the highest complete entry."""
         return None if self._best is None else self._best.entry.signer

@@ -7,10 +7,11 @@ is nobody. The syncer's own disk counts like any other, and it hears itself at o
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq
 from geo_diloco.protocol.ballots import Elector, Roster, majority
+from geo_diloco.protocol.election.reachability import Reachability
 
 
 @dataclass(slots=True)
@@ -24,6 +25,9 @@ class Acker:
     """When the newest Append that it acked was sent."""
     acked: Seq = Seq(-1)
     """It has everything up to here of our chain on disk."""
+    exits_at: MonoMs | None = None
+    """Set while it is leaving."""
+    reach: Reachability = field(default_factory=Reachability)
 
 
 def of_majority(values: list[int], num_electors: int) -> int | None:

@@ -36,14 +36,31 @@ from geo_diloco.protocol.election.events import (
     EntrySealed,
     FoundingAsked,
     Heard,
+    LeaveAsked,
     PollEffect,
     PollEvent,
     Started,
     TakeEntries,
 )
-from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules, ElectionState, ElectionTimer
+from geo_diloco.protocol.election.state import (
+    LEAVE_QUIET_MS,
+    LEAVE_SEAT_MS,
+    Departure,
+    ElectionIdentity,
+    ElectionRules,
+    ElectionState,
+    ElectionTimer,
+)
 from geo_diloco.protocol.election.tenure import Tenure
-from geo_diloco.protocol.events import EntryLost, EntryStored, HandoverAsked, Sighted, Tick, VotePersisted
+from geo_diloco.protocol.events import (
+    EntryLost,
+    EntryStored,
+    HandoverAsked,
+    Sighted,
+    StandbyDialled,
+    Tick,
+    VotePersisted,
+)
 from geo_diloco.protocol.status import ElectionRole, ElectionStatus
 
 LEAP_MAX = 1 << 20
@@ -140,8 +157,28 @@ class Election:
 
     @property
     def owes_vote(self) -> bool:
-        """Whether it has handed over to somebody who can't be elected without it, and has not voted yet."""
-        return self._tenure.owes_vote
+        """Whether the run would stop without this peer, which no longer serves."""
+        is_leaving = self._books.departure is not None and self._tenure.service is None
+        return self._tenure.owes_vote or (is_leaving and self.is_elector and len(self.roster) <= 2)
+
+    @property
+    def dialled(self) -> bool | None:
+        """Whether a syncer reached this standby at its announced address. None until that is known."""
+        return self._elector.dialled
+
+    def stays_until(self, now: MonoMs) -> MonoMs | None:
+        """After `LeaveAsked`: until when to wait for the roster to change. None once this process may exit."""
+        books, service, departure = self._books, self._tenure.service, self._books.departure
+        if departure is None or books.forks.is_finished:
+            return None
+        if service is None:
+            has_syncer = self._elector.follows(now) is not None or departure.answered_at > departure.began_at
+            waits = books.seated() and has_syncer
+        else:
+            is_alone = books.seated() and len(self.roster) == 1
+            waits = service.has_lease(now) and (service.has_successor(now) or not is_alone)
+        until = MonoMs(min(departure.exits_at, departure.answered_at + LEAVE_QUIET_MS))
+        return until if waits and now < until else None
 
     @property
     def durable_seq(self) -> Seq | None:
@@ -228,7 +265,7 @@ class Election:
             case EntriesArrived():
                 self._entries_arrived(event, now)
             case EntryStored():
-                self._stored(event)
+                self._stored(event, now)
             case EntryLost():
                 self._books.forks.lost(event.digest)
                 self._candidacy.look_frozen()
@@ -241,6 +278,19 @@ class Election:
             case HandoverAsked():
                 if self._tenure.service is not None:
                     self._tenure.service.hand_over(event, now)
+            case StandbyDialled():
+                if self._tenure.service is not None:
+                    self._tenure.service.dialled(event, now)
+            case LeaveAsked():
+                self._leave(event, now)
+
+    def _leave(self, event: LeaveAsked, now: MonoMs) -> None:
+        self._books.departure = Departure(now, MonoMs(now + min(event.within_ms, LEAVE_SEAT_MS)), now)
+        if self._tenure.service is None:
+            self._candidacy.stand_down("leaving")
+            self._elector.ack(now)
+        else:
+            self._tenure.service.heartbeat(now)
 
     def _look(self, now: MonoMs) -> None:
         """What time and circumstances make due."""
@@ -249,7 +299,7 @@ class Election:
             self._tenure.service.advance(now)
             self._tenure.hand_over(now)
             return
-        if self._books.me.may_serve and self._elector.bound(now) is None:
+        if self._books.me.may_serve and self._books.departure is None and self._elector.bound(now) is None:
             self._candidacy.advance(now, self._elector.better_than(self._books.forks.best.rank))
             self._tenure.look_won(now)
         if self._tenure.service is None:
@@ -287,6 +337,7 @@ class Election:
         if self._fenced(heard, now):
             return
         sender, ballot = heard.sender, heard.ballot
+        self._books.note_heard(sender, ballot, now)
         speaker = PeerBoot(sender, heard.boot)
         match ballot:
             case Offer():
@@ -426,7 +477,7 @@ class Election:
             books.note("chain", f"from {event.sender[:8]}: {taken.why_not}", alarm=taken.why_not.startswith("ALARM"))
         self._candidacy.look_frozen()
 
-    def _stored(self, event: EntryStored) -> None:
+    def _stored(self, event: EntryStored, now: MonoMs) -> None:
         books, whole = self._books, self._books.forks.whole
         books.forks.stored(event.digest)
         books.note_held()
@@ -434,7 +485,7 @@ class Election:
         if self._tenure.service is not None:
             self._tenure.service.look_durable()
         elif books.forks.whole != whole:
-            self._elector.ack()
+            self._elector.ack(now)
 
     def _sealed(self, entry: EntryFacts, now: MonoMs) -> None:
         """Ours, on our disk. One sealed for a service that has ended meanwhile does not count: nobody was told."""
@@ -470,6 +521,8 @@ class Election:
             roster=tuple(elector.peer for elector in forks.roster),
             seats=self._candidacy.seats(forks.roster, followed, now) if service is None else service.seats(now),
             standbys=self._candidacy.standbys(now) if service is None else service.standbys(now),
+            unreachable=() if service is None else service.unreachable(now),
+            dialled=self.dialled,
             follows=followed,
             syncer=None if self.opened is None else (self.opened.syncer, self.opened.address),
             seat=self._books.seat,

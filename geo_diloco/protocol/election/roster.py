@@ -1,109 +1,102 @@
-"""Who should be electors next? One pure function, with its reason.
+"""Choose the next roster (rule 23), as a pure function.
 
-One elector comes or goes at a time; sizes are odd except in passing; a silent elector is replaced, never just missed:
-with nobody to take its place the roster stays, because a smaller one would need the same electors and bear less.
+The peers that can serve hold a majority on their own, so the run survives the loss of every learner. A learner gets a
+seat only to break a tie between an even number of them.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from geo_diloco.protocol.ballots import ELECTORS_MAX, Elector, Roster
+from geo_diloco.protocol.ballots import ELECTORS_MAX, Elector, Roster, majority
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RosterFacts:
-    """What the decision depends on."""
+    """The inputs of the roster policy."""
 
     roster: Roster
     syncer: Elector
     standbys: tuple[Elector, ...]
-    """Peers that ack from disk, up to the durable head at least, longest-lived first."""
-    silent: tuple[Elector, ...]
-    """Electors not heard for long, longest silent first."""
-    gone: tuple[Elector, ...]
-    """Electors whose peer is here with another disk: that seat will never ack again."""
-    wanted: int
-    """Electors aimed at: 1, 3, 5 or 7."""
-    one_machine: bool
-    """All peers share one: the rule about hosts is off."""
+    """Other peers that can serve, in order of preference."""
+    learners: tuple[Elector, ...]
+    """Peers that can only vote, in order of preference."""
+    online: frozenset[Elector]
+    """Peers that are expected to acknowledge the next roster, including the syncer."""
+    leaving: frozenset[Elector] = frozenset()
+    size_max: int
+    one_machine: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class RosterPlan:
-    """The next roster, none to leave it, and why."""
+    """The next roster, or None to keep the current one, and the reason that `status` shows."""
 
     roster: Roster | None
     reason: str
 
 
+def target_roster(facts: RosterFacts) -> Roster:
+    """Return the largest odd roster on distinct hosts that has at most one learner."""
+    servers = _servers(facts)[: facts.size_max]
+    if len(servers) % 2:
+        return servers
+    tie_breaker = next((each for each in facts.learners if _fits(each, servers, facts)), None)
+    return servers[:-1] if tie_breaker is None else (*servers, tie_breaker)
+
+
 def next_roster(facts: RosterFacts) -> RosterPlan:
-    """Rule 23."""
-    roster, size = facts.roster, len(facts.roster)
-    standbys = _eligible(facts)
-    silent = [elector for elector in facts.silent if elector in roster and elector.peer != facts.syncer.peer]
-    if size == 1 and roster[0].enrolment == facts.syncer.enrolment:
-        return _from_alone(facts, standbys)
-    if facts.gone:
-        return _without(roster, facts.gone[0], "its disk is gone")
-    if silent and (size % 2 == 0 or size >= ELECTORS_MAX):
-        return _without(roster, silent[0], "silent")
-    if silent and standbys:
-        return _with(roster, standbys[0], f"in place of {silent[0].peer[:8]}, silent")
-    if size % 2 == 0:
-        if standbys and size < facts.wanted:
-            return _with(roster, standbys[0], "no even number stays")
-        if size == 2:
-            return RosterPlan(None, f"2 electors: one more peer is needed {_who_counts(facts)}, and none is here")
-        newest = next(elector for elector in reversed(roster) if elector.peer != facts.syncer.peer)
-        return _without(roster, newest, "no even number stays")
-    if silent:
-        return RosterPlan(None, f"{silent[0].peer[:8]} is silent and nobody can take its place")
-    if size < facts.wanted and len(standbys) >= 2:
-        return _with(roster, standbys[0], f"{size} of {facts.wanted} electors")
-    if size > facts.wanted:
-        return _without(roster, next(e for e in reversed(roster) if e.peer != facts.syncer.peer), "too many")
-    if size < facts.wanted:
-        return RosterPlan(None, f"{size} of {facts.wanted} electors: {_two_more(facts, standbys)}")
-    return RosterPlan(None, f"{size} electors as wanted")
+    """Return the step towards the target roster that depends least on learners."""
+    roster, target = facts.roster, target_roster(facts)
+    if set(roster) == set(target):
+        return RosterPlan(None, _summary(facts, target))
+    if roster == (facts.syncer,):
+        return RosterPlan(target, f"adding {', '.join(each.peer[:8] for each in target[1:])} for failover")
+    steps: dict[Roster, str] = {}
+    for each in sorted(roster, key=lambda each: each not in facts.leaving):
+        if each not in target:
+            rest = tuple(other for other in roster if other != each)
+            steps[rest] = f"removing {each.peer[:8]}, which {_why_removed(each, facts)}"
+    for each in target:
+        if len(roster) < ELECTORS_MAX and all(each.peer != other.peer for other in roster):
+            steps[(*roster, each)] = f"adding {each.peer[:8]}{' as tie-breaker' if each in facts.learners else ''}"
+    # A roster applies once it is appended, so one without an online majority would stop the run.
+    possible = [step for step in steps if _spare_votes(step, facts.online) >= 0]
+    if not possible:
+        return RosterPlan(None, "too few electors answer to change the roster")
+    servers = facts.online - set(facts.learners)
+    best = max(possible, key=lambda step: (_spare_votes(step, servers), _spare_votes(step, facts.online)))
+    return RosterPlan(best, steps[best])
 
 
-def _from_alone(facts: RosterFacts, standbys: list[Elector]) -> RosterPlan:
-    size = min(facts.wanted, 1 + len(standbys))
-    size -= 1 - size % 2
-    if size == 1:
-        return RosterPlan(None, f"alone: {_two_more(facts, standbys)}")
-    return RosterPlan((*facts.roster, *standbys[: size - 1]), f"from one elector to {size}")
+def _spare_votes(roster: Roster, voters: frozenset[Elector]) -> int:
+    return len(voters.intersection(roster)) - majority(len(roster))
 
 
-def _two_more(facts: RosterFacts, standbys: list[Elector]) -> str:
-    """For people, to whom a standby is a peer that could serve. Whoever keeps the chain on its disk will do here."""
-    here = "1 is" if len(standbys) == 1 else f"{len(standbys) or 'none'} are"
-    return f"two more peers are needed {_who_counts(facts)}, and {here} here"
+def _servers(facts: RosterFacts) -> Roster:
+    servers: Roster = (facts.syncer,)
+    for each in facts.standbys:
+        if _fits(each, servers, facts):
+            servers += (each,)
+    return servers
 
 
-def _who_counts(facts: RosterFacts) -> str:
-    """With the rule about hosts: whoever sees learners beside the syncer would wonder why they are not counted."""
-    return "(learners count)" if facts.one_machine else "(learners count; one elector for each machine)"
+def _fits(elector: Elector, chosen: Roster, facts: RosterFacts) -> bool:
+    return elector not in facts.leaving and (facts.one_machine or all(elector.host != each.host for each in chosen))
 
 
-def _eligible(facts: RosterFacts) -> list[Elector]:
-    """Standbys not on the roster, on hosts of their own."""
-    hosts = {elector.host for elector in facts.roster}
-    peers = {elector.peer for elector in facts.roster}
-    eligible: list[Elector] = []
-    for standby in facts.standbys:
-        if standby.peer in peers or (standby.host in hosts and not facts.one_machine):
-            continue
-        hosts.add(standby.host)
-        peers.add(standby.peer)
-        eligible.append(standby)
-    return eligible
+def _why_removed(elector: Elector, facts: RosterFacts) -> str:
+    if elector in facts.leaving:
+        return "is leaving"
+    return "is not needed as an elector" if elector in facts.online else "does not answer"
 
 
-def _with(roster: Roster, elector: Elector, why: str) -> RosterPlan:
-    return RosterPlan((*roster, elector), f"add {elector.peer[:8]}: {why}")
-
-
-def _without(roster: Roster, gone: Elector, why: str) -> RosterPlan:
-    return RosterPlan(tuple(each for each in roster if each != gone), f"remove {gone.peer[:8]}: {why}")
+def _summary(facts: RosterFacts, roster: Roster) -> str:
+    if len(roster) > 1:
+        tie = f"; {roster[-1].peer[:8]} only breaks ties" if roster[-1] in facts.learners else ""
+        return f"any {majority(len(roster))} keep the run going{tie}"
+    if facts.size_max == 1:
+        return "failover is off (election.electors = 1)"
+    if len(_servers(facts)) > 1:
+        return f"failover needs a learner or a second standby{'' if facts.one_machine else ' on a third machine'}"
+    return f"failover needs a standby{'' if facts.one_machine else ' on another machine'}"

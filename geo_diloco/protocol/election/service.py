@@ -9,23 +9,28 @@ from __future__ import annotations
 from collections import deque
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq, Term
-from geo_diloco.protocol.ballots import Ack, Append, Elector, EntryFacts, Offer, Release, Roster, majority
+from geo_diloco.protocol.ballots import ELECTORS_MAX, Ack, Append, Elector, EntryFacts, Offer, Release, Roster, majority
 from geo_diloco.protocol.election import lease
 from geo_diloco.protocol.election.events import DurableReached, SealRoster, ServiceBegan
 from geo_diloco.protocol.election.lease import Acker
-from geo_diloco.protocol.election.roster import RosterFacts, next_roster
-from geo_diloco.protocol.election.state import ElectionState, ElectionTimer
+from geo_diloco.protocol.election.legacy_roster import LegacyRosterFacts, next_legacy_roster
+from geo_diloco.protocol.election.planner import RosterPlanner
+from geo_diloco.protocol.election.reachability import Reachability, unreachable_text
+from geo_diloco.protocol.election.roster import RosterPlan
+from geo_diloco.protocol.election.state import LEAVE_SEAT_MS, ElectionState, ElectionTimer
 from geo_diloco.protocol.election.voting import seconds
-from geo_diloco.protocol.events import HandoverAsked
+from geo_diloco.protocol.events import HandoverAsked, StandbyDialled
 from geo_diloco.protocol.status import SeatStatus
 
-STANDBYS_MAX = 3
+RESERVES_MAX = 3
 ACKERS_MAX = 64
 """Remembered; those off the roster make room first, the longest silent first."""
 HANDOVER_LEASES = 2
 """A hand-over that takes longer is given up."""
 ROSTER_MS = 1_000
 """How often the roster is looked at."""
+URGENT_HEARTBEAT_MS = 500
+"""The heartbeat interval while an elector is leaving."""
 
 
 class Service:
@@ -35,12 +40,15 @@ class Service:
         self.term = term
         self.opened_at: Seq | None = None
         self.durable_seq = Seq(-1)
-        self.roster_reason = "not looked at yet"
+        self.roster_reason = ""
         self._books = books
         self._began_at = now
         self._durable_past: deque[tuple[MonoMs, Seq]] = deque(maxlen=64)
         """The durable head as it was, at each look at the roster."""
         self._ackers: dict[PeerId, Acker] = {}
+        self._is_legacy = books.rules.revision < 1
+        self._planner = RosterPlanner(books, self._ackers, self._append_to, now)
+        self._is_roster_due = False
         self._heartbeat_at = now
         self._roster_at = now
         self._roster_asked = False
@@ -112,12 +120,22 @@ class Service:
             return
         acker = self._meet(Elector(sender, ack.enrolment, ack.host, ack.address), now)
         echoed = min(ack.sent_at, now)
+        if acker.sent_at is None or echoed >= acker.sent_at:
+            if ack.exits_in_ms is not None and acker.exits_at is None and self._books.is_elector(sender):
+                self._heartbeat_at, self._planner.probed_at, self._is_roster_due = now, None, True
+            acker.exits_at = None if ack.exits_in_ms is None else MonoMs(now + min(ack.exits_in_ms, LEAVE_SEAT_MS))
         acker.sent_at = MonoMs(max(echoed, -1 if acker.sent_at is None else acker.sent_at))
         if self._counts(ack):
             acker.acked = Seq(max(acker.acked, ack.acked.rank.seq))
             if acker.acked > self._books.forks.whole.rank.seq:
                 self._books.need(sender, self._books.forks.points(whole=True), now)
         self.look_durable()
+
+    def dialled(self, event: StandbyDialled, now: MonoMs) -> None:
+        acker = self._ackers.get(event.peer)
+        if acker is not None and acker.elector.address == event.address:
+            acker.reach.record(self._books, acker.elector, now, ok=event.ok)
+            self._append_to(event.peer, now)
 
     def _counts(self, ack: Ack) -> bool:
         return self._books.forks.on_chain(ack.acked)
@@ -127,9 +145,14 @@ class Service:
         if acker is None or acker.elector.enrolment != elector.enrolment:
             acker = Acker(elector, now, now)
         self._ackers[elector.peer] = acker
+        if acker.elector.address != elector.address:
+            acker.reach = Reachability()
         acker.elector, acker.heard_at = elector, now
+        if elector.address and not self._is_legacy:
+            acker.reach.dial_if_due(self._books, elector, now)
         if len(self._ackers) > ACKERS_MAX:
-            others = [peer for peer in self._ackers if not self._books.is_elector(peer)]
+            kept = () if self._is_legacy else self.audience(now)
+            others = [peer for peer in self._ackers if not self._books.is_elector(peer) and peer not in kept]
             del self._ackers[others[0]]
         return acker
 
@@ -157,28 +180,42 @@ class Service:
             self.opened_at = entry.seq
         elif entry.kind == "roster":
             self._roster_asked = False
+            for peer, acker in self._ackers.items():
+                if acker.exits_at is not None and now < acker.exits_at:
+                    self._append_to(peer, now)  # it may be waiting for this entry, which removes it from the audience
         self.look_durable()
-        self._heartbeat(now)
+        self.heartbeat(now)
 
-    def _heartbeat(self, now: MonoMs) -> None:
+    def heartbeat(self, now: MonoMs) -> None:
         for peer in self.audience(now):
             self._append_to(peer, now)
-        self._heartbeat_at = MonoMs(now + self._books.rules.heartbeat_ms)
+        interval_ms = self._books.rules.heartbeat_ms
+        if self._planner.is_urgent(now):
+            interval_ms = min(interval_ms, URGENT_HEARTBEAT_MS)
+        self._heartbeat_at = MonoMs(now + interval_ms)
 
     def _append_to(self, peer: PeerId, now: MonoMs) -> None:
         if self.opened_at is not None:
             head = self._books.forks.head
-            self._books.say(peer, Append(head=head, durable_seq=self.durable_seq, sent_at=now))
+            dialled = self._ackers[peer].reach.ok if peer in self._ackers else None
+            self._books.say(peer, Append(head=head, durable_seq=self.durable_seq, sent_at=now, dialled=dialled))
 
     def audience(self, now: MonoMs) -> list[PeerId]:
-        """Electors, and a few standbys, longest-lived first."""
+        """Return the peers that get every heartbeat: electors, standbys and a few possible tie-breakers."""
         books = self._books
         electors = [elector.peer for elector in books.forks.roster if not books.is_me(elector)]
         heard_from = now - 2 * books.rules.lease_ms
         others = [acker for acker in self._ackers.values() if acker.heard_at >= heard_from]
         others = [acker for acker in others if acker.elector.peer not in electors]
         others.sort(key=lambda acker: (acker.first_heard, acker.elector.peer))
-        return electors + [acker.elector.peer for acker in others[:STANDBYS_MAX]]
+        if self._is_legacy:
+            return electors + [acker.elector.peer for acker in others[:RESERVES_MAX]]
+        others = [acker for acker in others if acker.exits_at is None]
+        standbys = sorted((each for each in others if each.elector.address), key=lambda each: each.reach.ok is False)
+        hosts = {each.host for each in (*books.forks.roster, *(acker.elector for acker in standbys))}
+        learners = [each for each in others if not each.elector.address]
+        learners.sort(key=lambda each: each.elector.host in hosts)
+        return electors + [each.elector.peer for each in (*standbys[:ELECTORS_MAX], *learners[:RESERVES_MAX])]
 
     # -- time -----------------------------------------------------------------------------------------------------
 
@@ -194,9 +231,14 @@ class Service:
         if self.opened_at is None:
             return
         if now >= self._heartbeat_at:
-            self._heartbeat(now)
+            self.heartbeat(now)
         if now >= self._roster_at:
             self._roster_at = MonoMs(now + ROSTER_MS)
+            self._durable_past.append((now, self.durable_seq))
+            self._is_roster_due = True
+        if self._books.departure is not None and not self.has_successor(now):
+            self._handover_until = None
+        if self._is_roster_due:
             self._look_at_roster(now)
         if self._handover_until is not None and now >= self._handover_until:
             self._handover_until = None
@@ -213,13 +255,19 @@ class Service:
     # -- roster ---------------------------------------------------------------------------------------------------
 
     def _look_at_roster(self, now: MonoMs) -> None:
-        self._durable_past.append((now, self.durable_seq))
+        """Plan the next change. While one is under way this runs after every event, so that it ends quickly."""
+        self._is_roster_due = not self._is_legacy
         why_not = "an entry is being sealed" if self._roster_asked else self.why_not_roster(now)
-        if why_not is not None:
-            self.roster_reason = why_not
+        if self._is_legacy:
+            plan = next_legacy_roster(self._legacy_facts(now)) if why_not is None else RosterPlan(None, why_not)
+        elif why_not is not None or self._sealing or self._books.forks.is_finished:
             return
-        plan = next_roster(self.roster_facts(now))
-        self.roster_reason = plan.reason
+        else:
+            plan = self._planner.plan(self._standbys(now), now)
+            self._is_roster_due = plan.roster is not None or self._planner.probed_at is not None
+            if plan.roster is not None:
+                self._books.note("electors", plan.reason)
+        self.roster_reason = "; ".join([plan.reason, *map(unreachable_text, self.unreachable(now)[:RESERVES_MAX])])
         if plan.roster is not None:
             self._seal_roster(plan.roster)
 
@@ -227,13 +275,13 @@ class Service:
         self._roster_asked = True
         self._books.ask_for(SealRoster(self.term, roster))
 
-    def roster_facts(self, now: MonoMs) -> RosterFacts:
+    def _legacy_facts(self, now: MonoMs) -> LegacyRosterFacts:
         books = self._books
         others = [elector for elector in books.forks.roster if not books.is_me(elector)]
         gone = [each for each in others if self._enrolment_now(each) not in (None, each.enrolment)]
         gone += [e for e in books.forks.roster if e.peer == books.seat.peer and not books.is_me(e)]
         quiet = [each for each in others if now - self._heard_at(each) >= books.rules.silent_ms]
-        return RosterFacts(
+        return LegacyRosterFacts(
             roster=books.forks.roster,
             syncer=books.seat,
             standbys=self._standbys(now),
@@ -251,6 +299,11 @@ class Service:
         """Who could take over, for people."""
         able = sorted(self._able(now))
         return tuple(self._seat_status(self._ackers[peer].elector, now) for peer in able)
+
+    def unreachable(self, now: MonoMs) -> tuple[Elector, ...]:
+        """Return the standbys that are online but can't be dialled."""
+        failed = [each for each in self._ackers.values() if each.reach.ok is False and self._in_time(each, now)]
+        return tuple(sorted((each.elector for each in failed), key=lambda each: each.peer))
 
     def _seat_status(self, elector: Elector, now: MonoMs) -> SeatStatus:
         acker = self._ackers.get(elector.peer)
@@ -300,7 +353,11 @@ class Service:
         return self.handing_over and self.has_successor(now)
 
     def _able(self, now: MonoMs) -> list[PeerId]:
-        return [peer for peer, acker in self._ackers.items() if acker.elector.address and self._in_time(acker, now)]
+        return [peer for peer, acker in self._ackers.items() if self._can_take_over(acker, now)]
+
+    def _can_take_over(self, acker: Acker, now: MonoMs) -> bool:
+        is_ready = acker.reach.ok and acker.exits_at is None and self._books.expects_answer(acker.heard_at, now)
+        return bool(acker.elector.address if self._is_legacy else is_ready) and self._in_time(acker, now)
 
     def hand_over(self, asked: HandoverAsked, now: MonoMs) -> None:
         """Begin one, if there is somebody: commits wait from here until it is done or given up."""
@@ -322,10 +379,12 @@ class Service:
             head = Seq(-1)
         elif self.durable_seq < head:
             return None
+        # A successor that is being stopped too says so in its next acknowledgement.
+        since = 0 if self._books.departure is None else self._books.departure.began_at
         ready = [
             acker.elector.peer
             for acker in self._ackers.values()
-            if acker.elector.address and acker.acked >= head and self._in_time(acker, now)
+            if self._can_take_over(acker, now) and acker.acked >= head and (acker.sent_at or 0) >= since
         ]
         if self._handover_to is not None:
             return self._handover_to if self._handover_to in ready else None

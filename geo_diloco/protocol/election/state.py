@@ -9,8 +9,22 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, replace
 
-from geo_diloco.manifest import BranchId, MonoMs, PeerId, Term
-from geo_diloco.protocol.ballots import NO_RANK, Ack, Ballot, Elector, Head, Need, PeerBoot, VoteRecord
+from geo_diloco.manifest import CORE_REVISION, BranchId, MonoMs, PeerId, Term
+from geo_diloco.protocol.ballots import (
+    NO_RANK,
+    Ack,
+    Append,
+    Ask,
+    Ballot,
+    Elector,
+    Head,
+    Need,
+    Offer,
+    PeerBoot,
+    Release,
+    Vote,
+    VoteRecord,
+)
 from geo_diloco.protocol.effects import Note, PersistVote, SendEntries
 from geo_diloco.protocol.election.events import (
     PollEffect,
@@ -24,6 +38,10 @@ from geo_diloco.protocol.election.forks import Forks
 NEED_MS = 500
 """The same need isn't told to the same peer again for that long: it may have no more than it has sent."""
 NEEDS_MAX = 64
+LEAVE_SEAT_MS = 10_000
+"""The longest that a leaving peer waits to give up its seat."""
+LEAVE_QUIET_MS = 2_000
+"""A leaving peer stops waiting for peers that are silent for this long."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -35,12 +53,13 @@ class ElectionRules:
     lease_ms: int = 15_000
     """L."""
     silent_ms: int = 60_000
-    """An elector not heard for that long is replaced."""
+    """How long an offline standby keeps its seat while the other serving peers hold a majority."""
     tail_max: int = 24
     """P: entries beyond the durable head."""
     electors_wanted: int = 5
     one_machine: bool = False
     """All peers share a machine: electors may share a host."""
+    revision: int = CORE_REVISION
 
     @property
     def promise_ms(self) -> int:
@@ -66,6 +85,16 @@ class ElectionIdentity:
     """Admitted as syncer, and reachable."""
     may_elect: bool
     """Willing to be an elector."""
+
+
+@dataclass(slots=True)
+class Departure:
+    """The timing of this process's clean exit."""
+
+    began_at: MonoMs
+    exits_at: MonoMs
+    answered_at: MonoMs
+    """When a peer last sent a ballot that can lead to this seat's removal."""
 
 
 class Jitter:
@@ -96,6 +125,9 @@ class ElectionState:
             held=NO_RANK,
             enrolment=me.fresh_enrolment,
         )
+        self.departure: Departure | None = None
+        self.heard_at: dict[PeerId, MonoMs] = {}
+        """When each elector last sent this process a ballot, across terms."""
         self._needs: dict[PeerId, tuple[tuple[Head, ...], MonoMs]] = {}
         self._dirty = False
         self._asked = 0
@@ -118,6 +150,22 @@ class ElectionState:
     def is_elector(self, peer: PeerId) -> bool:
         """Whether that peer has a seat on the roster of our head."""
         return any(elector.peer == peer for elector in self.forks.roster)
+
+    def note_heard(self, sender: PeerId, ballot: Ballot, now: MonoMs) -> None:
+        if self.departure is not None and isinstance(ballot, Append | Ack | Ask | Release):
+            self.departure.answered_at = now
+        seats = {each.peer: each.enrolment for each in self.forks.roster}
+        if sender not in seats or (isinstance(ballot, Offer | Ack | Vote) and ballot.enrolment != seats[sender]):
+            return
+        # While another peer serves, the electors report there and our times for them go stale.
+        kept = () if isinstance(ballot, Append) else self.heard_at.items()
+        self.heard_at = {peer: at for peer, at in kept if peer in seats} | {sender: now}
+
+    def expects_answer(self, heard_at: MonoMs, now: MonoMs) -> bool:
+        """Whether a peer that was last heard from at that time counts as online."""
+        if self.departure is not None and now - max(heard_at, self.departure.began_at) >= LEAVE_QUIET_MS:
+            return False
+        return now - heard_at < self.rules.lease_ms
 
     # -- the record -----------------------------------------------------------------------------------------------
 

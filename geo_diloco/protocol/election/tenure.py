@@ -65,7 +65,7 @@ class Tenure:
 
     def raise_term(self, term: Term, now: MonoMs, why: str) -> None:
         """Rule 2. A syncer that holds its lease when an elector knows a higher term asks again at once (rule 18)."""
-        renews = self.service is not None and self.service.has_lease(now)
+        renews = self.service is not None and self.service.has_lease(now) and self._books.departure is None
         self._books.raise_term(term)
         self.end(f"{why}: term {term}")
         self._candidacy.give_up(f"{why}: term {term}")

@@ -17,6 +17,7 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.tail import contained
 from geo_diloco.protocol.effects import (
     CloseConnection,
+    DialStandby,
     Effect,
     Note,
     PersistVote,
@@ -40,6 +41,7 @@ from geo_diloco.protocol.events import (
     Sighting,
     SnapshotKept,
     SnapshotLoaded,
+    StandbyDialled,
     StopRequested,
     Tick,
     VotePersisted,
@@ -307,6 +309,8 @@ class Process:
         match effect:
             case Send():
                 self._send(effect)
+            case DialStandby():
+                self.clock.after(2 * self.clock.between(self.world.plan.delay_ms), lambda: self._dial_standby(effect))
             case PersistVote():
                 self.write(lambda: self._persist(effect))
             case CloseConnection():
@@ -410,6 +414,10 @@ class Process:
             queue.append(effect)
             if len(queue) == 1:
                 self.world.network.dial(self, effect.to, lambda link: self._dialed(effect.to, link))
+
+    def _dial_standby(self, effect: DialStandby) -> None:
+        ok = any((each.peer, each.host.address) == (effect.peer, effect.address) for each in self.mirrors())
+        self.handle(StandbyDialled(effect.peer, effect.address, ok))
 
     def _dialed(self, peer: PeerId, link: Link | None) -> None:
         queue = self._queued.pop(peer, deque())

@@ -1,0 +1,142 @@
+"""Derive the roster policy's inputs from acknowledgements, and confirm each change before it is appended.
+
+A change can't be undone without the new roster's majority. The syncer therefore sends a probe, an extra heartbeat, and
+relies only on the peers that answer it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from geo_diloco.manifest import MonoMs, PeerId
+from geo_diloco.protocol.ballots import Elector, Roster, majority
+from geo_diloco.protocol.election.lease import Acker
+from geo_diloco.protocol.election.roster import RosterFacts, RosterPlan, next_roster
+from geo_diloco.protocol.election.state import ElectionState
+
+URGENT_PROBE_MS = 1_000
+"""How long a probe waits for answers while an elector is leaving. Otherwise it waits for one heartbeat."""
+LEAVE_MARGIN_MS = 2_000
+"""An elector that exits sooner may not acknowledge another roster."""
+
+
+class RosterPlanner:
+    """Plans the roster changes of one term."""
+
+    def __init__(
+        self, state: ElectionState, ackers: Mapping[PeerId, Acker], probe: Callable[[PeerId, MonoMs], None], now: MonoMs
+    ) -> None:
+        self._state, self._ackers, self._probe = state, ackers, probe
+        self._began_at = now
+        self._predecessor = state.forks.last_syncer()
+        self.probed_at: MonoMs | None = None
+
+    def is_urgent(self, now: MonoMs) -> bool:
+        """Whether an elector is waiting to leave."""
+        ackers = (self._acker(each) for each in self._state.forks.roster)
+        waiting = any(each is not None and each.exits_at is not None and now < each.exits_at for each in ackers)
+        return waiting or self._state.departure is not None
+
+    def plan(self, qualified: Roster, now: MonoMs) -> RosterPlan:
+        """Return the next confirmed change. `qualified` lists the peers that rule 22 allows to be added."""
+        facts = self._facts(qualified, now)
+        plan = next_roster(facts)
+        if plan.roster is None or plan.roster == (facts.syncer,):
+            self.probed_at = None
+            return plan
+        wait_ms = URGENT_PROBE_MS if self.is_urgent(now) else self._state.rules.heartbeat_ms
+        if self.probed_at is None or now >= self.probed_at + wait_ms + self._state.rules.lease_ms // 2:
+            self.probed_at = now
+            for peer in sorted({each.peer for each in (*facts.roster, *plan.roster)} - {facts.syncer.peer}):
+                self._probe(peer, now)
+        answered = frozenset(each for each in facts.online if self._has_answered(each, self.probed_at))
+        reliable = frozenset(each for each in answered if self._stays_to_acknowledge(each, now))
+        if not facts.online.intersection(plan.roster) <= reliable:
+            if now < self.probed_at + wait_ms:
+                return RosterPlan(None, plan.reason)
+            plan = next_roster(self._restricted(facts, reliable))
+            if plan.roster is None:
+                plan = next_roster(self._restricted(facts, answered))
+        if plan.roster is not None:
+            self.probed_at = None
+        return plan
+
+    def _restricted(self, facts: RosterFacts, online: frozenset[Elector]) -> RosterFacts:
+        """Plan without the peers that did not answer. They keep their seats unless an elector is leaving."""
+        kept = online if facts.leaving.intersection(facts.roster) else online.union(facts.roster)
+        return replace(
+            facts,
+            online=online,
+            standbys=tuple(each for each in facts.standbys if each in kept),
+            learners=tuple(each for each in facts.learners if each in kept),
+        )
+
+    def _facts(self, qualified: Roster, now: MonoMs) -> RosterFacts:
+        state, rules, roster = self._state, self._state.rules, self._state.forks.roster
+        syncer = next((each for each in roster if state.is_me(each)), state.seat)
+        seated = [each for each in roster if each.peer != syncer.peer and not self._lost_its_disk(each)]
+        known = {each.peer for each in (syncer, *seated)}
+        peers = [*seated, *(each for each in qualified if each.peer not in known)]
+        online = [each for each in peers if self._is_online(each, now)]
+        leaving = frozenset(each for each in peers if (acker := self._acker(each)) and acker.exits_at is not None)
+        standbys = [each for each in online if self._can_serve(each)]
+        staying = {syncer, *standbys}.intersection(roster) - leaving
+        if len(staying) >= majority(len(roster)) and not leaving.intersection(roster):
+            # The run does not depend on a learner, so an offline standby has time to restart.
+            recent = [each for each in seated if now - self._heard_at(each) < rules.silent_ms]
+            restarting = [each for each in recent if each not in online and self._can_serve(each)]
+            standbys = [each for each in peers if each in standbys or each in restarting]
+        return RosterFacts(
+            roster=roster,
+            syncer=syncer,
+            standbys=tuple(standbys),
+            learners=tuple(each for each in online if not self._address(each)),
+            online=frozenset((syncer, *online)),
+            leaving=leaving,
+            size_max=rules.electors_wanted,
+            one_machine=rules.one_machine,
+        )
+
+    def _acker(self, elector: Elector) -> Acker | None:
+        acker = self._ackers.get(elector.peer)
+        return acker if acker is not None and acker.elector.enrolment == elector.enrolment else None
+
+    def _lost_its_disk(self, elector: Elector) -> bool:
+        return elector.peer in self._ackers and self._acker(elector) is None
+
+    def _address(self, elector: Elector) -> str:
+        acker = self._acker(elector)
+        return elector.address if acker is None else acker.elector.address
+
+    def _can_serve(self, elector: Elector) -> bool:
+        """A seat from an earlier term counts until this syncer's dials fail."""
+        acker = self._acker(elector)
+        if acker is not None and acker.reach.ok is not None:
+            return acker.reach.ok
+        return bool(self._address(elector)) and elector in self._state.forks.roster
+
+    def _heard_at(self, elector: Elector) -> MonoMs:
+        """A follower hears only from its syncer, so the other electors' silence counts from this term's start."""
+        if (acker := self._acker(elector)) is not None:
+            return acker.heard_at
+        if elector.peer == self._predecessor:
+            return self._state.heard_at.get(elector.peer, self._began_at)
+        return self._began_at
+
+    def _is_online(self, elector: Elector, now: MonoMs) -> bool:
+        acker, heard_at = self._acker(elector), self._heard_at(elector)
+        if acker is not None and acker.exits_at is not None and now >= acker.exits_at:
+            return False
+        return self._state.expects_answer(heard_at, now)
+
+    def _has_answered(self, elector: Elector, since: MonoMs) -> bool:
+        acker = self._acker(elector)
+        return self._state.is_me(elector) or (acker is not None and (acker.sent_at or 0) >= since)
+
+    def _stays_to_acknowledge(self, elector: Elector, now: MonoMs) -> bool:
+        """An elector that is leaving may have no time to download the updates that precede the change."""
+        acker = self._acker(elector)
+        if acker is None or acker.exits_at is None:
+            return True
+        return acker.acked >= self._state.forks.head.rank.seq and now + LEAVE_MARGIN_MS < acker.exits_at
