@@ -22,6 +22,7 @@ from geo_diloco.protocol.ballots import (
     PeerBoot,
     Refuse,
     Release,
+    Root,
     Roster,
     Serving,
     Use,
@@ -173,11 +174,13 @@ class Election:
             return None
         if service is None:
             has_syncer = self._elector.follows(now) is not None or departure.answered_at > departure.began_at
-            waits = books.seated() and has_syncer
+            waits = books.seated() and (has_syncer or departure.was_syncer)
         else:
             is_alone = books.seated() and len(self.roster) == 1
             waits = service.has_lease(now) and (service.has_successor(now) or not is_alone)
         until = MonoMs(min(departure.exits_at, departure.answered_at + LEAVE_QUIET_MS))
+        if departure.was_syncer and self.owes_vote:
+            until = departure.exits_at  # the successor may be slow, and can't do without this seat
         return until if waits and now < until else None
 
     @property
@@ -285,7 +288,8 @@ class Election:
                 self._leave(event, now)
 
     def _leave(self, event: LeaveAsked, now: MonoMs) -> None:
-        self._books.departure = Departure(now, MonoMs(now + min(event.within_ms, LEAVE_SEAT_MS)), now)
+        exits_at = MonoMs(now + min(event.within_ms, LEAVE_SEAT_MS))
+        self._books.departure = Departure(now, exits_at, answered_at=now, was_syncer=self.role == "syncer")
         if self._tenure.service is None:
             self._candidacy.stand_down("leaving")
             self._elector.ack(now)

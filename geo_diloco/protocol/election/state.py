@@ -95,6 +95,7 @@ class Departure:
     exits_at: MonoMs
     answered_at: MonoMs
     """When a peer last sent a ballot that can lead to this seat's removal."""
+    was_syncer: bool
 
 
 class Jitter:

@@ -79,6 +79,8 @@ class FaultInjector:
                 if fault.kind == "lose disk":
                     host.disk = Disk(enrolment=f"disk {host.index}, {host.starts}")
                 self._after(fault, host, lambda: world.start(host))
+            case "join":
+                world.start(host)
             case "leave":
                 if process is not None:
                     process.leave()

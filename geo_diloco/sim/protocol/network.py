@@ -128,7 +128,8 @@ class Network:
 
     def can_dial(self, one: HostState, other: HostState) -> bool:
         now = self.world.clock.now
-        return other.plan.serves and self.reaches(one, other) and now >= self._undialable_until.get(other.index, 0)
+        listens = other.plan.serves and not other.plan.is_firewalled
+        return listens and self.reaches(one, other) and now >= self._undialable_until.get(other.index, 0)
 
     def cut(self, side: set[int], until: int) -> None:
         """Between those hosts and all others."""

@@ -27,8 +27,10 @@ FaultKind = Literal[
     "mute",
     "deafen",
     "lose blob",
+    "join",
 ]
-"""`mute` and `deafen` drop the ballots that a host sends and receives, respectively; its connections stay up."""
+"""`mute` and `deafen` drop the ballots that a host sends and receives, respectively; its connections stay up.
+A host with a `join` first starts at that time."""
 Trigger = Literal["ask", "vote", "open", "roster", "commit"]
 SYNCER = -1
 """As `host` of a fault: whoever is syncer then."""
@@ -57,6 +59,8 @@ class HostPlan:
     serves: bool = False
     """Can be dialed, and may be syncer."""
     elects: bool = False
+    is_firewalled: bool = False
+    """It announces an address that nobody can dial."""
     rate_ppm: int = 0
     """How fast its clock runs beyond real time."""
 
@@ -195,7 +199,7 @@ def drawn_plan(seed: int, *, seconds: float = 60.0, num_hosts: tuple[int, int] =
         sync=sync,
         outer=_outer(seed),
         stop=StopSpec(minutes=seconds / 60),
-        election=ElectionSpec(lease_seconds=lease_s, electors=chance.choice((3, 3, 5))),
+        election=ElectionSpec(lease_seconds=lease_s, electors=chance.choice((3, 5, 7))),
         num_elements=tuple(chance.choice((64, 100, 256)) for _ in range(num_fragments)),
         tokens_per_step=chance.choice((24, 24, 1)),
         save_every_ms=chance.choice((1_500, 4_000, 9_000)),
@@ -224,7 +228,7 @@ def _outer(seed: int) -> OuterSpec:
 def _hosts(chance: random.Random, num_hosts: int) -> tuple[HostPlan, ...]:
     """The founder, some standbys, and learners, a few of whom are electors behind a NAT."""
     hosts = [FOUNDER]
-    num_standbys = chance.randint(1, max(1, num_hosts // 2 - 1))
+    num_standbys = chance.randint(1, max(1, num_hosts - 4))
     for index in range(num_hosts - 1):
         rate_ppm = chance.choice((0, 0, 500, -500, 4_000, -4_000))
         if index < num_standbys:

@@ -65,6 +65,8 @@ class Outcome:
     """Mean time between the commits of a fragment."""
     admitted: Mapping[int, float] = field(default_factory=dict)
     """Share of each host's decided contributions that was merged; the others were refused."""
+    electors: tuple[int, ...] = ()
+    """The hosts on the last roster."""
 
 
 class Run:
@@ -139,7 +141,13 @@ class Run:
             fresh=tuple(fresh_in(each) for each in self._commits()),
             round_ms=self._round_ms(),
             admitted=self.contributions.admitted(self._commits()),
+            electors=self._electors(),
         )
+
+    def _electors(self) -> tuple[int, ...]:
+        syncer = self.world.syncer()
+        assert syncer is not None
+        return tuple(sorted(self.world.by_peer[each.peer].index for each in syncer.core.election.roster))
 
     def _commits(self) -> list[Commit]:
         return [each.entry for each in self.chain.chain if isinstance(each.entry, Commit)]

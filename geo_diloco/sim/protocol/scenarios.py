@@ -33,6 +33,7 @@ class Expected:
     amendments: int = 0
     pruned: int = 0
     branches: int = 1
+    electors: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,6 +83,8 @@ def _unmet_expectation(outcome: Outcome, expected: Expected) -> str | None:
         return f"{outcome.num_pruned} updates were pruned, expected {expected.pruned} or more"
     if outcome.num_branches != expected.branches:
         return f"{outcome.num_branches} branches, expected {expected.branches}"
+    if expected.electors and outcome.electors != expected.electors:
+        return f"hosts {outcome.electors} are the electors, expected {expected.electors}"
     return None
 
 
@@ -129,6 +132,7 @@ def _scenario(name: str, data: Mapping[str, Any]) -> Scenario:
         amendments=expect.get("amendments", 0),
         pruned=expect.get("pruned", 0),
         branches=expect.get("branches", 1),
+        electors=tuple(expect.get("electors", ())),
     )
     return Scenario(name=name, row=data["row"], plan=plan, expected=expected)
 
@@ -147,7 +151,7 @@ def _host(text: str) -> HostPlan:
         case "founder":
             return FOUNDER
         case "standby":
-            return HostPlan(serves=True, elects=True, rate_ppm=rate_ppm)
+            return HostPlan(serves=True, elects=True, rate_ppm=rate_ppm, is_firewalled="firewalled" in numbers)
         case "elector":
             return HostPlan(step_ms=step_ms, elects=True, rate_ppm=rate_ppm, upload_ms=upload_ms)
         case "learner":

@@ -162,8 +162,10 @@ class World:
 
     def begin(self) -> None:
         """Start everyone, and let the plan's faults come."""
+        late = {fault.host for fault in self.plan.faults if fault.kind == "join"}
         for host in self.hosts:
-            self.start(host)
+            if host.index not in late:
+                self.start(host)
         if self.plan.has_liar:
             ByzantinePeer(self).start()
         self._faults.schedule()

@@ -16,8 +16,7 @@ from geo_diloco.manifest import Seq, Term
 from geo_diloco.protocol.ballots import Ack, Append, Rank, majority
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.election import elector as elector_module
-from geo_diloco.protocol.election import lease, validity
-from geo_diloco.protocol.election import service as service_module
+from geo_diloco.protocol.election import lease, planner, validity
 from geo_diloco.protocol.election.candidacy import Candidacy
 from geo_diloco.protocol.election.elector import ElectorDuty
 from geo_diloco.protocol.election.events import Tell
@@ -180,7 +179,7 @@ def _two_at_once(facts: Any) -> RosterPlan:
 
 
 def changes_the_roster_by_two(patch: Patch) -> None:
-    patch.setattr(service_module, "next_roster", _two_at_once)
+    patch.setattr(planner, "next_roster", _two_at_once)
     patch.setattr(validity, "why_not_next_roster", lambda old, new, syncer: None)
 
 

@@ -22,7 +22,7 @@ from geo_diloco.protocol.ballots import (
     SignedVote,
     VoteRecord,
 )
-from geo_diloco.protocol.effects import PersistVote, SendEntries
+from geo_diloco.protocol.effects import DialStandby, PersistVote, SendEntries
 from geo_diloco.protocol.election.events import (
     EntriesArrived,
     EntrySealed,
@@ -35,7 +35,7 @@ from geo_diloco.protocol.election.events import (
 )
 from geo_diloco.protocol.election.machine import Election
 from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules
-from geo_diloco.protocol.events import EntryStored, Tick, VotePersisted
+from geo_diloco.protocol.events import EntryStored, StandbyDialled, Tick, VotePersisted
 from geo_diloco.sim.protocol.disk import fake_digest
 
 OWNER = PeerId("a" * 64)
@@ -144,6 +144,7 @@ class Bench:
         self.now = MonoMs(1_000_000)
         self.machine = Election(me, rules, record, jitter=7)
         self.disk_answers = True
+        self.unreachable: set[PeerId] = set()
         self.said: list[Tell] = []
         self.effects: list[PollEffect] = []
         entries = () if chain is None else chain.facts()
@@ -161,7 +162,9 @@ class Bench:
         for effect in effects:
             if isinstance(effect, PersistVote) and self.disk_answers:
                 every += self.give(VotePersisted(effect.number))
-        if not isinstance(event, VotePersisted):
+            elif isinstance(effect, DialStandby):
+                every += self.give(StandbyDialled(effect.peer, effect.address, effect.peer not in self.unreachable))
+        if not isinstance(event, VotePersisted | StandbyDialled):
             self.effects += every
             self.said += [effect for effect in every if isinstance(effect, Tell)]
         return every

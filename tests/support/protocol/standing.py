@@ -14,8 +14,8 @@ from geo_diloco.protocol.ballots import (
     Vote,
     VoteRecord,
 )
-from geo_diloco.protocol.effects import ApplyUpdate, Effect, Evaluate, KeepEntry, Merge, Seal
-from geo_diloco.protocol.events import Applied, EntryStored, Evaluated, Event, Sealed
+from geo_diloco.protocol.effects import ApplyUpdate, DialStandby, Effect, Evaluate, KeepEntry, Merge, Seal
+from geo_diloco.protocol.events import Applied, EntryStored, Evaluated, Event, Sealed, StandbyDialled
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, fake_digest
@@ -78,6 +78,8 @@ class Standing(Single):
                 return Applied(effect.fragment, effect.version, effect.state_digest)
             case Evaluate():
                 return Evaluated(effect.seq, None)
+            case DialStandby():
+                return StandbyDialled(effect.peer, effect.address, ok=True)
             case Merge():
                 return merged(effect)
         return None
