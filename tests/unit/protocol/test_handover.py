@@ -5,9 +5,9 @@ from __future__ import annotations
 from geo_diloco.manifest import Digest, MonoMs, Seq, Term
 from geo_diloco.protocol.ballots import Ack, Append, Ask, Head, Rank, Refuse, Release
 from geo_diloco.protocol.effects import Effect, Merge, Note, ReadyToLeave, Seal, SeekSyncer
+from geo_diloco.protocol.election.state import LEAVE_QUIET_MS, LEAVE_SEAT_MS
 from geo_diloco.protocol.events import HandoverAsked, StopRequested
 from geo_diloco.protocol.messages import Commit, Contribution, Goodbye, RoundOpen
-from geo_diloco.protocol.peer import LEAVE_MS
 from tests.support.protocol.chains import ANN, BEN, CYD, FOUNDER, FOUNDER_BOOT, contribution
 from tests.support.protocol.single import BOOT, Syncing, hello, merged, only, said
 from tests.support.protocol.standing import LEASE_MS, Standing, seated_chain
@@ -113,9 +113,8 @@ def test_a_syncer_that_leaves_hands_over_first() -> None:
     standing = serving()
     effects = standing.give(STOP)
     assert releases(effects) == {CYD}
-    assert only(effects, ReadyToLeave) == [ReadyToLeave()]
-    said_at = next(i for i, effect in enumerate(effects) if effect in only(effects, ReadyToLeave))
-    assert said_at == len(effects) - 1
+    assert only(effects, ReadyToLeave) == [], "it still has its seat"
+    assert only(standing.pass_time(LEAVE_SEAT_MS), ReadyToLeave) == [ReadyToLeave()]
 
 
 def test_whoever_leaves_knows_whether_the_run_can_go_on_without_its_vote() -> None:
@@ -123,7 +122,7 @@ def test_whoever_leaves_knows_whether_the_run_can_go_on_without_its_vote() -> No
     alone, beside_another = serving(), serving()
     beside_another.ack(FOUNDER, address="")
     for standing in (alone, beside_another):
-        assert only(standing.give(STOP), ReadyToLeave) == [ReadyToLeave()]
+        assert releases(standing.give(STOP)) == {CYD}
     assert alone.core.election.owes_vote and not beside_another.core.election.owes_vote
 
 
@@ -132,8 +131,8 @@ def test_a_syncer_that_leaves_waits_for_what_is_not_durable_yet_but_not_for_long
     standing.hand_in(answer(standing))
     effects = standing.give(STOP)
     assert only(effects, ReadyToLeave) == [] and releases(effects) == set()
-    assert standing.core.deadline is not None and standing.core.deadline <= standing.now + LEAVE_MS
-    assert only(standing.pass_time(LEAVE_MS), ReadyToLeave) == [ReadyToLeave()]
+    assert standing.core.deadline is not None and standing.core.deadline <= standing.now + LEAVE_QUIET_MS
+    assert only(standing.pass_time(LEAVE_QUIET_MS), ReadyToLeave) == [ReadyToLeave()]
 
 
 def test_a_syncer_without_anybody_to_hand_over_to_leaves_at_once_and_without_complaint() -> None:

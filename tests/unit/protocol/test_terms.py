@@ -19,7 +19,15 @@ from geo_diloco.protocol.effects import (
     SeekSyncer,
     Send,
 )
-from geo_diloco.protocol.events import Applied, Disconnected, EntryArrived, FoundRun, FragmentReplaced, VotePersisted
+from geo_diloco.protocol.events import (
+    Applied,
+    Disconnected,
+    EntryArrived,
+    FoundRun,
+    FragmentReplaced,
+    StandbyDialled,
+    VotePersisted,
+)
 from geo_diloco.protocol.messages import Commit, Contribution, Decision, Durable, Open, RosterChange, RoundOpen, Welcome
 from geo_diloco.sim.protocol.disk import LAYOUT, fake_digest
 from tests.support.protocol.chains import ANN, BEN, CYD, FOUNDER, SYNC, ChainBuilder, contribution, seat
@@ -198,8 +206,11 @@ def stand_by(syncing: Syncing, ms: int) -> list[Effect]:
     election = syncing.core.election
     for peer in (BEN, CYD):
         its = seat(peer)
-        ack = Ack(acked=election.head, sent_at=MonoMs(syncing.now), enrolment=its.enrolment, host=its.host, address="")
+        ack = Ack(
+            acked=election.head, sent_at=MonoMs(syncing.now), enrolment=its.enrolment, host=its.host, address="a:1"
+        )
         effects += syncing.hear(ack, peer, term=election.record.term)
+        effects += syncing.give(StandbyDialled(peer, "a:1", ok=True))
     return effects + syncing.pass_time(1_000)
 
 
@@ -219,12 +230,9 @@ def test_no_roster_is_changed_after_the_end() -> None:
     assert only(stand_by(syncing, 1) + stand_by(syncing, 7_000) + stand_by(syncing, 7_000), Seal) == []
 
 
-def test_a_roster_whose_turn_comes_when_it_may_not_be_changed_is_drawn_up_again_and_sealed_once() -> None:
-    """It stands behind a commit that fills the tail. Kept, and asked for again, it would be sealed twice; the second
-    time it would change nothing."""
+def test_a_roster_change_that_is_due_while_the_tail_is_full_is_sealed_once() -> None:
     standing = serving(replace(SYNC, num_fragments=1))
-    silent_ms = 59_000
-    for _ in range(silent_ms // 1_000):
+    for _ in range(59):
         standing.pass_time(1_000)
         standing.ack()
         standing.ack(ANN, address="")
@@ -240,7 +248,7 @@ def test_a_roster_whose_turn_comes_when_it_may_not_be_changed_is_drawn_up_again_
     for _ in range(4):
         effects += standing.pass_time(1_000) + standing.ack() + standing.ack(ANN, address="")
     rosters = [{each.peer for each in seal.entry.roster} for seal in only(effects, Seal) if is_roster(seal)]  # type: ignore[union-attr]
-    assert rosters == [{FOUNDER, BEN, CYD, ANN}, {BEN, CYD, ANN}]
+    assert rosters == [{BEN, CYD}, {BEN, CYD, ANN}]
 
 
 def is_roster(seal: Seal) -> bool:

@@ -430,7 +430,7 @@ def test_every_state_has_its_reason() -> None:
     assert (status.role, status.append, status.roster_plan) == (
         "syncer",
         "",
-        "alone: two more peers are needed (learners count; one elector for each machine), and none are here",
+        "failover needs a standby on another machine",
     )
     chain.open(A, 2, start=2)
     follower = Bench(B, chain=chain)

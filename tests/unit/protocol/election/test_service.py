@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from geo_diloco.manifest import MonoMs, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import Ack, Append, Ask, Head, Need, Offer, Rank, Refuse, Release, Vote
 from geo_diloco.protocol.effects import Note
@@ -226,7 +228,7 @@ def test_electors_hear_a_heartbeat_five_times_a_lease() -> None:
 
 def test_whoever_offers_to_a_syncer_hears_its_chain() -> None:
     serving = Serving()
-    [(to, append)] = ballots(list(serving.bench.hear(D, offer_of(D), term=2)), Append)
+    to, append = ballots(list(serving.bench.hear(D, offer_of(D), term=2)), Append)[0]
     assert (to, append.head) == (D, serving.chain.head)
 
 
@@ -306,23 +308,64 @@ def with_standbys(serving: Serving, *peers: PeerId, ms: int = 4 * RULES.heartbea
     return effects
 
 
-def test_a_syncer_alone_takes_two_standbys_that_ack_from_disk_at_once() -> None:
+@pytest.mark.parametrize(
+    ("address", "unreachable", "rosters", "reason"),
+    [
+        ("c:1", set(), [(A, C, D)], "adding cccccccc, dddddddd for failover"),
+        ("", set(), [], "failover needs a standby on another machine"),
+        ("c:1", {C}, [], "failover needs a standby on another machine; standby cccccccc is unreachable at c:1"),
+    ],
+)
+def test_a_lone_syncer_adds_electors_only_with_a_dialled_standby(
+    address: str, unreachable: set[PeerId], rosters: list[tuple[PeerId, ...]], reason: str
+) -> None:
     bench, chain = founded()
-    bench.wait(ROSTER_MS)
-    assert (
-        bench.machine.status(bench.now).roster_plan
-        == "alone: two more peers are needed (learners count; one elector for each machine), and none are here"
-    )
-    serving = Serving.__new__(Serving)
-    serving.bench, serving.chain = bench, chain
-    effects: list[PollEffect] = []
-    for _ in range(10):
-        for peer in (C, D):
-            mine = seat(peer)
-            ack = Ack(acked=chain.head, sent_at=bench.now, enrolment=mine.enrolment, host=mine.host, address="")
-            bench.hear(peer, ack, term=1)
-        effects += bench.wait(1_000)
-    assert planned(effects) == [(A, C, D)]
+    bench.unreachable = unreachable
+    for _ in range(20):
+        for mine, announced in ((seat(C), address), (seat(D), "")):
+            ack = Ack(acked=chain.head, sent_at=bench.now, enrolment=mine.enrolment, host=mine.host, address=announced)
+            bench.hear(mine.peer, ack, term=1)
+        bench.wait(1_000)
+    status = bench.machine.status(bench.now)
+    assert (planned(bench.effects), status.roster_plan, len(status.standbys)) == (rosters, reason, len(rosters))
+    assert len(warnings(bench.effects)) == len(status.unreachable) == len(unreachable)
+
+
+def warnings(effects: list[PollEffect]) -> list[str]:
+    return [effect.text for effect in effects if isinstance(effect, Note) and effect.level == "warning"]
+
+
+def test_a_standby_counts_again_once_its_port_is_open() -> None:
+    serving = Serving()
+    serving.bench.unreachable = {D}
+    for is_open in (False, True):
+        told = [append.dialled for to, append in ballots(with_standbys(serving, D), Append) if to == D]
+        standbys = [each.elector.peer for each in serving.bench.machine.status(serving.bench.now).standbys]
+        assert told[-1] is is_open and (D in standbys) is is_open
+        serving.bench.unreachable.clear()
+
+
+@pytest.mark.parametrize(("is_behind", "roster"), [(False, (B, C)), (True, (A, B))])
+def test_a_leaving_standby_is_relied_on_only_if_it_has_every_update(
+    is_behind: bool, roster: tuple[PeerId, ...]
+) -> None:
+    serving = Serving()
+    serving.ack(A, address="")
+    before = serving.chain.head
+    serving.commit()
+    serving.ack(C, head=before if is_behind else None, exits_in_ms=10_000)
+    serving.ack(A, address="")
+    serving.bench.wait(2_000)
+    assert planned(serving.bench.effects) == [roster]
+
+
+def test_without_a_majority_the_log_names_reform_and_silence_counts_from_the_last_ack() -> None:
+    serving = Serving()
+    with_standbys(serving)
+    serving.ack(C)
+    (warning,) = warnings(serving.bench.wait(120_000))
+    assert "1 more of these electors: aaaaaaaa, cccccccc" in warning and "geo-diloco reform" in warning
+    assert [each.heard_ms for each in serving.bench.machine.status(serving.bench.now).seats] == [121_000, 0, 120_000]
 
 
 def test_a_roster_waits_until_the_last_one_is_durable() -> None:
@@ -336,7 +379,7 @@ def test_a_roster_waits_until_the_last_one_is_durable() -> None:
         for peer in (A, C, D, E):
             serving.ack(peer, head=old)
         assert planned(serving.bench.wait(ROSTER_MS)) == []
-    assert serving.bench.machine.status(serving.bench.now).roster_plan == "the last roster is not durable yet"
+    assert serving.bench.machine.status(serving.bench.now).roster_plan == "adding dddddddd"
     assert planned(with_standbys(serving, D, E)) == [(A, B, C, D, E)]
 
 
@@ -367,8 +410,8 @@ def test_a_standby_whose_ack_is_older_than_a_lease_is_none() -> None:
     service = serving.bench.machine._tenure.service
     assert service is not None
     later = MonoMs(serving.bench.now + LEASE_MS)
-    assert {each.peer for each in service.roster_facts(MonoMs(later - 1)).standbys} == {C, D, E}
-    assert service.roster_facts(later).standbys == ()
+    assert {each.peer for each in service._standbys(MonoMs(later - 1))} == {C, D, E}
+    assert service._standbys(later) == ()
 
 
 def test_a_roster_draft_that_is_refused_is_planned_anew() -> None:
@@ -380,24 +423,26 @@ def test_a_roster_draft_that_is_refused_is_planned_anew() -> None:
     assert planned(with_standbys(serving, D, E)) == [(A, B, C, D)]
 
 
-def test_a_silent_elector_is_replaced() -> None:
+def test_a_silent_elector_is_removed() -> None:
     serving = Serving(rules=replace(RULES, silent_ms=20_000))
     effects: list[PollEffect] = []
     for _ in range(30):
         for peer in (C, D):
             effects += serving.ack(peer)
         effects += serving.bench.wait(1_000)
-    assert planned(effects) == [(A, B, C, D)]
+    assert planned(effects) == [(B, C)]
 
 
 def test_strangers_are_remembered_up_to_a_bound_and_push_out_no_elector() -> None:
     serving = Serving()
     serving.ack(C)
+    serving.ack(D)
+    serving.bench.wait(1)
     for number in range(2 * ACKERS_MAX):
         stranger = PeerId(f"{number:064d}")
         serving.bench.hear(stranger, offer_of(stranger), term=2)
     service = serving.bench.machine._tenure.service
-    assert service is not None and len(service._ackers) == ACKERS_MAX and C in service._ackers
+    assert service is not None and len(service._ackers) == ACKERS_MAX and {C, D} <= set(service._ackers)
 
 
 # ---- hand-over --------------------------------------------------------------------------------------------------
@@ -547,7 +592,7 @@ def test_who_follows_knows_its_syncer_is_here_and_who_follows_nobody_those_who_o
     bench.wait(1_000)
     status = bench.machine.status(bench.now)
     assert {each.elector.peer: (each.here, each.heard_ms) for each in status.seats} == {
-        A: (False, None),
+        A: (False, RULES.promise_ms + 1_000),
         B: (True, 0),
         C: (True, 1_000),
     }

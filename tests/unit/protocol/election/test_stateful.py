@@ -16,13 +16,14 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from geo_diloco.manifest import BootId, BranchId, Digest, MonoMs, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import EntryFacts, Opened, PeerBoot
-from geo_diloco.protocol.effects import PersistVote, Send, SendEntries
+from geo_diloco.protocol.effects import DialStandby, PersistVote, Send, SendEntries
 from geo_diloco.protocol.election.events import (
     DurableReached,
     EntriesArrived,
     EntrySealed,
     FoundingAsked,
     Heard,
+    LeaveAsked,
     PollEvent,
     SealFound,
     SealOpen,
@@ -33,7 +34,16 @@ from geo_diloco.protocol.election.events import (
 )
 from geo_diloco.protocol.election.machine import Election
 from geo_diloco.protocol.election.state import ElectionIdentity, ElectionRules
-from geo_diloco.protocol.events import EntryLost, EntryStored, HandoverAsked, Sighted, Sighting, Tick, VotePersisted
+from geo_diloco.protocol.events import (
+    EntryLost,
+    EntryStored,
+    HandoverAsked,
+    Sighted,
+    Sighting,
+    StandbyDialled,
+    Tick,
+    VotePersisted,
+)
 from geo_diloco.sim.protocol.chain_checkers import ElectionInvariants
 from geo_diloco.sim.protocol.disk import fake_digest
 from tests.support.protocol.elections import Disk
@@ -108,6 +118,8 @@ class Elections(RuleBasedStateMachine):
                     holders = {each.peer for each in self.members if effect.digest in each.disk.whole}
                     head = member.machine.head.digest
                     self.checker.durable(effect.digest, record.term, head, lambda e, holders=holders: e.peer in holders)
+                case DialStandby():
+                    self._send(member.peer, StandbyDialled(effect.peer, effect.address, ok=True))
                 case Tell():
                     send = Send(effect.to, effect.branch, effect.term, effect.ballot)
                     self.checker.sent(send, member.disk.record, record)
@@ -189,6 +201,7 @@ class Elections(RuleBasedStateMachine):
         self.give(self.members[0], FoundingAsked())
         if settled:
             self.calm(seconds=12)
+            assert len(self.members[0].machine.roster) == PEERS
 
     @rule(index=INDEX, number=st.integers(1, 4))
     def write(self, index: int, number: int) -> None:
@@ -211,6 +224,10 @@ class Elections(RuleBasedStateMachine):
         member = self.members[index]
         member.now += ms
         self.give(member, Tick())
+
+    @rule(index=INDEX)
+    def leave(self, index: int) -> None:
+        self.give(self.members[index], LeaveAsked(10_000))
 
     @rule(index=INDEX)
     def crash(self, index: int) -> None:
