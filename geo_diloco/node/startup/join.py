@@ -35,7 +35,7 @@ from geo_diloco.node.host.finished import finished_message, folders_of
 from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot
 from geo_diloco.node.host.settings import bulk_of, directory_addresses
-from geo_diloco.node.startup.assets import Downloader
+from geo_diloco.node.startup.assets import Downloader, check_download
 from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_answer, first_introduction
 from geo_diloco.node.startup.donors import check_contents, check_donated
 from geo_diloco.node.startup.download import SnapshotDownload, begun_snapshot, blobs_of, goes_on_with
@@ -157,6 +157,7 @@ async def enter(
     join = JoinContext(invite, run_dir, identity, log, directory, bulk_of(config, run_dir), book)
     try:
         await _find_run_or_its_end(join)
+        check_download("the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk)
         await join.downloader().fetch_assets(join.manifest.assets, AssetStore(run_dir.assets))
     except BaseException:
         await join.close()
