@@ -20,8 +20,9 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS, RetentionPolicy
 from geo_diloco.protocol.effects import Effect, Note, ReadyToLeave, RunFinished, Send
-from geo_diloco.protocol.election.events import Heard, SealOpen
+from geo_diloco.protocol.election.events import Heard, LeaveAsked, SealOpen
 from geo_diloco.protocol.election.machine import Election
+from geo_diloco.protocol.election.state import LEAVE_SEAT_MS
 from geo_diloco.protocol.events import (
     Adopted,
     AmendmentAsked,
@@ -138,6 +139,7 @@ class PeerMachine:
         self._rules = rules
         self._leaving_until: MonoMs | None = None
         self._has_budget = False
+        self._seated_until: MonoMs | None = None
         self._told_finished = False
         self._ready_to_leave = False
 
@@ -215,7 +217,7 @@ class PeerMachine:
     @property
     def deadline(self) -> MonoMs | None:
         """Give `Tick` by then."""
-        waits = [self._leaving_until, self._session.deadline, self.election.deadline]
+        waits = [self._seated_until or self._leaving_until, self._session.deadline, self.election.deadline]
         if self._syncer is not None:
             waits.append(self._syncer.deadline)
         known = [wait for wait in waits if wait is not None]
@@ -283,7 +285,7 @@ class PeerMachine:
             case Received():
                 return self._received(event, now)
             case StopRequested():
-                return [*self._stop_requested(now), *self._budget(event.within_ms, now)]
+                return [*self._stop_requested(event, now), *self._budget(event.within_ms, now)]
             case BaseLoaded():
                 return self._chain.load_base(event.base, self._own_work(), now)
             case ChainCompacted():
@@ -377,12 +379,15 @@ class PeerMachine:
         self._told_finished = True
         return [RunFinished(self.ledger.finished)]
 
-    def _stop_requested(self, now: MonoMs) -> Outcome:
-        """A syncer hands over first, if there is somebody to hand over to."""
+    def _stop_requested(self, event: StopRequested, now: MonoMs) -> Outcome:
+        """An elector gives up its seat. A syncer first hands over, if it has a successor."""
         if self._leaving_until is not None or self._ready_to_leave:
             return []
         self._leaving_until, self._serving.leaves = MonoMs(now + LEAVE_MS), True
-        return [] if self._syncer is None else self._serving.hand_over(HandoverAsked(None))
+        outcome: Outcome = [] if self._syncer is None else self._serving.hand_over(HandoverAsked(None))
+        if self._rules.revision >= 1:
+            outcome += self._chain.poll(LeaveAsked(event.within_ms or LEAVE_SEAT_MS), now)
+        return outcome
 
     def _budget(self, within_ms: int, now: MonoMs) -> list[Effect]:
         """Give a leaving learner time to get its work merged. Later requests can only shorten it."""
@@ -398,6 +403,9 @@ class PeerMachine:
     def _leave(self, now: MonoMs) -> list[Effect]:
         """Leave as soon as nothing is in the way, at the latest when time is up."""
         if self._leaving_until is None or self._ready_to_leave:
+            return []
+        self._seated_until = self.election.stays_until(now)
+        if self._seated_until is not None:
             return []
         busy = self._learner.handing_in() if self._learner is not None else False
         if (busy or self._serving.is_busy(now)) and now < self._leaving_until:

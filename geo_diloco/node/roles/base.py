@@ -35,6 +35,7 @@ from geo_diloco.numerics.fragments import fragment_digest
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
 from geo_diloco.protocol.chain.tail import contained
 from geo_diloco.protocol.effects import ReadyToLeave, RefusedForGood, RunFinished, TokensMerged
+from geo_diloco.protocol.election.state import LEAVE_SEAT_MS
 from geo_diloco.protocol.events import (
     BaseLoaded,
     ChainLoaded,
@@ -288,7 +289,7 @@ class Node(ABC):
 
     async def _wait_ready_to_leave(self, warning: str) -> None:
         try:
-            async with asyncio.timeout(LEAVE_S):
+            async with asyncio.timeout(LEAVE_S + LEAVE_SEAT_MS / 1000):
                 await self._ready_to_leave.wait()
         except TimeoutError:
             self.ctx.log.note("leave", warning, level="warning")
