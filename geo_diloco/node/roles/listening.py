@@ -101,7 +101,7 @@ class ListeningNode(Node):
         opened, finished = self.core.election.opened, self._why_finished()
         if self.core.serves:
             return {"served_by": self.ctx.identity.peer_id, "finished": finished}
-        if opened is None or not self._has_followed:
+        if opened is None or self._followed is None:
             return {"finished": finished}
         return {"served_by": opened.syncer, "served_at": opened.address, "finished": finished}
 
@@ -174,7 +174,7 @@ class ListeningNode(Node):
         if self.ctx.loaded is not None and peers != [self.ctx.identity.peer_id]:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FIND_S):
-                    await self.driver.wait_until(lambda: is_open() or self._has_followed)
+                    await self.driver.wait_until(lambda: is_open() or self._followed is not None)
             return
 
         while not is_open():

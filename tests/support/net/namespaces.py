@@ -114,11 +114,13 @@ class Namespaces:
     @contextmanager
     def inside(self, host: int) -> Iterator[None]:
         """What this thread starts, dials or binds inside is that host's."""
-        _enter(self._hosts[host])
+        before = _open_own()
         try:
+            _enter(self._hosts[host])
             yield
         finally:
-            _enter(self._own)
+            _enter(before)
+            os.close(before)
 
     def started(self, host: int, pid: int) -> None:
         """It knows by itself."""
@@ -140,6 +142,29 @@ class Namespaces:
     @staticmethod
     def address(host: int) -> str:
         return f"10.77.0.{host + 1}"
+
+    def run(self, host: int, *commands: str) -> None:
+        """Run configuration commands on a host."""
+        with self.inside(host):
+            for command in commands:
+                subprocess.run(command.split(), check=True)
+
+    def place_behind(self, host: int, router: int, *, nat: bool) -> str:
+        """Move a host into a router's LAN and return the router's address there. Without `nat`, nothing gets out."""
+        lan, device, namespace = f"192.168.{host}", f"lan{host}", f"/proc/{os.getpid()}/fd/{self._hosts[host]}"
+        self.run(
+            router,
+            f"ip link add name {device} up type veth peer name lan netns {namespace}",
+            f"ip addr add {lan}.1/24 dev {device}",
+            f"iptables -t nat -A POSTROUTING -s {lan}.0/24 -o {_DEVICE} -j MASQUERADE"
+            if nat
+            else f"iptables -A FORWARD -i {device} -j DROP",
+        )
+        with self.inside(router):
+            Path("/proc/sys/net/ipv4/ip_forward").write_text("1", encoding="ascii")
+        self.run(host, f"ip addr flush dev {_DEVICE}", f"ip addr add {lan}.2/24 dev lan", "ip link set lan up")
+        self.run(host, f"ip route add default via {lan}.1")
+        return f"{lan}.1"
 
     def shape(self, host: int, *, delay_ms: float = 0.0, mbit_per_s: float = 0.0, loss: float = 0.0) -> None:
         """A host's line, each way. A packet takes the delay of both ends; a rate of 0: no limit; loss: of one."""

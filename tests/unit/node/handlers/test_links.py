@@ -34,6 +34,7 @@ class Core:
     """Of a run of two fragments."""
 
     deadline = None
+    peer = "own"
     ledger = SimpleNamespace(heads=[None, None])
 
     def __init__(self) -> None:

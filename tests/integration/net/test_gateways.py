@@ -1,0 +1,134 @@
+"""Real peers behind a proxy, NAT and firewalls, each in its own network namespace."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.protocol.messages import Commit
+from geo_diloco.runtime.wire.identity import Identity
+from tests.integration.test_failover import ElectedRun
+from tests.support.net.namespaces import Namespaces
+from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
+
+HOSTS = {"founder": 0, "standby-1": 1, "learner-1": 2, "learner-2": 3, "tool": 2}
+ROUTER = 4
+
+
+class GatewayRun(ElectedRun):
+    """Gives each peer its own host, environment and state folder."""
+
+    def __init__(self, root: Path, network: Namespaces) -> None:
+        super().__init__(root, num_commits=100_000)
+        self.network = network
+        self.proxies: dict[int, str] = {}
+
+    def _start(self, name: str, *arguments: str) -> Any:
+        host = HOSTS[name]
+        flags = (*self.network.flags(host), "--no-port-mapping") if name.startswith("standby") else ()
+        with self.network.inside(host), pytest.MonkeyPatch.context() as patch:
+            patch.setenv("XDG_STATE_HOME", str(self.root / f"state-{name}"))
+            patch.setenv("http_proxy", self.proxies.get(host, ""))
+            return super()._start(name, *arguments, *flags)
+
+    def election(self, name: str) -> dict[str, Any]:
+        with self.network.inside(HOSTS[name]):
+            return self.status_of(self.root / name).get("election", {})
+
+    def log(self, name: str) -> str:
+        return (self.root / f"{name}.log").read_text()
+
+    def tool(self, command: str, *flags: str) -> str:
+        assert self._start("tool", command, self._ready["invite"], *flags).wait() == 0, self.log("tool")
+        return self.log("tool")
+
+    def wait_merged(self, learner: int, syncer: str, *, after_term: int = -1) -> None:
+        self.wait_training(learner)
+        peer = Identity.load_or_create(RunDir(self.learner_dir(learner)).identity_key).peer_id
+
+        def is_merged() -> bool:
+            entries = [each for each in self.entries_of(self.root / syncer) if each.header.term > after_term]
+            return any(part.peer == peer for each in entries if isinstance(each, Commit) for part in each.participants)
+
+        self.wait(is_merged, f"work of learner {learner} at {syncer}")
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Iterator[GatewayRun]:
+    require_network_tools()
+    with Namespaces(5) as network, closing(GatewayRun(tmp_path, network)) as started:
+        yield started
+
+
+def test_hosts_behind_a_proxy_and_nat_train_and_follow_a_failover(run: GatewayRun) -> None:
+    network = run.network
+    run.proxies[2] = f"http://user:hunter2@{network.place_behind(2, ROUTER, nat=False)}:{PORT}"
+    network.place_behind(3, ROUTER, nat=True)
+    with tinyproxy(network, ROUTER, run.root, "Allow 192.168.2.2", "BasicAuth user hunter2"):
+        run.start_founder(*network.flags(0), "--no-port-mapping")
+        run.start_standby(1)
+        run.start_learner(1, "--pace", "100")
+        run.start_learner(2, "--pace", "100", "--no-elector")
+        run.wait(lambda: len(run.election("standby-1").get("roster", ())) == 3, "three electors")
+        for learner in (1, 2):
+            run.wait_merged(learner, "founder")
+        assert "ready to take over" in run.tool("status")
+        assert "bootstrap answers, trying" not in run.log("learner-1")
+        term = run.election("founder")["term"]
+        run.founder.kill()
+        for learner in (1, 2):
+            run.wait_merged(learner, "standby-1", after_term=term)
+    assert run.log("learner-1").count("connecting through the proxy") == 1
+    assert "hunter2" not in run.log("learner-1")
+
+
+def test_a_learner_keeps_its_contact_when_the_announced_address_is_private(run: GatewayRun) -> None:
+    run.start_founder("--host", "0.0.0.0", "--announce", "192.168.9.9", "--port", "31340", "--no-port-mapping")
+    assert "192.168.9.9:31340 is a private address" in run.log("founder")
+    run.start_learner(1, "--pace", "100", "--contact", f"{run.network.address(0)}:31340")
+    run.wait_merged(1, "founder")
+    term = run.election("founder")["term"]
+    run.founder.terminate()
+    run.founder.wait()
+    run.start_founder("--announce", "192.168.9.9")
+    run.wait_merged(1, "founder", after_term=term)
+    assert "listens on 127.0.0.1 only" not in run.log("founder")
+
+
+def test_a_standby_counts_once_its_port_opens_and_serves_newcomers_without_a_syncer(run: GatewayRun) -> None:
+    run.network.run(1, "iptables -A INPUT -i wan0 -p tcp --syn -j DROP")
+    run.start_founder(*run.network.flags(0), "--no-port-mapping")
+    run.start_standby(1)
+    run.start_learner(2, "--pace", "100", "--no-elector")
+    run.wait(lambda: "firewall" in run.log("standby-1"), "the standby's warning")
+    assert not run.election("founder")["standbys"]
+    assert "is unreachable and can't take over" in run.tool("status")
+    run.network.run(1, "iptables -F INPUT")
+    run.wait(lambda: bool(run.election("standby-1")["dialled"]), "the syncer to reach the standby")
+    run.wait_merged(2, "standby-1")
+    run.learners[2].kill()
+    run.founder.kill()
+    port = run.http_of(run.standby_dir(1)).rpartition(":")[2]
+    run.start_learner(1, "--pace", "100", "--contact", f"{run.network.address(1)}:{port}")
+    run.wait_training(1)
+    assert run.election("standby-1")["role"] != "syncer"
+
+
+@pytest.mark.parametrize("has_ipv6", [True, False])
+def test_a_wildcard_host_listens_on_every_available_family(run: GatewayRun, has_ipv6: bool) -> None:
+    with run.network.inside(0):
+        Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text(str(int(not has_ipv6)))
+    run.start_founder("--host", "::", "--announce", "localhost", "--port", "7000", "--dht-port", "7001")
+    assert '"/dns/localhost/tcp/7001/' in run.log("founder")
+    with run.network.inside(0):
+        for host in ("127.0.0.1", "::1")[: 1 + has_ipv6]:
+            for port in (7000, 7001):
+                socket.create_connection((host, port)).close()
