@@ -23,7 +23,7 @@ REFRESH_DIVISOR = 8
 
 
 def weighted_median_index(weights: Sequence[float]) -> int:
-    """The first position at which the running sum exceeds half of the total. Weights must be positive."""
+    """The first position at which the running sum exceeds half of the total. The total must be positive."""
     sums = list(accumulate(weights))
     return next(index for index, partial in enumerate(sums) if 2 * partial > sums[-1])
 
@@ -52,7 +52,7 @@ class Cadence:
         self.total_rate = 0
         self.step_us: int | None = None
         self.reference: Pace | None = None
-        """The learner with the weighted median token rate. Caps on claims leave room for it."""
+        """The learner with the weighted median token rate, slow ones aside. Caps on claims leave room for it."""
 
     def rate(self, pace: Pace) -> int:
         """Tokens per 1,000 seconds, at least 1."""
@@ -91,4 +91,5 @@ class Cadence:
         ]
         step_times = [self._paces[peer].step_time_us for peer in peers]
         self.step_us = max(step_times[pace_index(step_times, votes)], lower_median(step_times) // SPEEDUP_MAX)
+        votes = [0 if is_slow(us, self.step_us) else vote for us, vote in zip(step_times, votes, strict=True)]
         self.reference = self._paces[peers[-1 - weighted_median_index(votes[::-1])]]

@@ -70,6 +70,8 @@ class Member:
     activity: Activity = "training"
     batch: int = 0
     """Tokens per step between its last two reports; 0 if unknown."""
+    delivered_step: int = 0
+    """Its step when it last delivered, or first said Hello."""
     is_demoted: bool = False
     """It held up a round without delivering, so its claimed speed is ignored until it delivers."""
 
@@ -229,6 +231,7 @@ class Membership:
             allotment = self._believed(hello.holds) if known is None else known.allotment
             host = hello.host[:HOST_CHARACTERS_MAX]
             known = Member(peer, boot, host, hello.trains, hello.address, True, now, allotment=allotment)
+            known.delivered_step = hello.step
             self._members[peer] = known
         known.connected, known.gone_at, known.heard_at, known.said_goodbye = True, None, now, False
         known.address = hello.address
@@ -272,6 +275,7 @@ class Membership:
         """A contribution became valid, and says how long its learner takes, unless an earlier term asked for it."""
         member = self._members.get(peer)
         if member is not None:
+            member.delivered_step = member.step
             self.set_demoted(member, False, now)
         times = None if member is None else member.sampled.pop(fragment, None)
         if member is not None and times is not None:

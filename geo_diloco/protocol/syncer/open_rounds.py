@@ -201,6 +201,7 @@ class OpenRounds:
             pace=self._clock.pace,
             estimates=self._estimates,
             ending=ending,
+            plain_median_us=self._membership.median_us(told=True) if self._membership.cadence else None,
         )
         is_new, self._outlook = outlook != self._outlook, outlook
         effects: list[Effect] = []
@@ -211,6 +212,9 @@ class OpenRounds:
                 continue
             if round_.touched or (round_.look_at is not None and now >= round_.look_at):
                 effects += self._look(round_, outlook, now)
+        if self._membership.pace_us(told=False) != outlook.median_us:  # a learner was demoted
+            self.move_clock(now)
+            effects += self.close_due(now, ending=ending)
         return effects
 
     def _look(self, round_: Round, outlook: Outlook, now: MonoMs) -> list[Effect]:
@@ -244,13 +248,20 @@ class OpenRounds:
         step_us = max(self._membership.median_us(told=True) or 0, INTERVALS * (self._membership.pace_us() or 0))
         return MonoMs(round_.opened_at + self.rules.sync.interval_steps * step_us // 1000)
 
-    def _absent(self, live: list[Member], taken: set[PeerId], fragment: FragmentId, now: MonoMs) -> list[PeerId]:
-        """Learners whose weight a merge leaves room for. Those that stop together share their last merges."""
-        members = [each for each in live if each.step_time_us > 0 or self._membership.is_awaited(each.peer)]
+    def _contributors(self, fragment: FragmentId, now: MonoMs) -> list[Member]:
+        """The live learners and, in a merge of handed-in work, those that stopped at about the same time."""
+        members = self._membership.live(now)
         if self._is_flushed(fragment):
             stopped = (each for each in self._membership.connected() if each.activity != "training")
             members += [each for each in stopped if now - each.heard_at < AWAY_MS]
-        return [each.peer for each in members if each.peer not in taken and not self._patience.is_over(each.peer)]
+        return members
+
+    def _is_missed(self, member: Member) -> bool:
+        """Whether a merge leaves room for an absent learner's weight. Patience with a slow one is in its own steps."""
+        if self._membership.is_awaited(member.peer):
+            return not self._patience.is_over(member.peer)
+        steps_max = INTERVALS * self.rules.sync.interval_steps
+        return member.step_time_us > 0 and member.step - member.delivered_step <= steps_max
 
     def _may_commit_more(self) -> bool:
         """A run that stops after a number of commits stops at exactly that number."""
@@ -259,12 +270,13 @@ class OpenRounds:
         return limit == 0 or self._ledger.num_commits + under_way < limit
 
     def _close(self, round_: Round, now: MonoMs, reason: str) -> Merge:
-        held, live = self._holdings.of_fragment(round_.fragment), self._membership.live(now)
+        held, live = self._holdings.of_fragment(round_.fragment), self._contributors(round_.fragment, now)
         outer = guarded(self.rules.outer, self._ledger.heads[round_.fragment])
         closing = close_round(round_, held, live, now=now, reason=reason, outer=outer)
         counted = self._crediting.count(closing.taken, round_.fragment, now)
         taken = {item.contribution.id.peer for item in closing.taken}
-        portion = self._crediting.portion(counted, self._absent(live, taken, round_.fragment, now))
+        absent = [each.peer for each in live if each.peer not in taken and self._is_missed(each)]
+        portion = self._crediting.portion(counted, absent)
         rbar_min = self._crediting.rbar_min(counted)
         round_.closing = closing = replace(closing, counted=counted, portion=portion, rbar_min=rbar_min)
         round_.retry_at = round_.look_at = None

@@ -139,6 +139,8 @@ class Outlook:
     estimates: Estimates
     ending: str | None
     """Why the run is over."""
+    plain_median_us: int | None = None
+    """Bounds the wait for learners that claim to be faster."""
 
 
 @dataclass(slots=True)

@@ -15,7 +15,7 @@ from geo_diloco.protocol.syncer.tally import INTERVALS
 from geo_diloco.protocol.syncer.weights import Interval, portion
 from geo_diloco.sim.protocol.disk import fake_digest
 from tests.support.protocol.chains import ANN, BEN, CYD, SYNC, contribution
-from tests.support.protocol.single import Syncing, only, progress, said
+from tests.support.protocol.single import Syncing, hello, only, progress, said
 
 PER_STEP = 100
 INTERVAL = Interval(steps=8, median_us=100_000, tokens_per_step=PER_STEP)
@@ -142,7 +142,8 @@ def thin(us: dict[str, int] | None = None, **sync: object) -> Thin:
     assert isinstance(made, Thin)
     made.us = us or dict.fromkeys((ANN, BEN, CYD), 100_000)
     for peer in (ANN, BEN, CYD):
-        made.join(peer)
+        made.hear(hello(), peer)
+        made.hear(replace(progress(1), tokens=PER_STEP), peer)
     return made
 
 

@@ -51,9 +51,10 @@ class Compared(Syncing):
         membership, rounds = naive.syncer._membership, naive.syncer._rounds
         here = naive.live(now)
         naive.look(now)
+        assert membership.pace_us() == naive.pace_us()
         assert membership.live(now) == here and membership.num_live(now) == len(here)
         assert membership.median_us(told=False) == slower_median([each.step_time_us for each in here])
-        assert rounds._clock.pace == pace(here)
+        assert rounds._clock.pace == pace(naive.pace_us())
         crediting = naive.syncer._crediting
         assert crediting._median_rate(now) == tokens_per_second(here, crediting._rules.tokens_per_step)
         assert membership.away_until() == away_until(membership.all())
