@@ -24,7 +24,8 @@ from geo_diloco.node.host.hardware import hello_facts
 from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.node.host.settings import address_warning, bulk_of, directory_addresses, read_ports, write_ports
 from geo_diloco.node.roles.base import Node
-from geo_diloco.node.roles.endpoints import Endpoints, ProofCache
+from geo_diloco.node.roles.endpoints import Endpoints
+from geo_diloco.node.roles.proof import ProofCache
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.data import PeerData
 from geo_diloco.node.startup.found import FounderInfo, info_of, state_digests
@@ -75,7 +76,7 @@ class ListeningNode(Node):
         write_ports(ctx.run_dir, http=port, host=config.host, maddrs=self._directory.visible_maddrs)
         self._build(hello_facts(self._endpoints.address))
         await self._begin()
-        proof = ProofCache(self.core, ctx.chain)
+        proof = self.compactor.proof
         self._endpoints.begin(self._syncer, proof)
         self._start_tasks(self._first)
         self._spawn(self._look_after(proof), name="look after")
