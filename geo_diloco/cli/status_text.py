@@ -86,13 +86,7 @@ def _election_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
         return lines
     if election.role == "syncer" and election.roster_plan and not election.append:
         lines[-1] += f"; {plain_text(election.roster_plan)}"
-<<<<<<< Updated upstream
-        if len(election.roster) == 1:
-            lines.append("  training works with one elector; failover needs three, normally on separate machines")
     return [*lines, *_missing_lines(election), *_standby_lines(status, election), *_unreachable_lines(election)]
-=======
-    return [*lines, *_missing_lines(election), *_standby_lines(status, election)]
->>>>>>> Stashed changes
 
 
 def _served_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
