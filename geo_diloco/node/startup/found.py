@@ -32,6 +32,7 @@ from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.protocol.ballots import NO_RANK, Opened
 from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.protocol.messages import Found, FragmentHead
+from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import ChainCopy, base_path
@@ -39,7 +40,7 @@ from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from
 from geo_diloco.runtime.storage.store import ChainStore
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, CONTACTS_MAX, Invite
 from geo_diloco.runtime.wire.signed import Signed
 from geo_diloco.training.models.builder import build_model, run_layout
 from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
@@ -336,8 +337,11 @@ class FounderInfo:
 
 def info_of(ctx: NodeContext, *, maddrs: Sequence[str], http: str) -> FounderInfo:
     """Of a founder or a standby whose DHT side has these `maddrs`; writes `invite.txt`."""
-    bootstraps = tuple(dict.fromkeys((*ctx.config.bootstraps, *maddrs)))
-    invite = Invite(run=ctx.run, bootstraps=bootstraps, token=ctx.token, name=ctx.manifest.name).to_string()
+    bootstraps = tuple(dict.fromkeys((*ctx.config.bootstraps, *maddrs)))[:BOOTSTRAPS_MAX]
+    contacts = Contacts((http, *ctx.config.contacts)).addresses[:CONTACTS_MAX]
+    invite = Invite(
+        run=ctx.run, bootstraps=bootstraps, token=ctx.token, name=ctx.manifest.name, contacts=contacts
+    ).to_string()
     atomic_write(ctx.run_dir.invite, (invite + "\n").encode(), mode=0o600 if ctx.token else 0o644)
     return FounderInfo(
         run=ctx.run,
