@@ -47,8 +47,9 @@ class UsageLimits:
             )
 
     def _memory_bytes(self) -> int:
-        if self._resident_bytes() > self._config.max_memory:
-            release_free_memory()
+        if (used := self._resident_bytes()) <= self._config.max_memory:
+            return used
+        release_free_memory()
         return self._resident_bytes()
 
     def _resident_bytes(self) -> int:
