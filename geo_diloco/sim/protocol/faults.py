@@ -17,6 +17,7 @@ from geo_diloco.sim.protocol.disk import RUN, Disk, SignedEntry, fake_digest
 from geo_diloco.sim.protocol.plans import ACTOR, SYNCER, PlannedFault
 from geo_diloco.sim.protocol.process import Host, Process, WorldContext
 
+PREEMPT_MS = 10_000
 GIVE_MS = (200, 1_500)
 
 
@@ -81,13 +82,17 @@ class FaultInjector:
                 self._after(fault, host, lambda: world.start(host))
             case "join":
                 world.start(host)
-            case "leave":
+            case "leave" | "preempt":
                 if process is not None:
-                    process.leave()
+                    process.leave(within_ms=PREEMPT_MS if fault.kind == "preempt" else 0)
                 self._after(fault, host, lambda: self._start_when_gone(host))
             case "freeze" if process is not None:
                 process.freeze()
                 self._after(fault, host, lambda: process.thaw() if process.alive and process.frozen else None)
+            case "pause" if process is not None and process.learn is not None:
+                process.learn.training.paused_until = until
+            case "diverge" if process is not None and process.learn is not None:
+                process.learn.training.has_diverged = True
             case "cut" | "cut apart":
                 side = fault.side if fault.kind == "cut apart" else (host.index,)
                 world.network.cut({self._host_of(index).index for index in side}, until)

@@ -28,9 +28,12 @@ FaultKind = Literal[
     "deafen",
     "lose blob",
     "join",
+    "pause",
+    "diverge",
+    "preempt",
 ]
 """`mute` and `deafen` drop the ballots that a host sends and receives, respectively; its connections stay up.
-A host with a `join` first starts at that time."""
+A host with a `join` first starts at that time. `preempt` is a `leave` with a time budget for handing in work."""
 Trigger = Literal["ask", "vote", "open", "roster", "commit"]
 SYNCER = -1
 """As `host` of a fault: whoever is syncer then."""

@@ -228,14 +228,16 @@ class Process:
         if self.host.process is self:
             self.host.process = None
 
-    def leave(self) -> None:
+    def leave(self, *, within_ms: int = 0) -> None:
         """SIGTERM: a last checkpoint, then hand in what is sampled (or hand over), then Goodbye."""
         if not self.alive or self.is_leaving:
             return
         self.is_leaving = True
-        if self.learn is not None:
+        if self.learn is not None and within_ms:
+            self.learn.training.is_handing_in = True
+        elif self.learn is not None:
             self.learn.training.stop_with_save()
-        self.handle_after(100, StopRequested("SIGTERM"))
+        self.handle_after(100, StopRequested("SIGTERM", within_ms))
 
     # -- events ---------------------------------------------------------------------------------------------------
 
@@ -327,6 +329,8 @@ class Process:
                     self.on_fold(self.learn.training.finish)
             case ReadyToLeave():
                 assert self.is_leaving
+                if self.learn is not None:
+                    self.learn.training.stop_with_save()
                 self.clock.after(20, self.crash)
             case RefusedForGood():
                 raise AssertionError(effect.reason)

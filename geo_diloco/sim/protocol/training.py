@@ -7,13 +7,14 @@ from typing import Protocol
 
 from geo_diloco.manifest import FragmentId
 from geo_diloco.protocol.effects import Adopt, Reset, StartTraining, TakeSample
-from geo_diloco.protocol.events import Adopted, Event, SampleTaken, Saved, StepDone
+from geo_diloco.protocol.events import Adopted, Event, Paused, SampleTaken, Saved, StepDone, Unpaused, WorkDiscarded
 from geo_diloco.protocol.schedule import Duty, lockstep_duties
 from geo_diloco.sim.protocol.context import ProcessContext
 from geo_diloco.sim.protocol.disk import Checkpoint
 from geo_diloco.sim.protocol.work import PPM, StepKey, SymbolicReplica, Work
 
 Order = TakeSample | Adopt | Reset
+IDLE_POLL_MS = 50
 
 
 class ReportCallback(Protocol):
@@ -38,6 +39,8 @@ class Training:
         self.adopted_versions: dict[int, int] = {}
         self._orders: deque[Order] = deque()
         self._duties: deque[Duty] = deque()
+        self.paused_until = 0
+        self.has_diverged = self.is_handing_in = self._is_paused = False
         self._running = False
         self._finished = False
         self._save = 0
@@ -78,6 +81,9 @@ class Training:
             self._save_now()
 
     def _next_step(self) -> None:
+        if self._is_paused or self.is_handing_in:
+            self._process.clock.after(IDLE_POLL_MS, self._step_ends)
+            return
         jitter_ms = 0 if self._sync.lockstep else self._process.clock.between(self._jitter_ms)
         self._told_ms = self._step_ms + (jitter_ms if self._process.world.plan.tells_each_step else 0)
         self._process.clock.after(self._step_ms + jitter_ms, self._step_ends)
@@ -88,6 +94,9 @@ class Training:
             return
         if process.frozen:
             self._next_step()
+            return
+        if self._is_paused or self.is_handing_in:
+            self._boundary()
             return
         self.step += 1
         tokens = 16 + self.step % 3 * 8
@@ -100,6 +109,17 @@ class Training:
             self._duties.extend(lockstep_duties(self.step, self._sync))
             self._do_duties()
             return
+        self._boundary()
+
+    def _boundary(self) -> None:
+        if self.has_diverged:
+            self.has_diverged = False
+            for fragment in range(self.replica.num_fragments):
+                self.replica.adopt(fragment, None, 0)
+            self._report(WorkDiscarded(self.step, self.tokens))
+        if self._is_paused != (self._process.clock.now < self.paused_until):
+            self._is_paused = not self._is_paused
+            self._report(Paused() if self._is_paused else Unpaused())
         while self._orders:
             self._carry_out(self._orders.popleft())
         self._boundary_over()

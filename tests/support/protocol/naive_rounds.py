@@ -9,8 +9,9 @@ from dataclasses import dataclass, field, replace
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, SyncSpec
 from geo_diloco.protocol.chain import plausibility
-from geo_diloco.protocol.chain.plausibility import Pace, lower_median
+from geo_diloco.protocol.chain.plausibility import lower_median
 from geo_diloco.protocol.schedule import LIVE_MS, LIVE_STEPS, MICRO
+from geo_diloco.protocol.syncer.cadence import Cadence, is_slow
 from geo_diloco.protocol.syncer.inbox import InboxItem
 from geo_diloco.protocol.syncer.machine import SyncerMachine
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
@@ -37,13 +38,12 @@ def slower_median(numbers: list[int]) -> int | None:
     return sorted(numbers)[len(numbers) // 2] if numbers else None
 
 
-def pace(live: list[Member]) -> int:
-    median_us = slower_median([each.step_time_us for each in live if each.step_time_us > 0])
-    return 0 if median_us is None else max(1, 1000 * MICRO // median_us)
+def pace(step_us: int | None) -> int:
+    return 0 if step_us is None else max(1, 1000 * MICRO // step_us)
 
 
 def tokens_per_second(live: list[Member], tokens_per_step: int) -> int:
-    told = [Pace(each.step, each.tokens, each.step_time_us) for each in live if each.step > 0 and each.step_time_us > 0]
+    told = [each.pace for each in live if each.step > 0 and each.step_time_us > 0]
     return lower_median([plausibility.tokens_per_second(pace, tokens_per_step) or 0 for pace in told]) if told else 0
 
 
@@ -74,9 +74,21 @@ class Naive:
     def live(self, now: MonoMs) -> list[Member]:
         return live(self._membership.all(), now)
 
+    def pace_us(self) -> int | None:
+        cadence = Cadence(self.syncer._rules.tokens_per_step)
+        for each in self.live(self.syncer._now):
+            cadence.update(each.peer, each.pace if each.step_time_us else None, is_demoted=each.is_demoted)
+        cadence.refresh()
+        return cadence.step_us
+
+    def awaited_peers(self) -> set[PeerId]:
+        pace_us, members = self.pace_us(), self._membership.all()
+        return {each.peer for each in members if each.is_active and not is_slow(each.step_time_us, pace_us)}
+
     def look(self, now: MonoMs) -> None:
         """Once after every event: who has delivered, who is away, who is awaited."""
-        here = {each.peer: each for each in self.live(now)}
+        awaited = self.awaited_peers()
+        here = {each.peer: each for each in self.live(now) if each.peer in awaited}
         for held in self._held().values():
             for peer, item in held.items():
                 if item.ready and not any(item is each for each in self.delivered):
@@ -102,8 +114,12 @@ class Naive:
     def facts(self, round_: Round, now: MonoMs) -> RoundFacts:
         held, here = self.syncer._holdings.of_fragment(round_.fragment), self.live(now)
         ready = {peer: item for peer, item in held.items() if item.ready}
+        awaited = self.awaited_peers()
+        missing = [each for each in here if each.peer in awaited and _could_deliver(each, round_, held)]
+        is_complete = awaited & ready.keys() and all(self.given_up(each.peer) for each in missing)
+        if not is_complete and not round_.tally.is_forced:
+            ready = {peer: item for peer, item in ready.items() if peer in awaited}
         fresh = [peer for peer, item in ready.items() if item.contribution.id.base == round_.base]
-        missing = [each for each in here if _could_deliver(each, round_, held)]
         due_again_ms = self._rounds._clock.ms_until(round_.due_again)
         due_again_at = None if due_again_ms is None else MonoMs(now + due_again_ms)
         quorum_at = self._quorum_at(round_, len(fresh), now)
@@ -121,8 +137,8 @@ class Naive:
             expected_missing=sum(
                 _expected(each, round_, held, due_again_at, self._sync, quorum_ms) for each in missing
             ),
-            slack_ms=_slack_ms([*step_times_us.values()], self._rounds._estimates, self._sync),
-            cap_ms=max((step_times_us.get(peer, 0) for peer in fresh), default=0) // 1000,
+            slack_ms=_slack_ms((self.pace_us() or 0) if here else None, self._rounds._estimates, self._sync),
+            cap_ms=max((step_times_us.get(peer, 0) for peer in fresh if peer in awaited), default=0) // 1000,
             due_again_at=due_again_at,
             was_due=round_.was_due,
         )
@@ -130,10 +146,13 @@ class Naive:
     def tally(self, round_: Round) -> Tally:
         """From everybody's standing, one by one."""
         tally, held = Tally(round_.base), self.syncer._holdings.of_fragment(round_.fragment)
+        tally.is_forced, awaited = round_.tally.is_forced, self.awaited_peers()
         members = {each.peer: each for each in self._membership.all()}
         for peer in sorted(members.keys() | held.keys()):
             live = self._membership.live_member(peer)
             standing = standing_of(live, held.get(peer), base=round_.base, sampled_ms=round_.sampled.get(peer))
+            if standing is not None and peer not in awaited:
+                standing = None if standing.is_missing else replace(standing, is_extra=True)
             if standing is not None and standing.is_missing:
                 standing = replace(standing, is_given_up=self.given_up(peer))
             tally.look(peer, standing)
@@ -155,7 +174,11 @@ class Naive:
         return round_.closing is None and (round_.retry_at is None or now >= round_.retry_at)
 
     def decision(self, round_: Round, now: MonoMs) -> QuorumDecision:
-        return decide(self.facts(round_, now), self._sync)
+        decision, overdue_at = decide(self.facts(round_, now), self._sync), self._rounds._overdue_at(round_)
+        assert round_.tally.is_forced == (overdue_at is not None and now >= overdue_at)
+        if overdue_at is None or now >= overdue_at:
+            return decision
+        return replace(decision, until=min(overdue_at, decision.until or overdue_at))
 
     def deadline(self, now: MonoMs) -> int | None:
         syncer, rounds = self.syncer, self._rounds
@@ -200,8 +223,7 @@ def _expected(
     return habit_ms <= quorum_ms + int(sync.grace_gamma * left_ms)
 
 
-def _slack_ms(step_times_us: list[int], estimates: Estimates, sync: SyncSpec) -> int | None:
-    median_us = slower_median(step_times_us)
+def _slack_ms(median_us: int | None, estimates: Estimates, sync: SyncSpec) -> int | None:
     if median_us is None or estimates.quorum_ms is None or estimates.sync_ms is None:
         return None
     return sync.overlap_steps * median_us // 1000 - (estimates.quorum_ms + estimates.sync_ms)
