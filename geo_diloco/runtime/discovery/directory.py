@@ -367,6 +367,8 @@ class DirectoryRules:
             return greeting if abs(greeting.clock_s) < CLOCK_S_MAX else "its clock makes no sense"
         except TimeoutError:
             return "no answer"
+        except UnicodeError:
+            return "not a valid host name"
         except socket.gaierror as error:
             return (error.strerror or str(error)).lower()
         except OSError as error:

@@ -175,6 +175,8 @@ async def asking(url: str) -> AsyncIterator[None]:
         raise StallError(f"{url}: can't connect: no answer ({_likely_cause(url, errno.ETIMEDOUT)})") from exc
     except TimeoutError as exc:
         raise StallError(f"{url}: no progress in time") from exc
+    except UnicodeError as exc:  # from the resolver
+        raise TransferError(f"{url}: not a valid host name") from exc
     except (aiohttp.ClientError, HttpProcessingError, OSError) as exc:
         raise TransferError(f"{url}: {_why(url, exc)}") from exc
 

@@ -158,3 +158,10 @@ def test_the_address_guard_holds_behind_a_proxy(
                 with pytest.raises(ConsentError, match="--allow-private-urls"):
                     read_corpus(f"{url}/a.txt")
         assert not private.requests
+
+
+@pytest.mark.parametrize("host", ["a..b", "a" * 64, "[:::]"])
+def test_a_mistyped_host_is_a_transfer_error(network: Namespaces, monkeypatch: pytest.MonkeyPatch, host: str) -> None:
+    monkeypatch.delenv("ALL_PROXY")
+    with pytest.raises(TransferError):
+        asyncio.run(check_peer_at(f"http://{host}:7000", RememberingPort().run, Identity.generate().peer_id))

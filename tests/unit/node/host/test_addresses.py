@@ -11,7 +11,8 @@ import pytest
 from geo_diloco.config import PeerConfig, load_peer_config
 from geo_diloco.errors import ConfigError
 from geo_diloco.node.host.rundir import RunDir, hold
-from geo_diloco.node.host.settings import as_before
+from geo_diloco.node.host.settings import address_warning, as_before, http_address
+from geo_diloco.runtime.discovery.p2pd import DaemonOptions
 
 FOUNDED = {
     "host": "0.0.0.0",
@@ -69,3 +70,28 @@ def test_a_damaged_file_is_named(run_dir: RunDir, kept: bytes) -> None:
     run_dir.addresses.write_bytes(kept)
     with pytest.raises(ConfigError, match=r"addresses\.json|port"):
         as_before(run_dir, said())
+
+
+@pytest.mark.parametrize(
+    ("host", "announce", "expected"),
+    [
+        ("127.0.0.1", "a.example", "listens on 127.0.0.1 only"),
+        ("0.0.0.0", "100.64.0.1", "private address"),
+        ("::", "[fd00::1]", "private address"),
+        ("10.0.0.1", "", "private address"),
+        ("0.0.0.0", "a.example", ""),
+        ("127.0.0.1", "", ""),
+    ],
+)
+def test_an_address_that_others_may_not_reach_is_warned_of(host: str, announce: str, expected: str) -> None:
+    config = PeerConfig(host=host, announce=announce)
+    warning = address_warning(config, http_address(config, 7))
+    assert expected in warning and bool(warning) == bool(expected)
+
+
+@pytest.mark.parametrize(
+    ("host", "wanted", "flag"), [("0.0.0.0", True, 1), ("0.0.0.0", False, 0), ("127.0.0.1", True, 0)]
+)
+def test_port_mapping_needs_the_switch_and_an_outside_interface(host: str, wanted: bool, flag: int) -> None:
+    options = DaemonOptions(binary=Path("p2pd"), listen=(f"/ip4/{host}/tcp/7",), port_mapping=wanted)
+    assert f"-natPortMap={flag}" in options.arguments("socket")

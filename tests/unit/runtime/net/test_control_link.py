@@ -635,3 +635,21 @@ def test_a_peer_that_answers_no_ping_is_let_go(tmp_path: Path, monkeypatch: pyte
             await it.port.wait_until(lambda: bool(it.port.ended))
 
     assert with_server(tmp_path, talk).port.ended == ["connection lost"]
+
+
+def test_a_disconnect_during_the_handshake_logs_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    prepare = web.WebSocketResponse.prepare
+
+    async def after_disconnect(socket: web.WebSocketResponse, request: Any) -> Any:
+        request.transport.abort()
+        return await prepare(socket, request)
+
+    async def talk(it: Served) -> None:
+        with pytest.raises(TransferError):
+            await control.check_peer_at(it.url, RUN, it.identity.peer_id)
+
+    monkeypatch.setattr(web.WebSocketResponse, "prepare", after_disconnect)
+    with_server(tmp_path, talk)
+    assert not caplog.records

@@ -129,3 +129,14 @@ def test_an_invite_that_is_cut_is_told_as_that(tmp_path: Path) -> None:
     for cut in (whole[:-7], "gd2-abc"):
         with pytest.raises(InviteError, match=r"^invite: "):
             place_of(cut)
+
+
+def test_contacts_are_carried_and_can_replace_bootstraps() -> None:
+    made = Invite(run=RUN, bootstraps=(), contacts=("a.example:31340", "[2001:db8::1]:7"))
+    assert Invite.parse(made.to_string()) == made
+
+
+@pytest.mark.parametrize("contacts", ['"a:1"', "[1]", '["a"]', '["a:1/x"]', '["a:1","a:2","a:3","a:4","a:5"]'])
+def test_malformed_contacts_are_refused(contacts: str) -> None:
+    with pytest.raises(InviteError, match="contact"):
+        Invite.parse(coded(f'{{"run":"{RUN}","bootstraps":[],"contacts":{contacts}}}'.encode()))
