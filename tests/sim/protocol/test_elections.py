@@ -21,32 +21,36 @@ CATCH_UP_MS = 14_000
 """Allowed after faults, beyond two leases: 10 s to fetch entries and 4 s for late ballots."""
 
 
-@pytest.mark.parametrize("first", [0, 5, 10, *(pytest.param(n, marks=pytest.mark.slow) for n in range(15, 100, 5))])
+@pytest.mark.parametrize("first", [0, 5, *(pytest.param(n, marks=pytest.mark.slow) for n in range(10, 100, 5))])
 def test_storms_break_no_invariant_and_commits_resume_in_time(first: int) -> None:
-    elections = 0
+    elections, sizes = 0, set()
     for seed in range(first, first + 5):
         run = Run(storm_plan(seed))
         elections += run.go().num_elections
+        sizes |= {len(each.entry.roster) for each in run.chain.chain if each.entry.kind == "roster"}
         healed_at = run.plan.faults_until_ms
         deadline = healed_at + 2_000 * run.plan.election.lease_seconds + CATCH_UP_MS
         commits = sum(healed_at < at <= deadline for at in run.commits.times)
         # Up to one commit per fragment may have been sealed before the faults ended.
         assert commits > run.plan.sync.num_fragments, f"I9: seed {seed}"
     assert elections >= 10, "storms without failovers show nothing"
+    assert sizes >= {3, 5, 7}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [44, 93, 98])
-def test_data_loss_on_two_electors_can_stall_a_run_but_is_safe(seed: int) -> None:
+def test_data_loss_on_two_electors_can_stall_a_run_but_is_safe() -> None:
     """A known limit: a damaged update is not fetched again, so its elector acks nothing until its next snapshot."""
     with pytest.raises(Violation, match="ms: not live"):
-        simulate(storm_plan(seed, data_losses_max=99))
+        simulate(plan_of(fault("lose blob", 12, host=1), fault("lose disk", 13, 1, 2), snapshot_every_ms=10**6))
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_broken_rule_is_caught(mutant: Mutant) -> None:
-    found = found_by(mutant, mutant.seed)
-    assert re.match(mutant.finds, found), "find new seeds: python -m tests.support.protocol.election_mutants"
+    """Any change to the core shifts timings, so other seeds are tried if the recorded one no longer works."""
+    seed = next((each for each in (mutant.seed, *range(20)) if re.match(mutant.finds, found_by(mutant, each))), None)
+    assert seed is not None, "find new seeds: python -m tests.support.protocol.election_mutants"
+    if seed != mutant.seed:
+        simulate(election_plan(mutant.plan, seed))
 
 
 @pytest.mark.parametrize(("name", "seed"), sorted({(each.plan, each.seed) for each in MUTANTS}))

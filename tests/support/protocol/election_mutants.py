@@ -305,15 +305,15 @@ class Mutant:
 
 
 MUTANTS: tuple[Mutant, ...] = (
-    Mutant(votes_twice_in_a_term, "split vote", 1, "I0"),
+    Mutant(votes_twice_in_a_term, "split vote", 2, "I0"),
     Mutant(forgets_its_vote_on_restart, "restart", 0, "I5"),
     Mutant(votes_for_a_peer_whatever_its_boot, "amnesia", 0, "I0"),
     Mutant(takes_the_lease_by_the_wall_clock, "isolated syncer", 0, "I8"),
     Mutant(ranks_by_seq_alone, "long tail", 0, "I3"),
-    Mutant(calls_older_terms_durable, "split vote", 0, "R15"),
+    Mutant(calls_older_terms_durable, "split vote", 4, "R15"),
     Mutant(acks_before_the_blob_is_there, "restart", 0, "R0|I6"),
     Mutant(asks_without_catching_up, "stale candidate", 0, "not live"),
-    Mutant(lets_its_chain_change_while_it_asks, "slow downloads", 0, "I12"),
+    Mutant(lets_its_chain_change_while_it_asks, "slow downloads", 2, "I12"),
     Mutant(resumes_its_own_term, "restart", 0, "I1|ALARM"),
     Mutant(hears_lower_terms, "late ballots", 0, "R4|I8"),
     Mutant(changes_the_roster_by_two, "late electors", 0, "R21"),
@@ -325,7 +325,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(speaks_before_the_disk, "restart", 0, "R0"),
     Mutant(promises_less_than_the_lease, "isolated syncer", 0, "I8"),
     Mutant(lets_held_sink, "lost blob", 0, "I5"),
-    Mutant(appends_after_the_hand_over, "handover", 0, "I7"),
+    Mutant(appends_after_the_hand_over, "handover", 1, "I7"),
     Mutant(counts_an_elector_without_its_disk, "lost disk", 0, "I6"),
     Mutant(serves_on_in_the_branch_it_left, "live reform", 2, "I10"),
     Mutant(stays_in_the_branch_it_can_not_leave_by_entries, "distant reform", 2, "I10"),

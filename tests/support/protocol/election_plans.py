@@ -27,7 +27,7 @@ def plan_of(
         sync=SyncSpec(interval_steps=8, num_fragments=4, overlap_steps=1),
         num_elements=(100,) * 4,
         stop=StopSpec(minutes=(until_s + 5) / 60),
-        election=ElectionSpec(electors=5 if len(hosts) >= 5 else 3, lease_seconds=lease_s),
+        election=ElectionSpec(electors=7 if len(hosts) >= 7 else 5 if len(hosts) >= 5 else 3, lease_seconds=lease_s),
         faults=faults,
         faults_until_ms=until_s * 1000,
     )
@@ -43,7 +43,9 @@ DIRECTED = {
     "late ballots": plan_of(fault("hand over", 10), fault("hand over", 20), odds=Odds(ballot_late=0.3)),
     "late electors": plan_of(*(fault("crash", 0, 10, h) for h in (3, 4)), hosts=FIVE, delay_ms=(400, 700)),
     "silent elector": plan_of(fault("crash", 0, 10, 3), fault("crash", 10, 99, 1), hosts=(*THREE, VOTER), until_s=80),
-    "stale candidate": plan_of(fault("cut", 10, 5, 1), fault("crash", 14, 99), hosts=(FOUNDER, FOUNDER, VOTER)),
+    "stale candidate": plan_of(
+        fault("cut", 10, 5, 1), fault("crash", 14, 99), hosts=(FOUNDER, FOUNDER, VOTER), lease_s=8
+    ),
     # Updates are still arriving when the candidate asks for votes.
     "slow downloads": plan_of(
         fault("mute", 18, 10),
@@ -62,12 +64,12 @@ DIRECTED = {
     ),
     # Only host 2 hears the candidate, which then loses its disk and asks again in the same term.
     "amnesia": plan_of(
+        *(fault("unreachable", 7, 22, h) for h in range(2, 6)),
         fault("mute", 10, 19, 0),
         fault("mute", 10, 12, 2, trigger="ask"),
         *(fault("deafen", 10, 2, h, trigger="ask") for h in (0, 3, 4, 5, 6)),
         fault("lose disk", 10, 0.3, ACTOR, trigger="ask", delay_ms=1_500),
-        hosts=(FOUNDER, FOUNDER, *(VOTER,) * 5),
-        election=ElectionSpec(electors=7, lease_seconds=3),
+        hosts=(*FIVE, FOUNDER, VOTER),
     ),
     "live reform": plan_of(fault("reform", 12)),
     "unseen commit": plan_of(fault("cut", 10, 1, 3, trigger="commit"), fault("crash", 19, 1, 3)),
@@ -80,21 +82,23 @@ def election_plan(name: str, seed: int) -> Plan:
     return replace(DIRECTED[name], seed=seed)
 
 
-def storm_plan(seed: int, *, data_losses_max: int = 1) -> Plan:
+def storm_plan(seed: int) -> Plan:
     """Draw a minute of faults on unreliable links, many of them aimed at the decisive moments of elections."""
     rng = random.Random(f"election {seed}")
-    hosts = [FOUNDER, FOUNDER, *(rng.choice((FOUNDER, VOTER)) for _ in range(rng.randint(2, 6)))]
+    size = (3, 5, 7)[seed % 3]
+    hosts = [*[FOUNDER] * (size - 1), *(rng.choice((FOUNDER, VOTER)) for _ in range(2))]
     kinds: list[FaultKind] = ["crash", "freeze", "cut", "cut apart", "mute", "deafen", "slow disk", "lose blob"]
     faults = [fault("lose disk", rng.uniform(20, 50), 1, rng.randrange(1, len(hosts)))] * rng.randrange(2)
     for _ in range(rng.randint(6, 18)):
         at_s, trigger = rng.uniform(10, 55), rng.choice(get_args(Trigger)) if rng.random() < 0.4 else None
         host = ACTOR if trigger else rng.choice((SYNCER, rng.randrange(len(hosts))))
         side = tuple(rng.sample(range(len(hosts)), len(hosts) // 2))
-        drawn = fault(rng.choice([*kinds, "hand over"]), at_s, min(rng.choice((0.3, 2, 9, 15)), 59 - at_s), host)
+        kind = rng.choice([*kinds, "hand over", "leave"])
+        drawn = fault(kind, at_s, min(rng.choice((0.3, 2, 9, 15)), 59 - at_s), host)
         faults.append(replace(drawn, side=side, trigger=trigger, delay_ms=rng.choice((0, 100))))
     losses = [each for each in faults if each.kind in ("lose disk", "lose blob")]
     return plan_of(
-        *(each for each in faults if each not in losses[data_losses_max:]),
+        *(each for each in faults if each not in losses[1:]),
         seed=seed,
         hosts=tuple(replace(host, rate_ppm=rng.randint(-9_900, 9_900)) for host in hosts),
         lease_s=rng.choice((4, 4, 6, 10)),
