@@ -33,7 +33,7 @@ def advise(fleet: Fleet, outcome: FleetOutcome, surely: FleetOutcome) -> tuple[F
     """The same machines under a K, H, tau and codec that suit them, whatever they have now; and why. A machine counts
     as much as it is there. `surely`: what it comes to without volunteers, whom a run can't count on."""
     coded = replace(fleet, codec=DEFAULT_CODEC)  # costs no loss (docs/reference/study.md)
-    step_s = _median_step_s(fleet, outcome)
+    step_s = _pace_step_s(fleet, outcome)
     slowest = _line_of_most(coded, outcome)
     line_s, way, mbit = max(
         (coded.model_up_s(slowest), "up", slowest.up_mbit), (coded.model_down_s(slowest), "down", slowest.down_mbit)
@@ -90,12 +90,12 @@ def _short(number: float) -> str:
     return f"{number:,.0f}" if number >= 10 else f"{number:.2g}"
 
 
-def _median_step_s(fleet: Fleet, outcome: FleetOutcome) -> float:
-    """Of the machine that sets the pace most of the time: the median, the slower of two, as for the core."""
+def _pace_step_s(fleet: Fleet, outcome: FleetOutcome) -> float:
+    """The median step time, weighted by each machine's tokens over the whole run."""
     there = sorted(zip([machine.pace_s for machine in fleet.machines], outcome.trains, strict=True))
-    half, before = sum(outcome.trains) / 2, 0.0
+    half, before = sum(share / pace_s for pace_s, share in there) / 2, 0.0
     for pace_s, share in there:
-        before += share
+        before += share / pace_s
         if before > half * (1 + 1e-9):
             return pace_s
     return there[-1][0]

@@ -2,7 +2,7 @@
 
 Every machine is a learner. It trains while it is on and has not failed, after it has fetched Theta; a failure costs it
 that again. How rounds go while all are on is timed elsewhere, by the production core (`timing.py`). As machines come
-and go that changes with their rates: rounds open at the pace of the median machine that trains (each of P fragments
+and go that changes with their rates: rounds open at the token-weighted median pace (each of P fragments
 once in H of its steps) and need the deltas of K, and a machine sends one delta at a time. Nobody waits.
 
 Time is a grid of minutes.
@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from geo_diloco.codecs import CODECS, DEFAULT_CODEC
 from geo_diloco.config import FleetFile, FleetMachine
+from geo_diloco.protocol.syncer.cadence import RATE_FACTOR
 from geo_diloco.sim.protocol.plans import ShellTimes
 
 Booleans = NDArray[np.bool_]
@@ -284,12 +285,14 @@ def _back_since(machine: Machine, at_s: Floats, random: np.random.Generator) -> 
 
 
 def _pace(fleet: Fleet, training: Booleans) -> Floats:
-    """Rounds per second in each minute: of the schedule, which goes by the median machine (the slower of two), or of
+    """Rounds per second in each minute: of the schedule, which goes by the token-weighted median machine, or of
     the K-th fastest uplink, whichever is slower."""
     steps = np.array([machine.pace_s for machine in fleet.machines])[:, None]
     sorted_steps = np.sort(np.where(training, steps, np.inf), axis=0)
     median = np.take_along_axis(sorted_steps, np.minimum(training.sum(axis=0) // 2, len(steps) - 1)[None], axis=0)[0]
-    due = fleet.fragments / (fleet.interval_steps * median)
+    votes = np.cumsum(np.minimum(1 / sorted_steps, RATE_FACTOR / median), axis=0)
+    pace_s = np.take_along_axis(sorted_steps, np.argmax(2 * votes > votes[-1], axis=0)[None], axis=0)[0]
+    due = fleet.fragments / (fleet.interval_steps * pace_s)
     lines = np.array([fleet.fragments / fleet.model_up_s(machine) for machine in fleet.machines])[:, None]
     enough = training.sum(axis=0) >= fleet.quorum
     fastest = -np.sort(-np.where(training, lines, 0.0), axis=0)

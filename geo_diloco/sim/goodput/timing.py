@@ -17,6 +17,7 @@ from geo_diloco.manifest import ElectionSpec, EvalSpec, PeerId, StopSpec, SyncSp
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.events import Event
 from geo_diloco.protocol.messages import Commit
+from geo_diloco.protocol.syncer.cadence import pace_index
 from geo_diloco.sim.goodput.fleet import BLOB_S, Fleet, Machine, Shift, Timing, by_rates, shifts_of
 from geo_diloco.sim.goodput.replay import Phase, ReplayedRounds, RoundObserver
 from geo_diloco.sim.protocol.disk import SignedEntry
@@ -27,7 +28,7 @@ from geo_diloco.sim.protocol.world import Watch, World
 JOIN_MS = 20_000
 """All have joined, and the electors are chosen."""
 STEP_MS_MAX = 2_000
-"""Of the median machine. What counts is how times compare, and every second costs: slower fleets run at a scale."""
+"""At the run's pace. What counts is how times compare, and every second costs: slower fleets run at a scale."""
 SWEEPS_BEFORE, SWEEPS, ROUNDS = 2, 4, 100
 """Not counted, and counted: so many times every fragment at least, and so many rounds..."""
 STEPS = 3_000
@@ -104,11 +105,11 @@ def _places(machines: Sequence[Machine]) -> list[int]:
 
 
 def _few(machines: Sequence[Machine]) -> tuple[list[Machine], int]:
-    """Those that are followed, in the order of their places, and for how many each stands. The median machine of all,
-    which sets the pace, is the median of these, too."""
+    """Those that are followed, in the order of their places, and for how many each stands. They include the machine
+    that sets the pace."""
     every = -(-len(machines) // LEARNERS_MAX)
     by_place = sorted(zip(_places(machines), machines, strict=True), key=lambda each: each[0])
-    first = len(machines) // 2 % every
+    first = _places(machines)[_pace_setter(machines)] % every
     return [machine for _, machine in by_place[first::every]], every
 
 
@@ -162,14 +163,17 @@ def _watch(fleet: Fleet, machines: Sequence[Machine], quorum: int, seed: int) ->
     return counts
 
 
-def _median_s(machines: Sequence[Machine]) -> float:
-    """The slower of two, as for the core."""
-    return sorted(machine.pace_s for machine in machines)[len(machines) // 2]
+def _pace_setter(machines: Sequence[Machine]) -> int:
+    return pace_index([machine.pace_s for machine in machines], [1 / machine.pace_s for machine in machines])
+
+
+def _pace_s(machines: Sequence[Machine]) -> float:
+    return machines[_pace_setter(machines)].pace_s
 
 
 def _scale(machines: Sequence[Machine]) -> float:
     """How many seconds pass in one of the simulation."""
-    return max(1.0, 1000 * _median_s(machines) / STEP_MS_MAX)
+    return max(1.0, 1000 * _pace_s(machines) / STEP_MS_MAX)
 
 
 def _sweep_s(fleet: Fleet, machines: Sequence[Machine], quorum: int) -> float:
@@ -179,7 +183,7 @@ def _sweep_s(fleet: Fleet, machines: Sequence[Machine], quorum: int) -> float:
     step_s = sorted(machine.pace_s for machine in machines)[kth]
     line_s = sorted(fleet.model_up_s(machine) for machine in machines)[kth]
     return max(
-        fleet.interval_steps * _median_s(machines), line_s, step_s * fleet.fragments / SyncSpec().rounds_in_flight_max
+        fleet.interval_steps * _pace_s(machines), line_s, step_s * fleet.fragments / SyncSpec().rounds_in_flight_max
     )
 
 

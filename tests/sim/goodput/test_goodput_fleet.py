@@ -76,9 +76,9 @@ def test_a_thin_line_is_in_fewer_merges_and_holds_nobody_up() -> None:
     assert waits.rounds_per_hour == pytest.approx(900), "K of all waits for the thinnest line"
 
 
-def test_the_slower_of_two_medians_sets_the_pace_as_in_the_core() -> None:
+def test_the_token_weighted_median_sets_the_pace_as_in_the_core() -> None:
     paces = [replace(GOOD, step_s=step_s) for step_s in (1.0, 1.25, 2.0, 5.0)]
-    assert by_rates(replace(SMALL, machines=tuple(paces))).rounds_per_s == pytest.approx(0.5)
+    assert by_rates(replace(SMALL, machines=(paces[0], *[paces[3]] * 4))).rounds_per_s == pytest.approx(1.0)
     assert by_rates(replace(SMALL, machines=tuple(paces[:3]))).rounds_per_s == pytest.approx(0.8)
 
 

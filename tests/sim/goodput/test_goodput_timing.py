@@ -67,9 +67,9 @@ def test_each_machine_is_a_learner_with_its_own_times() -> None:
 # ---- what comes of it
 
 
-def test_rounds_are_due_by_the_median_learner_the_slower_of_two() -> None:
+def test_rounds_are_due_by_the_token_weighted_median() -> None:
     timing = timed(speeds(1.0, 0.8, 0.5, 0.2))
-    assert timing.rounds_per_s == pytest.approx(8 / (24 * 0.8), rel=0.03)
+    assert timing.rounds_per_s == pytest.approx(8 / (24 * 0.5), rel=0.03)
     fast, good, half, fifth = timing.joins
     assert fast > 0.95 and good > 0.95
     assert 0.4 < fifth < half < 1.0, "whose step ends late is late, and its work rides with a later round"
@@ -138,10 +138,10 @@ def test_of_very_many_machines_some_stand_for_all() -> None:
 
 @pytest.mark.parametrize(("fast", "slow"), [(12, 12), (13, 13), (13, 14)])
 def test_those_who_stand_for_all_have_the_median_of_all(fast: int, slow: int) -> None:
-    """Half of the machines are slow, and the slower half sets the pace."""
+    """Half of the machines are slow, and the faster half sets the pace."""
     halves = replace(EQUAL, machines=(GOOD,) * fast + (replace(GOOD, step_s=1.2),) * slow)
     timing = time_rounds(halves, seeds=(0,))
-    assert timing.rounds_per_s == pytest.approx(8 / (24 * 1.2), rel=0.06)
+    assert timing.rounds_per_s == pytest.approx(8 / (24 * GOOD.step_s), rel=0.06)
     assert len(timing.joins) == fast + slow
 
 
