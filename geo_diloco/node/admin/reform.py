@@ -29,6 +29,7 @@ from geo_diloco.node.admin.owner import (
     send_order,
 )
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Elector, Rank
+from geo_diloco.protocol.election.roster import RosterFacts, target_roster
 from geo_diloco.protocol.messages import EntryHeader, Found, Reform
 from geo_diloco.runtime.net.client import fetch_entries
 from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_entry
@@ -332,13 +333,22 @@ def _has_its_seat(present: LiveElector | None, enrolment: str | None) -> bool:
 
 
 def _all_live(present: Mapping[PeerId, LiveElector], *, one_machine: bool) -> list[LiveElector]:
-    """Those who can be reached first; one of a machine; an odd number."""
-    chosen: list[LiveElector] = []
-    for each in present.values():
-        if one_machine or all(each.elector.host != other.elector.host for other in chosen):
-            chosen.append(each)
-    chosen = chosen[:ELECTORS_MAX]
-    return chosen if len(chosen) % 2 else chosen[:-1]
+    """Choose electors as a syncer would, preferring the serving peers with the longest history."""
+    heads = {each.elector: each.head for each in present.values() if each.head is not None}
+    servers = sorted(heads, key=lambda elector: heads[elector], reverse=True)
+    if not servers:
+        return []
+    facts = RosterFacts(
+        roster=(),
+        syncer=servers[0],
+        standbys=tuple(servers[1:]),
+        learners=tuple(each.elector for each in present.values() if each.head is None),
+        online=frozenset(each.elector for each in present.values()),
+        size_max=ELECTORS_MAX,
+        one_machine=one_machine,
+    )
+    chosen = target_roster(facts)
+    return [each for each in present.values() if each.elector in chosen]
 
 
 def _named(electors: Sequence[str], present: Mapping[PeerId, LiveElector]) -> list[LiveElector]:

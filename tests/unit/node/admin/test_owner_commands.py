@@ -99,6 +99,12 @@ def test_reforms_are_counted_from_the_highest_anybody_has_heard_of() -> None:
     assert (found.lineage, found.parent[0].lineage) == (3, 2)
 
 
+def test_all_live_seats_no_learner_without_a_standby_and_keeps_the_longest_history() -> None:
+    alone = intended({"u1": status(A, seq=10)}, ALL_LIVE, offers=(offer(B, seq=9), offer(C, seq=9)))
+    assert [each.elector.peer for each in alone.roster] == [A]
+    assert intended({"u1": status(A, seq=10), "u2": status(D, seq=12)}, ALL_LIVE).parent[0].seq == 12
+
+
 def test_all_live_is_an_odd_number_on_different_machines() -> None:
     three = {"u1": status(A, seq=1), "u2": status(B, seq=1, host="a"), "u3": status(D, seq=1)}
     assert [each.elector.peer for each in intended(three, ALL_LIVE).roster] == [A]
@@ -314,7 +320,9 @@ def test_who_claims_to_have_seen_reforms_without_end_is_not_counted_from() -> No
 def test_nobody_hands_over_to_himself() -> None:
     with pytest.raises(ConfigError, match="that is this peer itself"):
         _to(A[:8], RunStatus.parse(serving()))
-    assert _to(B[:8], RunStatus.parse(serving())) == B
+    with_standby = serving()
+    with_standby["election"]["standbys"] = [seat_of(D, here=True)]
+    assert _to(D[:8], RunStatus.parse(with_standby)) == D, "a successor needs no seat"
 
 
 # ---- what strangers answer
