@@ -33,6 +33,8 @@ from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.snapshots import load_snapshot
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
 
+QUIET_S = 15.0
+"""Retries are normal for this long, because a donor reuses its last snapshot for a few seconds."""
 REUSE_S = 5.0
 """Fragments that are fetched within this time share one request for snapshots."""
 
@@ -56,15 +58,14 @@ class ResyncHandler:
     async def replace(self, fragment: FragmentId, version: Version) -> FragmentReplaced:
         """However long that takes. Raises nothing but bugs."""
         event = await self._from_own_disk(fragment, version)
-        backoff = Backoff()
+        backoff, quiet_until = Backoff(), time.monotonic() + QUIET_S
         while event is None:
             try:
                 async with self._downloading:
                     event = await self._from_donor(fragment, version)
             except (TransferError, RemoteProtocolError, BlobError, DigestMismatch) as exc:
-                self._ctx.log.note(
-                    "chain", f"fragment {fragment} could not be restored, retrying: {exc}", level="warning"
-                )
+                text = f"fragment {fragment} could not be restored, retrying: {exc}"
+                self._ctx.log.note("chain", text, level="warning" if time.monotonic() > quiet_until else "debug")
                 self._offered = -math.inf, []
                 await backoff.wait()
         return event

@@ -73,7 +73,8 @@ class OwnWork(NamedTuple):
     """What a learner knows of its work on one fragment."""
 
     peer: PeerId
-    merged_until: int
+    first_step: int
+    """The replica carries no unmerged work from before this step."""
     undecided: Contribution | None
 
 
@@ -105,11 +106,10 @@ def gap_commit(before: Ledger, after: Ledger, fragment: FragmentId, own: OwnWork
 
 def _merged_in_gap(before: Ledger, after: Ledger, fragment: FragmentId, own: OwnWork) -> tuple[Participant, ...]:
     """Only the last merged step is known. Unless it is the undecided contribution's, the learner resets."""
-    first = max(own.merged_until, before.merged_until.get((own.peer, fragment), 0))
-    last = after.merged_until.get((own.peer, fragment), 0)
-    if last <= first:
-        return ()
+    first, last = (each.merged_until.get((own.peer, fragment), 0) for each in (before, after))
     sent = own.undecided if own.undecided is not None and first < own.undecided.id.last_step <= last else None
+    if sent is None and last <= max(first, own.first_step):
+        return ()
     base = before.heads[fragment].base if sent is None else sent.id.base
     participant = Participant(
         peer=own.peer,
