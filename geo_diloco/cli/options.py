@@ -140,20 +140,7 @@ def peer_config(config_file: Path | None, **flags: Any) -> PeerConfig:
     from geo_diloco.config import load_peer_config
 
     flags |= {name: flags.get(name) or None for name in ("bootstraps", "contacts")}
-    config = load_peer_config(flags, environment=os.environ, file=config_file)
-    _warn_if_unreachable(config.host, config.announce)
-    return config
-
-
-def _warn_if_unreachable(host: str, announce: str) -> None:
-    from geo_diloco.config import is_loopback
-
-    if announce and is_loopback(host) and not is_loopback(announce):
-        say(
-            f"warning: --announce {announce}, but this process listens on {host} only: others can't reach it there "
-            "without port forwarding; use --host 0.0.0.0 to listen on all interfaces",
-            err=True,
-        )
+    return load_peer_config(flags, environment=os.environ, file=config_file)
 
 
 def say(text: str, *, err: bool = False) -> None:

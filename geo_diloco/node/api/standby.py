@@ -62,7 +62,7 @@ class Standby(ListeningPeer):
                     supervisor.start(invite.run, self._held, config, self._log)
                 self._node = self._thread.wait(_join(invite, self._held, config, self._log), check=check)
                 self.info: FounderInfo = self._thread.wait(self._node.start(), check=check)
-            ready = f"ready at {self.info.http} to take over if the syncer is lost; its files: {self._held.root}"
+            ready = f"listening at {self.info.http}, which the syncer will check; its files: {self._held.root}"
             self._log.note("standby", ready)
         except BaseException:
             self.close()

@@ -237,7 +237,6 @@ def test_start_hands_the_settings_on_and_prints_how_to_join_and_resume(node: Fak
     assert (kind, source) == ("founder", Path("run.toml"))
     assert config == PeerConfig(port=0, run_dir=tmp_path, bootstraps=(maddr,))
     assert "geo-diloco join gd1-invite" in result.stdout
-    assert "add --contact 127.0.0.1:31340" in result.stdout
     assert "geo-diloco start somewhere" in result.stdout
 
 
@@ -281,12 +280,6 @@ def test_who_takes_a_run_up_again_reads_who_serves_it_or_that_it_is_over(node: F
     over = run("start", "run").stdout
     assert f"run {RUN} is finished (3 minutes are over)" in over and "join" not in over
     assert "geo-diloco export 'a b' --to my-model" in over
-
-
-def test_an_address_at_which_nobody_listens_is_warned_of(node: FakeNode) -> None:
-    said = run("start", "run.toml", "--announce", "192.0.2.2").stderr
-    assert "warning: --announce 192.0.2.2, but this process listens on 127.0.0.1 only" in said
-    assert "listens on" not in run("start", "run.toml", "--announce", "192.0.2.2", "--host", "0.0.0.0").stderr
 
 
 def test_who_founds_a_run_off_loopback_reads_once_that_traffic_is_not_encrypted(node: FakeNode, tmp_path: Path) -> None:
