@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from geo_diloco.manifest import Digest, PeerId, RunId
 from geo_diloco.protocol.ballots import VoteRecord
 from geo_diloco.protocol.effects import PersistAccounts
-from geo_diloco.protocol.events import SnapshotLoaded
+from geo_diloco.protocol.events import ChainBase, SnapshotLoaded
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.sim.protocol.work import SymbolicReplica
 
@@ -73,6 +73,7 @@ class Disk:
     damaged: set[Digest] = field(default_factory=set)
     """Updates in `blobs` that can no longer be sent to others."""
     snapshot: SnapshotLoaded | None = None
+    base: ChainBase | None = None
     checkpoint: Checkpoint | None = None
     tokens_at_death: int = 0
     steps_at_death: int = 0

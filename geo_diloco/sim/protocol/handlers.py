@@ -8,6 +8,7 @@ from functools import partial
 from typing import Protocol
 
 from geo_diloco.manifest import Digest, FragmentId, PeerId, Seq, Version
+from geo_diloco.protocol.chain.base import base_of
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import (
     AcceptBlob,
@@ -34,7 +35,10 @@ from geo_diloco.protocol.effects import (
 from geo_diloco.protocol.events import (
     Applied,
     ApplyFailed,
+    BaseLoaded,
     BlobArrived,
+    ChainBase,
+    ChainCompacted,
     ContributionChecked,
     DeltaEncoded,
     EntryArrived,
@@ -169,6 +173,9 @@ class SimChainHandler:
         process.clock.after(process.clock.between(process.world.plan.delay_ms), attempt)
 
     def _take_entries(self, donor: HandlerContext, from_seq: int) -> bool:
+        if donor.disk.base is not None and from_seq <= donor.disk.base.position.seq:
+            self._load_base(donor, donor.disk.base)
+            from_seq = self._process.core.ledger.seq + 1
         while entries := donor.chain.entries_from(from_seq):
             for signed in entries:
                 self.arrived(signed)
@@ -190,6 +197,26 @@ class SimChainHandler:
             if effect.upload and isinstance(signed.entry, Commit) and process.disk.can_send(signed.entry.update.digest):
                 after += process.clock.between(process.world.plan.transfer_ms)
                 process.clock.after(after + 100, partial(process.push_update, receiver, signed.entry.update.digest))
+
+    # -- compaction -----------------------------------------------------------------------------------------------
+
+    def compact(self) -> None:
+        process, oldest = self._process, self._process.core.chain.oldest_needed
+        if process.world.plan.compacts and process.host.plan.serves and oldest is not None and oldest.heads:
+            process.disk.base = self._base_of(oldest)
+            process.handle(ChainCompacted(oldest.seq))
+
+    def _base_of(self, ledger: Ledger) -> ChainBase:
+        return base_of(ledger.before_the_end or ledger, staleness_max=self._process.core.rules.sync.staleness_max)
+
+    def _load_base(self, donor: HandlerContext, stored: ChainBase) -> None:
+        process, snapshot = self._process, self._process.disk.snapshot
+        state_seq = max(process.core.ledger.seq, 0 if snapshot is None else snapshot.seq)
+        base = stored if state_seq >= stored.position.seq else self._base_of(donor.core.ledger)
+        if process.host.plan.serves and process.core.chain.would_skip(base):
+            process.disk.base = base
+        if base.position.seq > process.core.ledger.seq:
+            process.handle(BaseLoaded(base))
 
     # -- updates --------------------------------------------------------------------------------------------------
 

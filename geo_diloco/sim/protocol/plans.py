@@ -140,6 +140,8 @@ class Plan:
     updates_bytes_kept: int | None = None
     """On every disk, beyond what is needed; an update takes 1,000. None: all of them stay."""
     entries_kept: int = ENTRIES_KEPT
+    compacts: bool = False
+    """Founder and standbys replace old entries by a base, which peers that are behind must load."""
     """In every memory, beyond what is needed."""
     delay_ms: tuple[int, int] = (1, 40)
     """One way, of a control message."""

@@ -30,6 +30,7 @@ from geo_diloco.protocol.effects import (
     TokensMerged,
 )
 from geo_diloco.protocol.events import (
+    BaseLoaded,
     ChainLoaded,
     Connected,
     Disconnected,
@@ -171,9 +172,11 @@ class Process:
     def _begin(self, snapshot: SnapshotLoaded) -> None:
         self.chain.take_state(snapshot.heads)
         self.handle(snapshot)
+        if self.disk.base is not None:
+            self.handle(BaseLoaded(self.disk.base))
         needless = contained(((signed.digest, signed.entry) for signed in self.disk.log), snapshot)
         for signed in list(self.disk.log):
-            if snapshot.whole_chain or signed.entry.header.seq > snapshot.seq:
+            if signed.entry.header.seq > self.core.ledger.seq:
                 self.chain.signed[signed.digest] = signed
                 stored = self.disk.is_stored(signed) or signed.digest in needless
                 self.handle(EntryArrived(signed.entry, signed.digest, signed.signer, stored))
@@ -495,6 +498,7 @@ class Process:
     def _snapshot_kept(self, snapshot: SnapshotLoaded) -> None:
         self.disk.snapshot = snapshot
         self.handle(SnapshotKept(Seq(snapshot.seq)))
+        self.chain.compact()
 
     def snapshot_from(self, ledger: Ledger) -> SnapshotLoaded:
         """Of the outer state, which stands at that ledger."""

@@ -244,6 +244,8 @@ class Run:
         tokens = learner.core.status(learner.mono()).tokens
         for p, now in enumerate(tokens):
             may_lack = book.was_lost_unsaved or book.began_again
+            # A base does not say how many tokens were merged after a crashed learner's last checkpoint.
+            may_lack |= self.plan.compacts and learner.host.starts > 1
             merged, taken = book.sums[TokensMerged, p], on_chain.get((learner.peer, p), 0)
             assert merged == taken or (may_lack and merged < taken), f"{merged} of {taken} merged"
             carried = training.replica.carried[p]
