@@ -6,7 +6,7 @@ A founder, two standbys and two learners form the run. Volunteers join and leave
 the syncer is killed and restarted periodically. Prints one JSON object; the exit status is 1 if a check fails.
 
 Growth compares the medians of the first and last third of the samples after warm-up. The limit applies to peers that
-were never killed. Each syncer's growth during its term is reported too.
+were never killed, for as long as they kept their role. Each syncer's growth during its term is reported separately.
 """
 
 from __future__ import annotations
@@ -70,6 +70,8 @@ class SoakRig(FailoverRig):
         self.churn: Counter[str] = Counter()
         self.samples: dict[str, list[Sample]] = defaultdict(list)
         self.terms: dict[str, list[Sample]] = defaultdict(list)
+        self.promoted_at: dict[str, int] = {}
+        """How many samples a peer had when it first became the syncer."""
         self.failovers: list[dict[str, Any]] = []
         self.commits = 0
         self.longest_gap_s = 0.0
@@ -136,6 +138,8 @@ class SoakRig(FailoverRig):
         except GeoDilocoError:
             return
         self._term = status.term
+        if self.failovers:
+            self.promoted_at.setdefault(self._syncer, len(self.samples[self._syncer]))
         self.terms[f"{self._syncer}, term {status.term}"].append(self.samples[self._syncer][-1])
         if (status.commits or 0) > self.commits and status.rounds:
             self.commits, self._committed_at = status.commits or 0, now
@@ -168,7 +172,8 @@ def report(rig: SoakRig, folder: Path, run: RunManifest, *, kills_due: int) -> d
     tokens = summarize_tokens(tapes, entries, sizes)
     merged = max(json.loads((folder / name / "summary.json").read_bytes())["tokens_total"] for name in REACHABLE)
     killed = {each["killed"] for each in rig.failovers}
-    long_lived = {name: growth(samples) for name, samples in rig.samples.items() if name not in killed}
+    survivors = [name for name in rig.samples if name not in killed]
+    long_lived = {name: growth(rig.samples[name][: rig.promoted_at.get(name)]) for name in survivors}
     checks = {name: all(each[name]["growth"] <= GROWTH_MAX for each in long_lived.values()) for name in Sample._fields}
     checks["tokens_balance"] = tokens.balances and tokens.merged == merged > 0
     checks["failovers"] = len(rig.failovers) >= kills_due
