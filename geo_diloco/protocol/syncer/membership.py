@@ -20,7 +20,7 @@ from geo_diloco.protocol.chain.plausibility import Pace
 from geo_diloco.protocol.messages import Activity, Allotment, Hello, Progress
 from geo_diloco.protocol.schedule import MICRO, live_for_ms, moving_average
 from geo_diloco.protocol.status import LearnerStatus
-from geo_diloco.protocol.syncer.cadence import Cadence, is_slow
+from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR, Cadence, is_slow
 
 AWAY_MS = 60_000
 """A learner gone for longer gives back its share."""
@@ -192,11 +192,16 @@ class Membership:
         num = len(self._step_times_us) - first
         return self._step_times_us[first + num // 2] if num else None
 
-    def pace_us(self, *, told: bool = True) -> int | None:
+    def pace_us(self) -> int | None:
         """The step time that rounds are scheduled by."""
+        return self.median_us(told=True) if self.cadence is None else self.cadence.step_us
+
+    def grace_step_us(self) -> int | None:
+        """The median step time of the learners that the grace window waits for."""
         if self.cadence is None or self.cadence.step_us is None:
-            return self.median_us(told=told)
-        return self.cadence.step_us
+            return self.median_us(told=False)
+        first, end = (bisect_right(self._step_times_us, us) for us in (0, SLOW_FACTOR * self.cadence.step_us))
+        return self._step_times_us[(first + end) // 2] if first < end else self.cadence.step_us
 
     def is_awaited(self, peer: PeerId) -> bool:
         """False for a learner that is slow, starting, paused or leaving."""

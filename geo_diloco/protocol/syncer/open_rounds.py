@@ -197,12 +197,13 @@ class OpenRounds:
         self._count_changed()
         outlook = Outlook(
             live=self._membership.num_live(now),
-            median_us=self._membership.pace_us(told=False),
+            median_us=self._membership.grace_step_us(),
             pace=self._clock.pace,
             estimates=self._estimates,
             ending=ending,
             plain_median_us=self._membership.median_us(told=True) if self._membership.cadence else None,
         )
+        pace_us = self._membership.pace_us()
         is_new, self._outlook = outlook != self._outlook, outlook
         effects: list[Effect] = []
         for fragment in sorted(self._rounds):
@@ -212,7 +213,7 @@ class OpenRounds:
                 continue
             if round_.touched or (round_.look_at is not None and now >= round_.look_at):
                 effects += self._look(round_, outlook, now)
-        if self._membership.pace_us(told=False) != outlook.median_us:  # a learner was demoted
+        if self._membership.pace_us() != pace_us:  # a learner was demoted
             self.move_clock(now)
             effects += self.close_due(now, ending=ending)
         return effects

@@ -133,7 +133,7 @@ class Outlook:
 
     live: int
     median_us: int | None
-    """The step time that sets the pace."""
+    """Median step time of the learners that rounds wait for."""
     pace: int
     """Of the inner clock: it moves the time at which a fragment is due again."""
     estimates: Estimates

@@ -286,7 +286,7 @@ def _back_since(machine: Machine, at_s: Floats, random: np.random.Generator) -> 
 
 def _pace(fleet: Fleet, training: Booleans) -> Floats:
     """Rounds per second in each minute: of the schedule, which goes by the token-weighted median machine, or of
-    the K-th fastest uplink, whichever is slower."""
+    the K-th fastest uplink or step, whichever is slowest."""
     steps = np.array([machine.pace_s for machine in fleet.machines])[:, None]
     sorted_steps = np.sort(np.where(training, steps, np.inf), axis=0)
     median = np.take_along_axis(sorted_steps, np.minimum(training.sum(axis=0) // 2, len(steps) - 1)[None], axis=0)[0]
@@ -296,7 +296,8 @@ def _pace(fleet: Fleet, training: Booleans) -> Floats:
     lines = np.array([fleet.fragments / fleet.model_up_s(machine) for machine in fleet.machines])[:, None]
     enough = training.sum(axis=0) >= fleet.quorum
     fastest = -np.sort(-np.where(training, lines, 0.0), axis=0)
-    kth = fastest[min(fleet.quorum, len(fastest)) - 1]
+    last = min(fleet.quorum, len(fastest)) - 1
+    kth = np.minimum(fastest[last], fleet.fragments / sorted_steps[last])
     return np.asarray(np.where(enough, np.minimum(due, kth), 0.0), dtype=np.float64)
 
 

@@ -157,10 +157,10 @@ def test_advice_does_not_depend_on_the_rules_that_there_are() -> None:
     assert (suggested.quorum, suggested.interval_steps, suggested.overlap_steps, suggested.codec) == (2, 64, 4, "int4")
 
 
-def test_a_pace_is_that_of_the_slower_of_two() -> None:
+def test_a_pace_is_that_of_the_faster_of_two() -> None:
     """A mean of both would be a step that nobody takes."""
     unequal = replace(SMALL, machines=(replace(GOOD, step_s=0.5, up_mbit=LINE_MBIT / 50),) * 2 + (GOOD,) * 2)
-    assert "with 100 steps of 1 s" in advised(unequal)["H"].reason
+    assert "with 200 steps of 0.5 s" in advised(unequal)["H"].reason
 
 
 def test_rounds_go_as_they_do_in_each_shift() -> None:
