@@ -125,6 +125,7 @@ class Naive:
         quorum_at = self._quorum_at(round_, len(fresh), now)
         quorum_ms = 0 if quorum_at is None else quorum_at - round_.opened_at
         step_times_us = {each.peer: each.step_time_us for each in here}
+        median_us = slower_median([us for peer, us in step_times_us.items() if peer in awaited])
         return RoundFacts(
             now=now,
             opened_at=round_.opened_at,
@@ -137,7 +138,7 @@ class Naive:
             expected_missing=sum(
                 _expected(each, round_, held, due_again_at, self._sync, quorum_ms) for each in missing
             ),
-            slack_ms=_slack_ms((self.pace_us() or 0) if here else None, self._rounds._estimates, self._sync),
+            slack_ms=_slack_ms(median_us, self._rounds._estimates, self._sync),
             cap_ms=max((step_times_us.get(peer, 0) for peer in fresh if peer in awaited), default=0) // 1000,
             due_again_at=due_again_at,
             was_due=round_.was_due,
