@@ -1,7 +1,7 @@
 """Derive the roster policy's inputs from acknowledgements, and confirm each change before it is appended.
 
 A change can't be undone without the new roster's majority. The syncer therefore sends a probe, an extra heartbeat, and
-relies only on the peers that answer it.
+relies only on the peers that answer it and have stored what was durable at that time.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from geo_diloco.manifest import MonoMs, PeerId
+from geo_diloco.manifest import MonoMs, PeerId, Seq
 from geo_diloco.protocol.ballots import Elector, Roster, majority
 from geo_diloco.protocol.election.lease import Acker
 from geo_diloco.protocol.election.roster import RosterFacts, RosterPlan, next_roster
@@ -31,6 +31,7 @@ class RosterPlanner:
         self._began_at = now
         self._predecessor = state.forks.last_syncer()
         self.probed_at: MonoMs | None = None
+        self._probed_seq = Seq(-1)
 
     def is_urgent(self, now: MonoMs) -> bool:
         """Whether an elector is waiting to leave."""
@@ -38,16 +39,16 @@ class RosterPlanner:
         waiting = any(each is not None and each.exits_at is not None and now < each.exits_at for each in ackers)
         return waiting or self._state.departure is not None
 
-    def plan(self, qualified: Roster, now: MonoMs) -> RosterPlan:
+    def plan(self, qualified: Roster, durable_seq: Seq, now: MonoMs) -> RosterPlan:
         """Return the next confirmed change. `qualified` lists the peers that rule 22 allows to be added."""
         facts = self._facts(qualified, now)
         plan = next_roster(facts)
-        if plan.roster is None or plan.roster == (facts.syncer,):
+        if plan.roster is None or (plan.roster == (facts.syncer,) and self._is_intact()):
             self.probed_at = None
             return plan
         wait_ms = URGENT_PROBE_MS if self.is_urgent(now) else self._state.rules.heartbeat_ms
         if self.probed_at is None or now >= self.probed_at + wait_ms + self._state.rules.lease_ms // 2:
-            self.probed_at = now
+            self.probed_at, self._probed_seq = now, durable_seq
             for peer in sorted({each.peer for each in (*facts.roster, *plan.roster)} - {facts.syncer.peer}):
                 self._probe(peer, now)
         answered = frozenset(each for each in facts.online if self._has_answered(each, self.probed_at))
@@ -131,8 +132,14 @@ class RosterPlanner:
         return self._state.expects_answer(heard_at, now)
 
     def _has_answered(self, elector: Elector, since: MonoMs) -> bool:
+        """A peer with a full disk or a damaged update still answers heartbeats, but makes nothing durable."""
+        if self._state.is_me(elector):
+            return self._is_intact()
         acker = self._acker(elector)
-        return self._state.is_me(elector) or (acker is not None and (acker.sent_at or 0) >= since)
+        return acker is not None and (acker.sent_at or 0) >= since and acker.acked >= self._probed_seq
+
+    def _is_intact(self) -> bool:
+        return self._state.forks.whole == self._state.forks.head
 
     def _stays_to_acknowledge(self, elector: Elector, now: MonoMs) -> bool:
         """An elector that is leaving may have no time to download the updates that precede the change."""

@@ -263,7 +263,7 @@ class Service:
         elif why_not is not None or self._sealing or self._books.forks.is_finished:
             return
         else:
-            plan = self._planner.plan(self._standbys(now), now)
+            plan = self._planner.plan(self._standbys(now), self.durable_seq, now)
             self._is_roster_due = plan.roster is not None or self._planner.probed_at is not None
             if plan.roster is not None:
                 self._books.note("electors", plan.reason)
