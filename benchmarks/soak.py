@@ -46,6 +46,8 @@ class Sample(NamedTuple):
 
     memory_bytes: int
     open_files: int
+    unconnected_files: int
+    """Open files except established TCP connections, whose number follows the traffic."""
 
 
 def soak_manifest(minutes: float) -> RunManifest:
@@ -131,7 +133,7 @@ class SoakRig(FailoverRig):
         if now - self._committed_at > WAIT_LIMIT_S:
             raise GeoDilocoError(f"no commit for {WAIT_LIMIT_S:.0f} s; the logs are in {self._folder}")
         for name in (*REACHABLE, *LEARNERS):
-            with suppress(psutil.NoSuchProcess):
+            with suppress(psutil.Error):
                 self.samples[name].append(sample(self._running[name].pid))
         try:
             self._syncer, status = self._serving()
@@ -152,7 +154,9 @@ class SoakRig(FailoverRig):
 def sample(pid: int) -> Sample:
     peer = psutil.Process(pid)
     family = [peer, *peer.children(recursive=True)]
-    return Sample(sum(each.memory_info().rss for each in family), sum(each.num_fds() for each in family))
+    files = sum(each.num_fds() for each in family)
+    connected = sum(link.status == psutil.CONN_ESTABLISHED for each in family for link in each.net_connections("tcp"))
+    return Sample(sum(each.memory_info().rss for each in family), files, files - connected)
 
 
 def growth(samples: list[Sample]) -> dict[str, dict[str, float]]:
