@@ -20,7 +20,8 @@ from geo_diloco.rotation import closed_segments
 from geo_diloco.tape.serialization import build, from_json
 from geo_diloco.tape.totals import TokenTotals
 
-TAPE_VERSION = 3
+TAPE_VERSION = 4
+_READABLE_VERSIONS = (3, TAPE_VERSION)
 _UNRECORDED_WIRE_VERSION = 5
 """Of a boot record that names none."""
 LINE_BYTES_MAX = 8 * 1024 * 1024
@@ -216,8 +217,8 @@ def parse_line(data: bytes) -> dict[str, Any] | None:
 
 
 def _boot_from_record(record: dict[str, Any], where: str) -> Boot:
-    if record.get("version") != TAPE_VERSION:
-        raise TapeError(f"{where}: tape version {record.get('version')!r}, this program reads {TAPE_VERSION}")
+    if record.get("version") not in _READABLE_VERSIONS:
+        raise TapeError(f"{where}: tape version {record.get('version')!r}, this program reads 3 to {TAPE_VERSION}")
     if isinstance(record.get("hello"), dict):
         record["hello"].setdefault("wire_version", _UNRECORDED_WIRE_VERSION)
     if isinstance(record.get("rules"), dict):
