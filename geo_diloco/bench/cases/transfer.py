@@ -87,6 +87,9 @@ class BlobPeer:
     def proof(self, first: int, limit: int) -> list[Signed]:
         return []
 
+    async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
+        return None
+
     async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None:
         return None
 

@@ -109,7 +109,7 @@ class ElectionInfo(_StatusModel):
     roster: list[str]
     electors: list[SeatInfo] = []
     standbys: list[SeatInfo] | None = None  # None if the peer does not report them
-    unreachable: list[SeatInfo] = []  # standbys that the syncer could not dial
+    unreachable: list[ElectorInfo] = []  # standbys that the syncer could not dial
     dialled: bool | None = None  # on a standby: whether the syncer could dial it
     follows: str | None = None
     syncer: Annotated[tuple[str, str], Strict(False)] | None = None
@@ -264,7 +264,7 @@ def _election(election: ElectionStatus, lease_ms: int | None) -> ElectionInfo:
         roster=list(election.roster),
         electors=[seat(each) for each in election.seats],
         standbys=[seat(each) for each in election.standbys],
-        unreachable=[seat(each) for each in election.unreachable],
+        unreachable=[ElectorInfo(**asdict(each)) for each in election.unreachable],
         dialled=election.dialled,
         lease_ms=lease_ms,
         **{name: getattr(election, name) for name in copied},
