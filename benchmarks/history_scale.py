@@ -98,12 +98,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--commits", type=int, nargs=2, default=(10_000, 100_000))
     parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--histories", type=Path, help="keep the generated histories here, and reuse them")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
-        histories = [(Path(name) / str(index), commits) for index, commits in enumerate(args.commits)]
+        histories = [(Path(args.histories or name) / str(commits), commits) for commits in args.commits]
         for root, commits in histories:
-            found_run(root)
-            extend_history(root, commits, with_tape=True)
+            if not root.exists():
+                found_run(root)
+                extend_history(root, commits, with_tape=True)
         # Alternate between the histories, so that other load affects both.
         runs = [[measure(*history) for history in histories] for _ in range(args.repeats)]
     ratios = []

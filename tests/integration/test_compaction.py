@@ -121,6 +121,7 @@ def test_a_download_that_outlasts_the_entries_ends_in_training(run: CompactingRu
 
 def test_a_new_standby_takes_over_and_the_founder_returns(run: CompactingRun) -> None:
     def has_three_electors(name: str) -> bool:
+        assert run.entries(name)
         return any(len(each.roster) == 3 for each in snapshots_in(run.root / name / "state")[-1:])
 
     run.wait_compacted("founder", past="founder")

@@ -1,33 +1,29 @@
 """Extend a stopped founder's run by signed commits, through the real core, stores and compaction.
 
-The updates are random and the participants are invented. Each commit has four, of which one changes every 30 commits.
-Every tenth commit is followed by a held-out record.
+The weights do not change, and each update is 1 kB of random bytes that the last snapshot makes unnecessary. A commit
+has four participants, of which one changes every 30 commits. Every tenth commit is followed by a held-out record.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import typing
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-import torch
-
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import BootId, ElectionSpec, FragmentId, ModelSpec, PeerId, Seq, StopSpec, SyncSpec, Version
 from geo_diloco.node import Founder
-from geo_diloco.node.handlers.resync import apply_of
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.roles import base
 from geo_diloco.node.roles.compaction import Compactor
 from geo_diloco.node.roles.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.found import take_up
-from geo_diloco.numerics.codecs import frame as codec
-from geo_diloco.numerics.fragments import fragment_digest
-from geo_diloco.numerics.outer import apply_update
+from geo_diloco.numerics.fragments import bytes_from_vector
 from geo_diloco.protocol.effects import Effect, Note, Prune
-from geo_diloco.protocol.events import Applied, BaseLoaded, ChainLoaded, EntryArrived, EntryStored
+from geo_diloco.protocol.events import Applied, BaseLoaded, ChainLoaded, EntryArrived, EntryStored, StopRequested
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer
 from geo_diloco.protocol.messages import Commit, Entry, EntryHeader, Record
 from geo_diloco.runtime.driver import Driver
@@ -104,19 +100,20 @@ class HistoryWriter:
         compactor = Compactor(ctx, self.driver)
         for count in range(commits):
             commit = self._commit()
-            event = await self._append(commit)
+            await self._append(commit)
             self.driver.feed(Applied(commit.fragment, commit.version, commit.state_digest))
             if count % 10 == 9:
                 await self._append(Record(header=self._header(), measured_seq=ledger.seq, heldout_loss=5.0))
             if tape is not None:
-                tape.event(event, self.driver.now())
-                tape.event(event, self.driver.now())
+                tape.event(StopRequested("x" * 5000), self.driver.now())
             if ctx.snapshots.is_due(ledger.num_commits):
                 ctx.log.note("run", f"{ledger.num_commits} commits")
                 compactor.proof.collect()
+                self._set_versions()
                 await keeper.save()
             if compactor.is_due():
                 await compactor.compact()
+        self._set_versions()
         await keeper.save_last()
 
     def _header(self) -> EntryHeader:
@@ -126,30 +123,37 @@ class HistoryWriter:
     def _commit(self) -> Commit:
         ctx, count = self.ctx, self.ledger.num_commits
         p = FragmentId(count % ctx.layout.num_fragments)
-        head, size, layout = self.ledger.heads[p], ctx.layout.num_elements[p], self.ledger.layout_digest
-        frame = codec.encode(torch.randn(size) * 1e-4, ctx.manifest.codec_down, layout_digest=layout, fragment=p)
-        update = codec.decode(frame, num_elements=size, layout_digest=layout, fragment=p)
-        theta, momentum = apply_update(ctx.outer.theta(p), ctx.outer.momentum(p), update, eta=0.5, mu=0.0)
-        assert momentum is not None
+        head = self.ledger.heads[p]
         peers = sorted(PeerId(fake_digest("volunteer", count // 30 + index)) for index in range(4))
-        commit = replace(
+        return replace(
             self.template,
             header=self._header(),
             fragment=p,
             version=Version(head.version + 1),
-            update=ctx.store.put(frame),
-            state_digest=fragment_digest(theta),
-            momentum_digest=fragment_digest(momentum),
+            update=ctx.store.put(os.urandom(1000)),
+            state_digest=head.state_digest,
+            momentum_digest=head.momentum_digest,
             eta=0.5,
             mu=0.0,
             participants=tuple(participant(peer, head.base, head.version, count, count + 1) for peer in peers),
             tokens_total=self.ledger.tokens_total(p, 400),
             progress=0.0,
         )
-        ctx.outer.apply(apply_of(commit), frame)
-        return commit
 
-    async def _append(self, entry: Entry) -> EntryArrived:
+    def _set_versions(self) -> None:
+        outer = self.ctx.outer
+        for index, head in enumerate(self.ledger.heads):
+            p = FragmentId(index)
+            outer.load_fragment(
+                p,
+                head.version,
+                theta=bytes_from_vector(outer.theta(p)),
+                momentum=bytes_from_vector(outer.momentum(p)),
+                state_digest=head.state_digest,
+                momentum_digest=head.momentum_digest,
+            )
+
+    async def _append(self, entry: Entry) -> None:
         signed = seal_entry(entry, self.ctx.identity)
         await self.ctx.chain.append(signed, entry)
         event = EntryArrived(entry, signed.digest, signed.signer)
@@ -157,4 +161,3 @@ class HistoryWriter:
         self.driver.feed(EntryStored(event.digest))
         self.driver.core.chain.durable(entry.header.seq, event.digest)
         assert self.ledger.head_digest == event.digest
-        return event

@@ -60,6 +60,8 @@ class Fold:
         self._pipelines: list[_Pipeline] = []
         self.contained: tuple[Version, ...] = ()
         """Per fragment: the version that the outer state came with."""
+        self.awaits_ledger = False
+        """The ledger stands at a base that is older than the outer state."""
 
     def start(self, versions: Sequence[Version]) -> None:
         """The outer state is there, at these versions: one pipeline per fragment."""
@@ -77,7 +79,8 @@ class Fold:
     @property
     def is_level(self) -> bool:
         """The outer state is that of the ledger: nothing is to be folded, replaced, or still to become durable."""
-        return not any(each.commits or each.replacing or each.ahead for each in self._pipelines)
+        busy = any(each.commits or each.replacing or each.ahead for each in self._pipelines)
+        return not (busy or self.awaits_ledger)
 
     # -- what we merged ourselves ---------------------------------------------------------------------------------
 

@@ -293,6 +293,7 @@ class Chain:
                 self._pruning.folded(entry)
             outcome += self._fold(entry, digest)
             self._tail.drop(digest)
+        self.fold.awaits_ledger = False
         self._tail.settle(self.election.knows)
         return outcome
 
@@ -341,6 +342,7 @@ class Chain:
             self._durable = root.head
             outcome = self._advance()
             self._durable = later
+            self.fold.awaits_ledger = self._durable_seq > self.ledger.seq
             return [*outcome, self.ask_again()]
         if not self.would_skip(base):
             return []
@@ -348,6 +350,7 @@ class Chain:
         outcome = self._skip_to(ledger_from(base, gain_max=self.ledger.gain_max, only=self.ledger.only), own)
         if self._durable_seq <= at.seq:
             self._durable = root.head
+        self.fold.awaits_ledger = self._durable_seq > at.seq
         self.election.skip_to(root, now, has_state=has_state)
         if not has_state:
             outcome.append(Note("chain", f"too far behind; skipping to entry {at.seq} and fetching its weights"))
