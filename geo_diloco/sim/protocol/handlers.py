@@ -320,6 +320,7 @@ class SimLearnerHandler:
 
     def __init__(self, process: HandlerContext, step_ms: int) -> None:
         self._process = process
+        self._newest_save = 0
         self.training = Training(process, step_ms, self.report)
         self._replicas: dict[int, SymbolicReplica] = {}
         self._cancelled: set[BlobRef] = set()
@@ -432,9 +433,10 @@ class SimLearnerHandler:
     # -- checkpoints ----------------------------------------------------------------------------------------------
 
     def _saved(self, checkpoint: Checkpoint) -> None:
-        if not self._process.alive:
+        """Real checkpoints are written in order, so an older one never replaces a newer one."""
+        if not self._process.alive or checkpoint.accounts.save < self._newest_save:
             return
-        self._process.disk.checkpoint = checkpoint
+        self._process.disk.checkpoint, self._newest_save = checkpoint, checkpoint.accounts.save
         self._process.report_saved(checkpoint.accounts.save)
         self._process.handle(SnapshotKept(checkpoint.accounts.resume_at.seq))
 
