@@ -152,6 +152,7 @@ def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back
     print(f"commits go on {time.monotonic() - killed_at:.1f} s after the kill")
     run.start_founder()
     run.wait(lambda: run.status_of(run.root / "founder").get("commits", -1) >= run.commits() - 4, "the founder")
+    run.wait(lambda: len(run.syncer()[1]["election"]["standbys"]) == 2, "the founder to be dialled")
     follower, (folder, syncer) = run.status_of(run.root / "founder"), run.syncer()
     assert folder is not None and follower["role"] == "follower" and follower["served_by"]["peer"] == syncer["peer"]
     assert syncer["served_by"] == {"peer": syncer["peer"], "address": run.http_of(folder)}
@@ -207,12 +208,12 @@ def test_an_owner_hands_over_and_the_run_is_led_by_another(run: ElectedRun) -> N
     assert run.founder.returncode == 0
 
 
-def test_a_founder_whose_electors_are_learners_is_elected_again_when_it_returns(run: ElectedRun) -> None:
+def test_a_founder_without_a_standby_elects_itself_when_it_returns(run: ElectedRun) -> None:
     """Nobody else can serve: learners wait, training, and what they trained is merged."""
     run.start_founder()
     for number in (1, 2):
         run.start_learner(number, "--elector")
-    run.wait(lambda: len(run.status_of(run.root / "founder")["election"]["roster"]) == 3, "three electors")
+    run.wait(lambda: len(run.status()["learners"]) == 2, "both learners")
     run.wait(lambda: run.commits() >= 3, "the first commits")
     run.founder.kill()
     run.founder.wait()
@@ -222,4 +223,4 @@ def test_a_founder_whose_electors_are_learners_is_elected_again_when_it_returns(
     run.end()
     run.check()
     votes = [len(entry.votes) for entry in run.entries_of(run.root / "founder") if isinstance(entry, Open)]
-    assert votes[0] == 1 and votes[-1] >= 2
+    assert votes == [1, 1]

@@ -56,10 +56,14 @@ class Run:
         )
         (root / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
 
+    def launcher(self, name: str) -> tuple[str, ...]:
+        """Return the command that wraps this peer's process, if any."""
+        return ()
+
     def _start(self, name: str, *arguments: str) -> subprocess.Popen[bytes]:
         with (self.root / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(
-                [sys.executable, "-m", "geo_diloco", *arguments],
+                [*self.launcher(name), sys.executable, "-m", "geo_diloco", *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

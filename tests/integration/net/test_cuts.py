@@ -135,18 +135,20 @@ def test_a_founder_killed_for_good_is_missed_by_nobody(run: CutRun) -> None:
 
 def test_the_syncer_and_another_elector_die_at_once(run: CutRun) -> None:
     run.begin()
+    run.start_standby(3)
+    run.wait(lambda: run.num_durable_electors() == 4, "four serving electors and a tie-breaker")
     before = run.commits_at(FOUNDER)
     for process in (run.founder, run.standbys[2]):
         process.kill()
     for process in (run.founder, run.standbys[2]):
         process.wait()
-    took_s = run.wait_commits([STANDBY_1], before + 2)
+    took_s = run.wait_commits([STANDBY_1, "standby-3"], before + 2)
     print(f"commits go on {took_s:.1f} s after two were killed")
     assert took_s < BOUND_S
     run.start_founder()
     run.start_standby(2)
     run.wait_caught_up()
-    check_terms(run)
+    check_terms(run, living=(*REACHABLE, "standby-3"))
 
 
 def test_all_are_killed_and_go_on_from_their_disks(run: CutRun) -> None:

@@ -1,6 +1,6 @@
 """A run of five processes on a network that can be cut: started, cut, killed, paused, and looked through afterwards.
 
-Founder, two standbys and two learners, every one an elector, each on a host of its own. The run has no end of its own:
+Founder, two standbys and two learners, each on a host of its own. The run has no end of its own:
 a test ends it when it has seen enough, so it does not depend on how fast a machine commits.
 """
 
@@ -76,22 +76,24 @@ class CutRun(ElectedRun):
     # ---- what is going on
 
     def begin(self, *, num_learners: int = 2) -> None:
-        """All five are electors, and both learners have been merged."""
+        """The founder and both standbys are the electors, and both learners are connected."""
         self.start_founder()
         for number in (1, 2):
             self.start_standby(number)
         for number in range(1, num_learners + 1):
             self.start_learner(number, "--elector")
-        self.wait(lambda: self._num_durable_electors() == len(HOSTS), "five electors")
+        self.wait(lambda: self.num_durable_electors() == len(REACHABLE), "three serving electors")
+        self.wait(
+            lambda: len(self.status_of(self.root / "founder").get("learners", ())) == num_learners, "the learners"
+        )
         self.wait(lambda: self.commits_at("founder") >= 6, "the first commits")
 
-    def _num_durable_electors(self) -> int:
-        """Of the founder's roster, 0 until a majority has what made it: before that, who is cut off from the founder
-        goes by the roster before."""
+    def num_durable_electors(self) -> int:
+        """Count the electors that can serve, once the founder's roster is odd and durable."""
         election = self._election("founder")
         if not election or (election["durable_seq"] or 0) < election["head_seq"]:
             return 0
-        return len(election["roster"])
+        return sum(bool(each["address"]) for each in election["electors"]) if len(election["roster"]) % 2 else 0
 
     def _election(self, name: str) -> dict[str, Any]:
         return self.status_of(self.root / name).get("election") or {}
@@ -162,7 +164,7 @@ class CutRun(ElectedRun):
 
     def _check_disks(self, living: Sequence[str]) -> None:
         learners = [f"learner-{number}" for number in self.learners]
-        chains = {name: self.entries_of(self.root / name) for name in REACHABLE if (self.root / name).exists()}
+        chains = {folder.name: self.entries_of(folder) for folder in self.folders()}
         entries = chains[living[-1]]
         for name in living:
             assert is_one_chain(*sorted((chains[name], entries), key=len)), name
