@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import json
 import math
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import geo_diloco
 from geo_diloco.node import replay
+from geo_diloco.node.roles import outbound
+from geo_diloco.node.startup.join import catch_up
 from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.tape import summarize_tokens
 from geo_diloco.training import checkpoint
 from geo_diloco.training.learner import Learner
+from geo_diloco.training.lifecycle import deadline
+from geo_diloco.training.loop import inner_step, training_loss
 from tests.integration.test_run import Run, check_agreement
 from tests.integration.training.test_busy_learner import invite as invite
 from tests.integration.training.test_busy_learner import make_learner, train_until
@@ -118,3 +126,46 @@ def test_a_restarted_learner_trains_without_a_syncer_and_is_merged_later(run: Ru
     merged = [each for entry in run.entries() if entry.kind == "commit" for each in entry.participants]
     assert any(each.first_step <= saved.step and each.last_step >= saved.step + 5 for each in merged)
     check_agreement(run)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_newcomer_trains_if_the_syncer_dies_after_the_download(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def download_then_kill(*args: Any) -> Any:
+        place = await catch_up(*args)
+        run.founder.kill()
+        run.founder.wait()
+        return place
+
+    monkeypatch.setattr(outbound, "catch_up", download_then_kill)
+    run.start_founder()
+    with geo_diloco.join(run._ready["invite"], run_dir=run.learner_dir(0)) as peer:
+        learner = make_learner(peer)
+        for batch in islice(peer.data(), 3):
+            inner_step(learner.model, learner.optimizer, training_loss(learner.model, batch), gradient_clip=1.0)
+            learner.step(batch.numel())
+        assert learner.num_steps == 3 and not peer.status()["connected"]
+        run.start_founder()
+        run.wait(lambda: any(each["step"] == 3 for each in run.status()["learners"]), "admission")
+        learner.control.leave("test", within_s=120)
+    assert learner.control.work.tokens_merged == learner.num_tokens
+    check_tokens(run.learner_dir(0), learner)
+
+
+@pytest.mark.slow
+def test_work_that_a_stalled_link_held_back_is_merged_once_after_a_restart(
+    invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = tmp_path / "learner"
+    with monkeypatch.context() as patch, geo_diloco.join(invite, run_dir=folder) as peer:
+        patch.setattr(SourcePool, "upload", lambda *args, **more: asyncio.Event().wait())
+        patch.setattr(deadline, "UPLOAD_S", 0.5)
+        learner = make_learner(peer)
+        train_until(lambda: learner.num_steps == 3, learner)
+    assert learner.control.work.tokens_merged == 0
+    for _ in range(2):
+        with geo_diloco.join(invite, run_dir=folder) as peer:
+            learner = make_learner(peer)
+            learner.control.leave("test", within_s=120)
+        assert learner.control.work.tokens_merged == geo_diloco.fetch_status(invite)["tokens_total"] == 300
+    check_tokens(folder, learner)
