@@ -56,7 +56,8 @@ def machine(tmp_path: Path, repository: Path, monkeypatch: pytest.MonkeyPatch) -
     for name, value in {"PYTHONPATH": repository, "XDG_STATE_HOME": tmp_path, "SLURM_JOB_ID": 7}.items():
         monkeypatch.setenv(name, str(value))
     model = ModelSpec(factory="tests.support.tiny_language:tiny_language", factory_arguments={"width": 32})
-    manifest = RunManifest(model=model, sync=SyncSpec(num_fragments=2, interval_steps=6))
+    sync = SyncSpec(num_fragments=2, interval_steps=6, carry_cap=1e6)  # the default cap may drop tokens
+    manifest = RunManifest(model=model, sync=sync)
     Path("run.toml").write_text(toml_from_manifest(manifest))
     made = Machine()
     try:
