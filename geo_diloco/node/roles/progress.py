@@ -126,7 +126,12 @@ class ProgressLogger:
         if not self._may_serve:
             return f"following; {run}; {self._syncer_text(status)}"
         if self._is_connected() or status.election is None:
-            return f"a standby, ready to take over; {run}; {self._syncer_text(status)}"
+            state = {
+                True: "ready to take over",
+                False: "but unreachable: check its firewall and --announce",
+                None: "not yet reached by the syncer",
+            }[status.election.dialled if status.election else None]
+            return f"a standby, {state}; {run}; {self._syncer_text(status)}"
         return f"a standby, and the run has no syncer: {status.election.candidacy}; {run}"
 
     def _learners_text(self, status: PeerStatus) -> str:

@@ -44,7 +44,7 @@ class Peer:
             "waiting": (),
             "training": None,
             "uplink": "",
-            "election": SimpleNamespace(candidacy="1 of the 2 electors needed are here"),
+            "election": SimpleNamespace(candidacy="1 of the 2 electors needed are here", dialled=None),
         }
         self.file = folder / "log.jsonl"
         driver: Any = self
@@ -164,7 +164,7 @@ def test_a_standby_says_that_it_is_one_and_when_it_takes_over(peer: Peer) -> Non
     assert peer.look(5) == ["syncer: this peer is now the syncer, in term 2"], "soon after it began, too"
     peer.serves = False
     assert peer.look(5) == [
-        "run: a standby, ready to take over; 25% of the run is done, 0 commits; cccccccc is the syncer"
+        "run: a standby, not yet reached by the syncer; 25% of the run is done, 0 commits; cccccccc is the syncer"
     ]
 
 
