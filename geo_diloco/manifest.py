@@ -153,7 +153,7 @@ class SyncSpec:
     """How often, and on what terms, fragments are synchronised."""
 
     interval_steps: int = 24
-    """H: a fragment is merged at most once every H inner steps of the median live learner."""
+    """H: inner steps between merges of a fragment, at the token-weighted median pace."""
     num_fragments: int = 24
     """P."""
     overlap_steps: int = 2
