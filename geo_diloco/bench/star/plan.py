@@ -173,8 +173,8 @@ def paced_run(
     codec: CodecSpec | None = None,
     codec_up_choices: tuple[CodecSpec, ...] = (),
 ) -> RunManifest:
-    """The rules of a run whose compute is simulated: the defaults, but for what is given. All that train may be
-    electors, as they would be on machines of their own. `codec`: of both legs."""
+    """The rules of a run whose compute is simulated: the defaults, but for what is given. Electors are chosen
+    as if each peer had its own machine. `codec`: of both legs."""
     return RunManifest(
         name=name,
         model=ModelSpec(factory=_FACTORY, factory_arguments={"num_parameters": num_parameters}),
