@@ -262,6 +262,10 @@ class RunManifest:
     """The stored format's version, under its released name."""
     assets: tuple[Asset, ...] = field(default=(), metadata=OPTIONAL)
     """Written by `start`."""
+    tls: bool = field(default=False, metadata=OPTIONAL)
+    """Written by `start`: peers connect over TLS only."""
+    token_key: str = field(default="", metadata=OPTIONAL)
+    """Written by `start`: the Ed25519 public key that the run's first token derives."""
 
     def canonical_bytes(self) -> bytes:
         """UTF-8 JSON with sorted keys and no spaces: the only form that is hashed or sent."""

@@ -191,8 +191,12 @@ def manifest_from_bytes(canonical: bytes) -> RunManifest:
             raise ManifestError(f"{source}: {key} = {shown(value)}; allowed are {num_digits} hexadecimal digits")
     legs = {leg: values.pop(f"codec_{leg}") for leg in _LEGS if f"codec_{leg}" in values}
     assets = _assets_from(values.pop("assets", []), source)
+    tls, token_key = values.pop("tls", False) is True, values.pop("token_key", "")
+    if not isinstance(token_key, str) or not re.fullmatch(r"([0-9a-f]{64})?", token_key):
+        raise ManifestError(f"{source}: token_key = {shown(token_key)}; allowed are 64 hexadecimal digits")
     manifest = dataclasses.replace(_from_values(values | {"codec": legs}, source=source, founded=True), assets=assets)
     manifest = dataclasses.replace(manifest, founder=PeerId(str(identity["founder"])), nonce=str(identity["nonce"]))
+    manifest = dataclasses.replace(manifest, tls=tls, token_key=token_key)
     if manifest.canonical_bytes() != canonical:
         raise ManifestError(f"{source}: not in canonical form; fetch it again, or from another peer")
     return manifest
@@ -223,8 +227,8 @@ def changed_manifest(base: RunManifest, changes: Mapping[str, Any], *, source: s
     values = stored_form(dataclasses.replace(base, assets=(), data=dataclasses.replace(base.data, leased_shares=0)))
     for section, given in changes.items():
         values[section] = values[section] | given if isinstance(given, Mapping) else given
-    for key in ("founder", "nonce", "wire_version"):
-        del values[key]
+    for key in ("founder", "nonce", "wire_version", "tls", "token_key"):
+        values.pop(key, None)
     legs = {leg: values.pop(f"codec_{leg}") for leg in _LEGS}
     return _from_values(values | {"codec": legs}, source=source, founded=bool(base.founder))
 
@@ -238,7 +242,7 @@ def manifest_template() -> str:
 
 
 def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> RunManifest:
-    for key in ("founder", "nonce", "wire_version", "assets"):
+    for key in ("founder", "nonce", "wire_version", "assets", "tls", "token_key"):
         if key in values:
             raise ManifestError(f"{source}: {key} = {shown(values[key])}; nothing is allowed here, `start` writes it")
     try:
