@@ -7,8 +7,10 @@ is too fast is delayed; its messages are never dropped.
 from __future__ import annotations
 
 import asyncio
+import functools
 import hashlib
 import hmac
+import ipaddress
 import math
 import resource
 import secrets
@@ -69,7 +71,7 @@ class ConnectionLimiter:
         """Whether one more may come in from there; if so it counts as inside."""
         if self._is_full(address) and self._clock() - self._looked_at >= LOOK_S:
             self._looked_at = self._clock()
-            self._inside = Counter(address_of(handler.transport) for handler in self._handlers.connections)
+            self._inside = Counter(network_of(address_of(each.transport)) for each in self._handlers.connections)
             self._total = self._inside.total()
         if self._is_full(address):
             return False
@@ -93,7 +95,7 @@ class _LimitedProtocol(asyncio.Protocol):
         self._handlers = handlers
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        if not self._limiter.admits(address_of(transport)):
+        if not self._limiter.admits(network_of(address_of(transport))):
             cast(asyncio.Transport, transport).abort()
             return
         handler = self._handlers()
@@ -105,6 +107,16 @@ def address_of(transport: asyncio.BaseTransport | None) -> str:
     """The host at the other end; empty if it isn't known."""
     peer = None if transport is None else transport.get_extra_info("peername")
     return str(peer[0]) if isinstance(peer, tuple) and peer else ""
+
+
+@functools.lru_cache(maxsize=CONNECTIONS_MAX)
+def network_of(address: str) -> str:
+    """Return the key under which an address is limited. One IPv6 host can use a whole /64."""
+    try:
+        parsed = ipaddress.IPv6Address(address)
+    except ValueError:
+        return address
+    return str(parsed.ipv4_mapped or ipaddress.IPv6Network((int(parsed), 64), strict=False))
 
 
 class RateLimit:
