@@ -13,7 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from geo_diloco.manifest import CODEC_CHOICES_MAX, BranchId, CodecSpec, PeerId, RunId, RunRules, Seq
+from geo_diloco.manifest import CODEC_CHOICES_MAX, OPTIONAL, BranchId, CodecSpec, PeerId, RunId, RunRules, Seq
+from geo_diloco.protocol.access import AccessPolicy, why_not_policy
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -32,14 +33,15 @@ class Changes:
     codec_up_choices: tuple[CodecSpec, ...] | None = None
     """All of them; empty: none besides `codec_up`."""
     codec_down: CodecSpec | None = None
+    access: AccessPolicy | None = dataclasses.field(default=None, metadata=OPTIONAL)
 
     def given(self) -> dict[str, Any]:
         """Those that are set, by name."""
-        values = ((name, getattr(self, name)) for name in AMENDABLE)
+        values = ((name, getattr(self, name)) for name in (*AMENDABLE, "access"))
         return {name: value for name, value in values if value is not None}
 
 
-AMENDABLE = tuple(field.name for field in dataclasses.fields(Changes))
+AMENDABLE = tuple(field.name for field in dataclasses.fields(Changes) if field.name != "access")
 SECTIONS = {
     "stop": ("commits", "tokens", "minutes"),
     "outer": ("eta", "mu"),
@@ -125,6 +127,11 @@ def newest_number(amended: tuple[Amended, ...]) -> int:
     return amended[-1].number if amended else 0
 
 
+def policy_of(amended: tuple[Amended, ...]) -> AccessPolicy | None:
+    """Return the chain's newest access policy, if the owner has published one."""
+    return next((each.changes.access for each in reversed(amended) if each.changes.access), None)
+
+
 def stretch_of(amended: tuple[Amended, ...]) -> Stretch:
     """In force after those."""
     return amended[-1].stretch if amended else UNSTRETCHED
@@ -180,7 +187,7 @@ def why_not_changes(changes: Changes) -> str | None:
             return f"{name} = {value}: {_RANGES[name][0]:g} to {_RANGES[name][1]:g} is allowed"
     if changes.eta == 0 or changes.mu == 1:
         return "eta is above 0, and mu below 1"
-    return None
+    return None if changes.access is None else why_not_policy(changes.access)
 
 
 def _is_block(size: int) -> bool:

@@ -1,0 +1,80 @@
+"""Define roles and the access policy, which the owner signs and publishes as an amendment.
+
+A policy is complete, not a difference: the one with the highest serial applies, on any branch.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from geo_diloco.manifest import PeerId, RunManifest
+
+AccessRole = Literal["viewer", "learner", "standby"]
+"""A viewer reads. A learner also trains and may break a tie. A standby, like a holder of the token, may also serve."""
+
+REVOKED_MAX = 1024
+"""Peers and invites together."""
+KEPT_MAX = 128
+PARDONS_MAX = 128
+NAME_CHARACTERS_MAX = 64
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Rights:
+    """What a verified credential allows a peer to do."""
+
+    peer: PeerId
+    role: AccessRole
+    invite: str = ""
+    """The public key of its role invite; empty with the token or without a credential."""
+    name: str = ""
+    expires: int = 0
+    """Unix time in seconds; 0 means never."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pardon:
+    """Clears a peer's offences and exclusion once, when the chain first reaches a policy of at least `serial`."""
+
+    peer: PeerId
+    serial: int
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class AccessPolicy:
+    serial: int = 0
+    """0 for the policy that the manifest implies."""
+    tls: bool = False
+    token_key: str = ""
+    """The current token's public key. Empty in a run without roles."""
+    generation: int = 0
+    """The number of token rotations. Role invites of other generations are invalid."""
+    revoked_peers: tuple[PeerId, ...] = ()
+    revoked_invites: tuple[str, ...] = ()
+    kept: tuple[Rights, ...] = ()
+    """Peers that kept their place in a rotation. Their identity is their credential."""
+    pardons: tuple[Pardon, ...] = ()
+
+    def revokes(self, peer: PeerId, invite: str = "") -> bool:
+        return peer in self.revoked_peers or invite in self.revoked_invites
+
+    def kept_rights(self, peer: PeerId) -> Rights | None:
+        """The caller must still check revocation and expiry."""
+        return next((each for each in self.kept if each.peer == peer), None)
+
+
+def first_policy(manifest: RunManifest) -> AccessPolicy:
+    return AccessPolicy(tls=manifest.tls, token_key=manifest.token_key)
+
+
+def why_not_policy(policy: AccessPolicy) -> str | None:
+    """Return why the policy can't be published, or None."""
+    for what, count, limit in (
+        ("revoked peers and invites", len(policy.revoked_peers) + len(policy.revoked_invites), REVOKED_MAX),
+        ("kept peers", len(policy.kept), KEPT_MAX),
+        ("pardons", len(policy.pardons), PARDONS_MAX),
+    ):
+        if count > limit:
+            return f"an access policy holds at most {limit} {what}, and this one has {count}"
+    return None if policy.serial > 0 else "an access policy's serial starts at 1"
