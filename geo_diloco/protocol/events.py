@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from geo_diloco.manifest import OPTIONAL, BootId, BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
+from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.amendments import Amended, AmendmentOrder
 from geo_diloco.protocol.ballots import Elector, Opened, Rank
 from geo_diloco.protocol.messages import (
@@ -175,6 +176,8 @@ class Received:
     message: Message
     evidence: str = ""
     """The envelope as signed, if the message is a vote."""
+    role: AccessRole = field(default="standby", metadata=OPTIONAL)
+    """From the sender's verified credential."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from pydantic_core import PydanticSerializationError
 
 from geo_diloco.errors import LocalProtocolError, RemoteProtocolError
 from geo_diloco.manifest import FORMAT_VERSION, BootId, BranchId, Digest, PeerId, RunId, Seq, is_omitted
-from geo_diloco.protocol.amendments import AmendmentOrder
+from geo_diloco.protocol.amendments import Amended, AmendmentOrder
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Head, SignedVote, Vote
 from geo_diloco.protocol.events import ChainBase
 from geo_diloco.protocol.messages import Amendment, Entry, Envelope, Open, Snapshot
@@ -43,9 +43,10 @@ INTEGER_MAX = (1 << 53) - 1
 TEXT_CHARACTERS_MAX = 4096
 """Of one free-text field."""
 
-ORDER_BYTES_MAX = 8192
+ORDER_BYTES_MAX = 256 << 10
 """Of an owner's order to a peer; it may hold an amendment or a reform as signed."""
-AMENDMENT_BYTES_MAX = 2048
+AMENDMENT_BYTES_MAX = 160 << 10
+"""Fits the largest access policy."""
 
 _LINE_OVERHEAD = 1024
 MESSAGE_LINE_BYTES_MAX = 2 * MESSAGE_BYTES_MAX + _LINE_OVERHEAD
@@ -331,6 +332,8 @@ _ALPHABETS: dict[object, re.Pattern[str]] = {
     RunId: _HEX_40,
     BootId: _HEX_16,
 }
+_SIGNED_FIELDS = {(Amendment, "order"), (Amended, "order"), (Order, "signed")}
+"""These hold a signed line, which is checked when it is opened."""
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
@@ -350,7 +353,7 @@ def _checks_of(kind: Hashable) -> tuple[tuple[str, Callable[[Any], None]], ...]:
     if kind is Head:  # of a chain without an entry
         hints["digest"] = Digest | Literal[""]
     names = [field.name for field in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else hints
-    return tuple((name, _check_for(hints[name])) for name in names)
+    return tuple((name, _check_for(hints[name])) for name in names if (kind, name) not in _SIGNED_FIELDS)
 
 
 def _check_for(hint: Any) -> Callable[[Any], None]:
