@@ -183,6 +183,8 @@ class SyncSpec:
     rounds_in_flight_max: int = 8
     lockstep: bool = False
     """Deterministic order for tests and research; the only mode in which `step` may wait."""
+    defences: bool = field(default=True, metadata=OPTIONAL)
+    """Screen contributions and keep bad ones out of merges. Has no effect in lockstep."""
 
 
 @dataclass(frozen=True, kw_only=True)

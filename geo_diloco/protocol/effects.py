@@ -219,6 +219,14 @@ class Merge:
 
 
 @dataclass(frozen=True, slots=True)
+class Audit:
+    """Measure the loss on a sample at Theta, then at Theta plus each scaled delta; answered by Audited."""
+
+    fragment: FragmentId
+    inputs: tuple[MergeInput, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Evaluate:
     """Measure held-out loss of Theta as it stands now; answered by Evaluated with this seq."""
 
@@ -342,6 +350,7 @@ Effect = (
     | ForgetBlob
     | CheckContribution
     | Merge
+    | Audit
     | Evaluate
     | StartTraining
     | ReadShares

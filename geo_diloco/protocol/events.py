@@ -313,6 +313,10 @@ class ContributionChecked:
     ok: bool
     reason: str
     norm: float
+    cosines: tuple[tuple[str, float], ...] | None = field(default=None, metadata=OPTIONAL)
+    """With recent deltas of the fragment, by peer id prefix. None if directions are not measured."""
+    momentum_cosine: float = field(default=0.0, metadata=OPTIONAL)
+    """With the direction in which the outer momentum moves Theta."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,6 +342,14 @@ class MergeFailed:
     attempt: int
     reason: str
     culprit: PeerId | None
+
+
+@dataclass(frozen=True, slots=True)
+class Audited:
+    """The loss at Theta, then with each input of the Audit (None if not finite). Empty if nothing was measured."""
+
+    fragment: FragmentId
+    losses: tuple[float | None, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -532,6 +544,7 @@ Event = (
     | ContributionChecked
     | Merged
     | MergeFailed
+    | Audited
     | Evaluated
     | Resumed
     | SharesRead

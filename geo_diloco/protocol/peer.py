@@ -28,6 +28,7 @@ from geo_diloco.protocol.events import (
     AmendmentAsked,
     Applied,
     ApplyFailed,
+    Audited,
     BaseLoaded,
     BlobArrived,
     ChainCompacted,
@@ -292,7 +293,7 @@ class PeerMachine:
                 return self._chain.compacted(event.seq)
             case Sealed():
                 return self._serving.sealed(event, now)
-            case BlobArrived() | ContributionChecked() | Merged() | MergeFailed() | Evaluated():
+            case BlobArrived() | ContributionChecked() | Merged() | MergeFailed() | Evaluated() | Audited():
                 return [] if self._syncer is None else [*self._syncer.handle(event, now)]
             case _:
                 return [] if self._learner is None else [*_learner_event(self._learner, event, now)]
