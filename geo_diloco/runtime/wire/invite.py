@@ -1,6 +1,6 @@
-"""Encode and parse invites: the run id, bootstrap and HTTP addresses, and an optional admission token.
+"""Encode and parse invites: the run id, bootstrap and HTTP addresses, and the run's token or a role grant.
 
-The format, `gd1-` plus base64url, survives chat programs, shells and double clicks. An invite with a token is a secret.
+The format, `gd1-` plus base64url, survives chat programs, shells and double clicks. Treat an invite as a secret.
 The checksum detects typos and truncation, not forgery.
 """
 
@@ -17,6 +17,7 @@ from pathlib import Path
 
 from geo_diloco.errors import InviteError, RemoteProtocolError
 from geo_diloco.manifest import RunId
+from geo_diloco.runtime.wire.credentials import Grant, from_base64, to_base64, token_key
 from geo_diloco.runtime.wire.urls import url_from_address
 
 PREFIX = "gd1-"
@@ -41,11 +42,15 @@ class Invite:
     bootstraps: tuple[str, ...]
     """Multiaddrs ending in /p2p/..., of which one has to answer."""
     token: str = field(default="", repr=False)
-    """Admission token, empty if the run is open to all."""
+    """The run's token, which gives standby rights. Empty in a role invite."""
     name: str = ""
     """The run's name, for people."""
     contacts: tuple[str, ...] = ()
     """HTTP addresses (`host:port`) of the run's peers, for machines that can't reach the DHT."""
+    secret: str = field(default="", repr=False)
+    """Derives the key of a role invite."""
+    grant: Grant | None = None
+    """The owner's grant for the key of `secret` or `token`."""
 
     def __post_init__(self) -> None:
         """Raises InviteError that names what can't be used."""
@@ -69,6 +74,12 @@ class Invite:
             raise InviteError(f"invite: a token has up to {TEXT_MAX} plain characters")
         if len(self.name) > TEXT_MAX or not self.name.isprintable():
             raise InviteError(f"invite: a name has up to {TEXT_MAX} printable characters")
+        if len(self.secret) > TEXT_MAX or not _PRINTABLE.fullmatch(self.secret):
+            raise InviteError(f"invite: a secret has up to {TEXT_MAX} plain characters")
+        if self.secret and (self.token or self.grant is None):
+            raise InviteError("invite: a role invite has a grant and no token; ask for a new one")
+        if self.grant is not None and self.grant.key != token_key(self.secret or self.token):
+            raise InviteError("invite: its grant belongs to another invite; ask for a new one")
 
     def to_string(self) -> str:
         """The form that `parse` reads."""
@@ -79,6 +90,10 @@ class Invite:
             fields["name"] = self.name
         if self.contacts:
             fields["contacts"] = list(self.contacts)
+        if self.secret:
+            fields["secret"] = self.secret
+        if self.grant is not None:
+            fields["grant"] = to_base64(self.grant.to_bytes())
         body = json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
         return PREFIX + base64.urlsafe_b64encode(_check(body) + body).decode().rstrip("=")
 
@@ -91,6 +106,9 @@ class Invite:
         fields = _fields(_body(compact))
         run, bootstraps = fields.pop("run", None), fields.pop("bootstraps", None)
         token, name = fields.pop("token", ""), fields.pop("name", "")
+        secret, grant = fields.pop("secret", ""), fields.pop("grant", "")
+        if not isinstance(secret, str) or not isinstance(grant, str):
+            raise InviteError("invite: secret and grant must be text; ask for a new one")
         contacts = fields.pop("contacts", [])
         if not isinstance(contacts, list) or not all(isinstance(address, str) for address in contacts):
             raise InviteError("invite: contacts must be a list of addresses; ask for a new one")
@@ -100,7 +118,15 @@ class Invite:
             raise InviteError("invite: run, token and name must be text; ask for a new one")
         if not isinstance(bootstraps, list) or not all(isinstance(maddr, str) for maddr in bootstraps):
             raise InviteError("invite: bootstraps must be a list of addresses; ask for a new one")
-        return cls(run=RunId(run), bootstraps=tuple(bootstraps), token=token, name=name, contacts=tuple(contacts))
+        return cls(
+            run=RunId(run),
+            bootstraps=tuple(bootstraps),
+            token=token,
+            name=name,
+            contacts=tuple(contacts),
+            secret=secret,
+            grant=_grant(grant, secret or token),
+        )
 
 
 def place_of(where: str) -> Path | Invite:
@@ -113,6 +139,13 @@ def place_of(where: str) -> Path | Invite:
         if where.strip().startswith("gd") and "/" not in where:
             raise
         raise InviteError(f"{where[:60]!r} is neither a folder on this machine nor an invite, gd1-...") from exc
+
+
+def _grant(text: str, secret: str) -> Grant | None:
+    try:
+        return Grant.from_bytes(token_key(secret), from_base64(text)) if text else None
+    except ValueError as error:
+        raise InviteError("invite: unreadable grant; ask for a new one") from error
 
 
 def _body(compact: str) -> bytes:
