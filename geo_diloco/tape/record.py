@@ -105,6 +105,13 @@ def read_tape(path: Path) -> Iterator[TapeBoot]:
         yield parser.part
 
 
+def predates_rotation(path: Path) -> bool:
+    """Whether a release that deleted no history began this tape."""
+    with suppress(FileNotFoundError), closed_segments(path).get(1, path).open("rb") as file:
+        return (parse_line(file.readline(LINE_BYTES_MAX)) or {}).get("version") == 3
+    return False
+
+
 def _open_segments(path: Path, stack: ExitStack) -> list[tuple[BinaryIO, bool]]:
     """Open all files before reading any, because a running peer may rotate them. The flag marks a file after a gap."""
     try:

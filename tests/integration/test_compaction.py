@@ -22,6 +22,7 @@ from geo_diloco.runtime.net.client import TransferRefused, fetch_entries, make_s
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from tests.support.histories import extend_history, found_run
+from tests.support.stored_runs import copy_run
 from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -182,3 +183,17 @@ def test_a_whole_folder_opens_and_compacts_unless_history_is_kept(
     with resume(keep_history=False) as founder:
         status = founder.status()
         assert status["commits"] == 150 and [row[:2] for row in status["heldout"]][: len(losses)] == losses
+    assert not (tmp_path / "chain-archive.jsonl").exists()
+
+
+def test_compaction_archives_the_chain_of_a_released_folder(tmp_path, monkeypatch):
+    folder = copy_run("released", tmp_path) / "founder"
+    whole = read_entries(folder / "chain.jsonl")
+    monkeypatch.setattr(base, "ENTRIES_KEPT", 0)
+    monkeypatch.setattr(compaction, "COMPACT_FROM", 0)
+    with Founder(folder, PeerConfig(port=0, dht_port=0, keep_contributions=False)) as founder:
+        founder._node.ctx.snapshots.hurry()
+        founder._thread.wait(founder._node.keeper.save())
+        wait_until(lambda: read_entries(folder / "chain.jsonl")[0].header.seq > 0, "compaction")
+    compaction.archive_inherited_chain(founder._node.ctx.run_dir)
+    assert read_entries(folder / "chain-archive.jsonl")[: len(whole)] == whole

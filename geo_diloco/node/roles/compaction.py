@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
+import shutil
 import time
 
 from geo_diloco.errors import BlobError, LocalProtocolError, RemoteProtocolError
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.roles.proof import ProofCache
 from geo_diloco.protocol.chain.base import base_of
 from geo_diloco.protocol.chain.ledger import Ledger
@@ -16,13 +19,29 @@ from geo_diloco.protocol.events import ChainBase, ChainCompacted
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.storage.chain import StoredBase
+from geo_diloco.runtime.storage.disk import draft_path
 from geo_diloco.runtime.wire.signed import Signed, seal_base
+from geo_diloco.tape.record import predates_rotation
 
 COMPACT_FROM = 8192
 """A chain with fewer entries is never compacted."""
 RETRY_S = 30.0
 BASE_AGE_S = 5.0
 """Requests within this time share one export of the current ledger."""
+
+
+def archive_inherited_chain(run_dir: RunDir) -> None:
+    """Copy the chain of a folder that an older release began, once, so that upgrading deletes none of its entries."""
+    archive = run_dir.chain.with_stem("chain-archive")
+    if archive.exists() or not predates_rotation(run_dir.tape):
+        return
+    draft = draft_path(archive)
+    try:
+        with shutil.copyfile(run_dir.chain, draft).open("rb") as file:
+            os.fsync(file.fileno())
+        draft.replace(archive)
+    finally:
+        draft.unlink(missing_ok=True)
 
 
 class Compactor:
@@ -59,6 +78,7 @@ class Compactor:
         if ctx.may_serve:
             proof = self.proof.up_to(ledger.seq)
             await ctx.chain.write_base(StoredBase(*await asyncio.to_thread(self._export, ledger), proof))
+        await asyncio.to_thread(archive_inherited_chain, ctx.run_dir)
         updates = await ctx.chain.drop_before(ledger.seq)
         self._driver.feed(ChainCompacted(ledger.seq))
 
