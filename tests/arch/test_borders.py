@@ -19,6 +19,7 @@ ALLOWED_IN_THE_CORE = {
     "enum",
     "functools",
     "hashlib",
+    "zlib",
     "heapq",
     "itertools",
     "json",

@@ -118,7 +118,7 @@ def test_a_fleet_and_what_volunteers_bring(
     asked = ("--fleet", str(tmp_path / "fleet.toml"), "--days", "0.2", "--seeds", "1")
     said = parsed(monkeypatch, capsys, *asked)
     before, after = said["fleets"]["the fleet"], said["fleets"]["with volunteers"]
-    assert before["rounds_per_hour"] == pytest.approx(450, rel=0.05), "of two the slower sets the pace"
+    assert before["rounds_per_hour"] == pytest.approx(900, rel=0.05), "of two the faster sets the pace"
     assert after["rounds_per_hour"] == pytest.approx(900, rel=0.05)
     assert 1.0 < before["participants"] < 2.0 < after["participants"] < 3.0, "not everybody is in every round"
     assert before["tokens_per_hour"] < after["tokens_per_hour"]
