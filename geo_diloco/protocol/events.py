@@ -205,6 +205,13 @@ class Sighted:
 
 
 @dataclass(frozen=True, slots=True)
+class SeatsWithdrawn:
+    """These peers may no longer hold a seat or take over. Replaces the previous list."""
+
+    peers: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class StandbyDialled:
     """The result of `DialStandby`: whether that peer answered at its announced address."""
 
@@ -531,6 +538,7 @@ Event = (
     | VotePersisted
     | Sighted
     | StandbyDialled
+    | SeatsWithdrawn
     | HandoverAsked
     | AmendmentAsked
     | StopRequested

@@ -15,6 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, Strict, Vali
 
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.observability import Counters
+from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.amendments import AMENDABLE, SECTIONS, amended_at
 from geo_diloco.protocol.learner.uplink import codec_text
 from geo_diloco.protocol.status import ElectionStatus, LearnerStatus, PeerStatus, SeatStatus
@@ -145,6 +146,27 @@ class TransferInfo(_StatusModel):
     resumed: int = 0
 
 
+class RightsInfo(_StatusModel):
+    """A peer's verified credential. `Rights` describes the fields."""
+
+    peer: str
+    role: AccessRole
+    invite: str = ""
+    name: str = ""
+    expires: int = 0
+
+
+class AccessInfo(_StatusModel):
+    """The access policy that a peer enforces, and the rights of itself and the peers connected to it."""
+
+    serial: int = 0
+    tls: bool = False
+    roles: bool = False
+    generation: int = 0
+    revoked: int = 0
+    peers: list[RightsInfo] = []
+
+
 class RunStatus(_StatusModel):
     """A run as one peer sees it. Histories are ordered oldest first."""
 
@@ -165,6 +187,7 @@ class RunStatus(_StatusModel):
     progress: float = 0.0
     rules: dict[str, RuleInfo] = {}
     amended: list[AmendmentInfo] = []
+    access: AccessInfo | None = None
     learners: list[LearnerInfo] = []
     rounds: list[RoundInfo] = []
     waiting: list[WaitInfo] = []
