@@ -12,6 +12,7 @@
     │   └── ResourceError          GD-107  too little memory or disk for the run
     ├── DirectoryError             GD-201  the DHT can't be started or reached (exit 3)
     ├── RefusedError               GD-202  the run refused this peer, by name of the difference (exit 4)
+    │   └── ExcludedError          GD-210  this learner is excluded for bad work (exit 4)
     ├── RemoteProtocolError        GD-203  another peer broke the protocol (carries the peer)
     ├── LocalProtocolError         GD-204  we broke it: a bug of ours
     ├── TransferError              GD-205  a blob could not be moved
@@ -111,6 +112,12 @@ class RefusedError(GeoDilocoError):
 
     code = "GD-202"
     exit_status = 4
+
+
+class ExcludedError(RefusedError):
+    """The syncer excluded this learner for repeated bad work."""
+
+    code = "GD-210"
 
 
 class RemoteProtocolError(GeoDilocoError):

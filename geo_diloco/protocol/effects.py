@@ -295,6 +295,13 @@ class Reset:
 
 
 @dataclass(frozen=True, slots=True)
+class DiscardWork:
+    """Reset a fragment to its anchor at the next boundary; answered by WorkDiscarded."""
+
+    fragment: FragmentId
+
+
+@dataclass(frozen=True, slots=True)
 class PersistAccounts:
     """These books belong to checkpoint `save`: write them beside it and make it the newest."""
 
@@ -355,6 +362,7 @@ Effect = (
     | StartTraining
     | ReadShares
     | TakeSample
+    | DiscardWork
     | Upload
     | Adopt
     | Reset

@@ -23,6 +23,7 @@ from geo_diloco.protocol.messages import (
     Lease,
     Message,
     ShareCursor,
+    Standing,
 )
 
 # ---- events: everyone --------------------------------------------------------------------------------------------
@@ -118,6 +119,7 @@ class ChainBase:
     leases: tuple[Lease, ...]
     heldout: tuple[HeldoutLoss, ...]
     totals: tuple[Totals, ...]
+    standings: tuple[Standing, ...] = field(default=(), metadata=OPTIONAL, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -520,6 +522,8 @@ class WorkDiscarded:
     step: int
     tokens: int
     reason: str = "diverged"
+    fragment: FragmentId | None = field(default=None, metadata=OPTIONAL, repr=False)
+    """Set if only this fragment was reset."""
 
 
 Event = (

@@ -43,6 +43,26 @@ class Lease:
     shares: tuple[ShareCursor, ...]
 
 
+Grade = Literal["good", "neutral", "withheld", "bad"]
+"""Withheld work is rejected like bad work, but may be honest and never leads to exclusion."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Standing:
+    """A learner's history of good and bad work (`syncer/standings.py`)."""
+
+    peer: PeerId
+    state: Literal["accepted", "suspect", "excluded"] = field(default="accepted", metadata=OPTIONAL)
+    has_record: bool = field(default=False, metadata=OPTIONAL)
+    credit: int = field(default=0, metadata=OPTIONAL)
+    """Progress towards a record."""
+    penalty: int = field(default=0, metadata=OPTIONAL)
+    rejected: int = field(default=0, metadata=OPTIONAL)
+    reason: str = field(default="", metadata=OPTIONAL)
+    """Of the last rejection."""
+    last_was_rejected: bool = field(default=False, metadata=OPTIONAL)
+
+
 # ---- the chain -------------------------------------------------------------------------------------------------
 
 
@@ -163,15 +183,17 @@ class Commit:
     progress: float
     """Share of the run done, in [0, 1]: the largest share of any stop limit; 0 without one."""
     leases: tuple[Lease, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+    standings: tuple[Standing, ...] = field(default=(), metadata=OPTIONAL, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LeaseChange:
-    """Changes to the lease table that cannot wait for the next commit."""
+    """Changes to leases and standings that cannot wait for the next commit."""
 
     kind: Literal["leases"] = "leases"
     header: EntryHeader
     leases: tuple[Lease, ...]
+    standings: tuple[Standing, ...] = field(default=(), metadata=OPTIONAL, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -360,7 +382,7 @@ class Contribution:
     blob: BlobRef
 
 
-Verdict = Literal["held", "kept_late", "refused"]
+Verdict = Literal["held", "kept_late", "refused", "rejected"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -370,7 +392,8 @@ class Decision:
     kind: Literal["decision"] = "decision"
     id: ContributionId
     verdict: Verdict
-    """`held`: here and valid. `kept_late`: waits for the next round. `refused`: the learner carries it."""
+    """`held`: here and valid. `kept_late`: waits for the next round. `refused`: the learner carries it.
+    `rejected`: bad work, which the learner drops."""
     reason: str
 
 
@@ -409,6 +432,8 @@ class ShareGrant:
     kind: Literal["share_grant"] = "share_grant"
     seq: Seq
     shares: tuple[ShareCursor, ...]
+    withheld: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """The learner is suspect: it gets no shares and should not wait for any."""
 
 
 Message = (

@@ -82,6 +82,19 @@ class LearnerStatus:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
+class StandingStatus:
+    """A learner whose work was rejected recently, or that is excluded."""
+
+    peer: PeerId
+    host: str
+    state: str
+    weight: float
+    """The factor on its weight in a merge."""
+    rejected: int
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
 class TrainingStatus:
     """A learner as it sees itself, over its whole life."""
 
@@ -150,6 +163,7 @@ class PeerStatus:
     heldout: tuple[tuple[Seq, float], ...]
     versions: tuple[Version, ...]
     learners: tuple[LearnerStatus, ...] = ()
+    standings: tuple[StandingStatus, ...] = ()
     rounds: tuple[RoundStatus, ...] = ()
     waiting: tuple[Waiting, ...] = ()
     tokens: tuple[FragmentTokens, ...] = ()

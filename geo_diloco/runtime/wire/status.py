@@ -63,6 +63,15 @@ class LearnerInfo(_StatusModel):
     uplink: str = ""
 
 
+class StandingInfo(_StatusModel):
+    peer: str = ""
+    host: str = ""
+    state: str = ""
+    weight: float = 1.0
+    rejected: int = 0
+    reason: str = ""
+
+
 class RoundInfo(_StatusModel):
     round: int = 0
     fragment: int = 0
@@ -189,6 +198,7 @@ class RunStatus(_StatusModel):
     amended: list[AmendmentInfo] = []
     access: AccessInfo | None = None
     learners: list[LearnerInfo] = []
+    standings: list[StandingInfo] = []
     rounds: list[RoundInfo] = []
     waiting: list[WaitInfo] = []
     versions: list[int] = []
@@ -253,6 +263,7 @@ def build_status(
         rules=_rules(core),
         amended=[AmendmentInfo(number=each.number, seq=each.seq, order=each.order) for each in core.amended],
         learners=[_learner(each) for each in core.learners],
+        standings=[StandingInfo(**asdict(each)) for each in core.standings],
         rounds=[RoundInfo(**asdict(each)) for each in core.rounds[-ROUNDS_SHOWN:]],
         waiting=[WaitInfo(**asdict(each)) for each in core.waiting],
         versions=list(core.versions),
