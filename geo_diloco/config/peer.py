@@ -88,8 +88,8 @@ class PeerConfig(BaseModel):
     announce: Annotated[
         str,
         Field(
-            pattern=r"^$|^([^\s:/\[\]]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?$",
-            description="HOST or HOST:PORT, as others reach this machine",
+            pattern=r"^$|^(https://)?([^\s:/\[\]]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?$",
+            description="HOST or HOST:PORT, as others reach this machine, or https://HOST[:PORT] of a reverse proxy",
         ),
     ] = ""
     bootstraps: Annotated[
@@ -257,12 +257,14 @@ def checked_contacts(contacts: Sequence[str] | None) -> tuple[str, ...]:
 
 
 def _is_contact(address: str) -> bool:
-    form = _CONTACT.fullmatch(address)
+    bare = address.removeprefix("https://")
+    form = _CONTACT.fullmatch(bare) or (_CONTACT.fullmatch(f"{bare}:443") if bare != address else None)
     return form is not None and 0 < int(form[1]) < 65536
 
 
 def split_announce(announce: str) -> tuple[str, int]:
     """Host, without brackets, and port of HOST or HOST:PORT; 0 if there is none."""
+    announce = announce.removeprefix("https://")
     host, colon, port = announce.rpartition(":")
     if not colon or (announce.startswith("[") and announce.endswith("]")):
         return announce.strip("[]"), 0
@@ -287,7 +289,7 @@ def default_root(run: RunId) -> Path:
 def is_loopback(address: str) -> bool:
     """Whether a host, `host:port` or multiaddress stays on this machine. A name that isn't known to counts as not."""
     parts = address.split("/")
-    host = parts[2] if address.startswith("/") and len(parts) > 2 else address
+    host = parts[2] if address.startswith("/") and len(parts) > 2 else address.removeprefix("https://")
     if host.count(":") == 1:
         host = host.partition(":")[0]
     elif host.startswith("["):

@@ -30,7 +30,7 @@ from geo_diloco.runtime.net.client import Session, fetch_manifest, fetch_proof, 
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, read_proof
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import url_from_address, url_from_host
+from geo_diloco.runtime.wire.urls import address_from_url, pinned, url_from_address, url_from_host
 
 T = TypeVar("T")
 POLL_S = 0.3
@@ -43,6 +43,7 @@ class LocatedPeer:
     """A peer that served the run's manifest and a status."""
 
     url: str
+    """Pinned to the peer that the status names."""
     status: RunStatus
     raw_status: dict[str, Any] = field(default_factory=dict)
 
@@ -62,9 +63,9 @@ class PeerFinder:
         self._silent_until: dict[str, float] = {}
         self._in_run: set[str] = set()
 
-    def learn(self, address: str) -> None:
+    def learn(self, address: str, peer: PeerId | None = None) -> None:
         with suppress(RemoteProtocolError):
-            self._urls[url_from_address(address)] = None
+            self._urls[url_from_address(address, peer=peer)] = None
 
     def read_status(self, url: str, raw: Mapping[str, Any]) -> RunStatus:
         """Parse a peer's status. A subclass may raise RemoteProtocolError to skip the peer."""
@@ -80,13 +81,14 @@ class PeerFinder:
                     self.manifest_bytes = await fetch_manifest(self.session, url, self.invite.run)
                     self._in_run.add(url)
                 raw = await fetch_status(self.session, url)
-                peer = LocatedPeer(url=url, status=self.read_status(url, raw), raw_status=raw)
+                status = self.read_status(address_from_url(url), raw)
+                peer = LocatedPeer(url=pinned(url, status.peer), status=status, raw_status=raw)
                 for address in _addresses_in(raw):
                     if self.peers_max is None or len(self._urls) < self.peers_max:
                         self.learn(address)
                 return await accept(peer)
         except TimeoutError:
-            self.why_not = f"{url} did not answer within {self._timeout_s:.0f} s"
+            self.why_not = f"{address_from_url(url)} did not answer within {self._timeout_s:.0f} s"
             self._silent_until[url] = time.monotonic() + SILENT_S
         except (TransferError, RefusedError, RemoteProtocolError) as exc:
             self.why_not = str(exc)
@@ -114,10 +116,10 @@ class PeerFinder:
         found: dict[str, LocatedPeer] = {}
 
         async def collect(peer: LocatedPeer) -> None:
-            found[peer.url] = peer
+            found[address_from_url(peer.url)] = peer
 
         await self.first(collect)
-        return [found[url] for url in self._urls if url in found]
+        return [found[each] for each in dict.fromkeys(map(address_from_url, self._urls)) if each in found]
 
     @asynccontextmanager
     async def discovering(self, known: Contacts, *, after_s: float) -> AsyncIterator[None]:
@@ -138,7 +140,7 @@ class PeerFinder:
                 while True:
                     try:
                         for record in by_claim(await directory.find(self.invite.run))[: self.peers_max]:
-                            self.learn(record.address)
+                            self.learn(record.address, record.peer)
                     except DirectoryError as exc:
                         self.why_not = str(exc)
                     await asyncio.sleep(1.0)
@@ -179,7 +181,7 @@ async def fetch_authority(session: Session, url: str, *, run: RunId, founder: Pe
     """Fetch and verify a peer's election proof. A peer that is still starting has none, which is a TransferError."""
     lines = await fetch_proof(session, url, entries_max=PROOF_ENTRIES_MAX)
     if not lines:
-        raise TransferError(f"{url} has no election proof yet")
+        raise TransferError(f"{address_from_url(url)} has no election proof yet")
     return read_proof(lines, run=run, founder=founder)
 
 

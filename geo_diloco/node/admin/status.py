@@ -129,7 +129,8 @@ async def _from_directory(finder: PeerFinder, known: Contacts, fallback: dict[st
             while True:
                 for record in by_claim(await directory.find(run)):  # in order, so that a deposed syncer can't win
                     with suppress(RemoteProtocolError):
-                        if syncer := await finder.ask(url_from_address(record.address), partial(_if_syncer, standbys)):
+                        url = url_from_address(record.address, peer=record.peer)
+                        if syncer := await finder.ask(url, partial(_if_syncer, standbys)):
                             return syncer
                         reasons.append(finder.why_not)
                 if standbys:

@@ -21,7 +21,7 @@ from geo_diloco.observability import EventLog, Level
 from geo_diloco.protocol.effects import SeekSyncer
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.transfer.sources import SourcePool
-from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
+from geo_diloco.runtime.wire.urls import address_from_url, pinned, url_from_address
 
 Place = tuple[PeerId | None, str]
 """Who should be there, and the base URL."""
@@ -179,7 +179,7 @@ class Reconnector:
                 continue
             working = address if peer is None else self._sources.working_address(peer, address)
             try:
-                places += [(peer, url_from_address(each, peer=peer or "unknown")) for each in (working, address)]
+                places += [(peer, url_from_address(each, peer=peer)) for each in (working, address)]
             except RemoteProtocolError as exc:
                 self._log.note("link", str(exc), level="warning")
         return places
@@ -251,7 +251,7 @@ class Reconnector:
                 other.is_needless = True
                 other.task.cancel()
         dial.is_up = True
-        dial.place = self._at = (peer, dial.place[1])
+        dial.place = self._at = (peer, pinned(dial.place[1], peer))
         self._is_up = True
         self._sources.found_at(dial.place[1])
 

@@ -8,6 +8,8 @@ import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from yarl import URL
+
 from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
 from geo_diloco.node.host.rundir import RunDir
@@ -15,11 +17,16 @@ from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, DirectoryAddr
 from geo_diloco.runtime.discovery.records import maddr_of, tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.transfer.context import TransferContext, make_bulk
-from geo_diloco.runtime.wire.urls import host_port, is_private, url_from_host
+from geo_diloco.runtime.wire.urls import host_port, is_address, is_private, pinned, url_from_host
 
 
 def http_address(config: PeerConfig, bound_port: int) -> str:
-    """`host:port` under which others reach this peer's HTTP side. Raises ConfigError if that can't be known."""
+    """Return the address that this peer publishes. Raises ConfigError if it can't be known."""
+    if config.announce.startswith("https://"):
+        with contextlib.suppress(ValueError):
+            if is_address(origin := str(URL(config.announce))):  # normalized as in the credentials that name it
+                return origin
+        raise ConfigError(f"--announce {config.announce}: not a valid host name; use https://HOST[:PORT]")
     if config.announce:
         host, port = split_announce(config.announce)
         return host_port(host, port or bound_port)
@@ -30,7 +37,7 @@ def http_address(config: PeerConfig, bound_port: int) -> str:
 
 def address_warning(config: PeerConfig, address: str) -> str:
     """Explain why others may not reach this peer at its published address; empty if nothing suggests that."""
-    if is_loopback(config.host) and not is_loopback(address):
+    if is_loopback(config.host) and not is_loopback(address) and not address.startswith("https://"):
         return (
             f"--announce {config.announce}, but this process listens on {config.host} only: others can't reach it "
             "there without port forwarding; use --host 0.0.0.0 to listen on all interfaces"
@@ -84,26 +91,30 @@ class Ports:
     dht: int = 0
     host: str = ""
     """That the HTTP side was bound to."""
+    peer: str = ""
 
     @property
     def url(self) -> str:
         """For who is on the same machine; empty if it is not known."""
         host = "127.0.0.1" if self.host in WILDCARD_HOSTS else self.host
-        return url_from_host(host, self.http) if self.http else ""
+        return pinned(url_from_host(host, self.http), self.peer) if self.http else ""
 
 
 def read_ports(run_dir: RunDir) -> Ports:
     try:
         said = json.loads(run_dir.ports.read_bytes())
-        ports = Ports(http=int(said["http"]), dht=int(said["dht"]), host=str(said.get("host", "")))
+        ports = Ports(
+            http=int(said["http"]), dht=int(said["dht"]), host=str(said.get("host", "")), peer=str(said.get("peer", ""))
+        )
         return ports if 0 <= ports.http < 65536 and 0 <= ports.dht < 65536 else Ports()
     except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return Ports()
 
 
-def write_ports(run_dir: RunDir, *, http: int, host: str, maddrs: Sequence[str]) -> None:
+def write_ports(run_dir: RunDir, *, http: int, host: str, maddrs: Sequence[str], peer: str) -> None:
     ports = [place[1] for maddr in maddrs if (place := tcp_of_maddr(maddr)) is not None]
-    atomic_write(run_dir.ports, json.dumps({"http": http, "host": host, "dht": ports[0] if ports else 0}).encode())
+    fields = {"http": http, "host": host, "dht": ports[0] if ports else 0, "peer": peer}
+    atomic_write(run_dir.ports, json.dumps(fields).encode())
 
 
 def free_port(host: str) -> int:

@@ -73,7 +73,9 @@ class ListeningNode(Node):
             ctx.log.note("address", warning, level="warning")
         if self._directory is None:
             self._directory = await self._join_directory(config.dht_port or earlier.dht)
-        write_ports(ctx.run_dir, http=port, host=config.host, maddrs=self._directory.visible_maddrs)
+        write_ports(
+            ctx.run_dir, http=port, host=config.host, maddrs=self._directory.visible_maddrs, peer=ctx.identity.peer_id
+        )
         self._build(hello_facts(self._endpoints.address))
         await self._begin()
         proof = self.compactor.proof

@@ -140,7 +140,7 @@ class PeerLocator:
                 continue
             with suppress(TimeoutError, TransferError, RefusedError, RemoteProtocolError):
                 async with asyncio.timeout(LOOK_S):
-                    said = await fetch_status(self._bulk.session, url_from_address(record.address))
+                    said = await fetch_status(self._bulk.session, url_from_address(record.address, peer=record.peer))
                 if RunStatus.parse(said).peer == ctx.identity.peer_id:
                     whose = f"its folder or {ctx.run_dir.root} is a copy; stop one and do not restart it"
                     raise RunDirError(f"another process has this peer's identity, at {record.address}: {whose}")
@@ -153,8 +153,16 @@ class PeerLocator:
 
     def contact_updater(self) -> ContactUpdater:
         return ContactUpdater(
-            self._book, self._bulk.session, own=self.own_contacts, named=self.named, learn=self._directory.learn
+            self._book,
+            self._bulk.session,
+            own=self.own_contacts,
+            named=self.named,
+            learn=self._directory.learn,
+            peer_at=self._peer_at,
         )
+
+    def _peer_at(self, address: str) -> PeerId | None:
+        return next((peer for peer, each in (*self.by_chain(), *self.by_directory()) if each == address), None)
 
     async def publish(self) -> None:
         """Its record, renewed, and again as soon as its role changes; a directory that is away is waited for."""

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from geo_diloco.config import default_root, is_loopback, manifest_from_bytes
 from geo_diloco.errors import ManifestError, RefusedError, RemoteProtocolError, TransferError
-from geo_diloco.manifest import RunId
+from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.observability import EventLog
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
@@ -192,6 +192,7 @@ class ContactUpdater:
         own: Callable[[], Contacts],
         named: Callable[[], Sequence[str]],
         learn: Callable[[Sequence[str]], None],
+        peer_at: Callable[[str], PeerId | None] = lambda address: None,
     ) -> None:
         """`named`: addresses of whoever serves and could serve. `learn` is told multiaddrs of the DHT's peers."""
         self._book = book
@@ -199,6 +200,7 @@ class ContactUpdater:
         self._own = own
         self._named = named
         self._learn = learn
+        self._peer_at = peer_at
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -232,6 +234,6 @@ class ContactUpdater:
         """None if nobody answers there."""
         try:
             async with asyncio.timeout(LOOK_S):
-                return await _contacts_at(self._session, url_from_address(address))
+                return await _contacts_at(self._session, url_from_address(address, peer=self._peer_at(address)))
         except (TimeoutError, TransferError, RemoteProtocolError):
             return None

@@ -64,7 +64,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, read_proof
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
-from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
+from geo_diloco.runtime.wire.urls import address_from_url, pinned, url_from_address
 
 CLAIMS_MAX = 64
 OVER_S = 10.0
@@ -119,11 +119,13 @@ class JoinContext:
     async def _find_mirrors(self) -> list[str]:
         """Return base URLs from the directory, then from the contacts."""
         records = await self.find_records()
-        listed = [record.address for record in by_claim(records) if SERVES_BLOBS & set(record.roles)]
+        listed = [record for record in by_claim(records) if SERVES_BLOBS & set(record.roles)]
         urls = []
-        for address in (*listed[:CLAIMS_MAX], *(await self.book.read()).addresses):
+        for record in listed[:CLAIMS_MAX]:
             with suppress(RemoteProtocolError):
-                urls.append(url_from_address(address))
+                urls.append(url_from_address(record.address, peer=record.peer))
+        named = set(map(address_from_url, (*urls, self.url)))
+        urls += [url_from_address(each) for each in (await self.book.read()).addresses if each not in named]
         return [url for url in dict.fromkeys([*urls, self.url]) if url]
 
     async def close(self) -> None:
@@ -318,15 +320,16 @@ async def _catch_up_from(join: JoinContext, url: str, ctx: NodeContext, *, follo
     authority = read_proof(lines, run=join.invite.run, founder=join.manifest.founder)
     found = authority.found
     await check_same_layout(join, url, found.layout_digest, found.num_elements, ctx.layout)
-    serving = url_from_address(authority.opened[authority.term].address) if authority.opened else url
+    opened = authority.opened[authority.term] if authority.opened else None
+    serving = url_from_address(opened.address, peer=opened.syncer) if opened else url
     if serving != url and not followed and await _answers(join, serving):
         return await _catch_up_from(join, serving, ctx, followed=True)
     signed = await fetch_snapshot(session, url, counters=counters)
     if signed is None:
-        raise TransferError(f"{url} has no snapshot yet")
+        raise TransferError(f"{address_from_url(url)} has no snapshot yet")
     _check_sizes(snapshot := open_snapshot(signed), ctx.layout)
     await check_donated(session, url, signed, snapshot, authority, may_serve=ctx.may_serve)
-    serves = signed.signer
+    serves, url = signed.signer, pinned(url, signed.signer)
     others = await _donors(join, snapshot)
     download = SnapshotDownload(join.bulk, ctx.store, syncer=url, others=others, log=join.log)
     signed, snapshot = await _download_snapshot(ctx, download, (signed, snapshot), authority)

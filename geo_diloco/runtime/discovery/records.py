@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import BootId, PeerId, RunId, Seq, Term
+from geo_diloco.runtime.wire.urls import is_address
 
 EXPIRES_S = 60.0
 """How long a record lives; its peer renews it every 20 s."""
@@ -139,6 +140,8 @@ def _is_count(value: object, *, least: int = 0) -> bool:
 def _is_address(value: object) -> bool:
     if not isinstance(value, str):
         return False
+    if value.startswith("https://"):
+        return is_address(value)
     host, _, port = value.rpartition(":")
     in_form = bool(_HOST.match(host)) and port.isascii() and port.isdecimal() and len(port) <= 5
     return not value or (in_form and 0 < int(port) < 65536)

@@ -14,20 +14,21 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import aiohttp
 from aiohttp.http_exceptions import HttpProcessingError
 from blake3 import blake3
 
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
-from geo_diloco.manifest import Digest, RunId, run_id_from_bytes
-from geo_diloco.proxies import TunnelConnector
+from geo_diloco.manifest import Digest, PeerId, RunId, run_id_from_bytes
 from geo_diloco.runtime.discovery.contacts import CONTACTS_BYTES_MAX, Contacts, contacts_from_json
+from geo_diloco.runtime.net.connector import Authorizer, PeerConnector, PeerRequest, PeerResponse
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, prepare
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import is_private
+from geo_diloco.runtime.wire.urls import address_from_url, is_private
 
 Session = aiohttp.ClientSession
 Response = aiohttp.ClientResponse
@@ -77,12 +78,41 @@ def make_session(*, congestion: Sequence[str] = (), receive_bytes: int = 0, dial
 
     return aiohttp.ClientSession(
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
-        connector=TunnelConnector(limit=0, keepalive_timeout=60, socket_factory=make_socket),
+        connector=PeerConnector(limit=0, keepalive_timeout=60, socket_factory=make_socket),
         cookie_jar=aiohttp.DummyCookieJar(),
         headers={"Accept-Encoding": "identity"},
         auto_decompress=False,
         read_bufsize=receive_bytes or READ_BYTES,
+        request_class=PeerRequest,
+        response_class=PeerResponse,
+        middlewares=(_dispatch,),
     )
+
+
+def set_authorizer(session: Session, authorizer: Authorizer) -> None:
+    """Call `authorizer` for every request, after the server is verified and before anything is sent."""
+    cast(PeerConnector, session.connector).authorizer = authorizer
+
+
+def add_middleware(session: Session, middleware: aiohttp.ClientMiddlewareType) -> None:
+    cast(PeerConnector, session.connector).middlewares += (middleware,)
+
+
+async def _dispatch(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> Response:
+    """Apply the added middlewares and refuse redirects, which would lose the pin or lead to plain HTTP."""
+    for middleware in cast(PeerConnector, request.session.connector).middlewares:
+        send = partial(_through, middleware, send)
+    response = await send(request)
+    if 300 <= response.status < 400:
+        response.close()
+        raise TransferRefused(f"{request.method} {request.url} answers {response.status}; redirects are not followed")
+    return response
+
+
+async def _through(
+    middleware: aiohttp.ClientMiddlewareType, send: aiohttp.ClientHandlerType, request: aiohttp.ClientRequest
+) -> Response:
+    return await middleware(request, send)
 
 
 class Deadline:
@@ -151,8 +181,8 @@ class Body(aiohttp.payload.Payload):
         self._deadline.watch(transport)
         if transport is not None:
             transport.set_write_buffer_limits(
-                0
-            )  # what was written is with the kernel, or we would not know how far it is
+                1, 0
+            )  # drain() waits for the kernel; 0 would block an HTTPS proxy's tunnel
         try:
             async for chunk in self._chunks:
                 await writer.write(chunk)
@@ -169,6 +199,7 @@ class Body(aiohttp.payload.Payload):
 @asynccontextmanager
 async def asking(url: str) -> AsyncIterator[None]:
     """The HTTP library's exceptions become TransferError."""
+    url = address_from_url(url)
     try:
         yield
     except aiohttp.ConnectionTimeoutError as exc:
@@ -228,7 +259,7 @@ async def fetch_manifest(session: Session, base_url: str, run: RunId, *, counter
     """The manifest's canonical bytes, which hash to `run`. RefusedError if the peer serves another run."""
     body = await _ask(session, f"{base_url}/v1/run", bytes_max=MANIFEST_BYTES_MAX, counters=counters)
     if run_id_from_bytes(body) != run:
-        raise RefusedError(f"{base_url} serves run {run_id_from_bytes(body)[:12]}, wanted {run[:12]}")
+        raise RefusedError(f"{address_from_url(base_url)} serves run {run_id_from_bytes(body)[:12]}, wanted {run[:12]}")
     return body
 
 
@@ -236,7 +267,7 @@ async def fetch_layout(session: Session, base_url: str, digest: Digest, *, count
     """The layout's canonical JSON, which hashes to `digest`. RemoteProtocolError if it is another."""
     body = await _ask(session, f"{base_url}/v1/layout", bytes_max=LAYOUT_BYTES_MAX, counters=counters)
     if blake3(body).hexdigest() != digest:
-        raise RemoteProtocolError(f"{base_url} shows another layout than the run's")
+        raise RemoteProtocolError(f"{address_from_url(base_url)} shows another layout than the run's")
     return body.decode("utf-8", "replace")
 
 
@@ -252,7 +283,7 @@ async def fetch_entries(
     url = f"{base_url}/v1/chain?from={from_seq:d}&limit={limit:d}"
     lines = (await _ask(session, url, bytes_max=CHAIN_BYTES_MAX, counters=counters)).splitlines()
     if len(lines) > limit:
-        raise RemoteProtocolError(f"{len(lines)} entries from {base_url}, {limit} were asked for")
+        raise RemoteProtocolError(f"{len(lines)} entries from {address_from_url(base_url)}, {limit} were asked for")
     return [Signed.from_line(line) for line in lines]
 
 
@@ -268,7 +299,7 @@ async def fetch_proof(
             return found
         found += [Signed.from_line(line) for line in lines]
         if len(found) > entries_max:
-            raise RemoteProtocolError(f"{base_url} shows more than {entries_max} entries as a proof")
+            raise RemoteProtocolError(f"{address_from_url(base_url)} shows more than {entries_max} entries as a proof")
 
 
 async def fetch_base(
@@ -308,8 +339,11 @@ async def give_order(session: Session, base_url: str, order: Callable[[str], str
 
 async def fetch_status(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> dict[str, Any]:
     """Return a peer's status exactly as it was sent. Read it with `RunStatus.parse`."""
-    body = await _ask(session, f"{base_url}/v1/status", bytes_max=STATUS_BYTES_MAX, counters=counters)
-    return _json_object(body, base_url)
+    body, peer = await _get(session, f"{base_url}/v1/status", STATUS_BYTES_MAX, counters)
+    status = _json_object(body, address_from_url(base_url))
+    if peer is not None and status.get("peer", peer) != peer:
+        raise RemoteProtocolError(f"{address_from_url(base_url)} sent the status of another peer", peer=peer)
+    return status
 
 
 def poll_status(base_url: str, *, timeout_s: float = STALL_S) -> RunStatus:
@@ -334,13 +368,20 @@ async def read_small(session: Session, url: str) -> int:
 
 
 async def _ask(session: Session, url: str, *, bytes_max: int, counters: ByteCounters | None) -> bytes:
+    return (await _get(session, url, bytes_max, counters))[0]
+
+
+async def _get(
+    session: Session, url: str, bytes_max: int, counters: ByteCounters | None
+) -> tuple[bytes, PeerId | None]:
+    """Return the body and the peer id that the server proved in the TLS handshake."""
     async with asking(url), Deadline(STALL_S) as deadline, session.get(url, allow_redirects=False) as response:
         deadline.touch()
         await raise_for_status(response)
         body = await read_bounded(response, bytes_max, deadline)
     if counters is not None:
         counters.control_in += len(body)
-    return body
+    return body, cast(PeerResponse, response).peer
 
 
 async def read_bounded(response: Response, bytes_max: int, deadline: Deadline) -> bytes:

@@ -33,6 +33,7 @@ from geo_diloco.runtime.transfer.base import ROUNDS_MAX, Transfer, check, final
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.scheduler import NotYetError, OwnDiskError, UnaskedError
 from geo_diloco.runtime.transfer.spans import GapReport, Missing, Span
+from geo_diloco.runtime.wire.urls import address_from_url
 
 
 class NobodyLeftError(TransferError):
@@ -189,7 +190,7 @@ class _Fetch:
         except DiskError as exc:
             raise OwnDiskError(str(exc)) from exc
         except BlobError as exc:
-            raise TransferRefused(f"{self.url}: {exc}") from exc
+            raise TransferRefused(f"{address_from_url(self.url)}: {exc}") from exc
         self._job.has_index = True
 
     async def move(self, span: Span) -> None:
@@ -211,7 +212,9 @@ class _Fetch:
             m.bulk.routes.to(self.url).answered(monotonic() - asked_at)
             at, expected = (span.begin - first, size) if response.status == 200 else (span.begin, span.num_bytes)
             if response.content_length != expected:
-                raise TransferRefused(f"{url} answers {response.content_length} bytes, wanted {expected}")
+                raise TransferRefused(
+                    f"{address_from_url(url)} answers {response.content_length} bytes, wanted {expected}"
+                )
             async for chunk in response.content.iter_any():
                 deadline.touch()
                 await m.bulk.lanes.down.take(len(chunk), touch=partial(self._held_back, span, deadline))
@@ -262,9 +265,9 @@ class _Fetch:
         except BlobError as exc:
             if self._job.is_to_blame(i, self.url):
                 if self._was_wrong:
-                    raise TransferRefused(f"{self.url}: {exc}") from exc
+                    raise TransferRefused(f"{address_from_url(self.url)}: {exc}") from exc
                 self._was_wrong = True
-            raise TransferError(f"{self.url}: {exc}") from exc
+            raise TransferError(f"{address_from_url(self.url)}: {exc}") from exc
         if is_held:
             self._job.is_held(i)
 

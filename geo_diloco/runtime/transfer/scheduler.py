@@ -18,6 +18,7 @@ from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.runtime.net.client import StallError, TransferRefused
 from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Route, Routes, StreamTuner, window_s
 from geo_diloco.runtime.transfer.spans import GapReport, Missing, Span
+from geo_diloco.runtime.wire.urls import address_from_url
 
 
 class NotYetError(TransferError):
@@ -394,7 +395,7 @@ class TransferScheduler:
             return
         await self._give_back(state, run)
         if run.is_silent:
-            raise StallError(f"{state.channel.url} gave nothing for {SILENT_S:g} s")
+            raise StallError(f"{address_from_url(state.channel.url)} gave nothing for {SILENT_S:g} s")
         if failure is None:
             state.must_open = True  # taken over; what has come of it is asked before anything is sent again
             return

@@ -26,6 +26,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.base import ROUNDS_MAX, Transfer, check, final
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.spans import GapReport, Missing, Span
+from geo_diloco.runtime.wire.urls import address_from_url
 
 ANNOUNCE_WAIT_S = 10.0
 """How long an upload waits for its announcement, sent on another connection, to be heard."""
@@ -59,7 +60,9 @@ async def upload_blob(
             raise final(failure)
         if way.is_complete:
             return transfer.upload_bytes_per_s(bulk.routes.to(base_url))
-    raise TransferError(f"{transfer.url(base_url)} was sent all of it {ROUNDS_MAX} times and is not complete")
+    raise TransferError(
+        f"{address_from_url(transfer.url(base_url))} was sent all of it {ROUNDS_MAX} times and is not complete"
+    )
 
 
 class _Upload:

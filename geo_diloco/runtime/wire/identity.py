@@ -10,9 +10,15 @@ import hmac
 import os
 import re
 import secrets
+import ssl
 import stat
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
+from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -57,10 +63,50 @@ class Identity:
         """128 lower-case hex characters."""
         return self._private_key.sign(data).hex()
 
+    def tls_context(self) -> ssl.SSLContext:
+        """Build a TLS 1.3 server context with a self-signed certificate for this key that never expires."""
+        key, password = self._private_key, secrets.token_hex(32).encode()
+        name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "geo-diloco")])
+        validity = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
+        certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, *validity).sign(key, None)
+        pem = certificate.public_bytes(serialization.Encoding.PEM) + key.private_bytes(
+            serialization.Encoding.PEM,
+            serialization.PrivateFormat.PKCS8,
+            serialization.BestAvailableEncryption(password),
+        )
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.num_tickets = 0
+        with _temporary_path(pem) as path:
+            context.load_cert_chain(path, password=password)
+        return context
+
     def _to_pem(self) -> bytes:
         return self._private_key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
+
+
+@contextmanager
+def _temporary_path(content: bytes) -> Iterator[str]:
+    """`ssl` loads keys only by path. Linux provides one in memory, which also works on a full disk."""
+    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("tls"), "wb", buffering=0) as memory:
+            memory.write(content)
+            yield f"/proc/self/fd/{memory.fileno()}"
+    else:
+        with tempfile.NamedTemporaryFile(buffering=0) as file:
+            file.write(content)
+            yield file.name
+
+
+def peer_from_certificate(der: bytes) -> PeerId | None:
+    """Return the peer id that is a certificate's key, or None if it is malformed or has another kind of key."""
+    try:
+        key = x509.load_der_x509_certificate(der).public_key()
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        return None
+    return PeerId(key.public_bytes_raw().hex()) if isinstance(key, Ed25519PublicKey) else None
 
 
 def verify(peer: PeerId, data: bytes, signature: str) -> bool:

@@ -1,14 +1,22 @@
-"""Convert between peer addresses and base URLs. The scheme of all peer traffic is chosen here."""
+"""Convert between peer addresses and base URLs. Every URL built for peer traffic uses TLS.
+
+The address `host:port` becomes `https://PEER_ID@host:port`: the user part pins the server's key, and is never sent.
+The address `https://host[:port]` names a reverse proxy with an ordinary certificate, and is its own base URL.
+"""
 
 from __future__ import annotations
 
 import ipaddress
 import re
+from urllib.parse import quote
 
 from geo_diloco.errors import RemoteProtocolError
 
-_SCHEME = "http://"
-_ADDRESS = re.compile(r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]):([0-9]{1,5})")
+ANY_PEER = "peer"
+"""The pin for an address whose peer id is not known yet."""
+_HOST = r"(?P<host>[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])"
+_ADDRESS = re.compile(rf"(?P<scheme>https://)?{_HOST}(?::(?P<port>[0-9]{{1,5}}))?")
+_PIN = re.compile(r"^https://[^/@]*@")
 
 
 def host_port(host: str, port: int) -> str:
@@ -16,28 +24,45 @@ def host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def is_address(text: str) -> bool:
+    """Whether the text is `host:port` or `https://host[:port]`."""
+    if (match := _ADDRESS.fullmatch(text)) is None:
+        return False
+    return 0 < int(match["port"]) < 65536 if match["port"] else bool(match["scheme"])
+
+
 def url_from_host(host: str, port: int) -> str:
     """Build the base URL for a host and port that the user configured."""
-    return _SCHEME + host_port(host, port)
+    return f"http://{host_port(host, port)}"
 
 
-def url_from_address(address: str, *, peer: str = "unknown") -> str:
-    """Build the base URL for a `host:port` that a peer published. Raises RemoteProtocolError if it is malformed."""
-    match = _ADDRESS.fullmatch(address)
-    if match is None or not 0 < int(match.group(1)) < 65536:
-        raise RemoteProtocolError(f"address {address[:80]!r} is not host:port", peer=peer)
-    return _SCHEME + address
+def url_from_address(address: str, *, peer: str | None = None) -> str:
+    """Build the base URL for a published address, pinned to `peer`. Raises RemoteProtocolError if it is malformed."""
+    if not is_address(address):
+        raise RemoteProtocolError(f"address {address[:80]!r} is not host:port or https://host", peer=peer or "unknown")
+    return address if address.startswith("https://") else pinned(f"http://{address}", peer)
+
+
+def pinned(url: str, peer: str | None) -> str:
+    """Require the server to hold this peer's key. A reverse proxy's URL is returned unchanged."""
+    return _PIN.sub(f"https://{quote(peer, safe='', errors='replace')}@", url) if peer else url
 
 
 def address_from_url(url: str) -> str:
-    return url.removeprefix(_SCHEME)
+    """Invert `url_from_address`, keeping any path. Use it to show a URL in a message."""
+    return _PIN.sub("", url).removeprefix("http://")
+
+
+def public_url(url: str) -> str:
+    """Return the URL at which an ordinary HTTP client reads the same peer of an open run."""
+    return _PIN.sub("http://", url)
 
 
 def is_private(address: str) -> bool:
-    """Whether `host:port` or a URL names an IP address that the internet does not route. Loopback does not count."""
-    host = address_from_url(address).partition("/")[0].rpartition(":")[0].strip("[]")
+    """Whether an address or a URL names an IP address that the internet does not route. Loopback does not count."""
+    match = _ADDRESS.match(address_from_url(address))
     try:
-        ip = ipaddress.ip_address(host)
+        ip = ipaddress.ip_address(match["host"].strip("[]") if match else "")
     except ValueError:
         return False
     return not ip.is_global and not ip.is_loopback

@@ -1,0 +1,156 @@
+"""Open TLS connections to peers for aiohttp, and check the server's key before a request is sent.
+
+The pin is the user part of the URL (`wire/urls.py`) and part of the pool's key, so it holds for reused connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from functools import cache
+from typing import Any, cast
+
+import aiohttp
+from aiohttp.client_proto import ResponseHandler
+from aiohttp.client_reqrep import ConnectionKey
+from aiohttp.connector import Connection
+
+from geo_diloco.manifest import PeerId
+from geo_diloco.proxies import TunnelConnector
+from geo_diloco.runtime.net.tls import HANDSHAKE_S, TlsTransport, peer_of
+from geo_diloco.runtime.wire.urls import ANY_PEER
+
+Authorizer = Callable[[aiohttp.ClientRequest, str], None]
+"""Adds headers to a request, given the verified server: a peer id, a reverse proxy's origin, or "" without TLS."""
+
+
+class HandshakeError(aiohttp.ClientError):
+    """The server does not speak TLS 1.3, or is not the expected one."""
+
+
+class PeerResponse(aiohttp.ClientResponse):
+    """A response that knows which peer sent it."""
+
+    peer: PeerId | None = None
+    """None for plain HTTP or a reverse proxy."""
+
+
+class PeerRequest(aiohttp.ClientRequest):
+    """Reads the URL's user part as a pin instead of sending it as basic authentication."""
+
+    pin = ""
+
+    def update_auth(self, auth: aiohttp.BasicAuth | None, trust_env: bool = False) -> None:
+        self.pin = auth.login if auth else ""
+
+    def is_ssl(self) -> bool:
+        return False  # `PeerConnector` adds TLS itself
+
+    @property
+    def connection_key(self) -> ConnectionKey:
+        return super().connection_key._replace(server_hostname=self.pin)
+
+    async def send(self, conn: Connection) -> aiohttp.ClientResponse:
+        connector = self.session.connector
+        if conn.transport is None or not isinstance(connector, PeerConnector):
+            raise aiohttp.ServerDisconnectedError
+        peer = peer_of(conn.transport)
+        if connector.authorizer is not None:
+            connector.authorizer(self, peer or (str(self.url.origin()) if self.url.scheme == "https" else ""))
+        response = cast(PeerResponse, await super().send(conn))
+        response.peer = peer
+        return response
+
+
+class PeerConnector(TunnelConnector):
+    """Adds TLS to direct and tunnelled connections. A failed handshake is never retried in plain text."""
+
+    authorizer: Authorizer | None = None
+    middlewares: tuple[aiohttp.ClientMiddlewareType, ...] = ()
+
+    async def _create_connection(
+        self,
+        req: aiohttp.ClientRequest,
+        traces: list[Any],
+        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109
+    ) -> ResponseHandler:
+        if req.url.scheme == "http":
+            return await super()._create_connection(req, traces, timeout)
+        pin = cast(PeerRequest, req).pin
+        context = _pinning_context() if pin else await asyncio.to_thread(ca_context)
+        handler = await super()._create_connection(req, traces, timeout)
+        if (raw := handler.transport) is None:
+            raise HandshakeError("the connection was closed before the TLS handshake; the peer may be full")
+        try:
+            transport = await _handshake(raw, context, None if pin else req.host.rstrip("."))
+            if pin:
+                _check_pin(peer_of(transport), pin)
+        except BaseException:
+            raw.abort()
+            raise
+        transport.set_protocol(handler)
+        handler.connection_made(transport)
+        return handler
+
+
+class _HandshakeWaiter(asyncio.Protocol):
+    def __init__(self) -> None:
+        self.done = asyncio.Event()
+        self.failure: Exception | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.done.set()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.failure = exc
+        self.done.set()
+
+
+async def _handshake(raw: asyncio.Transport, context: ssl.SSLContext, hostname: str | None) -> TlsTransport:
+    waiter = _HandshakeWaiter()
+    try:
+        transport = TlsTransport(raw, context, waiter, hostname=hostname)
+    except ValueError as exc:
+        raise HandshakeError("not a valid host name") from exc
+    async with asyncio.timeout(HANDSHAKE_S):
+        await waiter.done.wait()
+    if transport.is_closing():
+        reason = getattr(waiter.failure, "strerror", None) or "connection closed"
+        hint = (
+            "the reverse proxy needs TLS 1.3 and a certificate that this machine trusts (see SSL_CERT_FILE)"
+            if hostname
+            else "the peer may be full or need an upgrade, or another service uses that port"
+        )
+        raise HandshakeError(f"TLS handshake failed ({reason}); {hint}")
+    return transport
+
+
+def _check_pin(found: PeerId | None, pin: str) -> None:
+    if found is None:
+        raise HandshakeError(
+            "the certificate is not a peer's; give a reverse proxy's address as https://HOST, "
+            "and exempt peers from TLS inspection"
+        )
+    if pin not in (ANY_PEER, found):
+        raise HandshakeError(
+            f"the server is another peer than {pin[:8]} ({found[:8]}); the address is outdated or intercepted"
+        )
+
+
+@cache
+def _pinning_context() -> ssl.SSLContext:
+    """Skip the checks of issuer, name and dates. OpenSSL still verifies that the server holds the certificate's key."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+@cache
+def ca_context() -> ssl.SSLContext:
+    """Verify a reverse proxy against the system's certificate authorities. Reads files on the first call."""
+    context = ssl.create_default_context()
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    return context

@@ -1,0 +1,232 @@
+"""Run TLS 1.3 over asyncio transports, and accept TLS and plain HTTP on one port.
+
+`ssl` implements the protocol. asyncio's adapter for it allocates 256 KiB per connection and buffers in both directions,
+which hides backpressure from the transfer scheduler and the rate limits. `TlsTransport` passes flow control through.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, cast
+
+from geo_diloco.manifest import PeerId
+from geo_diloco.runtime.net.limits import Handlers
+from geo_diloco.runtime.wire.identity import Identity, peer_from_certificate
+
+HANDSHAKE_S = 20.0
+"""Time for a client to send its first byte and, with TLS, to complete the handshake."""
+RECORD_BYTES = 4 << 10
+"""A receiver sees progress only in whole records. At 16 KiB, the maximum, a slow stream would appear stalled."""
+_FEED_BYTES = 16 << 10
+"""OpenSSL's memory buffers never shrink, so input is passed to them in slices."""
+_HANDSHAKE_RECORD = b"\x16"
+
+
+def peer_of(connection: Any) -> PeerId | None:
+    """Return the peer id that the server of a transport or WebSocket proved; None for plain HTTP or a reverse proxy."""
+    return cast(PeerId | None, connection.get_extra_info("peer_id"))
+
+
+class TlsTransport(asyncio.Transport, asyncio.Protocol):
+    """Acts as the protocol of a raw transport and as the transport of an HTTP protocol."""
+
+    def __init__(
+        self,
+        raw: asyncio.Transport,
+        context: ssl.SSLContext,
+        protocol: asyncio.Protocol,
+        *,
+        hostname: str | None = None,
+    ) -> None:
+        """Take over `raw`. `protocol` gets `connection_made` after the handshake, and `connection_lost` in any case."""
+        super().__init__()
+        self._raw, self._protocol = raw, protocol
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server, hostname)
+        self._info: dict[str, Any] = {"sslcontext": context, "ssl_object": self._tls}
+        self._is_established = False
+        self._failure: ssl.SSLError | None = None
+        raw.set_protocol(self)
+        if not is_server:
+            self.data_received(b"")  # sends the ClientHello
+
+    # ---- called by the raw transport
+
+    def data_received(self, data: bytes) -> None:
+        records: list[bytes] = []
+        view, is_open = memoryview(data), True
+        try:
+            for start in range(0, len(view) or 1, _FEED_BYTES):
+                self._incoming.write(view[start : start + _FEED_BYTES])
+                if not (is_open := self._decrypt(records)):
+                    break
+        except ssl.SSLError as exc:
+            self._failure = exc
+        self._flush()
+        if self._failure is not None:
+            self._raw.abort()
+            return
+        if records:
+            self._protocol.data_received(b"".join(records))
+        if not is_open:
+            self.eof_received()
+            self.close()
+
+    def _decrypt(self, records: list[bytes]) -> bool:
+        """Advance the handshake and append all complete records. Return False once the other end has closed."""
+        try:
+            if not self._is_established:
+                self._tls.do_handshake()
+                self._establish()
+            while record := self._tls.read(_FEED_BYTES):
+                records.append(record)
+        except ssl.SSLWantReadError:
+            return True
+        except ssl.SSLZeroReturnError:
+            return False
+        return False
+
+    def _establish(self) -> None:
+        self._is_established = True
+        if self._tls.context.verify_mode == ssl.CERT_NONE and (certificate := self._tls.getpeercert(binary_form=True)):
+            self._info["peer_id"] = peer_from_certificate(certificate)
+        self._protocol.connection_made(self)
+
+    def _flush(self) -> None:
+        if (data := self._outgoing.read()) and not self._raw.is_closing():
+            self._raw.write(data)
+
+    def eof_received(self) -> None:
+        self._protocol.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        protocol, self._protocol = self._protocol, asyncio.Protocol()  # frees OpenSSL's state without a GC pass
+        protocol.connection_lost(ConnectionResetError(0, _describe(self._failure)) if self._failure else exc)
+        self._failure = None
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
+
+    # ---- called by the HTTP protocol
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self._raw.is_closing():
+            return
+        view, records = memoryview(data).cast("B"), []
+        for start in range(0, len(view), RECORD_BYTES):
+            self._tls.write(view[start : start + RECORD_BYTES])
+            records.append(self._outgoing.read())
+        self._raw.write(b"".join(records))
+
+    def close(self) -> None:
+        """Send close_notify and close, without waiting for the reply."""
+        if not self._raw.is_closing():
+            with suppress(ssl.SSLError):
+                self._tls.unwrap()
+            self._flush()
+            self._raw.close()
+
+    def abort(self) -> None:
+        self._raw.abort()
+
+    def is_closing(self) -> bool:
+        return self._raw.is_closing()
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._info[name] if name in self._info else self._raw.get_extra_info(name, default)
+
+    def get_protocol(self) -> asyncio.BaseProtocol:
+        return self._protocol
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = cast(asyncio.Protocol, protocol)
+
+    def is_reading(self) -> bool:
+        return self._raw.is_reading()
+
+    def pause_reading(self) -> None:
+        self._raw.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._raw.resume_reading()
+
+    def get_write_buffer_size(self) -> int:
+        return self._raw.get_write_buffer_size()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._raw.set_write_buffer_limits(high, low)
+
+
+def _describe(failure: ssl.SSLError) -> str:
+    if isinstance(failure, ssl.SSLCertVerificationError):
+        return f"untrusted certificate: {failure.verify_message}"
+    return "TLS error: " + (failure.reason or "unknown").lower().replace("_", " ")
+
+
+class TlsAcceptor:
+    """Wraps an HTTP server's protocol factory, and starts TLS on connections whose first byte asks for it."""
+
+    def __init__(self, handlers: Handlers, identity: Identity) -> None:
+        self._handlers = handlers
+        self._context = identity.tls_context()
+        self._pending: set[_PendingConnection] = set()
+
+    @property
+    def connections(self) -> list[Any]:
+        """Includes unfinished handshakes, so that they count toward the connection limits."""
+        return [*self._handlers.connections, *self._pending]
+
+    def __call__(self) -> asyncio.Protocol:
+        return _PendingConnection(self._handlers, self._context, self._pending)
+
+    def close(self) -> None:
+        """Drop the connections that the HTTP server does not know yet."""
+        for connection in list(self._pending):
+            connection.transport.abort()
+
+
+class _PendingConnection(asyncio.Protocol):
+    """Holds an accepted connection until it is known to be plain or its handshake is complete."""
+
+    def __init__(
+        self, make_handler: Callable[[], asyncio.Protocol], context: ssl.SSLContext, pending: set[_PendingConnection]
+    ) -> None:
+        self._make_handler, self._context, self._pending = make_handler, context, pending
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        if isinstance(transport, TlsTransport):
+            self._hand_over(transport)
+            return
+        self.transport = cast(asyncio.Transport, transport)
+        self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_S, self.transport.abort)
+        self._pending.add(self)
+
+    def data_received(self, data: bytes) -> None:
+        if data.startswith(_HANDSHAKE_RECORD):
+            TlsTransport(self.transport, self._context, self).data_received(data)
+        else:
+            self._hand_over(self.transport).data_received(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._release()
+
+    def _release(self) -> None:
+        self._timer.cancel()
+        self._pending.discard(self)
+
+    def _hand_over(self, transport: asyncio.Transport) -> asyncio.Protocol:
+        self._release()
+        handler = self._make_handler()
+        transport.set_protocol(handler)
+        handler.connection_made(transport)
+        return handler
