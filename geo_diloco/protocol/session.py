@@ -17,7 +17,7 @@ from geo_diloco.protocol.messages import Decision, Durable, Goodbye, Hello, Mess
 
 HELLO_MS = 5_000
 """A Hello that is not answered for so long was said to one who does not serve."""
-REFUSED_FOR_GOOD = frozenset({"layout", "wire", "token", "run"})
+REFUSED_FOR_GOOD = frozenset({"layout", "wire", "token", "run", "excluded"})
 
 
 class Session:

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from geo_diloco.errors import UserError
-from geo_diloco.manifest import RunManifest
+from geo_diloco.manifest import FragmentId, RunManifest
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import Level
 from geo_diloco.protocol.events import Event, Paused, StopRequested, Unpaused, WorkDiscarded
@@ -81,6 +81,13 @@ class ResetOrder:
 
 
 @dataclass(frozen=True, eq=False, slots=True)
+class DiscardOrder:
+    """Reset a fragment to its anchor, because the syncer rejected its work."""
+
+    fragment: int
+
+
+@dataclass(frozen=True, eq=False, slots=True)
 class CatchUpOrder:
     """Adopt one or more consecutive versions of a fragment. Only the last one's Theta is held."""
 
@@ -97,7 +104,7 @@ class FinishOrder:
     reason: str
 
 
-Order = SampleOrder | AdoptOrder | ResetOrder | CatchUpOrder | FinishOrder
+Order = SampleOrder | AdoptOrder | ResetOrder | DiscardOrder | CatchUpOrder | FinishOrder
 Accept = Callable[[Order], bool]
 """Which orders a learner in lockstep waits for."""
 
@@ -436,6 +443,9 @@ class Learner:
         elif isinstance(order, ResetOrder):
             self.replica.reset(order.fragment, order.theta)
             self._port.adopted(order.fragment, order.version, 0, self.num_steps, self.num_tokens)
+        elif isinstance(order, DiscardOrder):
+            self.replica.discard_work(order.fragment)
+            self._port.send(WorkDiscarded(self.num_steps, self.num_tokens, "rejected", FragmentId(order.fragment)))
         else:
             self.finished = True
             self.finish_reason = order.reason

@@ -56,9 +56,9 @@ class Replica:
         self._anchors[fragment] = theta
         self.undecided_scale[fragment] = 1.0
 
-    def discard_work(self) -> None:
+    def discard_work(self, only: int | None = None) -> None:
         """Go back to the anchors. An undecided delta is no longer in the model, so its merge subtracts nothing."""
-        for fragment in range(self.layout.num_fragments):
+        for fragment in range(self.layout.num_fragments) if only is None else (only,):
             self.reset(fragment, self.anchor(fragment))
             self.undecided_scale[fragment] = 0.0
 

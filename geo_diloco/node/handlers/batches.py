@@ -111,7 +111,7 @@ class LeasedBatches:
             is_finished = self._driver.core.ledger.finished is not None
             if self._next_share() is None and (is_finished or not self._is_connected or time.monotonic() > deadline):
                 if not is_finished:
-                    text = "no leased data is left; training on random shares, which may repeat, until a syncer answers"
+                    text = "no leased data is left; training on random shares, which may repeat, until more is leased"
                     self._log.forget("data")
                     self._log.note("data", text, level="warning")
                 self._queued[_UNLEASED] = 0

@@ -17,7 +17,7 @@ from functools import partial
 
 from torch import Tensor
 
-from geo_diloco.errors import BlobError, RefusedError, RunDirError, TransferError
+from geo_diloco.errors import BlobError, ExcludedError, RefusedError, RunDirError, TransferError
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId
 from geo_diloco.node.handlers.follower import Backoff, FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
@@ -26,6 +26,7 @@ from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.merge import l2_norm
 from geo_diloco.protocol.effects import (
     Adopt,
+    DiscardWork,
     ForgetBlob,
     PersistAccounts,
     RefusedForGood,
@@ -51,7 +52,7 @@ from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.tape import to_json
 from geo_diloco.training.checkpoint import KEPT
-from geo_diloco.training.learner import AdoptOrder, CatchUpOrder, ResetOrder, SampleOrder
+from geo_diloco.training.learner import AdoptOrder, CatchUpOrder, DiscardOrder, ResetOrder, SampleOrder
 from geo_diloco.training.replica import Merge
 from geo_diloco.training.reports import Report
 
@@ -122,6 +123,7 @@ class LearnerHandler:
             Upload: lambda effect: start(self._upload(effect), name="upload"),
             Adopt: self._adopt,
             Reset: self._adopt,
+            DiscardWork: lambda effect: self.mailbox.post(DiscardOrder(effect.fragment)),
             PersistAccounts: lambda effect: start(self._persist(effect, dict(self.tokens_merged)), name="save"),
             ForgetBlob: self._forget,
             RunFinished: self._run_finished,
@@ -186,7 +188,9 @@ class LearnerHandler:
         self._driver.start(finish(), name="finish")
 
     def _refuse(self, effect: RefusedForGood) -> None:
-        self.mailbox.fail(RefusedError(effect.reason))
+        kind, _, detail = effect.reason.partition(": ")
+        advice = "Check this learner's learning rate, data and hardware before it joins again."
+        self.mailbox.fail(ExcludedError(f"{detail}. {advice}") if kind == "excluded" else RefusedError(effect.reason))
         self.started.set()
 
     # ---- reports

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from geo_diloco.manifest import FragmentId, PeerId, RunId, Version
 from geo_diloco.protocol.chain.ledger import BASES_KEPT, Ledger
 from geo_diloco.protocol.chain.plausibility import LENGTHS_KEPT
+from geo_diloco.protocol.chain.standings import StandingTable
 from geo_diloco.protocol.events import ChainBase, HeldoutLoss
 from geo_diloco.protocol.messages import BlobRef, Commit, Contribution, EntryHeader, Lease, Participant
 
@@ -34,6 +35,7 @@ def base_of(ledger: Ledger, *, staleness_max: int) -> ChainBase:
         leases=tuple(Lease(holder, ledger.leases.held_by(holder)) for holder in ledger.leases.by_holder),
         heldout=tuple(HeldoutLoss(*row) for row in ledger.heldout),
         totals=tuple(ledger.totals),
+        standings=tuple(ledger.standings),
     )
 
 
@@ -66,6 +68,7 @@ def ledger_from(base: ChainBase, *, gain_max: float, only: PeerId | None) -> Led
     if only is None:
         ledger.leases.frontier = base.lease_frontier
         ledger.leases.apply(base.leases)
+        ledger.standings = StandingTable(base.standings)
     return ledger
 
 

@@ -13,10 +13,11 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar
 
 from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
-from geo_diloco.protocol.amendments import Amended, newest_number, with_amendment
+from geo_diloco.protocol.amendments import Amended, newest_number, policy_of, with_amendment
 from geo_diloco.protocol.ballots import Amends, Elector, EntryFacts, Opened
 from geo_diloco.protocol.chain.momentum import mu_max
 from geo_diloco.protocol.chain.plausibility import LENGTHS_KEPT
+from geo_diloco.protocol.chain.standings import StandingTable
 from geo_diloco.protocol.events import SnapshotLoaded, Totals
 from geo_diloco.protocol.messages import (
     Amendment,
@@ -82,6 +83,8 @@ class Ledger:
     """L2 norms of the deltas merged lately, as merged."""
     leases: LeaseTable = field(default_factory=LeaseTable)
     """Kept by peers that may serve, from the whole chain or a base."""
+    standings: StandingTable = field(default_factory=StandingTable)
+    """Kept like `leases`."""
     num_commits: int = 0
     progress: float = 0.0
     heldout: list[tuple[Seq, float]] = field(default_factory=list)
@@ -141,6 +144,7 @@ class Ledger:
             heldout=list(self.heldout),
             totals=list(self.totals),
             leases=self.leases.copy(),
+            standings=StandingTable(self.standings),
         )
 
     def become(self, other: Ledger) -> None:
@@ -194,6 +198,8 @@ class Ledger:
         self.seq, self.head_digest = entry.header.seq, digest
         if isinstance(entry, Commit | LeaseChange) and self.only is None:
             self.leases.apply(entry.leases)
+            for row in entry.standings:
+                self.standings.put(row)
         match entry:
             case Found():
                 self._found(entry, digest)
@@ -214,6 +220,7 @@ class Ledger:
             case Record():
                 _append_thinned(self.heldout, (entry.measured_seq, entry.heldout_loss))
             case Amendment():
+                self.standings.pardon(policy_of(self.amended), entry.changes.access)
                 self.amended = with_amendment(self.amended, _amended_of(entry))
             case Finished():
                 self.finished = entry.reason
@@ -239,6 +246,7 @@ class Ledger:
         lengths = self.lengths.setdefault(fragment, deque(maxlen=LENGTHS_KEPT))
         for participant in entry.participants:
             lengths.append(participant.norm)
+            self.standings.touch(participant.peer)
             self.tokens[fragment] += participant.tokens_unmerged
             if self.only is None or self.only == participant.peer:
                 steps = self.consumed.setdefault((fragment, participant.base), {})

@@ -16,6 +16,7 @@ from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.fold import Step
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import (
+    DiscardWork,
     Effect,
     ForgetBlob,
     Note,
@@ -93,6 +94,7 @@ class LearnerMachine:
         self._saves_allotment = saves_allotment
         self._shares = ShareHolder(rules)
         self._loader_is_stale = True
+        self._shares_are_withheld = False
         self.started = False
         self._started_alone = False
         self._activity: Activity = "training"
@@ -239,7 +241,7 @@ class LearnerMachine:
 
     def shares_granted(self, grant: ShareGrant) -> list[Effect]:
         self._shares.granted(grant)
-        self._loader_is_stale = True
+        self._loader_is_stale, self._shares_are_withheld = True, grant.withheld
         return self.report_shares()
 
     def report_shares(self) -> list[Effect]:
@@ -252,7 +254,8 @@ class LearnerMachine:
         if not (self._loader_is_stale and self._shares.is_reading):
             return []
         self._loader_is_stale = False
-        return [ReadShares(self._shares.readable(), connected=self._syncer is not None)]
+        expects_grants = self._syncer is not None and not self._shares_are_withheld
+        return [ReadShares(self._shares.readable(), connected=expects_grants)]
 
     # -- pausing, leaving and discarding --------------------------------------------------------------------------
 
@@ -288,7 +291,8 @@ class LearnerMachine:
 
     def discarded(self, event: WorkDiscarded) -> list[Effect]:
         self._boundary(event.step, event.tokens, None)
-        return [each for account in self.accounts for each in account.discard(event.step, event.tokens, event.reason)]
+        accounts = self.accounts if event.fragment is None else [self.accounts[event.fragment]]
+        return [each for account in accounts for each in account.discard(event.step, event.tokens, event.reason)]
 
     # -- rounds ---------------------------------------------------------------------------------------------------
 
@@ -434,7 +438,7 @@ class LearnerMachine:
         undecided = None if account is None else account.undecided
         if account is None or undecided is None or undecided.contribution is None:
             return []
-        if undecided.contribution.id != message.id or message.verdict != "refused":
+        if undecided.contribution.id != message.id or message.verdict not in ("refused", "rejected"):
             return []
         if self._adoptions.has_taken(message.id):
             return []  # the chain outranks a refusal
@@ -443,6 +447,10 @@ class LearnerMachine:
         if not self._is_stopped or undecided.contribution.round == NO_ROUND:
             self._again_at[account.fragment] = self.step + self._sync.interval_steps
         self._uploads.let_go(blob)
+        if message.verdict == "rejected":
+            self._again_at[account.fragment] = message.id.last_step + self._sync.interval_steps
+            note = Note("rejected", f"the syncer rejected fragment {account.fragment}: {message.reason}", "warning")
+            return [*dropped, DiscardWork(account.fragment), ForgetBlob(blob), note, *self._next_upload()]
         note = Note("contribution", f"fragment {account.fragment} refused, carried on: {message.reason}")
         effects: list[Effect] = [*dropped, ForgetBlob(blob), note, *self._next_upload()]
         return effects + self._sample_if_ready(account.fragment)

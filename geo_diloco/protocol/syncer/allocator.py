@@ -7,6 +7,7 @@ grant only when its entry is durable, so no later syncer grants the same share a
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 from geo_diloco.manifest import MonoMs, PeerId, Seq
 from geo_diloco.protocol.messages import Lease, ShareCursor, ShareGrant, ShareReport
@@ -24,7 +25,10 @@ SCALE_DOWN_MAX = 16
 class ShareAllocator:
     """Leases during one term. Its table is ahead of the chain by the changes that `flush` has not returned yet."""
 
-    def __init__(self, num_shares: int, table: LeaseTable) -> None:
+    def __init__(
+        self, num_shares: int, table: LeaseTable, is_offender: Callable[[PeerId], bool] = lambda _: False
+    ) -> None:
+        self._is_offender = is_offender
         self._num_shares = num_shares
         self._table = table.copy()
         self._changed: set[int] = set()
@@ -66,7 +70,16 @@ class ShareAllocator:
         if peer not in self._wanted:
             self._to_tell.add(peer)
         self._set_wanted(peer, min(report.wanted, HELD_MAX))
-        self._is_urgent |= peer in self._to_tell or 2 * table.num_held(peer) <= self._quota(peer)
+        is_low = 2 * table.num_held(peer) <= self._quota(peer) and not self._is_offender(peer)
+        self._is_urgent |= peer in self._to_tell or is_low
+
+    def standing_changed(self, peer: PeerId) -> None:
+        """Take back a suspect's shares, or lease to a cleared learner again."""
+        for number, cursor in self._table.held_by(peer) if self._is_offender(peer) else ():
+            self._put(number, cursor, None)
+        if peer in self._wanted:
+            self._to_tell.add(peer)
+            self._is_urgent = True
 
     def disconnected(self, peer: PeerId, now: MonoMs) -> None:
         """The learner keeps its shares: it may still be training on them."""
@@ -90,7 +103,7 @@ class ShareAllocator:
         table = self._table
         self._refill(now)
         for peer in sorted(self._to_tell):
-            self._grants[peer] = ShareGrant(seq=seq, shares=table.held_by(peer))
+            self._grants[peer] = ShareGrant(seq=seq, shares=table.held_by(peer), withheld=self._is_offender(peer))
         changes: dict[PeerId | None, list[ShareCursor]] = {}
         for number in sorted(self._changed):
             row = ShareCursor(number, table.cursors.get(number, END))
@@ -118,7 +131,7 @@ class ShareAllocator:
         slots = sorted(
             (place / quota, peer)
             for peer, quota in quotas.items()
-            if 4 * table.num_held(peer) <= 3 * quota
+            if 4 * table.num_held(peer) <= 3 * quota and not self._is_offender(peer)
             for place in range(table.num_held(peer), quota)
         )
         if not slots:

@@ -47,6 +47,7 @@ class Cadence:
         self._batch_max = BATCH_FACTOR * tokens_per_step
         self._paces: dict[PeerId, Pace] = {}
         self._demoted: set[PeerId] = set()
+        self._new: set[PeerId] = set()
         self._num_changes = 0
         self._rate_change = 0
         self.total_rate = 0
@@ -59,20 +60,27 @@ class Cadence:
         batch = pace.tokens // max(1, pace.step)
         return max(1, min(batch, self._batch_max or batch) * 10**9 // max(pace.step_time_us, STEP_TIME_US_MIN))
 
-    def update(self, peer: PeerId, pace: Pace | None, *, is_demoted: bool = False) -> None:
-        """Record a learner's pace, or None if it has none. A demoted learner has at most the median's vote."""
+    def update(self, peer: PeerId, pace: Pace | None, *, is_demoted: bool = False, is_new: bool = False) -> None:
+        """Record a learner's pace, or None if it has none.
+
+        A demoted learner has at most the median's vote, and so has a new one unless all are new.
+        """
         old = self._paces.pop(peer, None)
         if old is None and pace is None:
             return
         before, after = (0 if each is None else self.rate(each) for each in (old, pace))
         self.total_rate += after - before
         self._num_changes += 1
-        self._rate_change += abs(after - before) if is_demoted == (peer in self._demoted) else max(before, after)
+        is_same = (is_demoted, is_new) == (peer in self._demoted, peer in self._new)
+        self._rate_change += abs(after - before) if is_same else max(before, after)
+        self._new.discard(peer)
         self._demoted.discard(peer)
         if pace is not None:
             self._paces[peer] = pace
             if is_demoted:
                 self._demoted.add(peer)
+            if is_new:
+                self._new.add(peer)
 
     def refresh(self) -> None:
         """Recompute the medians if enough has changed."""
@@ -85,8 +93,9 @@ class Cadence:
             return
         rates, peers = zip(*sorted(((self.rate(pace), peer) for peer, pace in self._paces.items())), strict=True)
         usual = lower_median(rates)
+        demoted = self._demoted | self._new if len(self._new) < len(peers) else self._demoted
         votes = [
-            min(rate, usual if peer in self._demoted else RATE_FACTOR * usual)
+            min(rate, usual if peer in demoted else RATE_FACTOR * usual)
             for rate, peer in zip(rates, peers, strict=True)
         ]
         step_times = [self._paces[peer].step_time_us for peer in peers]

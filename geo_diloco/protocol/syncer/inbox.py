@@ -215,9 +215,9 @@ class Inbox:
         unfinished = [item for item in self.of_peer(peer) if not item.arrived]
         return [effect for item in unfinished for effect in self.let_go(item)]
 
-    def refuse(self, item: InboxItem, reason: str) -> list[Effect]:
+    def refuse(self, item: InboxItem, reason: str, verdict: Verdict = "refused") -> list[Effect]:
         claim = item.contribution.id
-        return [*self.let_go(item), self._decide(claim, claim.peer, "refused", reason)]
+        return [*self.let_go(item), self._decide(claim, claim.peer, verdict, reason)]
 
     def let_go_of_all(self) -> list[Effect]:
         """The term is over."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules, Seq, Term
-from geo_diloco.protocol.amendments import stretch_of
+from geo_diloco.protocol.amendments import policy_of, stretch_of
 from geo_diloco.protocol.ballots import Refuse, Roster, SignedVote
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import CloseConnection, Effect, Evaluate, Note, Send
@@ -38,6 +38,7 @@ from geo_diloco.protocol.messages import (
     EntryHeader,
     Finished,
     Goodbye,
+    Grade,
     Hello,
     LeaseChange,
     Message,
@@ -49,17 +50,20 @@ from geo_diloco.protocol.messages import (
     ShareReport,
     Welcome,
 )
-from geo_diloco.protocol.status import LearnerStatus, RoundStatus, Waiting
+from geo_diloco.protocol.status import LearnerStatus, RoundStatus, StandingStatus, Waiting
 from geo_diloco.protocol.syncer.allocator import ShareAllocator
 from geo_diloco.protocol.syncer.cadence import Cadence
 from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryQueue, Make, TermInfo, always
 from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
-from geo_diloco.protocol.syncer.inbox import Inbox
+from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
 from geo_diloco.protocol.syncer.membership import Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
 from geo_diloco.protocol.syncer.rounds import Round, commit_of, participants_of
+from geo_diloco.protocol.syncer.standings import REJECTED, describe
 from geo_diloco.protocol.syncer.stop_rule import StopRule
 from geo_diloco.protocol.syncer.weights import WeightPolicy
+
+STANDINGS_SHOWN = 256
 
 
 class SyncerMachine:
@@ -73,10 +77,11 @@ class SyncerMachine:
         cadence = Cadence(rules.tokens_per_step) if rules.revision >= 1 and not rules.sync.lockstep else None
         self._membership = Membership(rules.num_shares, checks_claims=office.checks_claims, cadence=cadence)
         self._now = MonoMs(0)
-        self._shares = ShareAllocator(rules.leased_shares, ledger.leases)
+        self._standings = self._membership.standings
+        self._shares = ShareAllocator(rules.leased_shares, ledger.leases, self._standings.is_offender)
         self._holdings = Inbox(ledger, rules.sync)
         self._crediting = WeightPolicy(rules, ledger, self._membership)
-        self._rounds = OpenRounds(rules, ledger, self._membership, self._holdings, self._crediting)
+        self._rounds = OpenRounds(rules, ledger, self._membership, self._holdings, self._crediting, self.grade)
         self._sealing = EntryQueue(office.run, office.term, ledger)
         self._serving = False
         self._opened_seq = Seq(2**62)
@@ -157,6 +162,8 @@ class SyncerMachine:
         self._measuring.begin(now)
         self._crediting.begin(away_ms=away_ms)
         self._holdings.begin()
+        if self._sync.defences and self._membership.cadence is not None:
+            self._standings.begin(self._ledger)
         self._shares.begin(now)
         self._rounds.begin(now)
 
@@ -188,7 +195,7 @@ class SyncerMachine:
     def stop(self) -> None:
         """This process leaves or hands over: nothing new is opened or closed, what is being merged is committed."""
         self._draining = True
-        if self._shares.has_changes and self._ledger.finished is None:
+        if (self._shares.has_changes or self._standings.is_urgent) and self._ledger.finished is None:
             self._draft(self._lease_change)
 
     def resume(self) -> None:
@@ -215,7 +222,8 @@ class SyncerMachine:
                 effects += self._rounds.open_due(now) if self._stop.reason is None else []
                 effects += self._rounds.close_due(now, ending=self._stop.reason)
                 effects += self._evaluate(now) + self._wind_up()
-                if self._shares.deadline is not None and now >= self._shares.deadline and self._sealing.idle():
+                is_due = self._shares.deadline is not None and now >= self._shares.deadline
+                if (is_due or self._standings.is_urgent) and self._sealing.idle():
                     self._draft(self._lease_change)
         self.deadline = self._next_deadline(now)
         return effects
@@ -239,10 +247,13 @@ class SyncerMachine:
         self._sealing.draft(make, lambda: self._office.gate(False))
 
     def _lease_change(self, header: EntryHeader) -> Entry:
-        return LeaseChange(header=header, leases=self._shares.flush(header.seq, self._now))
+        return LeaseChange(
+            header=header, leases=self._shares.flush(header.seq, self._now), standings=self._standings.flush()
+        )
 
     def sealed(self, event: Sealed, now: MonoMs) -> list[Effect]:
         """An entry of this term is on disk, and the election has taken it in."""
+        amended = self._ledger.amended
         entry = self._sealing.sealed(event)
         if entry is None:
             return [Note("seal", f"entry {event.seq} was not being sealed", "error")]
@@ -252,6 +263,8 @@ class SyncerMachine:
             self._rules = self.amending.sealed(entry)
             self._sync = self._rules.sync
             self._rounds.amend(self._rules)
+            cleared = self._standings.pardon(policy_of(amended), entry.changes.access)
+            return [effect for peer in cleared for effect in self._standing_changed(peer, now)]
         return self._committed(entry, now) if isinstance(entry, Commit) else []
 
     # -- messages -------------------------------------------------------------------------------------------------
@@ -261,6 +274,8 @@ class SyncerMachine:
         if isinstance(message, Hello):
             return self._hello(event, message, now)
         member = self._membership.get(sender)
+        if member is not None and member.trains and self._standings.get(sender).state == "excluded":
+            return []  # sent before it heard of its exclusion
         if member is None or member.boot != event.boot or not member.connected:
             return [self._refuse(sender, "hello", "say Hello first")]
         match message:
@@ -306,6 +321,8 @@ class SyncerMachine:
         if hello.layout_digest != self._ledger.layout_digest:
             detail = f"layout {hello.layout_digest[:12]}, this run has {self._ledger.layout_digest[:12]}"
             return [self._refuse(sender, "layout", detail), CloseConnection(sender, detail)]
+        if hello.trains and (standing := self._standings.get(sender)).state == "excluded":
+            return [self._refuse(sender, "excluded", describe(standing))]
         self._crediting.met(sender, now)
         self._shares.disconnected(sender, now)  # it asks for shares anew after every Welcome
         member = self._membership.hello(sender, event.boot, hello, now)
@@ -335,6 +352,36 @@ class SyncerMachine:
             self._rounds.delivered(event.id.peer)
         return effects
 
+    def grade(self, item: InboxItem, grade: Grade, reason: str, now: MonoMs) -> list[Effect]:
+        """Count a grade. Rejected work leaves the inbox, unless it is being merged or has left already."""
+        peer, fragment = item.contribution.id.peer, item.contribution.id.fragment
+        before, after = self._standings.get(peer), self._standings.grade(peer, grade, reason)
+        effects: list[Effect] = []
+        if grade in REJECTED:
+            text = f"rejected fragment {fragment} of learner {peer[:8]}: {after.reason}"
+            effects.append(Note("rejected", text, "debug" if before.penalty else "info"))
+            if self._holdings.of_fragment(fragment).get(peer) is item and not item.merging:
+                why = describe(after) if (before.state, after.state) == ("accepted", "suspect") else after.reason
+                effects += self._holdings.refuse(item, why, "rejected")
+        if (after.last_was_rejected, after.has_record) != (before.last_was_rejected, before.has_record):
+            self._membership.standing_changed(peer, now)
+        return effects if after.state == before.state else effects + self._standing_changed(peer, now)
+
+    def _standing_changed(self, peer: PeerId, now: MonoMs) -> list[Effect]:
+        standing = self._standings.get(peer)
+        text = describe(standing)
+        effects: list[Effect] = [Note("standing", text, "info" if standing.state == "accepted" else "warning")]
+        self._membership.standing_changed(peer, now)
+        self._shares.standing_changed(peer)
+        if standing.state != "excluded":
+            return effects
+        for item in self._holdings.of_peer(peer):
+            effects += [] if item.merging else self._holdings.refuse(item, standing.reason, "rejected")
+        self._shares.left(peer, now)
+        if self._membership.get(peer) is not None:
+            self._membership.left(peer, now)
+        return [*effects, self._refuse(peer, "excluded", text)]
+
     # -- rounds ---------------------------------------------------------------------------------------------------
 
     def _merged(self, event: Merged, now: MonoMs) -> list[Effect]:
@@ -350,7 +397,7 @@ class SyncerMachine:
             # The first commit of a term may come before anybody's step time, and so before its minutes have begun.
             progress = max(ledger.progress, self._stop.progress(tokens_total, ledger.num_commits + 1, now))
             commit = commit_of(round_, merged, header, tokens_total=tokens_total, progress=progress)
-            return replace(commit, leases=self._shares.flush(header.seq, self._now))
+            return replace(commit, leases=self._shares.flush(header.seq, self._now), standings=self._standings.flush())
 
         return make
 
@@ -395,8 +442,23 @@ class SyncerMachine:
         leased = ((each, self._shares.current_share(each.peer)) for each in learners)
         return tuple(each if share is None else replace(each, share=share) for each, share in leased)
 
+    def standing_status(self) -> tuple[StandingStatus, ...]:
+        return tuple(
+            StandingStatus(
+                peer=row.peer,
+                host="" if (member := self._membership.get(row.peer)) is None else member.host,
+                state=row.state,
+                weight=0.0 if row.state == "excluded" else self._standings.factor(row.peer),
+                rejected=row.rejected,
+                reason=row.reason,
+            )
+            for row in self._standings.flagged()[:STANDINGS_SHOWN]
+        )
+
     def _doing(self, peer: PeerId, now: MonoMs) -> str:
         member = self._membership[peer]
+        if self._standings.get(peer).state == "excluded":
+            return "excluded"
         if not member.connected:
             return "away"
         if member.activity != "training":
@@ -426,7 +488,11 @@ class SyncerMachine:
         elif self._stop.reason is not None:
             reason = f"the run ends: {self._stop.reason}"
         else:
-            return self._rounds.waiting(fragment, now)
+            waiting, live = self._rounds.waiting(fragment, now), self._membership.live_peers()
+            suspects = 0 if round_ is None else sum(map(self._standings.is_suspect, live))
+            if not suspects or len(live) - suspects >= self._sync.quorum:
+                return waiting
+            reason = f"{waiting.reason}; the work of {suspects} was rejected"
         return Waiting(fragment=fragment, reason=reason)
 
     def check_invariants(self) -> None:

@@ -21,6 +21,7 @@ from geo_diloco.protocol.messages import Activity, Allotment, Hello, Progress
 from geo_diloco.protocol.schedule import MICRO, live_for_ms, moving_average
 from geo_diloco.protocol.status import LearnerStatus
 from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR, Cadence, is_slow
+from geo_diloco.protocol.syncer.standings import Standings
 
 AWAY_MS = 60_000
 """A learner gone for longer gives back its share."""
@@ -137,6 +138,7 @@ class Membership:
     def __init__(self, num_shares: int, *, checks_claims: bool = False, cadence: Cadence | None = None) -> None:
         """Without `cadence`, as on old tapes, the median learner sets the pace and none counts as slow."""
         self.cadence = cadence
+        self.standings = Standings()
         self._checks_claims = checks_claims
         self._members: dict[PeerId, Member] = {}
         self._gone: dict[PeerId, Member] = {}
@@ -193,8 +195,9 @@ class Membership:
         return self._step_times_us[first + num // 2] if num else None
 
     def pace_us(self) -> int | None:
-        """The step time that rounds are scheduled by."""
-        return self.median_us(told=True) if self.cadence is None else self.cadence.step_us
+        """The step time that rounds are scheduled by. Suspects set it only if nobody else trains."""
+        step_us = None if self.cadence is None else self.cadence.step_us
+        return self.median_us(told=True) if step_us is None else step_us
 
     def grace_step_us(self) -> int | None:
         """The median step time of the learners that the grace window waits for."""
@@ -204,11 +207,18 @@ class Membership:
         return self._step_times_us[(first + end) // 2] if first < end else self.cadence.step_us
 
     def is_awaited(self, peer: PeerId) -> bool:
-        """False for a learner that is slow, starting, paused or leaving."""
+        """False for a learner that is slow, starting, paused, leaving, or suspect while others train."""
         member = self._members.get(peer)
         if self.cadence is None or member is None:
             return True
+        if self.cadence.step_us is not None and self.standings.is_suspect(peer):
+            return False
         return member.is_active and not is_slow(member.step_time_us, self.cadence.step_us)
+
+    def standing_changed(self, peer: PeerId, now: MonoMs) -> None:
+        if peer in self._members:
+            self._look_at(self._members[peer], now)
+            self._changed[peer] = None
 
     def set_demoted(self, member: Member, is_demoted: bool, now: MonoMs) -> None:
         if member.is_demoted != is_demoted:
@@ -333,7 +343,8 @@ class Membership:
         if step_time_us is not None:
             self._all_heard_until = min(self._all_heard_until, member.heard_until)
         if self.cadence is not None:
-            self._update_cadence(self.cadence, member, member.pace if step_time_us else None)
+            has_vote = step_time_us and not self.standings.is_suspect(peer)
+            self._update_cadence(self.cadence, member, member.pace if has_vote else None)
         if step_time_us == counted:
             return
         self._changed[peer] = None
@@ -346,11 +357,14 @@ class Membership:
 
     def _update_cadence(self, cadence: Cadence, member: Member, pace: Pace | None) -> None:
         before = cadence.step_us
-        cadence.update(member.peer, pace, is_demoted=member.is_demoted)
+        cadence.update(
+            member.peer, pace, is_demoted=member.is_demoted, is_new=not self.standings.has_record(member.peer)
+        )
         cadence.refresh()
         if cadence.step_us != before:
             for peer, each in self._members.items():
-                if is_slow(each.step_time_us, before) != is_slow(each.step_time_us, cadence.step_us):
+                has_crossed = is_slow(each.step_time_us, before) != is_slow(each.step_time_us, cadence.step_us)
+                if has_crossed or (None in (before, cadence.step_us) and self.standings.is_suspect(peer)):
                     self._changed[peer] = None
 
     def look_at_silent(self, now: MonoMs) -> None:

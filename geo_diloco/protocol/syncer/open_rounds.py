@@ -7,6 +7,7 @@ decided as it was until its `look_at`. So what an event costs does not grow with
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules, Version
@@ -14,11 +15,11 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.momentum import guarded
 from geo_diloco.protocol.effects import Effect, Merge, Note, Send
 from geo_diloco.protocol.events import Merged, MergeFailed
-from geo_diloco.protocol.messages import Commit, RoundOpen, Sampled
+from geo_diloco.protocol.messages import Commit, Grade, RoundOpen, Sampled
 from geo_diloco.protocol.schedule import MICRO, FragmentSchedule, InnerClock, moving_average, progress_every_ms
 from geo_diloco.protocol.status import RoundStatus, Waiting
 from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR
-from geo_diloco.protocol.syncer.inbox import Inbox
+from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
 from geo_diloco.protocol.syncer.quorum import decide
 from geo_diloco.protocol.syncer.rounds import Closing, Round, close_round, merge_inputs
@@ -33,8 +34,15 @@ class OpenRounds:
     """Manages a term's open rounds, at most one for each fragment."""
 
     def __init__(
-        self, rules: RunRules, ledger: Ledger, membership: Membership, holdings: Inbox, crediting: WeightPolicy
+        self,
+        rules: RunRules,
+        ledger: Ledger,
+        membership: Membership,
+        holdings: Inbox,
+        crediting: WeightPolicy,
+        grade: Callable[[InboxItem, Grade, str, MonoMs], list[Effect]],
     ) -> None:
+        self._grade = grade
         self.rules = rules
         self._ledger, self._membership = ledger, membership
         self._holdings, self._crediting = holdings, crediting
@@ -259,6 +267,8 @@ class OpenRounds:
 
     def _is_missed(self, member: Member) -> bool:
         """Whether a merge leaves room for an absent learner's weight. Patience with a slow one is in its own steps."""
+        if self._membership.standings.is_suspect(member.peer):
+            return False
         if self._membership.is_awaited(member.peer):
             return not self._patience.is_over(member.peer)
         steps_max = INTERVALS * self.rules.sync.interval_steps

@@ -1,0 +1,132 @@
+"""Turn the grades of a learner's contributions into its standing: accepted, suspect or excluded.
+
+A bad grade adds to a penalty and other grades subtract from it, down to zero (a CUSUM test). Thresholds are in sync
+intervals, because one loss spike of an honest learner spoils a contribution to every fragment.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from geo_diloco.manifest import PeerId
+from geo_diloco.protocol.access import AccessPolicy
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.chain.standings import GROUP_ROWS_MAX, StandingTable
+from geo_diloco.protocol.messages import Grade, Standing
+
+REJECTED: tuple[Grade, ...] = ("bad", "withheld")
+PENALTY: dict[Grade, int] = {"bad": 8, "withheld": 8, "neutral": -2, "good": -4}
+"""Withheld work raises the penalty only as far as suspicion."""
+CREDIT: dict[Grade, int] = {"bad": -8, "withheld": -4, "neutral": 1, "good": 4}
+RECORD_CREDIT = 16
+SUSPECT_INTERVALS = 1
+EXCLUDE_INTERVALS = 4
+"""Intervals of only bad work. A suspect is accepted again at half the penalty that made it suspect."""
+FRAGMENTS_MIN = 4
+"""An interval counts as at least this many contributions."""
+SUSPECT_FACTOR = 0.5
+"""A suspect's weight factor falls from this towards zero as its penalty nears exclusion."""
+REASON_CHARACTERS_MAX = 160
+
+
+class Standings:
+    """Standings during one term. The table is ahead of the chain, which records only the changes that matter."""
+
+    def __init__(self) -> None:
+        self._is_active = False
+        self._table = StandingTable()
+        self._interval = FRAGMENTS_MIN
+        self._changed: dict[PeerId, None] = {}
+        self._inherited: list[PeerId] = []
+        self.is_urgent = False
+        """An exclusion must be recorded even if no commit follows."""
+
+    def begin(self, ledger: Ledger) -> None:
+        """Start keeping standings. On a chain that has none, the learners with merged work get a record."""
+        self._is_active = True
+        self._table = StandingTable(ledger.standings)
+        self._interval = max(FRAGMENTS_MIN, len(ledger.heads))
+        if not self._table:
+            newest_first = dict.fromkeys(peer for peer, _ in reversed(ledger.merged_until))
+            self._inherited = list(newest_first)[:GROUP_ROWS_MAX][::-1]
+            self._table = StandingTable(Standing(peer=peer, has_record=True) for peer in self._inherited)
+
+    def get(self, peer: PeerId) -> Standing:
+        return self._table.get(peer) or Standing(peer=peer)
+
+    def is_suspect(self, peer: PeerId) -> bool:
+        """Whether rounds should not rely on it: it is a repeat offender, or its last contribution was rejected."""
+        row = self._table.get(peer)
+        return row is not None and (row.last_was_rejected or row.state != "accepted")
+
+    def is_offender(self, peer: PeerId) -> bool:
+        row = self._table.get(peer)
+        return row is not None and row.state != "accepted"
+
+    def has_record(self, peer: PeerId) -> bool:
+        """Whether it has delivered enough good work and is no offender. True of all if the defences are off."""
+        row = self._table.get(peer)
+        return not self._is_active or (row is not None and row.has_record and row.state == "accepted")
+
+    def factor(self, peer: PeerId) -> float:
+        """Multiplies its weight in a merge; in (0, 1]."""
+        if not self.is_offender(peer):
+            return 1.0
+        limit = self._threshold(EXCLUDE_INTERVALS)
+        return SUSPECT_FACTOR * max(1, limit - self.get(peer).penalty) / limit
+
+    def flagged(self) -> list[Standing]:
+        """The learners with a penalty, worst first, and among equals most recent first."""
+        return sorted((row for row in self._table if row.penalty), key=lambda row: row.penalty)[::-1]
+
+    def grade(self, peer: PeerId, grade: Grade, reason: str) -> Standing:
+        """Count one contribution and return the learner's new standing."""
+        old = self.get(peer)
+        if old.state == "excluded":
+            return old
+        suspect_at, excluded_at = self._threshold(SUSPECT_INTERVALS), self._threshold(EXCLUDE_INTERVALS)
+        limit = max(old.penalty, suspect_at) if grade == "withheld" else excluded_at
+        penalty = min(limit, max(0, old.penalty + PENALTY[grade]))
+        credit = 0 if old.has_record else max(0, old.credit + CREDIT[grade])
+        has_record, is_rejected = old.has_record or credit >= RECORD_CREDIT, grade in REJECTED
+        new = replace(old, penalty=penalty, credit=credit, has_record=has_record, last_was_rejected=is_rejected)
+        if is_rejected:
+            text = "".join(filter(str.isprintable, reason[:REASON_CHARACTERS_MAX]))
+            new = replace(new, rejected=old.rejected + 1, reason=text)
+        if penalty >= suspect_at:
+            new = replace(new, state="excluded" if penalty == excluded_at else "suspect")
+        elif 2 * penalty <= suspect_at:
+            new = replace(new, state="accepted", reason=new.reason if penalty else "")
+        is_news = (new.state, new.has_record) != (old.state, old.has_record)
+        has_moved = penalty != old.penalty and (penalty == 0 or new.state == "suspect")
+        if is_news or has_moved or not self._table:  # the first row shows later terms that standings are kept
+            self._changed[peer] = None
+        self._changed |= dict.fromkeys(self._inherited)
+        self._inherited = []
+        self.is_urgent |= new.state == "excluded" or len(self._changed) >= GROUP_ROWS_MAX
+        self._table.put(new)
+        return new
+
+    def pardon(self, before: AccessPolicy | None, after: AccessPolicy | None) -> list[PeerId]:
+        """Follow a new access policy, as every ledger does, and return who was cleared."""
+        return self._table.pardon(before, after)
+
+    def flush(self) -> tuple[Standing, ...]:
+        """Return the rows for the next entry."""
+        rows = tuple(filter(None, map(self._table.get, self._changed)))
+        self._changed, self.is_urgent = {}, False
+        return rows
+
+    def _threshold(self, intervals: float) -> int:
+        return round(intervals * self._interval * PENALTY["bad"])
+
+
+def describe(row: Standing) -> str:
+    """Explain a standing to the owner and to the learner."""
+    who = f"learner {row.peer[:8]}"
+    if row.state == "accepted":
+        return f"{who} is in good standing again"
+    why = f"after {row.rejected} rejected contributions (last: {row.reason})"
+    if row.state == "suspect":
+        return f"{who} is suspect {why}; it has less weight and no leased data until it delivers good work"
+    return f"{who} is excluded {why}; the run's owner can undo this with `geo-diloco pardon RUN_DIR {row.peer[:8]}`"
