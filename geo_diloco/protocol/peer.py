@@ -433,6 +433,7 @@ class PeerMachine:
             heldout=tuple(ledger.heldout),
             versions=tuple(head.version for head in ledger.heads),
             learners=() if self._syncer is None else self._syncer.learner_status(now),
+            standings=() if self._syncer is None else self._syncer.standing_status(),
             rounds=() if self._syncer is None else self._syncer.round_status(),
             waiting=() if self._syncer is None else self._syncer.waiting(now),
             tokens=self.tokens(),
