@@ -25,8 +25,10 @@ from geo_diloco.protocol.ballots import Vote
 from geo_diloco.protocol.messages import Envelope
 from geo_diloco.runtime.net.client import CONNECT_S, ByteCounters, Session, asking, make_session
 from geo_diloco.runtime.net.limits import RateLimit, RequestQueue
+from geo_diloco.runtime.net.tls import peer_of
 from geo_diloco.runtime.wire.identity import Identity, is_peer_id
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, MESSAGE_LINE_BYTES_MAX, Signed, open_envelope, unpack_line
+from geo_diloco.runtime.wire.urls import address_from_url, pinned
 
 HEARTBEAT_S = 10.0
 SEND_STALL_S = 30.0
@@ -317,9 +319,9 @@ async def connect_control(
     RemoteProtocolError if it is not `expected_peer` or makes no sense.
     """
     ours = new_nonce_half()
-    socket = await _dial(session, base_url, ours)
+    socket = await _dial(session, pinned(base_url, expected_peer), ours)
     try:
-        peer, nonce = await _read_greeting(socket, base_url, run, ours)
+        peer, nonce = await _read_greeting(socket, address_from_url(base_url), run, ours)
         if expected_peer is not None and peer != expected_peer:
             raise RemoteProtocolError(f"{base_url} is another peer than {expected_peer[:8]}", peer=peer)
         link = ControlLink(
@@ -336,8 +338,8 @@ async def connect_control(
 async def check_peer_at(base_url: str, run: RunId, expected: PeerId) -> None:
     """Check that a peer accepts a new connection at this URL. Raises as `connect_control` does."""
     ours = new_nonce_half()
-    async with make_session() as session, await _dial(session, base_url, ours) as socket:
-        peer, _ = await _read_greeting(socket, base_url, run, ours)
+    async with make_session() as session, await _dial(session, pinned(base_url, expected), ours) as socket:
+        peer, _ = await _read_greeting(socket, address_from_url(base_url), run, ours)
     if peer != expected:
         raise RemoteProtocolError(f"{base_url} is another peer than {expected[:8]}", peer=peer)
 
@@ -356,6 +358,7 @@ async def _dial(session: Session, base_url: str, nonce: str) -> aiohttp.ClientWe
 async def _read_greeting(
     socket: aiohttp.ClientWebSocketResponse, base_url: str, run: RunId, ours: str
 ) -> tuple[PeerId, str]:
+    proven = peer_of(socket)
     async with asking(base_url), asyncio.timeout(CONNECT_S):
         message = await socket.receive()
     if message.type is not WSMsgType.TEXT:
@@ -371,6 +374,8 @@ async def _read_greeting(
         raise RefusedError(f"{base_url} serves run {str(their_run)[:12]}, wanted {run[:12]}")
     if not is_peer_id(peer):
         raise RemoteProtocolError(f"{base_url} greets without a peer id")
+    if proven not in (None, peer):
+        raise RemoteProtocolError(f"{base_url} greets as another peer than its TLS key shows", peer=peer)
     theirs = nonce.removesuffix(ours) if isinstance(nonce, str) and nonce.endswith(ours) else ""
     if not is_nonce_half(theirs):
         raise RemoteProtocolError(f"{base_url} greets with a nonce that is not of this connection", peer=peer)

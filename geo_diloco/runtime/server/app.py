@@ -42,6 +42,7 @@ from geo_diloco.runtime.net.limits import (
     connections_max,
 )
 from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
+from geo_diloco.runtime.net.tls import TlsAcceptor
 from geo_diloco.runtime.server.blobs import BlobRoutes
 from geo_diloco.runtime.server.responses import Refusal, number, read_body, refusals, write_answer
 from geo_diloco.runtime.storage.store import BlobStore
@@ -185,7 +186,8 @@ class HttpServer:
         await runner.setup()
         handlers = runner.server
         assert handlers is not None
-        limiter = ConnectionLimiter(handlers, most=connections_max())
+        self._acceptor = TlsAcceptor(handlers, self._identity)
+        limiter = ConnectionLimiter(self._acceptor, most=connections_max())
         try:
             loop = asyncio.get_running_loop()
             if host in WILDCARD_HOSTS:
@@ -207,6 +209,7 @@ class HttpServer:
             link.close("leaving", code=CLOSE_LEAVING)
         if self._listener is not None:
             self._listener.close()
+            self._acceptor.close()
             self._listener = None
         if self._runner is not None:
             runner, self._runner = self._runner, None

@@ -33,14 +33,14 @@ def is_address(text: str) -> bool:
 
 def url_from_host(host: str, port: int) -> str:
     """Build the base URL for a host and port that the user configured."""
-    return f"http://{host_port(host, port)}"
+    return f"https://{ANY_PEER}@{host_port(host, port)}"
 
 
 def url_from_address(address: str, *, peer: str | None = None) -> str:
     """Build the base URL for a published address, pinned to `peer`. Raises RemoteProtocolError if it is malformed."""
     if not is_address(address):
         raise RemoteProtocolError(f"address {address[:80]!r} is not host:port or https://host", peer=peer or "unknown")
-    return address if address.startswith("https://") else pinned(f"http://{address}", peer)
+    return address if address.startswith("https://") else pinned(f"https://{ANY_PEER}@{address}", peer)
 
 
 def pinned(url: str, peer: str | None) -> str:
