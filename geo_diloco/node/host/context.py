@@ -13,15 +13,21 @@ from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import EventLog
+from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.runtime.driver import Worker
+from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import DiskQuota
+from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.storage.snapshots import SnapshotStore
 from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.wire.authorization import Principal
+from geo_diloco.runtime.wire.credentials import Credential
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.invite import Invite
 
 
 @dataclass(eq=False, repr=False)
@@ -40,12 +46,18 @@ class NodeContext:
     chain: ChainCopy
     loaded: SnapshotLoaded | None = None
     """The chain position at which `outer` was loaded; None for a run that is not founded yet."""
+    invite: Invite | None = None
+    """The invite that this peer joined with; None for the founder."""
 
     def __post_init__(self) -> None:
         self.run = self.manifest.run_id()
         self.trains = self.kind == "learner"
         self.may_serve = self.kind == "syncer"
-        self.may_elect = self.may_serve or self.config.elector
+        grant = self.invite.grant if self.invite else None
+        self.may_elect = self.may_serve or (self.config.elector and not (grant and grant.role == "viewer"))
+        self.policy = PolicyStore(self.manifest, self.run_dir.root)
+        self.access = AccessControl(self.manifest, self.policy, self._principal())
+        self.needed_role: AccessRole = "standby" if self.may_serve else "learner" if self.trains else "viewer"
         sync = self.manifest.sync
         kept = sync.staleness_max if self.may_serve and sync.late_form == "paper" else 0
         self.outer = OuterState(
@@ -62,6 +74,13 @@ class NodeContext:
         )
         """Stays empty on a learner, which writes checkpoints instead."""
         self.worker = Worker("fold")
+
+    def _principal(self) -> Principal:
+        if self.invite is not None:
+            return Principal.of_invite(self.invite, self.identity)
+        peer = self.identity.peer_id
+        credential = Credential.create(self.token, None, run=self.run, peer=peer) if self.token else None
+        return Principal(self.run, self.identity, credential)
 
     @cached_property
     def assets(self) -> AssetStore:

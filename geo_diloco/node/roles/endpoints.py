@@ -35,6 +35,10 @@ class AdminHandler:
         """Return the outcome as text for the owner. Raises RefusedError or TransferError."""
         if order.wish == "reform":
             return self._reform(Signed.from_line(order.signed))
+        if order.wish == "amend" and open_amendment(order.signed)[0].changes.access:
+            self._ctx.policy.offer(order.signed)
+            if not self._node.core.serves:
+                return "policy stored"
         if not self._node.core.serves:
             raise TransferError("this peer is not the syncer now")
         if order.wish == "amend":
@@ -213,7 +217,7 @@ class Endpoints:
     # ---- connections
 
     def verify_token(self, proof: str, nonce: str, peer: PeerId) -> bool:
-        return not self._ctx.token or proof_is_valid(proof, self._ctx.token, nonce=nonce, peer=peer)
+        return not self._ctx.access.is_private or proof_is_valid(proof, self._ctx.token, nonce=nonce, peer=peer)
 
     def opened(self, link: ControlLink, envelope: Envelope) -> None:
         if not self.has_begun:

@@ -22,6 +22,7 @@ from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutErro
 from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, RunId, RunManifest, Version
 from geo_diloco.node.handlers.elector import read_vote_record
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.credentials import write_invite, write_owner_invites
 from geo_diloco.node.host.disk import keeps_history
 from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
@@ -39,6 +40,7 @@ from geo_diloco.runtime.storage.chain import ChainCopy, base_path
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from
 from geo_diloco.runtime.storage.store import ChainStore
+from geo_diloco.runtime.wire.credentials import new_token, token_key
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, CONTACTS_MAX, Invite
 from geo_diloco.runtime.wire.signed import Signed
@@ -99,8 +101,6 @@ def _found(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> NodeCon
             manifest, model, layout = _complete_manifest(manifest, run_dir, config)
             if config.run_dir is None:
                 run_dir.root = root.rename(default_root(manifest.run_id()))
-            if manifest.admission == "token":
-                atomic_write(run_dir.token, secrets.token_urlsafe(24).encode(), mode=0o600)
             run_dir.appear_as(manifest.founder)
             ctx = _open(run_dir, manifest, layout, config, quiet=quiet)
             atomic_write(run_dir.layout, layout.to_json().encode())
@@ -130,7 +130,7 @@ def _draft_folder() -> Path:
 def _complete_manifest(
     manifest: RunManifest, run_dir: RunDir, config: PeerConfig
 ) -> tuple[RunManifest, nn.Module, Layout]:
-    """Load the model, index the corpus, and write the assets and the founder's key."""
+    """Load the model, index the corpus, and write the assets, the founder's key and the token."""
     store = AssetStore.create(run_dir.assets)
     with contextlib.closing(stderr_log(run_dir.log, level=config.log_level, keep_history=keeps_history(config))) as log:
         if manifest.model.factory is None:  # its size is known without loading weights
@@ -142,6 +142,9 @@ def _complete_manifest(
         manifest = prepare_corpus(manifest, store, config.data_dir, log)
     founder = Identity.load_or_create(run_dir.key).peer_id
     manifest = replace(manifest, assets=store.register(), founder=founder, nonce=secrets.token_hex(16))
+    token = new_token()
+    atomic_write(run_dir.token, token.encode(), mode=0o600)
+    manifest = replace(manifest, tls=True, token_key=token_key(token))
     return manifest_from_bytes(manifest.canonical_bytes()), model, layout  # as every other peer will read it
 
 
@@ -213,11 +216,11 @@ def _warn_of_lost_entries(ctx: NodeContext) -> None:
 
 
 def _check_token(run_dir: RunDir, manifest: RunManifest) -> None:
-    """Without it everybody would be admitted."""
+    """A private run's invite would be useless without the token."""
     if manifest.admission == "token" and not _read_token(run_dir):
         raise RunDirError(
             f"{run_dir.token} is missing or empty, and the run requires an admission token: restore the "
-            "file; the token is in every invite of this run"
+            "file; the token is part of the invite in invite.txt"
         )
 
 
@@ -287,7 +290,9 @@ def _read_token(run_dir: RunDir) -> str:
     except FileNotFoundError:
         return ""
     except UnicodeDecodeError as exc:
-        raise RunDirError(f"{run_dir.token} is damaged: restore it; the token is in every invite of this run") from exc
+        raise RunDirError(
+            f"{run_dir.token} is damaged: restore it; the token is part of the invite in invite.txt"
+        ) from exc
 
 
 def _start_from_theta_0(ctx: NodeContext, model: nn.Module) -> None:
@@ -333,21 +338,27 @@ class FounderInfo:
     """Where that is, if it is another."""
     finished: str | None = None
     """Why, of a run that is over."""
+    learner_invite: str = ""
+    """The invite to publish. Empty on a standby, in a run without roles, or once it is revoked."""
 
 
 def info_of(ctx: NodeContext, *, maddrs: Sequence[str], http: str) -> FounderInfo:
     """Of a founder or a standby whose DHT side has these `maddrs`; writes `invite.txt`."""
     bootstraps = tuple(dict.fromkeys((*ctx.config.bootstraps, *maddrs)))[:BOOTSTRAPS_MAX]
     contacts = Contacts((http, *ctx.config.contacts)).addresses[:CONTACTS_MAX]
-    invite = Invite(
-        run=ctx.run, bootstraps=bootstraps, token=ctx.token, name=ctx.manifest.name, contacts=contacts
-    ).to_string()
-    atomic_write(ctx.run_dir.invite, (invite + "\n").encode(), mode=0o600 if ctx.token else 0o644)
+    policy = ctx.policy.current
+    own = ctx.invite or Invite(run=ctx.run, bootstraps=bootstraps, contacts=contacts, token=ctx.token)
+    own = replace(own, bootstraps=bootstraps, contacts=contacts, name=ctx.manifest.name, tls=policy.tls)
+    if ctx.identity.peer_id == ctx.manifest.founder:
+        invite, learner_invite = write_owner_invites(ctx.run_dir, ctx.identity, own, policy)
+    else:
+        invite, learner_invite = write_invite(ctx.run_dir, own), ""
     return FounderInfo(
         run=ctx.run,
         name=ctx.manifest.name,
         peer=ctx.identity.peer_id,
         invite=invite,
+        learner_invite=learner_invite,
         http=http,
         maddrs=tuple(maddrs),
         run_dir=ctx.run_dir.root,

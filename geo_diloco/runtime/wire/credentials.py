@@ -1,4 +1,4 @@
-"""Issue and encode grants and credentials. `access.py` decides whether they are accepted.
+"""Issue and encode grants and credentials. `AccessControl` decides whether they are accepted.
 
 An invite's secret, or the run's token, derives an Ed25519 key. The owner signs a grant for that key, and the key signs
 its holder's peer id. The resulting credential holds no secret and is useless without the peer's identity key.
@@ -10,7 +10,6 @@ import base64
 import secrets
 import struct
 from dataclasses import dataclass, replace
-from typing import Literal
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -18,12 +17,11 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from geo_diloco.errors import InviteError, RemoteProtocolError
 from geo_diloco.manifest import PeerId, RunId
+from geo_diloco.protocol.access import NAME_CHARACTERS_MAX, AccessRole
 from geo_diloco.runtime.wire.identity import Identity, verify
 
-PeerRole = Literal["viewer", "learner", "standby"]
-ROLES: tuple[PeerRole, ...] = ("viewer", "learner", "standby")
+ROLES: tuple[AccessRole, ...] = ("viewer", "learner", "standby")
 """Each role includes the rights of those before it. Grants store the index."""
-NAME_MAX = 64
 _TERMS = struct.Struct(">BII")
 """Role, token generation and expiry."""
 _KEY_BYTES, _SIGNATURE_BYTES = 32, 64
@@ -34,7 +32,7 @@ class Grant:
     """The owner's signed statement that the holders of `key` have a role."""
 
     key: str
-    role: PeerRole
+    role: AccessRole
     name: str = ""
     expires: int = 0
     """Unix time in seconds; 0 for never."""
@@ -43,13 +41,16 @@ class Grant:
     signature: str = ""
 
     def __post_init__(self) -> None:
-        if len(self.name) > NAME_MAX or not self.name.isprintable():
-            raise InviteError(f"invite: a name has up to {NAME_MAX} printable characters")
+        if len(self.name) > NAME_CHARACTERS_MAX or not self.name.isprintable():
+            raise InviteError(f"invite: a name has up to {NAME_CHARACTERS_MAX} printable characters")
         if not 0 <= self.expires < 1 << 32:
             raise InviteError("invite: the expiry must be before the year 2106")
 
     def statement(self, run: RunId) -> bytes:
         return f"geo-diloco grant 1\n{run}\n{self.key}\n".encode() + self._terms()
+
+    def signed(self, owner: Identity, run: RunId) -> Grant:
+        return replace(self, signature=owner.sign(self.statement(run)))
 
     def to_bytes(self) -> bytes:
         """Encode everything but the key, which the enclosing invite or credential supplies."""
@@ -118,18 +119,18 @@ def token_key(token: str) -> str:
 
 
 def issue_grant(
-    owner: Identity, run: RunId, *, role: PeerRole, name: str = "", expires: int = 0, generation: int = 0
+    owner: Identity, run: RunId, *, role: AccessRole, name: str = "", expires: int = 0, generation: int = 0
 ) -> tuple[str, Grant]:
     """Return a new secret and its grant, for `Invite(secret=..., grant=...)`. Raises InviteError."""
     secret = secrets.token_urlsafe(16)
     grant = Grant(key=token_key(secret), role=role, name=name, expires=expires, generation=generation)
-    return secret, replace(grant, signature=owner.sign(grant.statement(run)))
+    return secret, grant.signed(owner, run)
 
 
 def grant_token(owner: Identity, run: RunId, token: str, generation: int) -> Grant:
     """Vouch for a token that the manifest does not name, so that peers without the newest policy accept it."""
     grant = Grant(key=token_key(token), role="standby", generation=generation)
-    return replace(grant, signature=owner.sign(grant.statement(run)))
+    return grant.signed(owner, run)
 
 
 def to_base64(data: bytes) -> str:

@@ -51,6 +51,8 @@ class Invite:
     """Derives the key of a role invite."""
     grant: Grant | None = None
     """The owner's grant for the key of `secret` or `token`."""
+    tls: bool = False
+    """The run's peers accept only TLS."""
 
     def __post_init__(self) -> None:
         """Raises InviteError that names what can't be used."""
@@ -90,6 +92,8 @@ class Invite:
             fields["name"] = self.name
         if self.contacts:
             fields["contacts"] = list(self.contacts)
+        if self.tls:
+            fields["tls"] = True
         if self.secret:
             fields["secret"] = self.secret
         if self.grant is not None:
@@ -109,6 +113,7 @@ class Invite:
         secret, grant = fields.pop("secret", ""), fields.pop("grant", "")
         if not isinstance(secret, str) or not isinstance(grant, str):
             raise InviteError("invite: secret and grant must be text; ask for a new one")
+        tls = fields.pop("tls", False) is not False
         contacts = fields.pop("contacts", [])
         if not isinstance(contacts, list) or not all(isinstance(address, str) for address in contacts):
             raise InviteError("invite: contacts must be a list of addresses; ask for a new one")
@@ -125,6 +130,7 @@ class Invite:
             name=name,
             contacts=tuple(contacts),
             secret=secret,
+            tls=tls,
             grant=_grant(grant, secret or token),
         )
 

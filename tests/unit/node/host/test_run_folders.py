@@ -109,7 +109,7 @@ def test_a_run_whose_token_is_lost_does_not_open_to_everybody(tmp_path: Path, ha
     prepare(replace(MANIFEST, admission="token"), tmp_path)
     prepare(tmp_path, None)
     harm(tmp_path / "token")
-    with pytest.raises(RunDirError, match=r"token is (missing or empty|damaged).* in every invite of this run"):
+    with pytest.raises(RunDirError, match=r"token is (missing or empty|damaged).* in invite.txt"):
         prepare(tmp_path, None)
 
 

@@ -1,0 +1,137 @@
+"""Decide a peer's rights from its credential, the manifest and the current access policy."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections.abc import Callable
+
+from geo_diloco.errors import RefusedError
+from geo_diloco.manifest import PeerId, RunId, RunManifest
+from geo_diloco.protocol.access import AccessRole, Rights
+from geo_diloco.runtime.storage.policy import PolicyStore
+from geo_diloco.runtime.wire.authorization import Principal
+from geo_diloco.runtime.wire.credentials import ROLES, Credential
+
+RECHECK_S = 2.0
+"""How often open connections and transfers are checked against the policy and the clock."""
+STANDBYS_MAX = 1024
+DENIALS = {
+    "missing": "this run is private and the invite has no token; ask the run's owner for an invite",
+    "invalid": "the invite's token is wrong or was replaced; ask the run's owner for a new invite",
+    "rotated": "the run's owner rotated the token, which ended this invite; ask for a new one",
+    "expired": "the invite has expired; ask the run's owner for a new one",
+    "revoked": "the run's owner revoked this peer or its invite; ask the owner for access",
+    "not-learner": "a viewer invite can't train; use --no-train, or ask the run's owner for a learner invite",
+    "not-standby": "only a standby invite can serve; join as a learner, or ask the run's owner for one",
+}
+"""By the reason that a server sends. With its prefix, each text fits a WebSocket close frame."""
+
+
+class AccessDenied(RefusedError):
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"not admitted: {DENIALS[reason]}")
+        self.reason = reason
+
+
+class AccessControl:
+    """The verifier behind every route and both ends of every control connection."""
+
+    def __init__(
+        self, manifest: RunManifest, policy: PolicyStore, own: Principal, *, clock: Callable[[], float] = time.time
+    ) -> None:
+        self.policy, self.own = policy, own
+        self.is_private = manifest.admission == "token"
+        self._owner, self._clock = manifest.founder, clock
+        self._first_key = manifest.token_key
+        if self.is_private and not self._first_key and own.credential and own.credential.grant is None:
+            self._first_key = own.credential.key  # older manifests name no key, but every peer has the token
+        self._standbys: dict[PeerId, Credential | None] = {}
+
+    def check(self, peer: PeerId, credential: Credential | None, needed: AccessRole = "viewer") -> Rights:
+        """Return the rights of a peer that has proved its identity. Raises AccessDenied."""
+        rights = self._rights(peer, credential)
+        if rights.role == "standby":
+            self._standbys.pop(peer, None)
+            self._standbys[peer] = credential
+            if len(self._standbys) > STANDBYS_MAX:
+                del self._standbys[next(iter(self._standbys))]
+        if ROLES.index(rights.role) < ROLES.index(needed):
+            raise AccessDenied(f"not-{needed}")
+        return rights
+
+    def is_standby(self, peer: PeerId) -> bool:
+        """Whether the peer has standby rights now, by its identity or by a credential that it showed earlier."""
+        try:
+            return self._rights(peer, self._standbys.get(peer)).role == "standby"
+        except AccessDenied:
+            return False
+
+    def own_rights(self, needed: AccessRole = "viewer") -> Rights:
+        return self.check(self.own.identity.peer_id, self.own.credential, needed)
+
+    def check_own(self, needed: AccessRole) -> None:
+        """Raise AccessDenied if this peer certainly lacks the role.
+
+        Servers judge the rest: an unknown token may be newer than our policy, and a volunteer's clock may be wrong.
+        """
+        try:
+            self.own_rights(needed)
+        except AccessDenied as exc:
+            if exc.reason != "invalid" and (exc.reason != "expired" or needed == "standby"):
+                raise
+
+    async def watch_own(self, needed: AccessRole) -> None:
+        """Raise AccessDenied when this peer loses the role."""
+        while True:
+            await asyncio.sleep(RECHECK_S)
+            self.check_own(needed)
+
+    def _rights(self, peer: PeerId, credential: Credential | None) -> Rights:
+        if peer == self._owner:
+            return Rights(peer=peer, role="standby")
+        kept = self.policy.current.kept_rights(peer)
+        try:
+            shown = self._in_force(self._granted(peer, credential))
+        except AccessDenied:
+            if kept is None:
+                raise
+            return self._in_force(kept)
+        if kept is not None and (credential is None or ROLES.index(kept.role) > ROLES.index(shown.role)):
+            return shown if self._why_ended(kept) else kept
+        return shown
+
+    def _granted(self, peer: PeerId, credential: Credential | None) -> Rights:
+        policy = self.policy.current
+        current_key = policy.token_key or self._first_key
+        if not current_key and not self.is_private and (credential is None or credential.grant is None):
+            return Rights(peer=peer, role="standby")  # an older open run has no roles
+        if credential is None:
+            if self.is_private:
+                raise AccessDenied("missing")
+            return Rights(peer=peer, role="learner")
+        if not _is_authentic(credential, self.own.run, self._owner, peer):
+            raise AccessDenied("invalid")
+        if credential.key == current_key:
+            return Rights(peer=peer, role="standby")
+        if (grant := credential.grant) is None:
+            raise AccessDenied("rotated" if credential.key == self._first_key else "invalid")
+        if grant.generation < policy.generation:  # a later generation only means that our policy is out of date
+            raise AccessDenied("rotated")
+        return Rights(peer=peer, role=grant.role, invite=grant.key, name=grant.name, expires=grant.expires)
+
+    def _in_force(self, rights: Rights) -> Rights:
+        if reason := self._why_ended(rights):
+            raise AccessDenied(reason)
+        return rights
+
+    def _why_ended(self, rights: Rights) -> str:
+        if self.policy.current.revokes(rights.peer, rights.invite):
+            return "revoked"
+        return "expired" if 0 < rights.expires <= self._clock() else ""
+
+
+@functools.lru_cache(maxsize=8192)
+def _is_authentic(credential: Credential, run: RunId, owner: PeerId, peer: PeerId) -> bool:
+    return credential.is_authentic(run=run, owner=owner, peer=peer)
