@@ -10,6 +10,7 @@ from geo_diloco.errors import RemoteProtocolError
 if TYPE_CHECKING:
     from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus, SeatInfo, WaitInfo
 
+STANDINGS_LISTED = 20
 _REQUIRED = ("run", "name", "term", "seq", "finished", "progress", "commits", "tokens_total", "heldout", "learners")
 
 
@@ -52,7 +53,7 @@ def _lines(status: RunStatus) -> list[str]:
     if status.disk_bytes:
         whose = "the syncer" if status.role == "syncer" else status.peer[:8]
         lines.append(f"{status.disk_bytes / 1e6:.1f} MB on {whose}'s disk")
-    lines += [*_learner_lines(status), *_round_lines(status)]
+    lines += [*_learner_lines(status), *_standing_lines(status), *_round_lines(status)]
     return [*lines, *_bulk_lines(status)]
 
 
@@ -184,6 +185,19 @@ def _learner_lines(status: RunStatus) -> list[str]:
             f"step {learner.step}, {pace if learner.connected else f'loss {loss}'}"
         )
         lines += [f"    {plain_text(learner.uplink)}"] if learner.uplink else []
+    return lines
+
+
+def _standing_lines(status: RunStatus) -> list[str]:
+    lines = ["learners with rejected work:"] if status.standings else []
+    for each in status.standings[:STANDINGS_LISTED]:
+        state = f"suspect, at {each.weight:.0%} of its weight" if each.state == "suspect" else plain_text(each.state)
+        who = f"{each.peer[:8]}  {plain_text(each.host)}".rstrip()
+        lines.append(f"  {who}  {state}; {each.rejected} rejected, last: {plain_text(each.reason)}")
+    if len(status.standings) > STANDINGS_LISTED:
+        lines.append(f"  and {len(status.standings) - STANDINGS_LISTED} more (see --json)")
+    if any(each.state == "excluded" for each in status.standings):
+        lines.append("  the owner can let one back in: geo-diloco pardon RUN_DIR PEER")
     return lines
 
 

@@ -11,12 +11,12 @@ state change, which is queued before `Sealed` and so precedes any work that the 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from geo_diloco.errors import BlobError, RunDirError
-from geo_diloco.manifest import Digest, Seq
+from geo_diloco.manifest import Digest, FragmentId, PeerId, Seq
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.observability import Counters
 from geo_diloco.protocol.effects import (
@@ -74,7 +74,9 @@ class SyncerHandler:
                 self._keep_merged(entry)
         self._to_delete: dict[Digest, BlobRef] = {}
         """Forgotten, and still on the disk or just being deleted."""
-        self._to_check: deque[CheckContribution] = deque()
+        self._to_check: OrderedDict[tuple[PeerId, FragmentId], CheckContribution] = OrderedDict()
+        self._newest: dict[tuple[PeerId, FragmentId], CheckContribution] = {}
+        """Queued or running. A learner may reuse an id with other bytes, so only the newest check is answered."""
         self._num_checking = 0
 
     def interpreters(self) -> Mapping[type, Interpreter]:
@@ -187,7 +189,8 @@ class SyncerHandler:
     def _check_soon(self, effect: CheckContribution) -> None:
         """However many small ones arrive at once, they are one job: each thread more takes turns from the event loop.
         Large ones, whose decoding leaves the interpreter free, are as many as there are threads for them."""
-        self._to_check.append(effect)
+        key = effect.id.peer, effect.id.fragment
+        self._to_check[key] = self._newest[key] = effect
         most = self._ctx.worker.num_aside if effect.blob.size > CHECKED_BYTES // CHECKED_AT_ONCE else 1
         if self._num_checking < most:
             self._num_checking += 1
@@ -199,26 +202,31 @@ class SyncerHandler:
         self._num_checking -= 1
 
     def _next_to_check(self) -> list[CheckContribution]:
-        batch = [self._to_check.popleft()]
+        batch = [self._to_check.popitem(last=False)[1]]
         while self._to_check and len(batch) < CHECKED_AT_ONCE:
-            if sum(each.blob.size for each in batch) + self._to_check[0].blob.size > CHECKED_BYTES:
+            if sum(each.blob.size for each in batch) + next(iter(self._to_check.values())).blob.size > CHECKED_BYTES:
                 break
-            batch.append(self._to_check.popleft())
+            batch.append(self._to_check.popitem(last=False)[1])
         return batch
 
     async def _check(self, effects: list[CheckContribution]) -> None:
         ctx, codecs = self._ctx, self._driver.core.codecs_up
 
         def check(effect: CheckContribution) -> ContributionChecked:
+            if effect.blob.digest in ctx.snapshots.named:
+                return ContributionChecked(effect.id, False, "a snapshot's blob is not a frame", 0.0)
             try:
                 frame = ctx.store.get(effect.blob)
             except BlobError as exc:
                 return ContributionChecked(effect.id, False, str(exc), 0.0)
             return ctx.outer.check(effect, frame, codecs)
 
-        for event in await ctx.worker.call_aside(lambda: [check(effect) for effect in effects]):
+        events = await ctx.worker.call_aside(lambda: [check(effect) for effect in effects])
+        for effect, event in zip(effects, events, strict=True):
             self._counters.up_params += ctx.outer.layout.num_elements[event.id.fragment]
-            self._driver.feed(event)
+            if self._newest.get(key := (event.id.peer, event.id.fragment)) is effect:
+                del self._newest[key]
+                self._driver.feed(event)
         self._counters.up_bytes += sum(effect.blob.size for effect in effects)
 
     async def _merge(self, effect: Merge) -> None:
