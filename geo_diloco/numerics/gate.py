@@ -17,6 +17,7 @@ from geo_diloco.errors import FrameError, FrameLayoutError
 from geo_diloco.manifest import CodecSpec, Digest
 from geo_diloco.numerics.codecs.frame import Bytes, FrameHeader, decoded_chunks, inspect
 from geo_diloco.numerics.merge import l2_norm, sum_of_squares
+from geo_diloco.numerics.sketch import Sketch
 
 _DOT_ELEMENTS = 8192
 LENGTH_FACTOR = 10.0
@@ -41,6 +42,7 @@ def check_contribution(
     fragment: int,
     specs: Sequence[CodecSpec] = (),
     length_max: float = math.inf,
+    sketch: Sketch | None = None,
 ) -> GateResult:
     """Can this frame be merged as that fragment, was it made with an agreed codec (if `specs` are given), and is its
     delta no longer than `length_max`? All of it is decoded, and never more than a chunk of it is there."""
@@ -51,6 +53,8 @@ def check_contribution(
             frame, num_elements=num_elements, layout_digest=layout_digest, fragment=fragment, spec=spec
         ):
             squares = sum_of_squares(chunk, squares)
+            if sketch is not None:
+                sketch.add(chunk)
     except FrameError as exc:
         return GateResult(False, f"{exc.code} {exc}", 0.0)
     length = math.sqrt(squares)

@@ -10,10 +10,13 @@ formulas are in docs/design/numerics.md.
 
 from __future__ import annotations
 
+import secrets
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 
 from geo_diloco.errors import BlobError, DigestMismatch, FrameError, LocalProtocolError, NonFiniteFrame
@@ -24,7 +27,9 @@ from geo_diloco.numerics.fragments import Layout, bytes_from_vector, fragment_di
 from geo_diloco.numerics.gate import check_contribution, cosine_with_frame, length_max
 from geo_diloco.numerics.merge import StreamingMerge, outer_gradient, quick_norm
 from geo_diloco.numerics.outer import apply_update, foresee_update, outer_update, residual_after
-from geo_diloco.protocol.effects import ApplyUpdate, CheckContribution, Merge, MergeInput
+from geo_diloco.numerics.sketch import RecentDirections, Sketch, sketch_cosine
+from geo_diloco.protocol.chain.plausibility import PREFIX_LENGTH
+from geo_diloco.protocol.effects import ApplyUpdate, Audit, CheckContribution, Merge, MergeInput
 from geo_diloco.protocol.events import ContributionChecked, Merged
 from geo_diloco.protocol.messages import BlobRef
 
@@ -79,6 +84,8 @@ class _Fragment:
     """(version made, frame) of the newest updates; kept only where late work is measured against them."""
     length_max: float | None = None
     """Of a delta, beside this Theta; known once a contribution was checked."""
+    heading: NDArray[np.float32] | None = None
+    """Sketch of the negated momentum; known once a contribution was checked."""
     is_shared: bool = False
     """A snapshot reads the momentum, so the next commit must not overwrite it."""
 
@@ -103,6 +110,9 @@ class OuterState:
         self._digest = layout.digest
         self._fragments: dict[FragmentId, _Fragment] = {}
         self._staged: dict[FragmentId, _Staged] = {}
+        self.sketch_seed = secrets.randbits(64)
+        """Secret, so that a learner cannot hide a change where sketches do not see it."""
+        self._directions = [RecentDirections() for _ in layout.num_elements]
 
     def theta(self, fragment: FragmentId) -> Tensor:
         """The visible Theta_p, float32; shared, not to be changed."""
@@ -234,6 +244,7 @@ class OuterState:
         longest = held.length_max
         if longest is None:  # two threads may find it at once, and the same
             longest = held.length_max = length_max(held.theta_N)
+        sketch = Sketch(self.sketch_seed)
         result = check_contribution(
             frame,
             num_elements=self.layout.num_elements[fragment],
@@ -241,8 +252,23 @@ class OuterState:
             fragment=fragment,
             specs=codecs,
             length_max=longest,
+            sketch=sketch,
         )
-        return ContributionChecked(effect.id, result.ok, result.reason, result.norm if result.ok else 0.0)
+        if not result.ok:
+            return ContributionChecked(effect.id, False, result.reason, 0.0)
+        direction = sketch.direction()
+        cosines = self._directions[fragment].compare(effect.id.peer[:PREFIX_LENGTH], direction)
+        along = sketch_cosine(direction, self._heading(held))
+        return ContributionChecked(effect.id, True, result.reason, result.norm, cosines=cosines, momentum_cosine=along)
+
+    def _heading(self, held: _Fragment) -> NDArray[np.float32]:
+        """A concurrent commit may mix two versions of the momentum, which is close enough for an estimate."""
+        if held.heading is None:
+            sketch = Sketch(self.sketch_seed)
+            if held.momentum_N is not None:
+                sketch.add(held.momentum_N)
+            held.heading = -sketch.direction()
+        return held.heading
 
     def merge(self, order: Merge, read: ReadBlob, manifest: RunManifest) -> MergeOutcome:
         """Merge, outer step, encoding; the result is staged. Raises MergeError and changes nothing if it can't be done.
@@ -347,6 +373,28 @@ class OuterState:
             momentum_out=None if held.is_shared else held.momentum_N,
         )
         self._advance(fragment, _Fragment(version, theta_N, momentum_N, staged.residual_N, staged.frame, held.recent))
+
+
+def audit_losses(
+    audit: Audit,
+    frames: Sequence[bytes],
+    theta_N: Tensor,
+    layout: Layout,
+    load: Callable[[Tensor], object],
+    measure: Callable[[], float | None],
+) -> tuple[float | None, ...]:
+    """Compute `Audited.losses` with a model that holds Theta. `load` copies a vector into its audited fragment."""
+    losses = [measure()]
+    if losses[0] is None:
+        return ()
+    trial_N = zero_vector(len(theta_N))
+    for each, frame in zip(audit.inputs, frames, strict=True):
+        codec.decode(
+            frame, num_elements=len(theta_N), layout_digest=layout.digest, fragment=audit.fragment, out=trial_N
+        )
+        load(trial_N.mul_(each.scale).add_(theta_N))
+        losses.append(measure())
+    return tuple(losses)
 
 
 def _require(vector_N: Tensor, wanted: Digest, what: str) -> None:

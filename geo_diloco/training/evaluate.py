@@ -20,6 +20,8 @@ from geo_diloco.training.data.tokens import heldout_batches
 
 TOKENS_MAX = 4096
 """Tokens in one forward pass, unless a single sequence is longer."""
+SAMPLE_SHAPE = (8, 128)
+"""The most sequences, and tokens of each, that an audit reads."""
 LOGITS_MAX = 1 << 22
 """Logits computed at once: 16 MB."""
 _SLICED_TOKENS_MAX = 512
@@ -132,6 +134,17 @@ class Evaluator:
                 self._batches = self._read()
             loss = heldout_loss(model, self._until_stopped(self._batches))
         return loss if math.isfinite(loss) and not self._stopped else None
+
+    def sample(self, model: nn.Module) -> float | None:
+        """Like `measure`, on a small fixed part of the held-out sequences."""
+        if callable(getattr(model, "heldout_loss", None)) or not can_measure(model):
+            return self.measure(model)
+        if self._batches is None:
+            self._batches = self._read()
+        count, length = SAMPLE_SHAPE
+        rows = [row[:length] for batch in self._batches for row in batch]
+        loss = heldout_loss(model, [torch.stack(rows[:: math.ceil(len(rows) / count)])] if rows else [])
+        return loss if math.isfinite(loss) else None
 
     def _until_stopped(self, batches: Iterable[Tensor]) -> Iterator[Tensor]:
         for batch in batches:

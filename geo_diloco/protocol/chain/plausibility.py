@@ -27,6 +27,8 @@ from geo_diloco.protocol.messages import Contribution
 
 T = TypeVar("T", int, float)
 
+PREFIX_LENGTH = 16
+"""Characters of a peer id that name it in `ContributionChecked.cosines`."""
 CREDIT_FACTOR = 32
 WEIGHT_FACTOR = 8
 LENGTH_FACTOR = 10

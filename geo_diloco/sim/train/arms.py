@@ -44,6 +44,7 @@ _SYNC_KEYS = (
     "merge_embeddings",
     "token_weights",
     "weigh_absent",
+    "defences",
     "rounds_in_flight_max",
 )
 _LEGS = {

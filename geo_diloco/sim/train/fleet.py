@@ -7,9 +7,11 @@ takes size / rate + delay, a message the delay alone.
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from geo_diloco.config import FaultPlan
+from geo_diloco.manifest import OPTIONAL
+from geo_diloco.sim.train.behaviour import NORMAL, Behaviour
 
 NO_FAULTS = FaultPlan()
 
@@ -27,6 +29,7 @@ class TrainingMachine:
     """One way."""
     batch_size: int = 0
     """Sequences in a batch of its own; 0: the manifest's."""
+    behaviour: Behaviour = field(default=NORMAL, metadata=OPTIONAL)
 
     def up_ms(self, num_bytes: int) -> int:
         """How long the way up is taken by that many bytes; the delay comes on top."""

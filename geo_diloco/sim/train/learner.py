@@ -157,6 +157,7 @@ class SimLearnerProcess(TrainingProcess):
             save_every_s=SAVE_EVERY_S if self._disk.keeps_checkpoints else 0.0,
             receive=self._receive,
             progress=lambda: self.core.ledger.progress,
+            seed=int(self.boot[:8], 16) ^ self.world.manifest.data.seed,
         )
         self._training = TrainingLoop(self.world, start)
         self.handle(snapshot)
@@ -394,7 +395,9 @@ class SimLearnerProcess(TrainingProcess):
             self._saves[event.save] = checkpoint_from(report)
         self.handle(event)
         if isinstance(event, SampleTaken) and report.delta is not None:
-            delta_N, spec = report.delta, self.core.codec_for(event.fragment)
+            assert self._training is not None
+            delta_N = self._training.behaviour.sent(report.delta, self._training.generator)
+            spec = self.core.codec_for(event.fragment)
             self._on_fold(lambda: self._encode(event, delta_N, spec))
 
     def _encode(self, event: SampleTaken, delta_N: Tensor, spec: CodecSpec) -> None:

@@ -35,7 +35,7 @@ def key_of(arm: Arm, fleet: TrainingFleet, seed: int, *, version: str) -> str:
         "version": version,
         "arm": how,
         "manifest": stored_form(arm.seeded(seed)),
-        "machines": [asdict(machine) for machine in theirs.machines],
+        "machines": [stored_form(machine) for machine in theirs.machines],
         "joins": theirs.joins,
         "plan": plan,
         "seed": seed,

@@ -19,7 +19,8 @@ from geo_diloco.config import Fault
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ElectionSpec, FragmentId, RunManifest
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable, scatter_
-from geo_diloco.runtime.outer_state import OuterState
+from geo_diloco.protocol.effects import Audit
+from geo_diloco.runtime.outer_state import OuterState, audit_losses
 from geo_diloco.sim.clock import EventQueue
 from geo_diloco.sim.outages import NEVER, OutageGroup, occurrences
 from geo_diloco.sim.train.budget import Budget
@@ -60,6 +61,9 @@ class Gauge:
 
     def loss(self, model: nn.Module) -> float | None:
         return self._evaluator.measure(model)
+
+    def sample(self, model: nn.Module) -> float | None:
+        return self._evaluator.sample(model)
 
     def look(self, tokens: int, virtual_ms: int, theta: Callable[[], nn.Module]) -> None:
         """Measure if the next point of the curve is reached; the last one is for `end`."""
@@ -107,7 +111,9 @@ class Simulation:
         self._measured = build_model(self.manifest.model)
         self._gauge = Gauge(self.manifest, num_points=self.num_points)
         self.world = TrainingWorld(self.manifest, layout, self.fleet, EventQueue(self.seed), on_trained=self._look)
-        self.syncer = SyncerProcess(self.world, theta_0, lambda outer: self._gauge.loss(self._with_theta(outer)))
+        self.syncer = SyncerProcess(
+            self.world, theta_0, lambda outer: self._gauge.loss(self._with_theta(outer)), self._audit
+        )
         crashing = {fault.learner - 1 for fault in self.fleet.plan.faults if fault.kind == "crash"}
         self._disks = [SimLearnerDisk(keeps_checkpoints=i in crashing) for i in range(self.fleet.num_learners)]
         self._holds = [0] * self.fleet.num_learners
@@ -130,6 +136,13 @@ class Simulation:
             self._start(len(self.members) - 1)
         self.progress(self.world.budget.share(tokens, self.world.clock.now))
         self._gauge.look(tokens, self.world.clock.now, lambda: self._with_theta(self.syncer.outer))
+
+    def _audit(self, audit: Audit, frames: list[bytes]) -> tuple[float | None, ...]:
+        outer = self.syncer.outer
+        model = self._with_theta(outer)
+        load = partial(scatter_, tensors=named_trainable(model), layout=outer.layout, fragment=audit.fragment)
+        measure = partial(self._gauge.sample, model)
+        return audit_losses(audit, frames, outer.theta(audit.fragment), outer.layout, load, measure)
 
     def _with_theta(self, outer: OuterState) -> nn.Module:
         """Theta as a model of its own, to be measured."""
@@ -178,8 +191,11 @@ class Simulation:
         if world.budget.ms:
             clock.at(world.budget.ms, lambda: None)  # so that the time comes, whatever happens
 
+        has_bad = any(machine.behaviour.is_bad for machine in self.fleet.machines)
+
         def done() -> bool:
-            return world.is_over and all(member.is_at_rest for member in self.members)
+            is_cut_short = has_bad and self.syncer.core.ledger.finished is not None  # by the tokens that they claim
+            return (world.is_over or is_cut_short) and all(member.is_at_rest for member in self.members)
 
         while not done():
             until_ms += LOOK_EVERY_MS

@@ -17,6 +17,7 @@ from geo_diloco.numerics.fragments import fragment_digest
 from geo_diloco.protocol.effects import (
     AcceptBlob,
     Announce,
+    Audit,
     CheckContribution,
     CloseConnection,
     Effect,
@@ -29,6 +30,7 @@ from geo_diloco.protocol.effects import (
     Send,
 )
 from geo_diloco.protocol.events import (
+    Audited,
     BlobArrived,
     ContributionChecked,
     Disconnected,
@@ -59,7 +61,11 @@ class SyncerProcess(TrainingProcess):
     """The founder. Never dies here: what a run does without it is for the simulator of the protocol to show."""
 
     def __init__(
-        self, world: TrainingWorld, theta_0: Sequence[Tensor], measure: Callable[[OuterState], float | None]
+        self,
+        world: TrainingWorld,
+        theta_0: Sequence[Tensor],
+        measure: Callable[[OuterState], float | None],
+        audit: Callable[[Audit, list[bytes]], tuple[float | None, ...]] = lambda *_: (),
     ) -> None:
         hello = HelloFacts(host="syncer", address="syncer:1")
         seat = LocalPeer(may_serve=True, may_elect=True, fresh_enrolment="the syncer's disk", machine="syncer")
@@ -73,7 +79,8 @@ class SyncerProcess(TrainingProcess):
         self.links: dict[PeerId, SimControlLink] = {}
         self.updates: dict[BlobRef, bytes] = {}
         self.last_commit_at = 0
-        self._measure = measure
+        self._measure, self._audit = measure, audit
+        self.outer.sketch_seed = world.manifest.model.seed
         self._accepted: set[BlobRef] = set()
         self._contributions: dict[BlobRef, bytes] = {}
 
@@ -116,6 +123,11 @@ class SyncerProcess(TrainingProcess):
                 self.clock.after(WORK_MS, lambda: self._check(effect))
             case Merge():
                 self.clock.after(WORK_MS, lambda: self._merge(effect))
+            case Audit():
+                losses = self._audit(effect, [self._contributions[each.blob] for each in effect.inputs])
+                step_ms = min(machine.step_ms for machine in self.world.fleet.machines)
+                forward_ms = step_ms // 3  # a forward pass is about a third of a step
+                self.handle_after(len(losses) * forward_ms, Audited(effect.fragment, losses))
             case Evaluate():
                 self.handle_after(WORK_MS, Evaluated(effect.seq, self._measure(self.outer)))
             case RunFinished():

@@ -7,12 +7,15 @@ boundary begun. In lockstep a boundary waits for orders, and goes on when they c
 from __future__ import annotations
 
 import copy
+import random
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
 
+import torch
 from torch import Tensor, nn
 
 from geo_diloco.protocol.effects import StartTraining
+from geo_diloco.sim.train.behaviour import NORMAL, Behaviour
 from geo_diloco.sim.train.fleet import TrainingMachine
 from geo_diloco.sim.train.world import HOP_MS, TrainingWorld
 from geo_diloco.training.checkpoint import LearnerCheckpoint
@@ -39,6 +42,8 @@ class Start:
     receive: Callable[[Report], None]
     """Called a thread's hop later, in order."""
     progress: Callable[[], float]
+    seed: int = 0
+    """For the random choices of its behaviour."""
 
 
 class TrainingLoop(Reporter):
@@ -62,13 +67,27 @@ class TrainingLoop(Reporter):
         self._boundary: Generator[Accept, Order | None, bool] | None = None
         self._awaited: Accept | None = None
         self._resume = (0, 0)
+        self.generator = torch.Generator().manual_seed(start.seed)
+        self._random = random.Random(start.seed)
+
+    @property
+    def behaviour(self) -> Behaviour:
+        """The traits that are active now."""
+        world, behaviour = self._world, self._start.machine.behaviour
+        return behaviour if world.budget.share(world.num_tokens, world.clock.now) >= behaviour.after else NORMAL
+
+    def _between(self, bounds: tuple[int, int]) -> int:
+        """A bad learner draws its own timing, so that the others' is the same as without it."""
+        is_bad = self._start.machine.behaviour.is_bad
+        return self._random.randint(*bounds) if is_bad else self._world.clock.between(bounds)
 
     # ---- the process
 
     def begin(self, effect: StartTraining) -> None:
         """Admitted. May come again, with another share of the data."""
         data = self._world.manifest.data
-        own = replace(data, batch_size=self._start.machine.batch_size or data.batch_size)
+        machine = self._start.machine
+        own = replace(data, batch_size=round((machine.batch_size or data.batch_size) * machine.behaviour.batch))
         self._stream = batches_for(
             self._model, own, share=effect.share, cursor=effect.cursor, pass_number=effect.pass_number
         )
@@ -78,7 +97,7 @@ class TrainingLoop(Reporter):
         checkpoint = self._start.checkpoint
         self._resume = (effect.resume_step, 0 if checkpoint is None else checkpoint.tokens)
         # Machines don't start at the same moment, and so don't end their steps at the same moment.
-        self._world.clock.after(self._world.clock.between((0, self._start.machine.step_ms)), self._begin_training)
+        self._world.clock.after(self._between((0, self._start.machine.step_ms)), self._begin_training)
 
     def _begin_training(self) -> None:
         if self._is_stopped:
@@ -142,7 +161,7 @@ class TrainingLoop(Reporter):
         jitter_ms = int(JITTER * step_ms)
         if self._frozen_at is not None:
             self._frozen_at = self._world.clock.now
-        self._end_at(self._world.clock.now + step_ms + self._world.clock.between((-jitter_ms, jitter_ms)))
+        self._end_at(self._world.clock.now + step_ms + self._between((-jitter_ms, jitter_ms)))
 
     def _end_at(self, when: int) -> None:
         self._ends_at = when
@@ -154,11 +173,19 @@ class TrainingLoop(Reporter):
             return
         self._ends_at = None
         assert learner is not None and stream is not None
-        batch = stream.next_batch()
+        behaviour = self.behaviour
+        batch = behaviour.inputs(stream.next_batch(), self.generator)
         loss = training_loss(self._model, batch)
-        inner_step(self._model, learner.optimizer, loss, gradient_clip=self._world.manifest.inner.gradient_clip)
-        self._world.trained(batch.numel())
-        self._boundary = learner.boundary(batch.numel(), loss)
+        rates = [(group, group["lr"]) for group in learner.optimizer.param_groups]
+        for group, rate in rates:
+            group["lr"] = rate * behaviour.lr
+        clip = self._world.manifest.inner.gradient_clip
+        inner_step(self._model, learner.optimizer, -loss if behaviour.ascent else loss, gradient_clip=clip)
+        for group, rate in rates:
+            group["lr"] = rate
+        if not self._start.machine.behaviour.is_bad:
+            self._world.trained(batch.numel())
+        self._boundary = learner.boundary(round(batch.numel() * behaviour.tokens), loss)
         self._send(None)
 
     def _send(self, order: Order | None) -> None:

@@ -1,0 +1,65 @@
+"""Estimate cosines between deltas from fixed-size count sketches, without keeping the deltas."""
+
+from __future__ import annotations
+
+import threading
+from functools import lru_cache
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+WIDTH = 16_384
+"""A cosine's standard error is about WIDTH ** -0.5, whatever the fragment's size."""
+PEERS_KEPT = 16
+_OFFSETS = 1 << 18
+
+
+@lru_cache(maxsize=2)
+def _signs(seed: int) -> NDArray[np.float32]:
+    return np.random.default_rng(seed).choice(np.array([-1, 1], dtype=np.float32), _OFFSETS + WIDTH)
+
+
+class Sketch:
+    """Sums the rows of a vector with random signs. Sketches with the same seed preserve inner products on average."""
+
+    def __init__(self, seed: int) -> None:
+        self._signs, self._random = _signs(seed), np.random.default_rng([seed, 1])
+        self._sums = np.zeros(WIDTH, dtype=np.float32)
+
+    def add(self, chunk: Tensor) -> None:
+        """Add the next chunk. All but the last must hold a multiple of WIDTH elements."""
+        values = chunk.numpy()
+        with np.errstate(over="ignore", invalid="ignore"):
+            for start in range(0, len(values), WIDTH):
+                row, offset = values[start : start + WIDTH], int(self._random.random() * _OFFSETS)
+                self._sums[: len(row)] += row * self._signs[offset : offset + len(row)]
+
+    def direction(self) -> NDArray[np.float32]:
+        """A unit vector, or zeros if the sketch is zero or not finite."""
+        wide = self._sums.astype(np.float64)
+        norm = float(np.sqrt(np.square(wide).sum()))
+        return (wide / norm).astype(np.float32) if 0 < norm < np.inf else np.zeros_like(self._sums)
+
+
+def sketch_cosine(first: NDArray[np.float32], second: NDArray[np.float32]) -> float:
+    """The cosine of two directions, rounded to keep tapes short."""
+    return round(float((first * second).sum()), 3)
+
+
+class RecentDirections:
+    """Keeps the newest direction of the last PEERS_KEPT contributors to a fragment. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._directions: dict[str, NDArray[np.float32]] = {}
+        self._lock = threading.Lock()
+
+    def compare(self, peer: str, direction: NDArray[np.float32]) -> tuple[tuple[str, float], ...]:
+        """Store a peer's direction, and return its cosine with those of the other peers."""
+        with self._lock:
+            self._directions.pop(peer, None)
+            cosines = tuple((other, sketch_cosine(direction, kept)) for other, kept in self._directions.items())
+            self._directions[peer] = direction
+            if len(self._directions) > PEERS_KEPT:
+                del self._directions[next(iter(self._directions))]
+        return cosines
