@@ -298,7 +298,8 @@ class Reset:
 class DiscardWork:
     """Reset a fragment to its anchor at the next boundary; answered by WorkDiscarded."""
 
-    fragment: FragmentId
+    fragment: FragmentId | None
+    """None after a rollback: all fragments, and the optimizer's state."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -234,6 +234,16 @@ class HandoverAsked:
 
 
 @dataclass(frozen=True, slots=True)
+class RollbackAsked:
+    """The owner wants this syncer to restore a snapshot. Each fragment's weights are stored as an update."""
+
+    snapshot: int
+    updates: tuple[BlobRef, ...]
+    state_digests: tuple[Digest, ...]
+    momentum_digests: tuple[Digest, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class AmendmentAsked:
     """The run's owner wants this syncer to append an amendment. The shell has verified who signed it."""
 
@@ -544,6 +554,7 @@ Event = (
     | StandbyDialled
     | SeatsWithdrawn
     | HandoverAsked
+    | RollbackAsked
     | AmendmentAsked
     | StopRequested
     | UpdateLost

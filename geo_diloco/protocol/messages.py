@@ -9,6 +9,7 @@ with here.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -150,6 +151,10 @@ class LeftOut:
     reason: str
 
 
+RESTORE_ETA = 0.0
+"""Marks an update that is no outer step: it holds the new weights themselves, and momentum restarts at zero."""
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Commit:
     """One outer step of one fragment."""
@@ -184,6 +189,12 @@ class Commit:
     """Share of the run done, in [0, 1]: the largest share of any stop limit; 0 without one."""
     leases: tuple[Lease, ...] = field(default=(), metadata=OPTIONAL, repr=False)
     standings: tuple[Standing, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+    rollback: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """The seq at which this fragment's last rollback began; 0 if it had none."""
+
+    @property
+    def restores(self) -> bool:
+        return self.eta == RESTORE_ETA and self.rollback > 0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -484,6 +495,12 @@ class FragmentHead:
     mu: float | None = None
     """As that entry has them; none for version 0."""
     rho: float | None = None
+    rollback: int = field(default=0, metadata=OPTIONAL, repr=False)
+
+
+def is_partly_restored(heads: Sequence[FragmentHead]) -> bool:
+    """Whether a rollback has reached only some of the fragments."""
+    return any(head.rollback != heads[0].rollback for head in heads)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -50,6 +50,7 @@ from geo_diloco.protocol.events import (
     Paused,
     Received,
     Resumed,
+    RollbackAsked,
     SampleTaken,
     Saved,
     Sealed,
@@ -293,7 +294,15 @@ class PeerMachine:
                 return self._chain.compacted(event.seq)
             case Sealed():
                 return self._serving.sealed(event, now)
-            case BlobArrived() | ContributionChecked() | Merged() | MergeFailed() | Evaluated() | Audited():
+            case (
+                BlobArrived()
+                | ContributionChecked()
+                | Merged()
+                | MergeFailed()
+                | Evaluated()
+                | RollbackAsked()
+                | Audited()
+            ):
                 return [] if self._syncer is None else [*self._syncer.handle(event, now)]
             case _:
                 return [] if self._learner is None else [*_learner_event(self._learner, event, now)]

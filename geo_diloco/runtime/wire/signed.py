@@ -183,11 +183,11 @@ class Order:
     run: RunId
     nonce: str
     """Of this one occasion, chosen by the peer: an order can't be given twice."""
-    wish: Literal["hand_over", "amend", "reform"]
+    wish: Literal["hand_over", "amend", "reform", "rollback"]
     to: PeerId | None = None
     """To whom to hand over; to whoever is best placed if none is named."""
     signed: str = ""
-    """To be appended: an amendment (`seal_amendment`); or to be taken in: a `reform` entry."""
+    """To be appended: an amendment (`seal_amendment`); or to be taken in: a `reform` entry; or a snapshot's number."""
 
 
 def seal_order(order: Order, identity: Identity) -> str:

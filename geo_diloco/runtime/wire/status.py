@@ -212,6 +212,9 @@ class RunStatus(_StatusModel):
     bootstraps: BootstrapInfo = Field(default_factory=BootstrapInfo)
     limits: LimitInfo = Field(default_factory=LimitInfo)
     transfers: list[TransferInfo] = []
+    loss_warning: str = ""  # set while the held-out loss is far above its best, or not finite
+    rollback: int = 0  # the entry at which the last complete rollback began
+    rollback_error: str = ""  # why this peer could not carry out the last rollback order
     mirror: str | None = None  # why the peer does not mirror blobs
     loop: dict[str, dict[str, int]] = {}  # the histograms of `LagProbe`
     # Set only for a finished run that was read from a folder:
