@@ -9,6 +9,8 @@ import asyncio
 import errno
 import json
 import os
+import random
+import re
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
@@ -35,6 +37,8 @@ Response = aiohttp.ClientResponse
 
 STALL_S = 30.0
 CONNECT_S = 10.0
+BUSY_S = 60.0
+"""How long a peer may answer only with Retry-After before that counts as a failure."""
 MANIFEST_BYTES_MAX = 4 << 20
 LAYOUT_BYTES_MAX = 16 << 20
 CHAIN_BYTES_MAX = 2 * LINE_BYTES_MAX
@@ -45,6 +49,14 @@ _ERROR_BYTES_MAX = 4096
 
 class StallError(TransferError):
     """Nothing moved for too long."""
+
+
+class BusyError(TransferError):
+    """The request exceeded one of the peer's limits. Repeat it after `wait_s`."""
+
+    def __init__(self, message: str, retry_after_s: float) -> None:
+        super().__init__(message)
+        self.wait_s = min(max(retry_after_s, 1.0), STALL_S) * random.uniform(1.0, 1.5)
 
 
 class TransferRefused(TransferError):
@@ -247,6 +259,8 @@ async def raise_for_status(response: Response) -> None:
     except RemoteProtocolError:
         detail = ""
     text = f"{response.method} {response.url} answers {response.status} {detail}".strip()
+    if response.status in (429, 507) and re.fullmatch(r"[0-9]{1,9}", after := response.headers.get("Retry-After", "")):
+        raise BusyError(text, int(after))
     if response.status in (408, 409, 422, 429) or response.status >= 500:
         raise TransferError(text)
     raise TransferRefused(text)
@@ -368,6 +382,17 @@ async def read_small(session: Session, url: str) -> int:
 
 
 async def _ask(session: Session, url: str, *, bytes_max: int, counters: ByteCounters | None) -> bytes:
+    give_up_at = time.monotonic() + BUSY_S
+    while True:
+        try:
+            return await _ask_once(session, url, bytes_max=bytes_max, counters=counters)
+        except BusyError as exc:
+            if time.monotonic() + exc.wait_s > give_up_at:
+                raise
+            await asyncio.sleep(exc.wait_s)
+
+
+async def _ask_once(session: Session, url: str, *, bytes_max: int, counters: ByteCounters | None) -> bytes:
     return (await _get(session, url, bytes_max, counters))[0]
 
 

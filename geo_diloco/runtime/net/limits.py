@@ -141,11 +141,11 @@ class RateLimit:
         """Seconds' worth that may still be taken at once; below 0 is to be waited for."""
         self._at = clock()
 
-    def wait_s(self, size: int) -> float:
+    def wait_s(self, size: int, *, messages: int = 1) -> float:
         """Take a message of `size` bytes; how long to wait after it."""
         now = self._clock()
         passed, self._at = now - self._at, now
-        for index, (rate, taken) in enumerate(zip(self._rates, (1, size), strict=True)):
+        for index, (rate, taken) in enumerate(zip(self._rates, (messages, size), strict=True)):
             self._left_s[index] = min(self._burst_s, self._left_s[index] + passed) - taken / rate
         return max(0.0, -min(self._left_s))
 

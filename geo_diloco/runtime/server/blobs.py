@@ -1,6 +1,6 @@
 """Serve and accept blobs by piece or range, from any offset.
 
-Anyone may read, but only announced blobs can be written. Incomplete blobs are served too, so a peer can be a source
+Only announced blobs can be written. Incomplete blobs are served too, so a peer can be a source
 while it is still downloading.
 """
 
@@ -18,8 +18,18 @@ from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import ByteCounters, Deadline
 from geo_diloco.runtime.net.limits import RequestQueue, address_of
-from geo_diloco.runtime.server.responses import WRITE_BYTES, Refusal, check_length, number, read_body, write_answer
+from geo_diloco.runtime.server.responses import (
+    METER,
+    WRITE_BYTES,
+    Refusal,
+    check_length,
+    number,
+    read_body,
+    write_answer,
+)
+from geo_diloco.runtime.server.uploads import RELEASE_S, UploadReservations
 from geo_diloco.runtime.storage.disk import DiskError, StoreFullError
+from geo_diloco.runtime.storage.partial import BuffersFullError, Sender
 from geo_diloco.runtime.storage.pieces import (
     COMPLETE_HEADER,
     INDEX_BROUGHT_HEADER,
@@ -76,6 +86,7 @@ class BlobRoutes:
         self._counters = counters
         self._lanes = lanes
         self._turns = turns
+        self._reservations = UploadReservations(self._store.free_bytes, lambda ref: accepts(ref.digest) == ref)
 
     def routes(self) -> list[web.RouteDef]:
         blob = "/v1/blobs/{digest}"
@@ -121,6 +132,8 @@ class BlobRoutes:
             status, headers["Content-Range"] = 206, f"bytes {first}-{last}/{size}"
         else:
             first, last = 0, size - 1
+        if (meter := request.get(METER)) is not None:
+            meter.reserve(min(size, PIECE_BYTES))
         with _not_held():
             held = (await asyncio.to_thread(store.status, ref)).held
             if not held.issuperset(span.pieces()):
@@ -130,12 +143,13 @@ class BlobRoutes:
                 index = await asyncio.to_thread(store.index, ref)
                 headers[INDEX_BROUGHT_HEADER] = header_from_index(index)
         parts = self._parts(store, ref, Span(span.begin + first, span.begin + last + 1), begin)
+        del begin  # a slow reader holds only its current piece
         headers["Content-Length"] = str(last + 1 - first)
         return await self._send(request, ref, parts, status=status, headers=headers)
 
-    async def _parts(self, store: BlobStore, ref: BlobRef, wanted: Span, first: bytes) -> AsyncIterator[memoryview]:
-        """The bytes wanted, piece by piece; `first` is the first of these pieces."""
-        at, data = wanted.begin, first
+    async def _parts(self, store: BlobStore, ref: BlobRef, wanted: Span, data: bytes) -> AsyncIterator[memoryview]:
+        """The bytes wanted, piece by piece; `data` is the first of these pieces."""
+        at = wanted.begin
         while True:
             offset = at % PIECE_BYTES
             part = memoryview(data)[offset : offset + wanted.end - at]
@@ -206,7 +220,7 @@ class BlobRoutes:
             async with aclosing(read_body(request, length, came=self._came)) as chunks:
                 async for chunk in chunks:
                     board.moved(line, len(chunk), whom)
-                    await self._keep(ref, span.begin + at, chunk)
+                    await self._keep(ref, span.begin + at, chunk, _sender(request))
                     at += len(chunk)
         except Refusal:
             line.has_broken = True
@@ -222,15 +236,15 @@ class BlobRoutes:
         with _not_taken():
             await asyncio.to_thread(self._store.set_index, ref, index)
 
-    async def _keep(self, ref: BlobRef, at: int, chunk: bytes) -> None:
+    async def _keep(self, ref: BlobRef, at: int, chunk: bytes, sender: Sender) -> None:
         """Bytes from `at` within the blob on, into the pieces they belong to."""
         for i, offset, part in by_piece(ref.size, at, chunk):
             with _not_taken():
                 if self._store.is_piece_filled_by(ref, i, offset, len(part)):  # no work for the event loop
                     syncs = self._must_last(ref.digest)
-                    await asyncio.to_thread(self._store.append_piece, ref, i, offset, part, syncs=syncs)
+                    await asyncio.to_thread(self._store.append_piece, ref, i, offset, part, syncs=syncs, sender=sender)
                 else:
-                    self._store.append_piece(ref, i, offset, part)
+                    self._store.append_piece(ref, i, offset, part, sender=sender)
 
     async def _came(self, size: int) -> None:
         self._counters.bulk_in += size
@@ -264,6 +278,11 @@ class BlobRoutes:
             raise Refusal(404, "unannounced", f"blob {digest[:12]} is not announced")
         if "Content-Encoding" in request.headers:
             raise Refusal(415, "encoded", "Content-Encoding is not supported")
+        with _not_taken():
+            is_exempt = self._must_last(ref.digest) or self._store.has(ref)
+            if not is_exempt and not self._reservations.reserve(ref, _sender(request)[0]):
+                detail = "undecided contributions from this address have used up their share of the syncer's disk"
+                raise Refusal(507, "over-quota", detail, retry_after_s=RELEASE_S)
         return ref
 
     def _span(self, request: web.Request, ref: BlobRef) -> Span:
@@ -276,12 +295,19 @@ class BlobRoutes:
         return Span(first * PIECE_BYTES, piece_range(ref.size, last)[1])
 
 
+def _sender(request: web.Request) -> Sender:
+    meter = request.get(METER)
+    return ("", "") if meter is None else (meter.requester.network, meter.requester.peer)
+
+
 @contextmanager
 def _not_taken() -> Iterator[None]:
     try:
         yield
     except IndexMissingError as exc:
         raise Refusal(409, "index-missing", str(exc)) from exc
+    except BuffersFullError as exc:
+        raise Refusal(507, "full", str(exc), retry_after_s=1.0) from exc
     except DiskError as exc:
         raise Refusal(507, "full" if isinstance(exc, StoreFullError) else "disk", str(exc)) from exc
     except BlobError as exc:

@@ -7,24 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
 from aiohttp import ClientPayloadError, web
 
 from geo_diloco.errors import BlobError
+from geo_diloco.runtime.net.budgets import RequestMeter
 from geo_diloco.runtime.net.client import STALL_S, Deadline
 
 WRITE_BYTES = 64 << 10
+METER = web.RequestKey("meter", RequestMeter)
 _NUMBER = re.compile(r"[0-9]{1,15}")
 
 
 class Refusal(Exception):
     """Raised by a handler to send an error response."""
 
-    def __init__(self, status: int, error: str, detail: str) -> None:
+    def __init__(self, status: int, error: str, detail: str, *, retry_after_s: float = 0.0) -> None:
         super().__init__(detail)
         self.status = status
+        self.headers = {"Retry-After": str(math.ceil(retry_after_s))} if retry_after_s else {}
         self.body = json.dumps({"error": error, "detail": detail})
 
 
@@ -54,6 +58,10 @@ async def write_answer(
     response.content_type = content_type
     if isinstance(parts, list):
         response.content_length = sum(map(len, parts))
+    if (meter := request.get(METER)) is not None:
+        meter.charge(size := response.content_length or 0)
+        if isinstance(parts, list):
+            meter.reserve(size)
     try:
         await response.prepare(request)
         async with Deadline(STALL_S) as deadline:
@@ -96,6 +104,8 @@ async def read_body(
             taken += len(chunk)
             if taken > length:
                 raise Refusal(413, "too-large", f"more than the {length} bytes declared")
+            if (meter := request.get(METER)) is not None:
+                meter.charge(len(chunk))
             await came(len(chunk))
             yield chunk
     except TimeoutError as exc:
@@ -115,7 +125,9 @@ async def refusals(
     try:
         return await handler(request)
     except Refusal as refusal:
-        return web.Response(status=refusal.status, text=refusal.body, content_type="application/json")
+        return web.Response(
+            status=refusal.status, headers=refusal.headers, text=refusal.body, content_type="application/json"
+        )
     except web.HTTPError as exc:
         body = json.dumps({"error": "no-such-thing", "detail": f"{request.method} {request.path[:200]}: {exc.reason}"})
         return web.Response(status=exc.status, text=body, content_type="application/json")

@@ -38,6 +38,10 @@ class DiskQuota:
         before = self._used
         self.add(self._measure() - before)
 
+    @property
+    def free_bytes(self) -> int:
+        return self._limit - self._used
+
     def why_exceeded(self, needed: int) -> str:
         if self._used + needed <= self._limit:
             return ""

@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 from blake3 import blake3
@@ -32,18 +34,27 @@ from geo_diloco.runtime.storage.pieces import (
 
 PART_SUFFIX = ".part"
 INDEX_SUFFIX = ".index"
+RANGES_MAX = 256
+"""Separate byte ranges in an unfinished piece. Every write sorts them."""
+
+Sender = tuple[str, ...]
+"""An uploader's network and peer id; empty for this peer's own downloads."""
+
+
+class BuffersFullError(StoreFullError):
+    """The memory for unfinished pieces is in use."""
 
 
 class OpenBudget:
-    """Limits the memory of all unfinished pieces, evicting idle ones."""
+    """Limits the memory of all unfinished pieces, evicting idle ones and those of a sender that hoards them."""
 
     def __init__(self, bytes_max: int = 256 << 20, idle_s: float = 60.0) -> None:
         self._bytes_max = bytes_max
         self._idle_s = idle_s
         self._lock = threading.Lock()
-        self._open: dict[OpenPiece, None] = {}
+        self._open: dict[OpenPiece, Sender] = {}
 
-    def open_piece(self, size: int) -> OpenPiece:
+    def open_piece(self, size: int, sender: Sender = ()) -> OpenPiece:
         with self._lock:
             taken = sum(piece.size for piece in self._open)
             for piece in list(self._open):
@@ -54,10 +65,29 @@ class OpenBudget:
                     self._open.pop(piece)
                     piece.give_up()
             if taken + size > self._bytes_max:
-                raise StoreFullError(f"too many unfinished pieces: {taken} of {self._bytes_max} bytes are taken")
+                for piece in self._hoarded(sender, size):
+                    taken -= piece.size
+                    self._open.pop(piece)
+                    piece.give_up()
+                    if taken + size <= self._bytes_max:
+                        break
+                else:
+                    raise BuffersFullError(f"too many unfinished pieces: {taken} of {self._bytes_max} bytes are taken")
             piece = OpenPiece(size)
-            self._open[piece] = None
+            self._open[piece] = sender
         return piece
+
+    def _hoarded(self, sender: Sender, size: int) -> list[OpenPiece]:
+        """Return, stalest first, the pieces of a peer or network with a quarter of the budget more than `sender`."""
+        for depth in (2, 1):
+            held: Counter[Sender] = Counter()
+            for piece, owner in self._open.items():
+                held[owner[:depth]] += piece.size
+            largest = max(filter(None, held), key=held.__getitem__, default=None)
+            if largest and held[largest] >= held[sender[:depth]] + size + self._bytes_max // 4:
+                pieces = (piece for piece, owner in self._open.items() if owner[:depth] == largest)
+                return sorted(pieces, key=lambda piece: piece.touched_at)
+        return []
 
     def close_piece(self, piece: OpenPiece) -> None:
         with self._lock:
@@ -96,7 +126,11 @@ class PartialBlob:
     Thread-safe. When the last piece is held it renames itself to `path` and is over.
     """
 
-    def __init__(self, ref: BlobRef, path: Path, budget: OpenBudget) -> None:
+    def __init__(
+        self, ref: BlobRef, path: Path, budget: OpenBudget, take_space: Callable[[int], None] = lambda size: None
+    ) -> None:
+        """`take_space` is called before a verified piece is written, and may raise StoreFullError."""
+        self._take_space = take_space
         self.ref = ref
         self.is_over = False
         self._path = path
@@ -160,7 +194,9 @@ class PartialBlob:
                 return size == piece_size(self.ref.size, i)
             return piece.is_filled_by(offset, size)
 
-    def append(self, i: int, offset: int, chunk: bytes | memoryview, *, syncs: bool = True) -> bool:
+    def append(
+        self, i: int, offset: int, chunk: bytes | memoryview, *, syncs: bool = True, sender: Sender = ()
+    ) -> bool:
         """True once piece `i` is held. Waits for the disk only with a chunk that fills the piece, or that reaches its
         end while it is written. `syncs`: once complete the blob outlives a crash of the machine."""
         size = piece_size(self.ref.size, i)
@@ -177,7 +213,10 @@ class PartialBlob:
                 raise IndexMissingError(f"index of blob {self.ref.digest[:12]} is wanted before its pieces")
             piece = self._open.get(i)
             if piece is None or piece.is_given_up:
-                piece = self._open[i] = self._budget.open_piece(size)
+                piece = self._open[i] = self._budget.open_piece(size, sender)
+            if len(piece.came) > RANGES_MAX:
+                self._close(i)
+                raise BlobError(f"piece {i} came in over {RANGES_MAX} separate ranges and begins again")
             if not piece.put(offset, chunk):
                 return False
             self._close(i)
@@ -225,6 +264,7 @@ class PartialBlob:
             index = digest
         if index is None or digest != digest_in_index(index, i):
             raise BlobError(f"piece {i} of blob {self.ref.digest[:12]} has a wrong digest and begins again")
+        self._take_space(len(data))
         with disk_errors():
             write_at(self._part, i * PIECE_BYTES, memoryview(data))
         with self._lock:

@@ -29,7 +29,7 @@ from geo_diloco.runtime.storage.disk import (
     read_at,
     remove_drafts,
 )
-from geo_diloco.runtime.storage.partial import INDEX_SUFFIX, PART_SUFFIX, OpenBudget, PartialBlob
+from geo_diloco.runtime.storage.partial import INDEX_SUFFIX, PART_SUFFIX, OpenBudget, PartialBlob, Sender
 from geo_diloco.runtime.storage.pieces import (
     PIECE_BYTES,
     BlobStatus,
@@ -172,7 +172,9 @@ class BlobStore:
         partial.set_index(index)
         self._drop_if_over(partial)
 
-    def append_piece(self, ref: BlobRef, i: int, offset: int, chunk: bytes | memoryview, *, syncs: bool = True) -> bool:
+    def append_piece(
+        self, ref: BlobRef, i: int, offset: int, chunk: bytes | memoryview, *, syncs: bool = True, sender: Sender = ()
+    ) -> bool:
         """Add bytes of piece `i` from `offset` on; True once the piece is held. Without `syncs` the disk is not waited
         for: what a crash of the machine leaves of the blob may be broken, which is found when it is read.
 
@@ -190,8 +192,8 @@ class BlobStore:
                 self._partials.pop(ref.digest, None)
             return True
         if not partial.has_begun(i):
-            self._take_space(size)
-        is_held = partial.append(i, offset, chunk, syncs=syncs)
+            self._check_space(size)
+        is_held = partial.append(i, offset, chunk, syncs=syncs, sender=sender)
         self._drop_if_over(partial)
         return is_held
 
@@ -228,7 +230,7 @@ class BlobStore:
         with self._lock:
             partial = self._partials.get(ref.digest)
             if partial is None or partial.ref != ref or partial.is_over:
-                partial = self._partials[ref.digest] = PartialBlob(ref, path, self._budget)
+                partial = self._partials[ref.digest] = PartialBlob(ref, path, self._budget, self._take_space)
         return partial
 
     def _drop_if_over(self, partial: PartialBlob) -> None:
@@ -249,6 +251,12 @@ class BlobStore:
         self.delete(ref)
         self.on_damaged(ref)
         return BlobError(f"blob {ref.digest[:12]} was damaged on disk and is dropped")
+
+    def free_bytes(self) -> int:
+        """Return the space left for blobs. Raises DiskError."""
+        with disk_errors():
+            free = shutil.disk_usage(self._root).free - DISK_RESERVE_BYTES
+        return free if self.quota is None else min(free, self.quota.free_bytes)
 
     def why_full(self, needed: int = PIECE_BYTES) -> str:
         """Why so many bytes can't be taken now; empty if they can. Raises nothing: it is asked for `status`, too."""

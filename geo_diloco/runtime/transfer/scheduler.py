@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from geo_diloco.errors import RemoteProtocolError, TransferError
-from geo_diloco.runtime.net.client import StallError, TransferRefused
+from geo_diloco.runtime.net.client import BUSY_S, BusyError, StallError, TransferRefused
 from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Route, Routes, StreamTuner, window_s
 from geo_diloco.runtime.transfer.spans import GapReport, Missing, Span
 from geo_diloco.runtime.wire.urls import address_from_url
@@ -93,6 +93,7 @@ class ChannelState:
     progress: int = 0
     retry_at: float = 0.0
     waits_since: float | None = None
+    busy_since: float | None = None
     polls: int = 0
     runs: dict[asyncio.Task[None], SpanRequest] = field(default_factory=dict)
     began_at: float = 0.0
@@ -320,6 +321,12 @@ class TransferScheduler:
         state.must_open = True
         if state.channel.confirmed > state.progress:
             state.progress, state.failures, state.retry_at = state.channel.confirmed, 0, 0.0
+            state.busy_since = None
+        if isinstance(exc, BusyError):
+            state.busy_since = state.busy_since or now
+            if now - state.busy_since > BUSY_S:
+                raise exc
+            state.retry_at = max(state.retry_at, now + exc.wait_s)
         if now < state.retry_at:
             return
         self.resumed += 1

@@ -1,0 +1,51 @@
+"""Limit the disk space of undecided contributions, however many identities announce them."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from geo_diloco.protocol.messages import BlobRef
+
+UNCHECKED_BYTES = 64 << 20
+"""Reservations up to this total are always granted."""
+RELEASE_S = 1.0
+
+
+class UploadReservations:
+    """Reserves a contribution's whole size when its upload begins, so that an admitted upload can finish.
+
+    An address may reserve as much as remains free and unreserved. That leaves room for other addresses, and for the
+    update whose commit releases the reservations.
+    """
+
+    def __init__(
+        self,
+        free_bytes: Callable[[], int],
+        is_undecided: Callable[[BlobRef], bool],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._free_bytes, self._is_undecided, self._clock = free_bytes, is_undecided, clock
+        self._networks: dict[BlobRef, str] = {}
+        self._reserved: Counter[str] = Counter()
+        self._released_at = -math.inf
+
+    def reserve(self, ref: BlobRef, network: str) -> bool:
+        """Return whether the blob may be written."""
+        if ref in self._networks:
+            return True
+        if self._clock() - self._released_at >= RELEASE_S:
+            self._release_decided()
+        own, total = self._reserved[network] + ref.size, self._reserved.total() + ref.size
+        if self._networks and total > UNCHECKED_BYTES and own > self._free_bytes() - total:
+            return False
+        self._networks[ref], self._reserved[network] = network, own
+        return True
+
+    def _release_decided(self) -> None:
+        self._released_at = self._clock()
+        for ref in [ref for ref in self._networks if not self._is_undecided(ref)]:
+            self._reserved[self._networks.pop(ref)] -= ref.size
+        self._reserved = +self._reserved
