@@ -26,6 +26,7 @@ from geo_diloco.errors import (
 )
 from geo_diloco.manifest import Digest, FragmentId, Version
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.preflight import check_update
 from geo_diloco.protocol.effects import (
     ApplyUpdate,
     FetchEntries,
@@ -102,6 +103,7 @@ class FollowerHandler:
         if self._driver.core.election.knows(signed.digest):
             return
         entry = ctx.chain.verify(signed)
+        check_update(entry, ctx.outer.layout.num_elements)
         ctx.chain.arrives(signed, entry)
         self._driver.feed(EntryArrived(entry, signed.digest, signed.signer))
         ctx.chain.passes(signed.digest)

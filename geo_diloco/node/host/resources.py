@@ -57,11 +57,18 @@ def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConf
     if role == "learner":  # weights, gradients and two AdamW moments
         device = 16 * count + frozen + _activation_bytes(manifest, layout, config or PeerConfig())
         host += 12 * largest  # fragments being sampled and adopted
+        host += 16 * manifest.data.batch_size * manifest.data.sequence_length  # token ids, whatever the micro-batch
     elif role == "syncer":  # momentum, residual, recent updates and the evaluator's working set
         recent = max(1, sync.staleness_max) if sync.late_form == "paper" else 1
-        host += 8 * count + recent * frames + 8 * largest + frozen
+        host += 8 * count + recent * frames + max(8 * largest, _evaluation_bytes(manifest, layout)) + frozen
     disk = _STATE_DISK_BYTES[role] * count + (sync.staleness_max + SPARE_VERSIONS) * frames
     return ResourceEstimate(LIBRARY_BYTES + host + device, disk + sum(asset.size for asset in manifest.assets), device)
+
+
+def _evaluation_bytes(manifest: RunManifest, layout: Layout) -> int:
+    """Three activations of the widest layer for one sequence. The evaluator slices the logits."""
+    widths = [max(spec.shape) for spec in layout.tensors if not spec.embedding and len(spec.shape) >= 2]
+    return 0 if manifest.model.config is None else 12 * manifest.data.sequence_length * max(widths, default=0)
 
 
 def _activation_bytes(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:

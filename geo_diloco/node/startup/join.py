@@ -32,6 +32,7 @@ from geo_diloco.node.handlers.follower import Backoff
 from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.finished import finished_message, folders_of
+from geo_diloco.node.host.preflight import check_assets
 from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot
 from geo_diloco.node.host.settings import bulk_of, directory_addresses
@@ -160,6 +161,7 @@ async def enter(
     try:
         await _find_run_or_its_end(join)
         check_download("the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk)
+        await asyncio.to_thread(check_assets, join.manifest, config)
         await join.downloader().fetch_assets(join.manifest.assets, AssetStore(run_dir.assets))
     except BaseException:
         await join.close()

@@ -14,6 +14,8 @@ from geo_diloco.training.data.sources import CorpusRecord
 
 DECODED_BYTES_MAX = 256 << 20
 """Limit on a chunk, and therefore on one row of a corpus, and on an index."""
+RECORDS_MAX = 1 << 22
+"""Limit on the records of a chunk. Even an empty one takes memory."""
 _HEADER = struct.Struct("<??I")
 """Whether the record holds token ids, whether it ends a document, and its length in bytes."""
 
@@ -29,11 +31,14 @@ def encode_chunk(records: Iterable[CorpusRecord]) -> bytes:
 
 
 def decode_chunk(data: bytes) -> Iterator[CorpusRecord]:
-    offset = 0
+    offset = count = 0
     try:
         while offset < len(data):
             is_tokens, ends, size = _HEADER.unpack_from(data, offset)
             offset += _HEADER.size + size
+            count += 1
+            if count > RECORDS_MAX:
+                raise ValueError(f"over {RECORDS_MAX:,} records")
             body = data[offset - size : offset]
             yield CorpusRecord(np.frombuffer(body, "<u4") if is_tokens else body.decode(), ends)
     except (struct.error, ValueError) as error:

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Annotated, Literal, NamedTuple, Self
 
+import psutil
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from geo_diloco.errors import DataError
@@ -27,6 +28,7 @@ BLOCKS_PER_CHUNK = 8
 """Places in the corpus that one chunk mixes, where seeking is cheap."""
 BLOCK_BYTES_MIN = 1024
 BYTES_PER_TOKEN = 4
+PARSED_BYTES_MAX = 4 << 30
 HELDOUT = -1
 """Number of the chunk that the held-out loss is measured on."""
 
@@ -51,10 +53,18 @@ class _Stored(BaseModel):
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Self:
+        text = decompress(data)
+        # A few compressed kilobytes can hold millions of values, and parsing makes an object of each.
+        needed = 100 * text.count(b",") + 400 * text.count(b"[") + 1500 * text.count(b"{")
+        if needed > (limit := min(PARSED_BYTES_MAX, psutil.virtual_memory().available)):
+            raise DataError(
+                f"the run's corpus index needs about {needed / 1e9:,.1f} GB of memory, and the limit here is "
+                f"{limit / 1e9:,.1f} GB; ask the run's owner to use fewer, larger files"
+            )
         try:
-            return cls.model_validate_json(decompress(data))
+            return cls.model_validate_json(text)
         except ValidationError as error:
-            why = error.errors()[0]["msg"]
+            why = error.errors()[0]["msg"] if error.error_count() < 100 else "unknown fields"
             raise DataError(f"the run's corpus index can't be read ({why}); install the founder's release") from error
 
 
@@ -62,8 +72,8 @@ class FileList(_Stored):
     """The files of a corpus. Learners of a served corpus never parse it."""
 
     root: str
-    train: list[DataFile]
-    heldout: list[DataFile]
+    train: Annotated[list[DataFile], Field(fail_fast=True)]
+    heldout: Annotated[list[DataFile], Field(fail_fast=True)]
 
     @classmethod
     def of(cls, corpus: Corpus) -> FileList:
@@ -78,7 +88,7 @@ class CorpusIndex(_Stored):
     """All training data. What precedes it is held out."""
     heldout: Chunk
     num_chunks: Annotated[int, Field(ge=1, le=1 << 32)]
-    chunks: list[Chunk]
+    chunks: Annotated[list[Chunk], Field(fail_fast=True)]
     """Empty if the corpus was not scanned: `train` is then cut evenly."""
     num_shares: Annotated[int, Field(ge=1)]
     random_access: bool

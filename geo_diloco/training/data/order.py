@@ -11,6 +11,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from geo_diloco.errors import DataError
+from geo_diloco.training.data.chunks import DECODED_BYTES_MAX
 from geo_diloco.training.data.sources import CorpusRecord, DataFile, Reader
 
 BLOCKS_MAX = 1 << 18
@@ -41,7 +43,11 @@ class CorpusOrder:
         """Yield the records between two offsets. Adjacent pieces of one document are joined."""
         for file, first, last in self._spans(start, stop):
             pieces: list[str] = []
+            joined = 0
             for record in reader.read(file, first, last):
+                joined = len(record.content) + (joined if pieces else 0)
+                if joined > DECODED_BYTES_MAX:
+                    raise DataError(f"{file.name!r}: a chunk exceeds {DECODED_BYTES_MAX >> 20} MiB; split the file")
                 if not isinstance(record.content, str):
                     yield file, record
                 elif record.ends and not pieces and not record.content:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,6 +12,9 @@ from typing import Any
 from geo_diloco.errors import DataError
 from geo_diloco.training.models.hub import is_hub_name, one_line
 
+TOKEN_ID_MAX = 1 << 22
+OPTION_MAX = 1 << 18
+GROWTH_MAX = 256
 _PROBE = "The tide turned at 10:45, didn't it?\n\n    café = 数据  # end"
 _FILES = ("tokenizer*", "vocab.*", "*.model", "tekken.json")
 _SPECIAL_TOKENS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
@@ -60,6 +64,7 @@ def load_tokenizer(folder: Path) -> Any:
         special = {key: config[key] for key in _SPECIAL_TOKENS if isinstance(config.get(key), str)}
         if not (folder / "tokenizer.json").is_file():
             return _load_python_tokenizer(folder, config, special)
+        _check_bounds(json.loads((folder / "tokenizer.json").read_bytes()))
         return PreTrainedTokenizerFast(
             tokenizer_file=str(folder / "tokenizer.json"),
             split_special_tokens=config.get("split_special_tokens") is True,
@@ -67,6 +72,28 @@ def load_tokenizer(folder: Path) -> Any:
         )
     except Exception as error:
         raise DataError(f"{folder}: no tokenizer can be loaded from it: {one_line(error)}") from error
+
+
+def _check_bounds(definition: Mapping[str, Any]) -> None:
+    """Refuse a small `tokenizer.json` that would take much memory. A failed allocation in Rust aborts the process."""
+    vocabulary = definition["model"].get("vocab")
+    if isinstance(vocabulary, dict) and max(vocabulary.values(), default=0) > TOKEN_ID_MAX:
+        raise ValueError(f"a token id exceeds {TOKEN_ID_MAX:,}")
+    if _growth([definition.get("normalizer"), definition.get("pre_tokenizer")]) > GROWTH_MAX:
+        raise ValueError(f"it can make a text over {GROWTH_MAX} times as long")
+
+
+def _growth(step: Any) -> float:
+    """Estimate the factor by which normalizers and pre-tokenizers can lengthen a text."""
+    if isinstance(step, list):
+        return math.prod(map(_growth, step))
+    if not isinstance(step, dict):
+        return 1.0
+    if "content" in step:  # a regular expression can also match between characters
+        added, removed = len(step["content"]), len(step["pattern"].get("String", ""))
+        return max(1.0, added / removed) if removed else 1.0 + added
+    own = 2.0 if step.get("type") in ("ByteLevel", "Precompiled") else 1.0 + len(step.get("prepend", ""))
+    return own * _growth(list(step.values()))
 
 
 def _load_python_tokenizer(folder: Path, config: Mapping[str, Any], special: Mapping[str, str]) -> Any:
@@ -78,6 +105,9 @@ def _load_python_tokenizer(folder: Path, config: Mapping[str, Any], special: Map
         raise FileNotFoundError("tokenizer.json is missing")
     options: dict[str, Any] = {key: value for key, value in config.items() if isinstance(value, int | float)}
     options.pop("trust_remote_code", None)
+    for key, value in options.items():
+        if "max_len" not in key and abs(value) > OPTION_MAX:  # `extra_ids`, for one, creates that many tokens
+            raise ValueError(f"{key!r} exceeds {OPTION_MAX:,}")
     for key, name in kind.vocab_files_names.items():
         options[key] = str(folder / name) if (folder / name).is_file() else None
     added = {int(i): transformers.AddedToken(**token) for i, token in config.get("added_tokens_decoder", {}).items()}

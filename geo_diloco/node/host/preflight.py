@@ -1,0 +1,63 @@
+"""Check the sizes that a stranger's run declares, before anything is downloaded or allocated."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ModelError, RemoteProtocolError, ResourceError
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.host.memory import available_memory
+from geo_diloco.numerics.fragments import Layout, layout_from_module
+from geo_diloco.protocol.messages import Commit, Entry
+from geo_diloco.protocol.syncer.inbox import blob_size_max
+from geo_diloco.training.models.bounds import bounded_skeleton
+from geo_diloco.training.models.builder import FIXED_TENSORS, run_layout
+
+ASSET_BYTES_MAX = {"tokenizer/": 128 << 20, "model/": 16 << 20, "": 512 << 20}
+"""Total size by prefix. Fixed tensors are limited by memory instead."""
+SMALL_DOWNLOAD_BYTES = 1 << 20
+
+
+def checked_layout(manifest: RunManifest, config: PeerConfig | None = None) -> Layout:
+    """Return the run's layout. Raises ResourceError if its model cannot be built within this machine's memory."""
+    if config is not None and not config.resource_check:
+        return run_layout(manifest)
+    try:
+        skeleton = bounded_skeleton(manifest.model, _memory_bytes(config))
+    except ResourceError as error:
+        raise _refusal(str(error), config) from None
+    return layout_from_module(skeleton, num_fragments=manifest.sync.num_fragments)
+
+
+def check_assets(manifest: RunManifest, config: PeerConfig | None = None) -> None:
+    """Raise ResourceError if the run's files, or the model that they belong to, are too large."""
+    if config is not None and not config.resource_check:
+        return
+    for prefix, limit in (*ASSET_BYTES_MAX.items(), (FIXED_TENSORS, _memory_bytes(config))):
+        assets = [each for each in manifest.assets if (each.name == FIXED_TENSORS) == (prefix == FIXED_TENSORS)]
+        if (size := sum(each.size for each in assets if each.name.startswith(prefix))) > limit:
+            sizes = f"{size / 1e6:,.0f} MB, and the limit is {limit / 1e6:,.0f} MB"
+            raise _refusal(f"the run's assets/{prefix} is too large: it has {sizes}", config)
+    if manifest.model.config is not None and sum(each.size for each in manifest.assets) > SMALL_DOWNLOAD_BYTES:
+        with suppress(ModelError):  # a script may bring its own model
+            checked_layout(manifest, config)
+
+
+def check_update(entry: Entry, num_elements: tuple[int, ...]) -> None:
+    """Raise RemoteProtocolError if a commit's update is larger than any frame of this layout."""
+    if isinstance(entry, Commit) and entry.update.size > (limit := blob_size_max(max(num_elements))):
+        raise RemoteProtocolError(f"a commit with an update of {entry.update.size} bytes, at most {limit} are allowed")
+
+
+def _memory_bytes(config: PeerConfig | None) -> int:
+    available = available_memory()
+    return min(available, config.max_memory) if config is not None and config.max_memory else available
+
+
+def _refusal(why: str, config: PeerConfig | None) -> ResourceError:
+    if config is None:
+        return ResourceError(f"{why}; if you trust the run, export the folder of one of its peers")
+    remedy = "pass a higher --max-memory" if config.max_memory else "use a larger machine"
+    remedy = f"{remedy}, or " if "of memory" in why else ""
+    return ResourceError(f"{why}; {remedy}if you trust the run, try anyway with --no-resource-check")
