@@ -12,7 +12,7 @@ import shutil
 import threading
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from blake3 import blake3
 
@@ -99,6 +99,11 @@ class BlobStore:
         if blob_ref(data) != ref:
             raise self._damaged(ref)
         return data
+
+    def open(self, ref: BlobRef) -> BinaryIO:
+        """Open a complete blob without verifying it. It stays readable if it is deleted meanwhile."""
+        with disk_errors():
+            return self._path(ref).open("rb")
 
     def has(self, ref: BlobRef) -> bool:
         """Whether the blob is complete here."""
