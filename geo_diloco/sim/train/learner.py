@@ -20,6 +20,7 @@ from geo_diloco.protocol.effects import (
     Adopt,
     ApplyUpdate,
     CloseConnection,
+    DiscardWork,
     Effect,
     FetchEntries,
     FetchFragment,
@@ -69,7 +70,7 @@ from geo_diloco.sim.train.syncer import SyncerProcess
 from geo_diloco.sim.train.training import Start, TrainingLoop
 from geo_diloco.sim.train.world import CUT_NOTICED_MS, FSYNC_MS, WORK_MS, SimControlLink, TrainingProcess, TrainingWorld
 from geo_diloco.training.checkpoint import LearnerCheckpoint
-from geo_diloco.training.learner import AdoptOrder, ResetOrder, SampleOrder
+from geo_diloco.training.learner import AdoptOrder, DiscardOrder, ResetOrder, SampleOrder
 from geo_diloco.training.reports import Report
 
 RETRY_MS = 500
@@ -311,6 +312,8 @@ class SimLearnerProcess(TrainingProcess):
                 training.post(AdoptOrder(effect.fragment, effect.version, theta_N, mine, effect.rbar))
             case Reset():
                 training.post(ResetOrder(effect.fragment, effect.version, self._theta(effect)))
+            case DiscardWork():
+                training.post(DiscardOrder(effect.fragment))
             case Upload():
                 self._upload(effect.blob)
             case ForgetBlob():
