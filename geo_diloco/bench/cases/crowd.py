@@ -180,4 +180,5 @@ def _manifest(num_learners: int) -> RunManifest:
         hidden_size=32, intermediate_size=32, num_hidden_layers=1, num_attention_heads=2, num_key_value_heads=2
     )
     data = replace(run.data, num_shares=max(run.data.num_shares, num_learners))
-    return replace(run, name="crowd", data=data, evaluation=replace(run.evaluation, every_seconds=0.0))
+    sync = replace(run.sync, defences=False)  # the deltas are noise
+    return replace(run, name="crowd", data=data, sync=sync, evaluation=replace(run.evaluation, every_seconds=0.0))

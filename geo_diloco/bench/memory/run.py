@@ -15,7 +15,7 @@ from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.bench.harness.processes import Child, Children
 from geo_diloco.errors import ConfigError, GeoDilocoError, ResourceError
-from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec
+from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.node.host.memory import available_memory, resident_memory
 from geo_diloco.node.host.resources import Role, estimate
 from geo_diloco.node.host.rundir import RunDir
@@ -68,6 +68,7 @@ class MemoryPlan:
             model=ModelSpec(config=config),
             data=DataSpec(sequence_length=self.sequence_length, batch_size=1),
             inner=InnerSpec(learning_rate=3e-4),
+            sync=SyncSpec(defences=not self.simulated),  # simulated deltas are noise
             stop=StopSpec(commits=self.commits),
             evaluation=EvalSpec(sequences=8),
             election=ElectionSpec(electors=1),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from geo_diloco.config.quantities import bytes_per_s
 from geo_diloco.errors import ConfigError
@@ -179,7 +179,7 @@ def paced_run(
         name=name,
         model=ModelSpec(factory=_FACTORY, factory_arguments={"num_parameters": num_parameters}),
         data=DataSpec(num_shares=num_learners),
-        sync=sync,
+        sync=replace(sync, defences=False),  # the deltas are noise
         codec_up=codec or CodecSpec(),
         codec_down=codec or CodecSpec(),
         codec_up_choices=codec_up_choices,
