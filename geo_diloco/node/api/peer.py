@@ -25,6 +25,7 @@ from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.handlers.batches import LeasedBatches
 from geo_diloco.node.host.disk import keeps_history
 from geo_diloco.node.host.hardware import pick_device, pick_dtype
+from geo_diloco.node.host.preflight import checked_layout
 from geo_diloco.node.host.resources import check_limits, check_resources, fit_to_limits
 from geo_diloco.node.host.rundir import RunDir, disk_failure, disk_failures, hold_slot
 from geo_diloco.node.roles.outbound import InitialState, OutboundNode
@@ -41,7 +42,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.data.streaming import DataSource
 from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.learner import Learner, LearnerSetup, check_given
-from geo_diloco.training.models.builder import build_model, run_layout
+from geo_diloco.training.models.builder import build_model
 
 LEAVE_S = 30.0
 """What it does then is bounded by less; only what can't be bounded, such as a disk, takes longer."""
@@ -131,7 +132,7 @@ class Peer:
     def layout(self) -> Layout:
         """How the run cuts the model into fragments."""
         if self._layout is None:
-            self._layout = run_layout(self.manifest, self._run_dir.assets)
+            self._layout = checked_layout(self.manifest, self._config)
         return self._layout
 
     @property
@@ -157,6 +158,8 @@ class Peer:
 
     def build_model(self, *, initialize: bool = True) -> nn.Module:
         """Build the run's model. `learner` loads its weights; `initialize=False` skips the slow random fill."""
+        if self._layout is None and self._config.resource_check:
+            checked_layout(self.manifest, self._config)
         return build_model(self.manifest.model, assets=self._run_dir.assets, initialize=initialize)
 
     def learner(

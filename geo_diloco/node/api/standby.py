@@ -18,6 +18,7 @@ from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.host.disk import keeps_history
+from geo_diloco.node.host.preflight import checked_layout
 from geo_diloco.node.host.resources import check_resources, estimate
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold_slot
 from geo_diloco.node.host.settings import as_before
@@ -30,7 +31,6 @@ from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.models.builder import run_layout
 
 REPAIR_S = 60.0
 
@@ -82,7 +82,7 @@ async def _join(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventL
     join = await enter(invite, run_dir, config, log)
     async with AsyncExitStack() as on_failure:
         on_failure.push_async_callback(join.close)
-        layout = await asyncio.to_thread(run_layout, join.manifest, run_dir.assets)
+        layout = await asyncio.to_thread(checked_layout, join.manifest, config)
         check_resources(join.manifest, layout, "syncer", config, run_dir.root)
         ctx = await asyncio.to_thread(join.open_node, "syncer", layout, config)
         on_failure.push_async_callback(ctx.close)
