@@ -1,13 +1,17 @@
-"""`geo-diloco export`: writes a run's model as a `save_pretrained` folder."""
+"""Commands for a run's stored weights: `export`, `snapshots` and `rollback`."""
 
 from __future__ import annotations
 
+import json
+import time
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from geo_diloco.cli import options
+
+ServingFolder = Annotated[Path, typer.Argument(help="Folder of a founder or standby on this machine.")]
 
 
 def export(
@@ -19,10 +23,47 @@ def export(
         str | None, typer.Option(help="Type of the weights: float32, bfloat16 or float16. [default: float32]")
     ] = None,
     contacts: options.Contacts = None,
+    snapshot: Annotated[
+        str | None, typer.Option(metavar="best|N", help="A snapshot from `snapshots`. [default: the newest model]")
+    ] = None,
 ) -> None:
     """Write the merged model and its tokenizer as a folder for AutoModelForCausalLM.from_pretrained."""
     from geo_diloco.node import export as export_run
 
-    flags: dict[str, Any] = {"dtype": dtype, "contacts": contacts}
+    flags: dict[str, Any] = {"dtype": dtype, "contacts": contacts, "snapshot": snapshot}
     given = {name: value for name, value in flags.items() if value is not None}
     options.answer(f"wrote {export_run(run_dir, to, **given)}")
+
+
+def snapshots(
+    run_dir: ServingFolder, as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list.")] = False
+) -> None:
+    """List the best and periodic snapshots that a founder or standby keeps."""
+    from geo_diloco.node import list_snapshots
+
+    found = list_snapshots(run_dir)
+    lines = ["snapshot  saved             held-out loss" if found else "no snapshots; founders and standbys keep them"]
+    for each in found:
+        saved = time.strftime("%Y-%m-%d %H:%M", time.localtime(each["saved_at"]))
+        loss = "not measured" if each["heldout_loss"] is None else f"{each['heldout_loss']:.4f}"
+        lines.append(f"{each['snapshot']:>8}  {saved}  {loss}{' (best)' if each['best'] else ''}")
+    options.answer(json.dumps(found) if as_json else "\n".join(lines))
+
+
+def rollback(
+    run_dir: ServingFolder,
+    snapshot: Annotated[str, typer.Option(metavar="best|N", help="A snapshot from `snapshots`.")] = "best",
+    key: Annotated[Path | None, typer.Option(help="The founder's key.pem. [default: the one in RUN_DIR]")] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Continue the run from an earlier snapshot (owner only).
+
+    The folder's peer must be running, and becomes the syncer. Learners stay connected and discard their unmerged work.
+    """
+    from geo_diloco.node import rollback as order
+
+    def confirm(plan: str) -> bool:
+        typer.echo(plan)
+        return yes or typer.confirm("Roll the run back?")
+
+    options.answer(order(run_dir, snapshot, key=key, confirm=confirm))

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from geo_diloco.node.admin.handover import hand_over
     from geo_diloco.node.admin.reform import reform
     from geo_diloco.node.admin.replay import replay
+    from geo_diloco.node.admin.rollback import list_snapshots, rollback
     from geo_diloco.node.admin.status import fetch_status, folder_status
     from geo_diloco.node.api.founder import Founder
     from geo_diloco.node.api.launch import found, join, run_follower, run_founder, run_standby
@@ -34,8 +35,10 @@ __all__ = [
     "found",
     "hand_over",
     "join",
+    "list_snapshots",
     "reform",
     "replay",
+    "rollback",
     "run_follower",
     "run_founder",
     "run_standby",
@@ -52,8 +55,10 @@ _HOMES = {
     "found": "api.launch",
     "hand_over": "admin.handover",
     "join": "api.launch",
+    "list_snapshots": "admin.rollback",
     "reform": "admin.reform",
     "replay": "admin.replay",
+    "rollback": "admin.rollback",
     "run_follower": "api.launch",
     "run_founder": "api.launch",
     "run_standby": "api.launch",

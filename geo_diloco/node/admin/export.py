@@ -16,7 +16,7 @@ from geo_diloco.config import checked_contacts
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, DirectoryError, FrameError, RunDirError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.admin.download import download, model_assets
-from geo_diloco.node.admin.weights import StoredWeights, stored_weights
+from geo_diloco.node.admin.weights import StoredWeights, from_archive, stored_weights
 from geo_diloco.node.host.finished import folders_of, left_at_the_end
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.node.startup.consent import is_trusted
@@ -31,19 +31,32 @@ READ_ATTEMPTS = 3
 """A running peer can delete a state while it is being read."""
 
 
-def export(run_dir: Path | str | Invite, to: Path, *, dtype: str = "float32", contacts: Sequence[str] = ()) -> Path:
+def export(
+    run_dir: Path | str | Invite,
+    to: Path,
+    *,
+    dtype: str = "float32",
+    contacts: Sequence[str] = (),
+    snapshot: str | int | None = None,
+) -> Path:
     """Write a run's merged model as a `save_pretrained` folder, and return `to`.
 
     `run_dir` is an invite, or the folder of any peer, running or not, which is only read. The commit, and whether it
     is the final one, go to stderr and into `geo_diloco.json`. Raises ConfigError if `to` is not empty or not writable,
     RunDirError if the folder holds no model, DirectoryError if nobody serves the invite's run.
+
+    `snapshot` selects "best" or a number from `list_snapshots` instead of the newest model, and needs a folder.
     """
     if dtype not in DTYPES:
         raise ConfigError(f"--dtype {dtype}: allowed are {', '.join(DTYPES)}")
     source, contacts, log = _parse_source(run_dir), checked_contacts(contacts), stderr_log(None, level="info")
     with staged_folder(Path(to)) as draft:
         scratch = RunDir(draft.with_name("download"))
-        if isinstance(source, Invite):
+        if snapshot is not None:
+            if isinstance(source, Invite):
+                raise ConfigError("--snapshot reads a local folder; give that of a founder or standby, not an invite")
+            model, weights = _load_newest(lambda: [from_archive(RunDir(source), snapshot)])
+        elif isinstance(source, Invite):
             candidates = _of_invite(source, contacts, scratch, log)
             model, weights = _load_newest(lambda: candidates)
         else:
@@ -53,7 +66,10 @@ def export(run_dir: Path | str | Invite, to: Path, *, dtype: str = "float32", co
             _add_local_files(manifest, weights.folder, draft, log)
         facts = {"commit": weights.commit, "final": weights.is_final}
         write_model(model, manifest, draft, assets=weights.folder.assets, dtype=dtype, facts=facts)
-    _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
+    if snapshot is None:
+        _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
+    else:
+        log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}")
     return Path(to)
 
 

@@ -260,6 +260,9 @@ class MergeReplay:
         return fragment in self._own and self._outer.version(fragment) == order.version - 1
 
     def _committed(self, commit: Commit) -> str | None:
+        if commit.restores:
+            self._stands(commit.fragment, commit.version, commit.state_digest)
+            return None
         made = self._made.pop((commit.fragment, commit.version), None)
         if made is None:
             self.num_missing += 1

@@ -24,6 +24,7 @@ from geo_diloco.numerics.outer import apply_update
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.protocol.messages import Commit, Entry, Finished, Found, Reform, Snapshot
+from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import counting_chain, read_log
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.runtime.storage.store import BlobStore
@@ -64,7 +65,9 @@ class StoredWeights:
             for commit in (each for each in self.updates if each.fragment == p):
                 frame = store.get(commit.update)
                 update = codec.decode(frame, num_elements=size, layout_digest=layout.digest, fragment=FragmentId(p))
-                theta, _ = apply_update(theta, None, update, eta=commit.eta, mu=commit.mu)
+                theta = (
+                    update if commit.restores else apply_update(theta, None, update, eta=commit.eta, mu=commit.mu)[0]
+                )
             if fragment_digest(theta) != self.digests[p]:
                 raise DigestMismatch(f"fragment {p} is not the one that was committed")
             scatter_(theta, tensors, layout, p)
@@ -96,6 +99,22 @@ def from_snapshot(folder: RunDir, snapshot: Snapshot, chain: Chain) -> StoredWei
         return vector_from_bytes(store.get(snapshot.theta[p]), num_elements=snapshot.num_elements[p])
 
     return _advance(folder, snapshot, read, chain)
+
+
+def from_archive(folder: RunDir, name: str | int) -> StoredWeights:
+    """Find the archived snapshot "best" or a numbered one. Raises ConfigError or RunDirError."""
+    archive = SnapshotArchive(folder.snapshots)
+    record = archive.find(name)
+    return StoredWeights(
+        folder=folder,
+        read=lambda p: archive.read(record, p),
+        updates=(),
+        layout_digest=record.layout_digest,
+        digests=record.digests,
+        commit=record.commit,
+        run_is_finished=False,
+        is_complete=False,
+    )
 
 
 def _from_checkpoint(folder: RunDir, chain: Chain) -> Iterator[StoredWeights]:

@@ -148,6 +148,11 @@ class RunDir:
         return self.root / "state"
 
     @property
+    def snapshots(self) -> Path:
+        """The best and periodic weights, for `rollback` and `export --snapshot`."""
+        return self.root / "snapshots"
+
+    @property
     def joined(self) -> Path:
         """The snapshot this peer joined with, as signed; its blobs are kept, so that a replay has a beginning."""
         return self.root / "joined.json"
@@ -218,7 +223,7 @@ class RunDir:
     def check_kinds(self) -> None:
         """What belongs here is a file, or a folder of files, or missing: who reads from a pipe waits for ever. Raises
         RunDirError."""
-        folders = (self.blobs, self.assets, self.cache, self.state, self.checkpoint, self.directory)
+        folders = (self.blobs, self.assets, self.cache, self.state, self.snapshots, self.checkpoint, self.directory)
         ours = [getattr(self, name) for name, each in vars(RunDir).items() if isinstance(each, property)]
         for path in ours:
             if path.exists() and not (path.is_dir() if path in folders else path.is_file()):
@@ -233,7 +238,7 @@ class RunDir:
         """What this peer's own files take on the disk, as far as that can be read. May take long."""
         parts = (self.chain, self.tape, self.log, self.blobs, self.assets, self.cache, self.state, self.checkpoint)
         rotated = (*closed_segments(self.tape).values(), *closed_segments(self.log).values())
-        return sum(_num_bytes(part) for part in (*parts, *rotated))
+        return sum(_num_bytes(part) for part in (*parts, self.snapshots, *rotated))
 
     def appear_as(self, peer: PeerId) -> None:
         """Lock the identity until `release`. Raises RunDirError if a process with a copy of this folder has it."""

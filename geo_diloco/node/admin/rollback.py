@@ -1,0 +1,101 @@
+"""List a peer's archived snapshots, and continue the run from one."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
+from geo_diloco.manifest import PeerId
+from geo_diloco.node.admin.owner import OwnedRun, VerifyingFinder, finding, owned, wait_syncer
+from geo_diloco.node.host.rundir import RunDir, read_manifest
+from geo_diloco.runtime.net.client import give_order
+from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.signed import Order, seal_order
+from geo_diloco.runtime.wire.status import RunStatus
+
+POLL_S = 0.5
+ANSWER_S = 10.0
+HANDOVER_S = 90.0
+
+
+def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
+    """Describe the snapshots in a founder's or standby's folder, oldest first. Raises RunDirError."""
+    folder = RunDir(Path(run_dir))
+    read_manifest(folder)
+    records = SnapshotArchive(folder.snapshots).records()
+    best = best_snapshot(records)
+    return [
+        {"snapshot": each.commit, "heldout_loss": each.loss, "saved_at": each.saved_at, "best": each is best}
+        for each in records
+    ]
+
+
+def rollback(
+    run_dir: Path | str,
+    snapshot: str | int = "best",
+    *,
+    key: Path | None = None,
+    confirm: Callable[[str], bool] = lambda plan: True,
+) -> str:
+    """Continue the run from a snapshot of the running founder or standby in `run_dir`, which becomes the syncer.
+
+    Returns once the restored weights are durable. Raises ConfigError, RunDirError, DirectoryError or RefusedError.
+    """
+    folder = RunDir(Path(run_dir))
+    manifest = read_manifest(folder)
+    record = SnapshotArchive(folder.snapshots).find(snapshot)
+    run = owned(str(run_dir), key)
+    if run.identity.peer_id != manifest.founder:
+        raise ConfigError(f"the key given is not that of the run's owner, {manifest.founder[:8]}")
+    peer = Identity.load_or_create(folder.key if folder.key.exists() else folder.identity_key).peer_id
+    name = f"snapshot {record.commit}" + ("" if record.loss is None else f" (held-out loss {record.loss:.4f})")
+    if not confirm(f"The model goes back to {name}. All training since then is discarded."):
+        return "nothing is rolled back"
+    asyncio.run(_roll_back(run, peer, record.commit))
+    return f"the run continues from {name}"
+
+
+async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:
+    async with finding(run) as finder:
+        if (await _status_of(finder, peer, ANSWER_S)).finished:
+            raise ConfigError(f"the run is finished; use `geo-diloco export RUN_DIR --snapshot {commit}`")
+        syncer = await wait_syncer(finder)
+        if syncer.status.peer != peer:
+            await _send(finder, syncer.url, run, wish="hand_over", to=peer)
+        deadline = time.monotonic() + HANDOVER_S
+        while syncer.status.peer != peer:
+            if time.monotonic() > deadline:
+                raise SlowError(
+                    "this folder's peer did not become the syncer; let it catch up, or use the syncer's folder"
+                )
+            await asyncio.sleep(POLL_S)
+            syncer = await wait_syncer(finder)
+        await _send(finder, syncer.url, run, wish="rollback", signed=str(commit))
+        await asyncio.sleep(POLL_S)  # the status is cached briefly, and may still show an earlier failure
+        while (status := await _status_of(finder, peer, HANDOVER_S)).rollback <= syncer.status.seq:
+            if status.rollback_error or status.term != syncer.status.term:
+                raise RefusedError(status.rollback_error or "the syncer changed during the rollback; try again")
+            await asyncio.sleep(POLL_S)
+
+
+async def _send(finder: VerifyingFinder, url: str, run: OwnedRun, **fields: Any) -> None:
+    await give_order(
+        finder.session, url, lambda nonce: seal_order(Order(run=run.run, nonce=nonce, **fields), run.identity)
+    )
+
+
+async def _status_of(finder: VerifyingFinder, peer: PeerId, limit_s: float) -> RunStatus:
+    deadline = time.monotonic() + limit_s
+    while time.monotonic() < deadline:
+        for each in await finder.answers():
+            if each.status.peer == peer:
+                return each.status
+        await asyncio.sleep(POLL_S)
+    raise RunDirError(
+        "this folder's peer does not answer; start it and try again, or use `geo-diloco export RUN_DIR --snapshot`"
+    )

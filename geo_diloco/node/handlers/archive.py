@@ -1,0 +1,95 @@
+"""Decides which evaluated weights go into the snapshot archive, within budgets for disk space and write rate."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable
+
+from torch import Tensor
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.resources import estimate
+from geo_diloco.numerics.fragments import Layout
+from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, best_snapshot
+
+WRITE_BYTES_PER_S = 1_000_000
+"""The average that the archive may write: one snapshot in 67 minutes at 1B parameters."""
+PERIOD_S = 600.0
+RESERVE_COPIES = 3
+"""Space for this many copies of the weights stays free for the run itself."""
+
+
+def archive_slots(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:
+    """Return how many rollback snapshots to keep: 3 to 8, aiming at 16 GiB, or as many as `max_disk` has room for."""
+    size = 4 * sum(layout.num_elements)
+    slots = min(8, max(3, (16 << 30) // size))
+    if config.max_disk:  # an eighth is for history, and one more snapshot exists while it is written
+        spare = config.max_disk * 7 // 8 - estimate(manifest, layout, "syncer", config).disk_bytes
+        slots = min(slots, max(0, spare // size - 1))
+    return slots
+
+
+class Archiver:
+    """`offer` blocks and runs on one thread at a time; `wants` may be called from any."""
+
+    def __init__(self, ctx: NodeContext, clock: Callable[[], float] = time.time) -> None:
+        self._ctx, self._clock = ctx, clock
+        self._archive = SnapshotArchive(ctx.run_dir.snapshots)
+        self._size = 4 * sum(ctx.layout.num_elements)
+        self._slots = archive_slots(ctx.manifest, ctx.layout, ctx.config)
+        self._kept = self._archive.records()
+        self._tried_at = max((each.saved_at for each in self._kept), default=-math.inf)
+        self._periodic_at = max((each.saved_at for each in self._kept if each.periodic), default=-math.inf)
+
+    def wants(self, commit: int, loss: float | None, *, is_final: bool = False) -> bool:
+        """Whether weights with this loss would be saved now. The final ones are exempt from the write rate."""
+        if any(each.commit == commit for each in self._kept):
+            return False
+        if not is_final and 0 <= self._clock() - self._tried_at < self._size / WRITE_BYTES_PER_S:
+            return False
+        best = best_snapshot(self._kept)
+        is_best = loss is not None and (best is None or best.loss is None or loss < best.loss)
+        return is_best or (self._is_period_over() and not is_final and (self._slots > 1 or best is None))
+
+    def _is_period_over(self) -> bool:
+        return not 0 <= self._clock() - self._periodic_at < PERIOD_S
+
+    def offer(self, commit: int, loss: float | None, fragments: Iterable[Tensor], *, is_final: bool = False) -> None:
+        """Save the weights if they are wanted; only then is `fragments` read. A failure is logged."""
+        if not self.wants(commit, loss, is_final=is_final):
+            return
+        ctx, self._tried_at = self._ctx, self._clock()
+        record = ArchivedSnapshot(
+            commit=commit,
+            loss=loss,
+            saved_at=self._tried_at,
+            periodic=self._is_period_over(),
+            layout_digest=ctx.layout.digest,
+            num_elements=ctx.layout.num_elements,
+        )
+        if record.periodic:
+            self._periodic_at = self._tried_at
+        try:
+            if self._make_room():
+                self._archive.add(record, fragments)
+                self._prune(self._slots)
+            else:
+                text = "no room for a rollback snapshot; free some disk space or raise --max-disk"
+                ctx.log.note("snapshots", text, level="warning")
+        except OSError as exc:
+            ctx.log.note("snapshots", f"a rollback snapshot was not saved: {exc}", level="warning")
+
+    def _make_room(self) -> bool:
+        """Give up periodic snapshots until one more fits. The best one always stays."""
+        self._prune(max(1, self._slots))
+        while (is_full := self._ctx.store.why_full((1 + RESERVE_COPIES) * self._size)) and len(self._kept) > 1:
+            self._prune(len(self._kept) - 1)
+        return self._slots > 0 and not is_full
+
+    def _prune(self, count: int) -> None:
+        self._kept = self._archive.prune(count)
+        if self._ctx.store.quota is not None:
+            self._ctx.store.quota.refresh()

@@ -1,0 +1,122 @@
+"""Warns of a spoiled model, and carries out the owner's order to restore an archived snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from geo_diloco.errors import GeoDilocoError, RefusedError
+from geo_diloco.manifest import CodecSpec, FragmentId
+from geo_diloco.node.host.context import NodeContext
+from geo_diloco.numerics.codecs import frame as codec
+from geo_diloco.numerics.fragments import fragment_digest
+from geo_diloco.protocol.events import RollbackAsked
+from geo_diloco.protocol.messages import BlobRef, is_partly_restored
+from geo_diloco.runtime.driver import Driver
+from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive
+
+JUMP_RATIO, JUMP_MIN = 0.1, 0.05
+"""A loss has jumped if it exceeds the lowest one by both this fraction and this amount."""
+WATCH_S = 1.0
+REMEDY = "list earlier weights with `geo-diloco snapshots RUN_DIR`; `geo-diloco rollback RUN_DIR` restores the best"
+
+
+def describe_jump(losses: Sequence[float]) -> str:
+    """Describe the last loss if it has jumped; otherwise return an empty string."""
+    lowest = min(losses, default=0.0)
+    if not losses or losses[-1] - lowest <= max(JUMP_MIN, JUMP_RATIO * abs(lowest)):
+        return ""
+    return f"the held-out loss rose from {lowest:.4f} to {losses[-1]:.4f}"
+
+
+class RollbackHandler:
+    """Runs on the event loop of a founder or standby."""
+
+    def __init__(
+        self, ctx: NodeContext, driver: Driver, put_update: Callable[[bytes], BlobRef], has_diverged: Callable[[], bool]
+    ) -> None:
+        self._ctx, self._driver = ctx, driver
+        self._put_update, self._has_diverged = put_update, has_diverged
+        self._archive = SnapshotArchive(ctx.run_dir.snapshots)
+        self._is_busy = False
+        self.failure = ""
+        """Why the last order was not carried out."""
+
+    @property
+    def completed(self) -> int:
+        """The entry at which the last rollback began, once all of it is durable; otherwise 0."""
+        heads = self._driver.core.ledger.heads
+        return heads[0].rollback if heads and not is_partly_restored(heads) else 0
+
+    def warning(self) -> str:
+        """Judge the losses since the last rollback. Only the syncer knows of one that is not finite."""
+        core, since = self._driver.core, self.completed
+        problem = describe_jump([loss for seq, loss in core.ledger.heldout if seq >= since])
+        if core.serves and self._has_diverged():
+            problem = "the held-out loss is not finite"
+        remedy = REMEDY if core.ledger.finished is None else "use `geo-diloco export RUN_DIR --snapshot best`"
+        return problem and f"{problem}; {remedy}"
+
+    def status(self) -> dict[str, Any]:
+        return {"loss_warning": self.warning(), "rollback": self.completed, "rollback_error": self.failure}
+
+    async def watch(self) -> None:
+        """Log each jump once."""
+        warning = ""
+        while True:
+            previous, warning = warning, self.warning()
+            if warning and not previous:
+                self._ctx.log.forget("loss")
+                self._ctx.log.note("loss", warning, level="warning")
+            await asyncio.sleep(WATCH_S)
+
+    def order(self, name: str) -> str:
+        """Begin a rollback on the syncer. Raises RefusedError."""
+        if self._ctx.manifest.sync.lockstep or self._driver.core.ledger.finished is not None:
+            raise RefusedError("a lockstep or finished run cannot be rolled back; use `geo-diloco export --snapshot`")
+        if not self._driver.core.serves:
+            raise RefusedError("this peer is not the syncer now; try again")
+        if self._is_busy:
+            raise RefusedError("another rollback is in progress; see `geo-diloco status`")
+        try:
+            record = self._archive.find(name)
+        except GeoDilocoError as exc:
+            raise RefusedError(str(exc)) from exc
+        if record.layout_digest != self._ctx.layout.digest:
+            raise RefusedError(f"snapshot {record.commit} belongs to another model; choose another")
+        self._is_busy, self.failure = True, ""
+        self._ctx.log.note("rollback", f"the run's owner requested a rollback to snapshot {record.commit}")
+        self._driver.start(self._restore(record), name="rollback")
+        return f"rolling back to snapshot {record.commit}"
+
+    async def _restore(self, record: ArchivedSnapshot) -> None:
+        core, before = self._driver.core, self.completed
+        try:
+            event = await asyncio.to_thread(self._prepare, record)
+            if core.serves:
+                self._driver.feed(event)
+            await self._driver.wait_until(
+                lambda: self.completed > before or not core.serves or core.ledger.finished is not None
+            )
+            if self.completed <= before:
+                raise RefusedError("the run finished or changed its syncer; see `geo-diloco status` and try again")
+            self._ctx.log.note("rollback", f"the run continues from snapshot {record.commit}")
+        except GeoDilocoError as exc:
+            self.failure = f"the rollback to snapshot {record.commit} failed: {exc}"
+            self._ctx.log.note("rollback", self.failure, level="error")
+        finally:
+            self._is_busy = False
+
+    def _prepare(self, record: ArchivedSnapshot) -> RollbackAsked:
+        """Store every fragment as a lossless update before any is committed, so a damaged one changes nothing."""
+        if why := self._ctx.store.why_full(4 * sum(record.num_elements)):
+            raise RefusedError(why)
+        updates, momenta, lossless = [], [], CodecSpec(name="none")
+        for p in map(FragmentId, range(len(record.digests))):
+            theta = self._archive.read(record, p)
+            updates.append(
+                self._put_update(codec.encode(theta, lossless, layout_digest=record.layout_digest, fragment=p))
+            )
+            momenta.append(fragment_digest(theta.zero_()))
+        return RollbackAsked(record.commit, tuple(updates), record.digests, tuple(momenta))

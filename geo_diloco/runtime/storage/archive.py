@@ -1,0 +1,133 @@
+"""Keep the weights with the best held-out loss, and a thinned series of periodic ones.
+
+Each snapshot is a folder named after its number of commits, with one raw float32 file per fragment. Its record is
+written last and deleted first. Nothing here refers to the chain or the blob store, so compaction cannot affect it.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from pydantic import TypeAdapter
+
+from geo_diloco.errors import ConfigError, RunDirError
+from geo_diloco.manifest import Digest
+from geo_diloco.runtime.storage.disk import atomic_write, fsync_folder
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+RECORD_FILE = "snapshot.json"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ArchivedSnapshot:
+    """The weights after `commit` commits, which is also the snapshot's number."""
+
+    commit: int
+    loss: float | None
+    """Held-out loss of exactly these weights; None if they were not measured."""
+    saved_at: float
+    """Unix time."""
+    periodic: bool
+    layout_digest: Digest
+    num_elements: tuple[int, ...]
+    digests: tuple[Digest, ...] = ()
+
+
+_RECORD = TypeAdapter(ArchivedSnapshot)
+
+
+def best_snapshot(snapshots: Sequence[ArchivedSnapshot]) -> ArchivedSnapshot | None:
+    return min((each for each in snapshots if each.loss is not None), key=lambda each: each.loss or 0.0, default=None)
+
+
+def thinned(snapshots: Sequence[ArchivedSnapshot], count: int) -> list[ArchivedSnapshot]:
+    """Choose at most `count`: the best, then the newest periodic one, then others with gaps that grow with age."""
+    best = best_snapshot(snapshots)
+    kept = [each for each in snapshots if each.periodic or each is best]
+
+    def worth(i: int) -> tuple[bool, bool, float]:
+        if i == len(kept) - 1:
+            return kept[i] is best, True, 0.0
+        gap = kept[i + 1].commit - (kept[i - 1].commit if i else 0)
+        return kept[i] is best, False, gap / (kept[-1].commit - kept[i].commit)
+
+    while len(kept) > count:
+        del kept[min(range(len(kept)), key=worth)]
+    return kept
+
+
+class SnapshotArchive:
+    """The `snapshots` folder of a founder or standby. Only that peer writes to it; any process may read it."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+
+    def records(self) -> list[ArchivedSnapshot]:
+        """Return the complete snapshots, oldest first."""
+        found = []
+        for path in self.root.glob(f"*/{RECORD_FILE}"):
+            with suppress(OSError, ValueError):
+                record = _RECORD.validate_json(path.read_bytes())
+                if str(record.commit) == path.parent.name and len(record.digests) == len(record.num_elements):
+                    found.append(record)
+        return sorted(found, key=lambda each: each.commit)
+
+    def find(self, name: str | int) -> ArchivedSnapshot:
+        """Look up "best" or a number. Raises ConfigError, or RunDirError if the archive is empty."""
+        records = self.records()
+        if not records:
+            raise RunDirError(f"{self.root.parent} has no snapshots; only founders and standbys keep them")
+        best = best_snapshot(records)
+        names = ({"best": best} if best else {}) | {str(each.commit): each for each in records}
+        if (found := names.get(str(name).strip().lower())) is None:
+            raise ConfigError(f"{self.root.parent} has no snapshot {str(name)[:40]!r}; choose from {', '.join(names)}")
+        return found
+
+    def read(self, record: ArchivedSnapshot, fragment: int) -> Tensor:
+        """Return a verified fragment. Raises RunDirError."""
+        from geo_diloco.numerics.buffers import zero_vector
+        from geo_diloco.numerics.fragments import fragment_digest
+
+        path = self.root / str(record.commit) / f"{fragment}.f32"
+        with suppress(OSError), path.open("rb") as file:
+            if path.stat().st_size == 4 * record.num_elements[fragment]:
+                theta = zero_vector(record.num_elements[fragment])
+                file.readinto(theta.numpy().data.cast("B"))
+                if fragment_digest(theta) == record.digests[fragment]:
+                    return theta
+        raise RunDirError(f"{path} is damaged or was just deleted; choose again from `geo-diloco snapshots`")
+
+    def add(self, record: ArchivedSnapshot, fragments: Iterable[Tensor]) -> None:
+        """Write a new snapshot, one fragment at a time. Raises OSError, and then leaves nothing of it."""
+        from geo_diloco.numerics.fragments import fragment_digest
+
+        folder, digests = self.root / str(record.commit), []
+        folder.mkdir(parents=True, exist_ok=True)
+        try:
+            for p, theta in enumerate(fragments):
+                digests.append(fragment_digest(theta))
+                atomic_write(folder / f"{p}.f32", theta.numpy().data.cast("B"))
+            atomic_write(folder / RECORD_FILE, _RECORD.dump_json(replace(record, digests=tuple(digests))))
+            fsync_folder(self.root)
+        except BaseException:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise
+
+    def prune(self, count: int) -> list[ArchivedSnapshot]:
+        """Thin to `count` snapshots, delete unfinished ones, and return the rest. Raises OSError."""
+        records = self.records()
+        kept = thinned(records, count)
+        for record in records:
+            if record not in kept:
+                (self.root / str(record.commit) / RECORD_FILE).unlink()
+        for folder in self.root.glob("*"):
+            if folder.name.isdecimal() and not (folder / RECORD_FILE).exists():
+                shutil.rmtree(folder, ignore_errors=True)
+        return kept
