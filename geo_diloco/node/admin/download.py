@@ -15,6 +15,7 @@ from geo_diloco.manifest import Asset, Digest, RunManifest
 from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder, fetch_authority, known_contacts
 from geo_diloco.node.admin.weights import Chain, StoredWeights, check_layout, from_snapshot
 from geo_diloco.node.host.memory import available_memory
+from geo_diloco.node.host.preflight import check_assets, check_update, checked_layout
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup.download import SnapshotDownload
 from geo_diloco.observability import EventLog
@@ -27,7 +28,6 @@ from geo_diloco.runtime.wire.proof import Authority, check_entry, check_snapshot
 from geo_diloco.runtime.wire.signed import open_entry, open_snapshot
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import url_from_address
-from geo_diloco.training.models.builder import run_layout
 
 SEARCH_S = 45.0
 """Long enough for a failover with the default lease."""
@@ -117,7 +117,8 @@ def _check_fits(syncer: _Syncer, folder: RunDir) -> None:
                 f"this export needs {needed / 1e9:,.2f} GB of {what}, and {free / 1e9:,.2f} GB are available; free "
                 "some, or use another machine"
             )
-    check_layout(run_layout(syncer.manifest).digest, found.layout_digest)
+    check_assets(syncer.manifest)
+    check_layout(checked_layout(syncer.manifest).digest, found.layout_digest)
 
 
 async def _newest_state(session: Session, syncer: _Syncer, log: EventLog) -> tuple[Snapshot, Chain]:
@@ -142,6 +143,7 @@ async def _newest_state(session: Session, syncer: _Syncer, log: EventLog) -> tup
             break
         for each in page:
             check_entry(each, entry := open_entry(each), authority)
+            check_update(entry, authority.found.num_elements)
             is_next = entry.header.prev == (tail[-1][0] if tail else snapshot.head_digest)
             if not is_next or (isinstance(entry, Commit) and not 0 <= entry.fragment < len(snapshot.heads)):
                 raise RemoteProtocolError("an entry that does not continue the snapshot", peer=each.signer)
