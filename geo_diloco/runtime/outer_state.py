@@ -31,7 +31,7 @@ from geo_diloco.numerics.sketch import RecentDirections, Sketch, sketch_cosine
 from geo_diloco.protocol.chain.plausibility import PREFIX_LENGTH
 from geo_diloco.protocol.effects import ApplyUpdate, Audit, CheckContribution, Merge, MergeInput
 from geo_diloco.protocol.events import ContributionChecked, Merged
-from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.protocol.messages import RESTORE_ETA, BlobRef
 
 ReadBlob = Callable[[BlobRef], bytes]
 
@@ -208,13 +208,20 @@ class OuterState:
                 f"fragment {update.fragment} is at version {held.version}, the update makes {update.version}"
             )
         update_N = self._decode(frame, update.fragment)
-        theta_N, momentum_N = apply_update(
-            held.theta_N, held.momentum_N, update_N, eta=update.eta, mu=update.mu, theta_out=update_N
-        )
+        restores = update.eta == RESTORE_ETA
+        if restores:
+            theta_N, momentum_N = update_N, zero_vector(len(update_N)) if self.with_momentum else None
+        else:
+            theta_N, momentum_N = apply_update(
+                held.theta_N, held.momentum_N, update_N, eta=update.eta, mu=update.mu, theta_out=update_N
+            )
         _require(theta_N, update.state_digest, f"fragment {update.fragment} after version {update.version}")
         if momentum_N is not None:
             _require(momentum_N, update.momentum_digest, f"momentum of {update.fragment} after {update.version}")
-        self._advance(update.fragment, _Fragment(update.version, theta_N, momentum_N, None, frame, held.recent))
+        if restores:
+            self._put(update.fragment, _Fragment(update.version, theta_N, momentum_N))
+        else:
+            self._advance(update.fragment, _Fragment(update.version, theta_N, momentum_N, None, frame, held.recent))
         return theta_N
 
     def _decode(self, frame: bytes, fragment: FragmentId, *, out: Tensor | None = None) -> Tensor:
