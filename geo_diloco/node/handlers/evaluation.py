@@ -3,6 +3,8 @@
 One measurement runs at a time, at low priority. When the stop rule holds, the core waits for a last loss; if that takes
 long it is told that there is none, so the chain ends and learners stop. The final loss is then measured afterwards,
 logged, and stored in the run folder.
+
+Audits of contributions share the model, so they are declined during a measurement.
 """
 
 from __future__ import annotations
@@ -13,12 +15,13 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from typing import BinaryIO
 
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.errors import DataError
+from geo_diloco.errors import BlobError, DataError
 from geo_diloco.manifest import FragmentId, Seq
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.hardware import pick_device
@@ -26,9 +29,10 @@ from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.node.host.weights import MappedWeights
 from geo_diloco.numerics.fragments import named_trainable, scatter_
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.protocol.effects import Evaluate
-from geo_diloco.protocol.events import Evaluated
+from geo_diloco.protocol.effects import Audit, Evaluate
+from geo_diloco.protocol.events import Audited, Evaluated
 from geo_diloco.runtime.driver import Driver, Interpreter
+from geo_diloco.runtime.outer_state import audit_losses
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.training.evaluate import Evaluator, can_measure
 from geo_diloco.training.models.builder import build_model
@@ -46,7 +50,7 @@ class _Interrupted(Exception):
 
 
 class EvaluationHandler:
-    """Handles `Evaluate`. For the event loop's thread."""
+    """Handles `Evaluate` and `Audit`. For the event loop's thread."""
 
     _model: nn.Module
 
@@ -60,6 +64,10 @@ class EvaluationHandler:
         self._interrupt = threading.Event()
         self._idle = asyncio.Event()
         self._idle.set()
+        self._interrupt_audit = threading.Event()
+        self._audit_done = asyncio.Event()
+        self._audit_done.set()
+        self._audit_was_declined = False
         self._periodic: Seq | None = None
         """The entry being measured, unless this is the first or the final measurement, which are never interrupted."""
         self._order: Evaluate | None = None
@@ -98,21 +106,79 @@ class EvaluationHandler:
         return device
 
     def _check_interrupt(self, *_: object) -> None:
-        if self._interrupt.is_set():
+        if self._interrupt.is_set() or self._interrupt_audit.is_set():
             raise _Interrupted
 
     def interpreters(self, driver: Driver) -> Mapping[type, Interpreter]:
         def evaluate(order: Evaluate) -> None:
+            is_first = not (self._results or driver.core.ledger.heldout)
+            if not (is_first or driver.core.is_ending) and self._yields_to_audit():
+                driver.feed(Evaluated(order.seq, None))
+                return
             self._order = order
             if self._idle.is_set():  # else the core has timed out, and the running measurement answers
                 self._idle.clear()
                 self._interrupt.clear()
-                is_first = not (self._results or driver.core.ledger.heldout)
                 self._periodic = None if is_first or driver.core.is_ending else order.seq
                 driver.start(self._answer(driver, order.seq, self._ctx.worker.begin(self._thetas)), name="evaluate")
             driver.start(self._unblock_end(driver, order), name="evaluation deadline")
 
-        return {Evaluate: evaluate}
+        return {Evaluate: evaluate, Audit: lambda order: self._start_audit(driver, order)}
+
+    def _yields_to_audit(self) -> bool:
+        """Whether to skip a periodic measurement of a large model.
+
+        Waiting for an audit would keep an old Theta in memory, and measuring without a break would prevent all audits.
+        """
+        if self._mapped is None or not self._idle.is_set():
+            return False
+        was_declined, self._audit_was_declined = self._audit_was_declined, False
+        return was_declined or not self._audit_done.is_set()
+
+    def _start_audit(self, driver: Driver, order: Audit) -> None:
+        """Open the frames and request Theta now: the next effects may delete the former and change the latter."""
+        ctx, is_measuring = self._ctx, not self._idle.is_set()
+        self._audit_was_declined = is_measuring
+        if not is_measuring and self._audit_done.is_set() and can_measure(self._model) and not driver.core.is_ending:
+            with suppress(BlobError), ExitStack() as stack:
+                files = [stack.enter_context(ctx.store.open(each.blob)) for each in order.inputs]
+                self._audit_done.clear()
+                self._interrupt.clear()
+                driver.start(self._audit(driver, order, files, ctx.worker.begin(self._thetas)), name="audit")
+                stack.pop_all()
+                return
+        driver.feed(Audited(order.fragment, ()))
+
+    async def _audit(
+        self, driver: Driver, order: Audit, files: list[BinaryIO], pending: asyncio.Future[list[Tensor]]
+    ) -> None:
+        run = asyncio.get_running_loop().run_in_executor
+        losses: tuple[float | None, ...] = ()
+        try:
+            thetas = await pending
+            theta = thetas[order.fragment]
+            await run(self._foreground, self._load, thetas)
+            losses = await run(self._background, self._audit_losses, order, files, theta)
+        except _Interrupted:
+            pass
+        except Exception as exc:  # the model's code may raise anything
+            self._ctx.log.note("audit", f"contributions can't be audited: {type(exc).__name__}: {exc}", level="warning")
+        finally:
+            for file in files:
+                file.close()
+        self._interrupt_audit.clear()
+        self._audit_done.set()
+        driver.feed(Audited(order.fragment, losses))
+
+    def _audit_losses(self, order: Audit, files: list[BinaryIO], theta: Tensor) -> tuple[float | None, ...]:
+        return audit_losses(
+            order,
+            (file.read() for file in files),
+            theta,
+            self._ctx.layout,
+            lambda vector: self._load_fragment(order.fragment, vector),
+            lambda: self._loss(self._evaluator.sample),
+        )
 
     async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[list[Tensor]]) -> None:
         loss = await self._measure(seq, await thetas, urgent=driver.core.is_ending)
@@ -179,9 +245,12 @@ class EvaluationHandler:
 
     async def _measure(self, seq: Seq, thetas: list[Tensor], *, urgent: bool) -> float | None:
         run = asyncio.get_running_loop().run_in_executor
+        if not self._audit_done.is_set() and (urgent or self._mapped is not None):
+            self._interrupt_audit.set()
+        await self._audit_done.wait()
         try:
             await run(self._foreground, self._load, thetas)
-            loss = await run(self._foreground if urgent else self._background, self._loss)
+            loss = await run(self._foreground if urgent else self._background, self._loss, self._evaluator.measure)
         except _Interrupted:
             return None
         except Exception as exc:  # the model's code is its author's: what it raises must not end the run
@@ -194,17 +263,19 @@ class EvaluationHandler:
 
     def _load(self, thetas: list[Tensor]) -> None:
         """Empties `thetas`, so that no old version of Theta stays in memory during the measurement."""
-        tensors = named_trainable(self._model)
         for fragment in range(len(thetas) if can_measure(self._model) else 0):
             self._check_interrupt()
-            if self._mapped is None:
-                scatter_(thetas.pop(0), tensors, self._ctx.layout, fragment)
-            else:
-                self._mapped.load(fragment, thetas.pop(0))
+            self._load_fragment(fragment, thetas.pop(0))
 
-    def _loss(self) -> float | None:
+    def _load_fragment(self, fragment: int, vector: Tensor) -> None:
+        if self._mapped is None:
+            scatter_(vector, named_trainable(self._model), self._ctx.layout, fragment)
+        else:
+            self._mapped.load(fragment, vector)
+
+    def _loss(self, measure: Callable[[nn.Module], float | None]) -> float | None:
         try:
-            return self._evaluator.measure(self._model)
+            return measure(self._model)
         finally:
             if self._mapped is not None:
                 self._mapped.release()

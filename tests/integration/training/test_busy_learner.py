@@ -33,7 +33,7 @@ pytestmark = pytest.mark.integration
 def invite(tmp_path: Path) -> Iterator[str]:
     manifest = RunManifest(
         model=ModelSpec(config=DENSE | {"vocab_size": 256}),
-        sync=SyncSpec(interval_steps=4, num_fragments=2, overlap_steps=1, quorum=1),
+        sync=SyncSpec(interval_steps=4, num_fragments=2, overlap_steps=1, quorum=1, defences=False),
         stop=StopSpec(commits=100_000),
         evaluation=EvalSpec(every_seconds=0),
     )

@@ -1,0 +1,83 @@
+"""Real processes: a learner that climbs the loss and claims 8 times its tokens is excluded, then pardoned."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from geo_diloco import tape
+from geo_diloco.bench.harness.files import toml_from_manifest
+from geo_diloco.cli.status_text import status_text
+from geo_diloco.config import load_manifest
+from geo_diloco.protocol.messages import Commit
+from tests.integration.test_run import Run, check_agreement
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
+
+BAD_JOIN = """
+import runpy, sys, torch
+from geo_diloco.training.learner import Learner
+backward, step = torch.Tensor.backward, Learner.step
+torch.Tensor.backward = lambda loss: backward(-loss)
+Learner.step = lambda learner, tokens, loss=None: step(learner, 8 * tokens, loss)
+del sys.argv[1:4]
+runpy.run_module("geo_diloco", run_name="__main__")
+"""
+
+
+class AttackedRun(Run):
+    is_attacked = True
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root, num_commits=10_000)
+        manifest = load_manifest(root / "run.toml")
+        manifest = replace(manifest, evaluation=replace(manifest.evaluation, every_seconds=2.0))
+        (root / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
+
+    def launcher(self, name: str) -> tuple[str, ...]:
+        return (sys.executable, "-c", BAD_JOIN) if self.is_attacked and name == "learner-3" else ()
+
+    def num_merged(self, peer: str) -> int:
+        commits = (entry for entry in self.entries() if isinstance(entry, Commit))
+        return sum(each.peer == peer for commit in commits for each in commit.participants)
+
+
+def test_a_bad_learner_is_excluded_with_a_reason_until_the_owner_pardons_it(tmp_path: Path) -> None:
+    with closing(AttackedRun(tmp_path)) as run:
+        run.start_founder()
+        run.start_learner(1)
+        run.start_learner(2)
+        run.wait_training(1)
+        run.start_learner(3)
+        run.wait(lambda: run.learners[3].poll() is not None, "the exclusion")
+        status, console = run.status(), (tmp_path / "learner-3.log").read_text()
+        assert run.learners[3].returncode == 4 and "GD-210" in console, console
+        (bad,) = [each for each in status["standings"] if each["state"] == "excluded"]
+        for text in (console, status_text(status), (tmp_path / "founder.log").read_text()):
+            assert any("excluded" in line and bad["reason"] in line for line in text.splitlines()), text
+        losses = [loss for _, loss, _ in status["heldout"]]
+        assert losses[-1] < 0.8 * losses[0] and losses[-1] < 1.05 * min(losses), losses
+
+        run.is_attacked = False
+        run.founder.terminate()
+        run.founder.wait()
+        run.start_founder()
+        run.start_learner(3)
+        run.wait(lambda: run.learners[3].poll() is not None, "the refusal after a restart")
+        assert run.learners[3].returncode == 4
+
+        pardon = [sys.executable, "-m", "geo_diloco", "pardon", tmp_path / "founder", bad["peer"][:8]]
+        subprocess.run(pardon, check=True)
+        before = run.num_merged(bad["peer"])
+        run.start_learner(3)
+        run.wait(lambda: run.num_merged(bad["peer"]) >= before + 4, "work of the pardoned learner")
+        run.finish()
+        assert [learner.returncode for learner in run.learners.values()] == [0, 0, 0]
+    check_agreement(run)
+    for folder in (tmp_path / "founder", run.learner_dir(3)):
+        assert tape.replay(folder / "tape.jsonl").divergence is None
