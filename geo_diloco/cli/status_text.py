@@ -45,6 +45,10 @@ def _lines(status: RunStatus) -> list[str]:
         seq, loss, _ = status.heldout[-1]
         first = "" if status.commits is None else f" (first {status.heldout[0][1]:.4f})"
         lines.append(f"held-out loss {loss:.4f} nats per token at entry {seq}{first}")
+    if status.loss_warning:
+        lines.append(f"warning: {status.loss_warning[:400]}")
+    if status.rollback:
+        lines.append(f"the owner rolled the model back at entry {status.rollback}")
     if status.from_folder:
         from geo_diloco.node.host.finished import model_text
 

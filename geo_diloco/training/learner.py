@@ -84,7 +84,8 @@ class ResetOrder:
 class DiscardOrder:
     """Reset a fragment to its anchor, because the syncer rejected its work."""
 
-    fragment: int
+    fragment: int | None
+    """None after a rollback."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -420,6 +421,16 @@ class Learner:
         self._guard.count_reset(self.num_steps, where)
         self.warn("diverged", f"NaN or infinity in {where} at step {self.num_steps}; reset to the run's model")
 
+    def _discard(self, fragment: int | None) -> None:
+        if fragment is not None:
+            self.replica.discard_work(fragment)
+            self._port.send(WorkDiscarded(self.num_steps, self.num_tokens, "rejected", FragmentId(fragment)))
+            return
+        self._guard.reset()
+        self._warm_from = self.num_steps
+        self._port.send(WorkDiscarded(self.num_steps, self.num_tokens, "rollback"))
+        self._port.note("rollback", "the owner rolled the model back; unmerged work is discarded")
+
     def _carry_out(self, order: Order) -> None:
         sync = self._setup.manifest.sync
         if isinstance(order, SampleOrder):
@@ -444,8 +455,7 @@ class Learner:
             self.replica.reset(order.fragment, order.theta)
             self._port.adopted(order.fragment, order.version, 0, self.num_steps, self.num_tokens)
         elif isinstance(order, DiscardOrder):
-            self.replica.discard_work(order.fragment)
-            self._port.send(WorkDiscarded(self.num_steps, self.num_tokens, "rejected", FragmentId(order.fragment)))
+            self._discard(order.fragment)
         else:
             self.finished = True
             self.finish_reason = order.reason

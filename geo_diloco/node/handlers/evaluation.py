@@ -13,7 +13,7 @@ import asyncio
 import json
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from typing import BinaryIO
@@ -23,14 +23,16 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import BlobError, DataError
 from geo_diloco.manifest import FragmentId, Seq
+from geo_diloco.node.handlers.archive import Archiver
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.hardware import pick_device
 from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.node.host.weights import MappedWeights
-from geo_diloco.numerics.fragments import named_trainable, scatter_
+from geo_diloco.numerics.fragments import gather, named_trainable, scatter_
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Audit, Evaluate
 from geo_diloco.protocol.events import Audited, Evaluated
+from geo_diloco.protocol.messages import is_partly_restored
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.outer_state import audit_losses
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -43,6 +45,9 @@ MAPPED_BYTES_MIN = 64 << 20
 END_WAIT_S = 10.0
 """How long the end of the run waits for any other model's measurement, so that the chain records it."""
 LATE_FILE = "heldout.json"
+ARCHIVE_POLL_S = 60.0
+Weights = tuple[int, list[Tensor]]
+"""A number of commits, and Theta after them."""
 
 
 class _Interrupted(Exception):
@@ -76,6 +81,10 @@ class EvaluationHandler:
         """The core was told not to wait for a measurement."""
         self._results: list[tuple[Seq, float]] = []
         """This process's first and newest loss."""
+        self._archiver = Archiver(ctx)
+        self._model_lock = asyncio.Lock()
+        self.has_diverged = False
+        """The last loss was not finite."""
 
     async def prepare(self) -> None:
         """Build the model, before merging needs the memory. Raises ModelError or ConfigError."""
@@ -137,7 +146,7 @@ class EvaluationHandler:
 
     def _start_audit(self, driver: Driver, order: Audit) -> None:
         """Open the frames and request Theta now: the next effects may delete the former and change the latter."""
-        ctx, is_measuring = self._ctx, not self._idle.is_set()
+        ctx, is_measuring = self._ctx, not self._idle.is_set() or self._model_lock.locked()
         self._audit_was_declined = is_measuring
         if not is_measuring and self._audit_done.is_set() and can_measure(self._model) and not driver.core.is_ending:
             with suppress(BlobError), ExitStack() as stack:
@@ -150,12 +159,12 @@ class EvaluationHandler:
         driver.feed(Audited(order.fragment, ()))
 
     async def _audit(
-        self, driver: Driver, order: Audit, files: list[BinaryIO], pending: asyncio.Future[list[Tensor]]
+        self, driver: Driver, order: Audit, files: list[BinaryIO], pending: asyncio.Future[Weights]
     ) -> None:
         run = asyncio.get_running_loop().run_in_executor
         losses: tuple[float | None, ...] = ()
         try:
-            thetas = await pending
+            _, thetas = await pending
             theta = thetas[order.fragment]
             await run(self._foreground, self._load, thetas)
             losses = await run(self._background, self._audit_losses, order, files, theta)
@@ -180,7 +189,7 @@ class EvaluationHandler:
             lambda: self._loss(self._evaluator.sample),
         )
 
-    async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[list[Tensor]]) -> None:
+    async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[Weights]) -> None:
         loss = await self._measure(seq, await thetas, urgent=driver.core.is_ending)
         self._order = None
         self._idle.set()
@@ -240,24 +249,49 @@ class EvaluationHandler:
         except OSError as exc:
             self._ctx.log.note("evaluation", f"the final held-out loss is not saved: {exc}", level="warning")
 
-    def _thetas(self) -> list[Tensor]:
-        return [self._ctx.outer.theta(FragmentId(p)) for p in range(self._ctx.layout.num_fragments)]
+    async def archive_periodically(self, driver: Driver) -> None:
+        """Save the snapshots that no `Evaluate` leads to. A standby measures its own weights."""
+        core, run = driver.core, asyncio.get_running_loop().run_in_executor
+        measures = can_measure(self._model) and self._ctx.manifest.evaluation.every_seconds > 0
+        seen = -1
+        while True:
+            await asyncio.sleep(ARCHIVE_POLL_S)
+            await driver.wait_until(lambda: core.state_ledger() is not None)
+            ledger = core.state_ledger() or core.ledger
+            if (measures and core.serves) or ledger.num_commits == seen or is_partly_restored(ledger.heads):
+                continue
+            if not self._archiver.wants(ledger.num_commits, ledger.heldout[-1][1] if ledger.heldout else None):
+                continue
+            seen, thetas = await self._ctx.worker.call(self._thetas)
+            if measures:
+                await self._measure(None, (seen, thetas), urgent=False)
+            else:
+                async with self._model_lock:
+                    await run(self._background, self._archiver.offer, seen, None, map(thetas.pop, [0] * len(thetas)))
+            thetas.clear()
 
-    async def _measure(self, seq: Seq, thetas: list[Tensor], *, urgent: bool) -> float | None:
-        run = asyncio.get_running_loop().run_in_executor
-        if not self._audit_done.is_set() and (urgent or self._mapped is not None):
-            self._interrupt_audit.set()
-        await self._audit_done.wait()
+    def _thetas(self) -> Weights:
+        outer, fragments = self._ctx.outer, [FragmentId(p) for p in range(self._ctx.layout.num_fragments)]
+        return sum(map(outer.version, fragments)), [outer.theta(p) for p in fragments]
+
+    async def _measure(self, seq: Seq | None, weights: Weights, *, urgent: bool) -> float | None:
+        """`seq` is None for a measurement that only the archive needs."""
+        run, (commit, thetas) = asyncio.get_running_loop().run_in_executor, weights
         try:
-            await run(self._foreground, self._load, thetas)
-            loss = await run(self._foreground if urgent else self._background, self._loss, self._evaluator.measure)
+            async with self._model_lock:
+                if not self._audit_done.is_set() and (urgent or self._mapped is not None):
+                    self._interrupt_audit.set()
+                await self._audit_done.wait()
+                await run(self._foreground, self._load, thetas)
+                loss = await run(self._foreground if urgent else self._background, self._loss_archived, commit, urgent)
         except _Interrupted:
             return None
         except Exception as exc:  # the model's code is its author's: what it raises must not end the run
             what = str(exc) if isinstance(exc, DataError) else f"{type(exc).__name__}: {exc}"
             self._ctx.log.note("evaluation", f"held-out loss can't be measured: {what}", level="warning")
             return None
-        if loss is not None:
+        self.has_diverged = loss is None and can_measure(self._model) and not self._interrupt.is_set()
+        if loss is not None and seq is not None:
             self._results[1:] = [(seq, loss)]
         return loss
 
@@ -272,6 +306,26 @@ class EvaluationHandler:
             scatter_(vector, named_trainable(self._model), self._ctx.layout, fragment)
         else:
             self._mapped.load(fragment, vector)
+
+    def _loss_archived(self, commit: int, is_final: bool) -> float | None:
+        """Measure the model and offer it to the archive; without held-out data, as an unmeasured snapshot."""
+        try:
+            loss = self._loss(self._evaluator.measure)
+        except DataError:
+            self._archiver.offer(commit, None, self._fragments())
+            raise
+        if loss is not None:
+            self._archiver.offer(commit, loss, self._fragments(), is_final=is_final)
+        return loss
+
+    def _fragments(self) -> Iterator[Tensor]:
+        """Read the measured weights back from the model, because Theta has moved on."""
+        tensors = named_trainable(self._model)
+        for fragment in range(self._ctx.layout.num_fragments):
+            self._check_interrupt()
+            yield gather(tensors, self._ctx.layout, fragment)
+            if self._mapped is not None:
+                self._mapped.release()
 
     def _loss(self, measure: Callable[[nn.Module], float | None]) -> float | None:
         try:

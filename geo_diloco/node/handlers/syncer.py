@@ -17,6 +17,7 @@ from typing import Protocol
 
 from geo_diloco.errors import BlobError, RunDirError
 from geo_diloco.manifest import Digest, FragmentId, PeerId, Seq
+from geo_diloco.node.handlers.resync import apply_of
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.observability import Counters
 from geo_diloco.protocol.effects import (
@@ -124,7 +125,10 @@ class SyncerHandler:
     def _advance(self, entry: Entry) -> None:
         """Make what is committed visible. If another's commit has taken its place meanwhile, ours is of a chain that
         does not count, and the core finds that out."""
-        if isinstance(entry, Commit) and self._ctx.outer.is_staged(entry.fragment, entry.version):
+        if isinstance(entry, Commit) and entry.restores:
+            if self._ctx.outer.version(entry.fragment) == entry.version - 1:
+                self._ctx.outer.apply(apply_of(entry), self._ctx.store.get(entry.update))
+        elif isinstance(entry, Commit) and self._ctx.outer.is_staged(entry.fragment, entry.version):
             self._ctx.outer.commit(entry.fragment, entry.version)
 
     def _announce(self, effect: Announce) -> None:
@@ -234,7 +238,7 @@ class SyncerHandler:
 
         try:
             outcome = await ctx.worker.call(ctx.outer.merge, effect, ctx.store.get, ctx.manifest)
-            update = await ctx.worker.call_aside(self._put_update, outcome.frame)
+            update = await ctx.worker.call_aside(self.put_update, outcome.frame)
         except MergeError as exc:
             self._driver.feed(MergeFailed(effect.fragment, effect.round, effect.attempt, exc.reason, exc.culprit))
             return
@@ -245,6 +249,6 @@ class SyncerHandler:
         self._counters.down_params += ctx.outer.layout.num_elements[effect.fragment]
         self._driver.feed(outcome.answer(effect, update))
 
-    def _put_update(self, frame: bytes) -> BlobRef:
+    def put_update(self, frame: bytes) -> BlobRef:
         """From the moment it exists it is ours."""
         return self._ctx.store.put(frame, claim=lambda blob: self._updates.add(blob.digest))

@@ -102,6 +102,7 @@ def gap_commit(before: Ledger, after: Ledger, fragment: FragmentId, own: OwnWork
         close_reason="",
         rbar=sum(lengths) / max(1, len(lengths)),
         rho=head.rho,
+        rollback=head.rollback,
         tokens_total=after.tokens_total(),
         progress=after.progress,
     )

@@ -242,6 +242,10 @@ class Ledger:
         if entry.version > self.contained[fragment]:
             self.num_commits += 1
             self.heads[fragment] = head_of(entry, digest)
+        if entry.restores:  # work on earlier versions must not be admitted any more
+            for base in self.bases[fragment]:
+                self.consumed.pop((fragment, base), None)
+            self.bases[fragment].clear()
         self._remember_base(fragment, digest, entry.version)
         lengths = self.lengths.setdefault(fragment, deque(maxlen=LENGTHS_KEPT))
         for participant in entry.participants:
@@ -301,6 +305,7 @@ def head_of(commit: Commit, digest: Digest) -> FragmentHead:
         momentum_digest=commit.momentum_digest,
         mu=commit.mu,
         rho=commit.rho,
+        rollback=commit.rollback,
     )
 
 

@@ -15,10 +15,18 @@ from dataclasses import dataclass, replace
 from geo_diloco.manifest import FragmentId, PeerId, Seq, Version
 from geo_diloco.protocol.chain.fold import Step
 from geo_diloco.protocol.chain.ledger import Ledger, head_of, id_of
-from geo_diloco.protocol.effects import Adopt, Effect, Reset, TokensDropped, TokensMerged
+from geo_diloco.protocol.effects import Adopt, DiscardWork, Effect, Reset, TokensDropped, TokensMerged
 from geo_diloco.protocol.events import Adopted, SnapshotLoaded
 from geo_diloco.protocol.learner.accounts import Account
-from geo_diloco.protocol.messages import Commit, Contribution, ContributionId, Entry, FragmentHead, Participant
+from geo_diloco.protocol.messages import (
+    Commit,
+    Contribution,
+    ContributionId,
+    Entry,
+    FragmentHead,
+    Participant,
+    is_partly_restored,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,15 +149,15 @@ class Adoptions:
         return claim in self._taken[claim.fragment]
 
     def is_ordered(self, fragment: FragmentId) -> bool:
-        """Whether an adoption is under way."""
-        return bool(self._ordered[fragment])
+        """Whether an adoption is under way. A rollback is one adoption of all fragments."""
+        return bool(self._ordered[fragment]) or is_partly_restored(self.heads)
 
     def carried_to(self, fragment: FragmentId) -> FragmentHead:
         """The newest ordered version, if the orders only carry the replica's work along; else the adopted one."""
         ordered = self._ordered[fragment]
         if not ordered or any(each.taken or each.abandoned for each in ordered):
             return self.heads[fragment]
-        return ordered[-1].head
+        return ordered[-1].head if ordered[-1].head.rollback == self.heads[fragment].rollback else self.heads[fragment]
 
     def reached(self, step: Step, contribution: Contribution | None) -> list[Effect]:
         """The outer state reached a version: order its adoption. `contribution`: the one in our books."""
@@ -158,13 +166,16 @@ class Adoptions:
         known = None if contribution is None else contribution.id
         remembered = all(id_of(taken, fragment) == known for taken in mine)
         head = head_of(step.commits[-1], step.base) if step.commits else self._back_at[fragment]
-        self._ordered[fragment].append(Adoption(step, mine, remembered, head))
+        ordered = self._ordered[fragment]
+        previous = ordered[-1].head if ordered else self.heads[fragment]
+        discard: list[Effect] = [DiscardWork(None)] if head.rollback != previous.rollback else []
+        ordered.append(Adoption(step, mine, remembered, head))
         if not remembered:
-            return [Reset(fragment, step.version)]
+            return [Reset(fragment, step.version), *discard]
         if not step.commits:
-            return [Adopt(fragment, step.version, None, CARRY_ALL)]
+            return [Adopt(fragment, step.version, None, CARRY_ALL), *discard]
         blob = contribution.blob if mine and contribution is not None else None
-        return [Adopt(fragment, step.version, blob, step.commits[-1].rbar)]
+        return [Adopt(fragment, step.version, blob, step.commits[-1].rbar), *discard]
 
     def done(self, fragment: FragmentId, version: Version) -> Adoption | None:
         """The training thread adopted that version; none if it was not the next one ordered."""

@@ -27,6 +27,7 @@ from geo_diloco.protocol.events import (
     Merged,
     MergeFailed,
     Received,
+    RollbackAsked,
     Sealed,
 )
 from geo_diloco.protocol.messages import (
@@ -58,6 +59,7 @@ from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
 from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
 from geo_diloco.protocol.syncer.membership import Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
+from geo_diloco.protocol.syncer.rollback import RollbackQueue
 from geo_diloco.protocol.syncer.rounds import Round, commit_of, participants_of
 from geo_diloco.protocol.syncer.standings import REJECTED, describe
 from geo_diloco.protocol.syncer.stop_rule import StopRule
@@ -83,6 +85,7 @@ class SyncerMachine:
         self._crediting = WeightPolicy(rules, ledger, self._membership)
         self._rounds = OpenRounds(rules, ledger, self._membership, self._holdings, self._crediting, self.grade)
         self._sealing = EntryQueue(office.run, office.term, ledger)
+        self._rollback = RollbackQueue(ledger)
         self._serving = False
         self._opened_seq = Seq(2**62)
         self._durable: Durable | None = None
@@ -129,6 +132,9 @@ class SyncerMachine:
                 return self._rounds.merge_failed(event, now)
             case Evaluated():
                 return self._evaluated(event)
+            case RollbackAsked():
+                self._rollback.asked = event
+                return []
             case _:
                 raise AssertionError(f"unrouted event {event!r}")
 
@@ -218,7 +224,9 @@ class SyncerMachine:
             if self._membership.median_us(told=True) is not None:
                 self._stop.begin(self._ledger, now)
             self._stop.look(self._ledger, now)
-            if not self._draining:
+            if self._rollback.hold_reason:
+                self._roll_back()
+            elif not self._draining:
                 effects += self._rounds.open_due(now) if self._stop.reason is None else []
                 effects += self._rounds.close_due(now, ending=self._stop.reason)
                 effects += self._evaluate(now) + self._wind_up()
@@ -228,12 +236,18 @@ class SyncerMachine:
         self.deadline = self._next_deadline(now)
         return effects
 
+    def _roll_back(self) -> None:
+        if not (self._draining or self._rounds.is_merging()):
+            self._rounds.give_up()
+            for make in self._rollback.take_drafts():
+                self._draft(make)
+
     def next_seal(self) -> list[Effect]:
         """What to seal next, if nothing is being sealed."""
         return self._sealing.next()
 
     def _next_deadline(self, now: MonoMs) -> MonoMs | None:
-        if not self._serving or self._ledger.finished is not None or self._draining:
+        if not self._serving or self._ledger.finished is not None or self._draining or self._rollback.hold_reason:
             return None
         waits: list[int | None] = [self._measuring.deadline, self._membership.away_until(), self._stop.deadline]
         waits += self._rounds.waits(now, is_ending=self._stop.reason is not None)
@@ -265,6 +279,12 @@ class SyncerMachine:
             self._rounds.amend(self._rules)
             cleared = self._standings.pardon(policy_of(amended), entry.changes.access)
             return [effect for peer in cleared for effect in self._standing_changed(peer, now)]
+        if isinstance(entry, Commit) and entry.restores:
+            self._rollback.sealed()
+            held = sorted(self._holdings.of_fragment(entry.fragment).items())
+            return [
+                each for _, item in held for each in self._holdings.refuse(item, "too_old: the run was rolled back")
+            ]
         return self._committed(entry, now) if isinstance(entry, Commit) else []
 
     # -- messages -------------------------------------------------------------------------------------------------
@@ -397,6 +417,7 @@ class SyncerMachine:
             # The first commit of a term may come before anybody's step time, and so before its minutes have begun.
             progress = max(ledger.progress, self._stop.progress(tokens_total, ledger.num_commits + 1, now))
             commit = commit_of(round_, merged, header, tokens_total=tokens_total, progress=progress)
+            commit = replace(commit, rollback=ledger.heads[round_.fragment].rollback)
             return replace(commit, leases=self._shares.flush(header.seq, self._now), standings=self._standings.flush())
 
         return make
@@ -485,6 +506,8 @@ class SyncerMachine:
             reason = self._sealing.held_up or "merging"
         elif self._draining or not self._serving:
             reason = "leaving" if self._draining else "this term is not open yet"
+        elif self._rollback.hold_reason:
+            reason = self._rollback.hold_reason
         elif self._stop.reason is not None:
             reason = f"the run ends: {self._stop.reason}"
         else:
