@@ -17,7 +17,6 @@ REVOKED_MAX = 1024
 """Peers and invites together."""
 KEPT_MAX = 128
 PARDONS_MAX = 128
-NAME_CHARACTERS_MAX = 64
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -55,6 +54,8 @@ class AccessPolicy:
     kept: tuple[Rights, ...] = ()
     """Peers that kept their place in a rotation. Their identity is their credential."""
     pardons: tuple[Pardon, ...] = ()
+    retiring: tuple[PeerId, ...] = ()
+    """Peers about to be revoked. They hand over and give up their seats while their votes still count."""
 
     def revokes(self, peer: PeerId, invite: str = "") -> bool:
         return peer in self.revoked_peers or invite in self.revoked_invites

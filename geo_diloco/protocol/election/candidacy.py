@@ -35,6 +35,7 @@ OFFERS_MAX = 64
 """Remembered; those off the roster make room first, oldest first."""
 HASTE_MS = 5_000
 """How long a released target asks without delay."""
+TERMS_SKIPPED_MAX = 64
 WARN_AFTER_MS = 5_000
 WARN_AGAIN_MS = 300_000
 
@@ -69,6 +70,13 @@ class Candidacy:
         self._warn_at: MonoMs | None = None
         self._hasty_until: MonoMs | None = None
         self._deferred_until = MonoMs(0)
+        self._learner_term = (books.record.branch, 0)
+
+    def note_learner_term(self, sender: PeerId, term: Term) -> None:
+        """A tie-breaker's higher term ends no service or attempt, but the next attempt must exceed it."""
+        record = self._books.record
+        if self._books.is_elector(sender):
+            self._learner_term = (record.branch, min(term, record.term + TERMS_SKIPPED_MAX))
 
     def note_offer(self, sender: PeerId, offer: Offer, now: MonoMs) -> None:
         """Bound ourselves we remember who is here: if our syncer releases us as well, it counts."""
@@ -205,7 +213,9 @@ class Candidacy:
         """Begin an attempt in the next term, on what we hold whole. Our own vote obeys the rule for all votes."""
         books = self._books
         self._ask_at = None
-        term, head, me = Term(books.record.term + 1), books.forks.best, books.me.peer
+        branch, known = self._learner_term
+        highest = max(books.record.term, known if branch == books.record.branch else 0)
+        term, head, me = Term(highest + 1), books.forks.best, books.me.peer
         books.raise_term(term, me)
         self.asking = Asking(term, head, MonoMs(now + ASK_MS), MonoMs(now + ASK_AGAIN_MS))
         self.reason = f"asking for term {term}"

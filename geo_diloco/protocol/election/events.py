@@ -15,6 +15,7 @@ from geo_diloco.protocol.events import (
     EntryLost,
     EntryStored,
     HandoverAsked,
+    SeatsWithdrawn,
     Sighted,
     StandbyDialled,
     Tick,
@@ -50,6 +51,8 @@ class Heard:
     ballot: Ballot
     evidence: str = ""
     """The signed bytes, for a vote."""
+    may_serve: bool = True
+    """Whether the sender's role allows it to serve."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +90,7 @@ PollEvent = (
     | Sighted
     | HandoverAsked
     | StandbyDialled
+    | SeatsWithdrawn
     | LeaveAsked
 )
 

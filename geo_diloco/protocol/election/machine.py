@@ -57,6 +57,7 @@ from geo_diloco.protocol.events import (
     EntryLost,
     EntryStored,
     HandoverAsked,
+    SeatsWithdrawn,
     Sighted,
     StandbyDialled,
     Tick,
@@ -284,6 +285,8 @@ class Election:
             case StandbyDialled():
                 if self._tenure.service is not None:
                     self._tenure.service.dialled(event, now)
+            case SeatsWithdrawn():
+                self._books.withdrawn = frozenset(event.peers)
             case LeaveAsked():
                 self._leave(event, now)
 
@@ -347,7 +350,7 @@ class Election:
             case Offer():
                 self._offered(sender, ballot, now)
             case Need():
-                self._elector.need(sender, ballot, now, serving=self.role != "peer")
+                self._elector.need(sender, ballot, now, serving=self.role != "peer" or not heard.may_serve)
             case Ask():
                 self._asked(speaker, heard.term, ballot, now)
             case Vote():
@@ -372,6 +375,9 @@ class Election:
         neutral = isinstance(ballot, Offer | Need | Serving | Refuse)
         if heard.branch != books.record.branch and (books.record.branch != "" or isinstance(ballot, Ask)):
             return self._other_branch(heard, now) if not neutral else self._stray(heard)
+        if heard.term > books.record.term and not heard.may_serve:
+            self._candidacy.note_learner_term(heard.sender, heard.term)
+            return not neutral
         if heard.term > books.record.term and books.is_elector(heard.sender) and not isinstance(ballot, Ask):
             self._tenure.raise_term(heard.term, now, f"{heard.sender[:8]} is in a higher one")
         if heard.term < books.record.term and not neutral:

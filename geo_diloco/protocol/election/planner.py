@@ -81,6 +81,7 @@ class RosterPlanner:
         peers = [*seated, *(each for each in qualified if each.peer not in known)]
         online = [each for each in peers if self._is_online(each, now)]
         leaving = frozenset(each for each in peers if (acker := self._acker(each)) and acker.exits_at is not None)
+        leaving |= {each for each in peers if each.peer in state.withdrawn}
         standbys = [each for each in online if self._can_serve(each)]
         staying = {syncer, *standbys}.intersection(roster) - leaving
         if len(staying) >= majority(len(roster)) and not leaving.intersection(roster):

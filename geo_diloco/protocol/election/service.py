@@ -356,6 +356,8 @@ class Service:
         return [peer for peer, acker in self._ackers.items() if self._can_take_over(acker, now)]
 
     def _can_take_over(self, acker: Acker, now: MonoMs) -> bool:
+        if acker.elector.peer in self._books.withdrawn:
+            return False
         is_ready = acker.reach.ok and acker.exits_at is None and self._books.expects_answer(acker.heard_at, now)
         return bool(acker.elector.address if self._is_legacy else is_ready) and self._in_time(acker, now)
 

@@ -127,6 +127,8 @@ class ElectionState:
             enrolment=me.fresh_enrolment,
         )
         self.departure: Departure | None = None
+        self.withdrawn: frozenset[PeerId] = frozenset()
+        """Peers whose access has ended or is about to."""
         self.heard_at: dict[PeerId, MonoMs] = {}
         """When each elector last sent this process a ballot, across terms."""
         self._needs: dict[PeerId, tuple[tuple[Head, ...], MonoMs]] = {}

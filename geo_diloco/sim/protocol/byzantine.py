@@ -16,6 +16,7 @@ from geo_diloco.manifest import (
     Term,
     Version,
 )
+from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.ballots import (
     Ack,
     Append,
@@ -61,6 +62,7 @@ class ByzantinePeer:
     def __init__(self, world: FaultContext) -> None:
         self.peer = LIAR
         self.boot = BootId(fake_digest("liar")[:16])
+        self.role: AccessRole = "standby"
         self._world = world
         self._link: Link | None = None
         self._syncer: Process | None = None

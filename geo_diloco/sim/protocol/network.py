@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from geo_diloco.manifest import BootId, PeerId
+from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.effects import Send
 from geo_diloco.protocol.events import Connected, Event, Received
 from geo_diloco.sim.clock import Action, EventQueue
@@ -27,6 +28,7 @@ class Endpoint(Protocol):
 
     peer: PeerId
     boot: BootId
+    role: AccessRole
 
     def handle(self, event: Event) -> None: ...
     def receive_entry(self, signed: SignedEntry) -> None: ...
@@ -57,7 +59,7 @@ class Link:
         return self._ends[1] if process is self._ends[0] else self._ends[0]
 
     def send(self, sender: Endpoint, effect: Send) -> None:
-        event = Received(sender.peer, effect.branch, effect.term, sender.boot, effect.message)
+        event = Received(sender.peer, effect.branch, effect.term, sender.boot, effect.message, role=sender.role)
         # Only the election dials. The session's messages, its refusals included, rely on an ordered connection.
         if effect.dial and self._network.intercept_ballot(event, effect.to):
             return

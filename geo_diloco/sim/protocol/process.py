@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunRules, Seq, Term
+from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.tail import contained
 from geo_diloco.protocol.effects import (
@@ -99,6 +100,8 @@ class Process:
         host.starts += 1
         self.peer = host.peer
         self.boot = BootId(fake_digest(host.peer, host.starts)[:16])
+        self.role: AccessRole = "standby" if host.plan.serves or world.plan.seed % 2 == 0 else "learner"
+        """Odd seeds give learners a learner invite, even seeds the token."""
         self.alive = True
         self.frozen = False
         self._frozen_at = 0
