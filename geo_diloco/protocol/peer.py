@@ -54,6 +54,7 @@ from geo_diloco.protocol.events import (
     SampleTaken,
     Saved,
     Sealed,
+    SeatsWithdrawn,
     SharesRead,
     Sighted,
     SnapshotKept,
@@ -74,6 +75,7 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer, election_of
 from geo_diloco.protocol.learner.machine import LearnerMachine
 from geo_diloco.protocol.messages import ContributionId, Entry, Hello
+from geo_diloco.protocol.permissions import permitted
 from geo_diloco.protocol.session import Session
 from geo_diloco.protocol.status import FragmentTokens, PeerStatus
 from geo_diloco.protocol.syncer.lifecycle import Order, SyncerLifecycle
@@ -262,7 +264,7 @@ class PeerMachine:
                 if self._learner is not None:
                     self._learner.fragment_came(event.fragment, event.version, now)
                 return chain.replaced(event)
-            case Tick() | VotePersisted() | Sighted() | EntryLost() | StandbyDialled():
+            case Tick() | VotePersisted() | Sighted() | EntryLost() | StandbyDialled() | SeatsWithdrawn():
                 return chain.poll(event, now)
             case HandoverAsked():
                 return self._serving.hand_over(event)
@@ -285,7 +287,8 @@ class PeerMachine:
             case Disconnected():
                 return [*self._on_disconnected(event, now)]
             case Received():
-                return self._received(event, now)
+                allowed = permitted(event)
+                return [] if allowed is None else self._received(allowed, now)
             case StopRequested():
                 return [*self._stop_requested(event, now), *self._budget(event.within_ms, now)]
             case BaseLoaded():
@@ -358,7 +361,8 @@ class PeerMachine:
         if isinstance(event.message, BALLOTS):
             refuses = isinstance(event.message, Refuse) and self._syncer is None
             refused = self._session.refused(event.sender, event.message, now) if refuses else []
-            heard = Heard(event.sender, event.branch, event.term, event.boot, event.message, event.evidence)
+            may_serve = event.role == "standby"
+            heard = Heard(event.sender, event.branch, event.term, event.boot, event.message, event.evidence, may_serve)
             return [*refused, *self._chain.poll(heard, now)]
         chain = self._chain
         if chain.began and event.branch != chain.branch:
