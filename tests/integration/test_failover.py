@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import subprocess
 import time
-import urllib.request
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -16,10 +16,15 @@ import pytest
 
 from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.config import load_manifest
-from geo_diloco.errors import ConfigError
+from geo_diloco.errors import ConfigError, RunDirError, TransferError
 from geo_diloco.manifest import ElectionSpec
 from geo_diloco.node import export, hand_over, replay
+from geo_diloco.node.host.credentials import folder_principal
+from geo_diloco.node.host.rundir import RunDir, read_manifest
+from geo_diloco.node.host.settings import read_ports
 from geo_diloco.protocol.messages import Commit, Entry, Found, Open, RosterChange
+from geo_diloco.runtime.net.client import fetch_status
+from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
 from tests.integration.test_run import LIMIT_S, Run
@@ -62,12 +67,18 @@ class ElectedRun(Run):
             return ""
 
     def status_of(self, folder: Path) -> dict[str, Any]:
+        async def fetch(peer: RunDir) -> dict[str, Any]:
+            principal = folder_principal(peer, read_manifest(peer).run_id())
+            async with asyncio.timeout(5), signed_session(principal) as session:
+                return await fetch_status(session, read_ports(peer).url)
+
         try:
-            with urllib.request.urlopen(f"http://{self.http_of(folder)}/v1/status", timeout=5) as answer:
-                found: dict[str, Any] = json.load(answer)
-                return found
-        except (OSError, ValueError):
+            return asyncio.run(fetch(RunDir(folder))) if self.http_of(folder) else {}
+        except (OSError, RunDirError, TransferError):
             return {}
+
+    def status(self) -> dict[str, Any]:
+        return {"commits": -1, "finished": False, "learners": []} | self.status_of(self.root / "founder")
 
     def folders(self) -> list[Path]:
         return [self.root / "founder", *(self.standby_dir(number) for number in self.standbys)]

@@ -21,8 +21,10 @@ from geo_diloco.node.startup.download import SnapshotDownload
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Finished, Snapshot
 from geo_diloco.runtime.net.client import Session, fetch_entries, fetch_snapshot, fetch_status
+from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import make_bulk
+from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority, check_entry, check_snapshot
 from geo_diloco.runtime.wire.signed import open_entry, open_snapshot
@@ -55,10 +57,12 @@ async def download(invite: Invite, contacts: Sequence[str], folder: RunDir, log:
     Raises DirectoryError if nobody serves the run, TransferError if the download keeps failing.
     """
     bulk, store = make_bulk(), BlobStore(folder.blobs)
+    signer = sign_requests(bulk.session, Principal.of_invite(invite))
     try:
         for _ in range(ATTEMPTS):
             log.note("export", f"looking for run {invite.run[:12]}")
-            syncer = await _find_syncer(bulk.session, invite, contacts)
+            async with signer.until_refused(map(url_from_address, (*contacts, *invite.contacts))):
+                syncer = await _find_syncer(bulk.session, invite, contacts)
             assets = {each.name: BlobRef(Digest(each.digest), each.size) for each in model_assets(syncer.manifest)}
             await asyncio.to_thread(_check_fits, syncer, folder)
             try:
@@ -83,7 +87,9 @@ async def download(invite: Invite, contacts: Sequence[str], folder: RunDir, log:
 async def _find_syncer(session: Session, invite: Invite, contacts: Sequence[str]) -> _Syncer:
     """Find the peer that its election proof names as syncer, through contacts or the DHT."""
     known = known_contacts(invite.run, contacts)
-    finder = PeerFinder(session, invite, map(url_from_address, known.addresses), timeout_s=ANSWER_S)
+    finder = PeerFinder(
+        session, invite, map(url_from_address, (*known.addresses, *invite.contacts)), timeout_s=ANSWER_S
+    )
 
     async def if_elected(peer: LocatedPeer) -> _Syncer | None:
         manifest = manifest_from_bytes(finder.manifest_bytes)

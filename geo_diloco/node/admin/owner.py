@@ -28,22 +28,24 @@ from geo_diloco.errors import (
     RunDirError,
     TransferError,
 )
-from geo_diloco.manifest import WIRE_VERSION, BootId, BranchId, Digest, PeerId, RunId, RunManifest, Seq, Term
+from geo_diloco.manifest import PeerId, RunId, RunManifest
 from geo_diloco.node.admin.locate import POLL_S, LocatedPeer, PeerFinder, fetch_authority, known_contacts, likely_urls
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.host.settings import read_ports
 from geo_diloco.protocol.amendments import AMENDABLE
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.tail import TAIL_MAX
-from geo_diloco.protocol.messages import Envelope, Hello
 from geo_diloco.runtime.discovery.contacts import Contacts
-from geo_diloco.runtime.net.client import Session, TransferRefused, fetch_entries, give_order, make_session
+from geo_diloco.runtime.net.client import Session, TransferRefused, fetch_entries, give_order
 from geo_diloco.runtime.net.control import connect_control
-from geo_diloco.runtime.wire.identity import Identity, admission_proof
+from geo_diloco.runtime.net.signing import signed_session
+from geo_diloco.runtime.wire.authorization import Principal
+from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite, place_of
 from geo_diloco.runtime.wire.proof import Authority, check_entry, is_of_proof
-from geo_diloco.runtime.wire.signed import INTEGER_MAX, Order, Signed, open_entry, seal_envelope, seal_order
+from geo_diloco.runtime.wire.signed import INTEGER_MAX, Order, Signed, open_entry, seal_order
 from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
+from geo_diloco.runtime.wire.urls import url_from_address
 
 FIND_S = 30.0
 ANSWER_S = 5.0
@@ -53,8 +55,6 @@ DOUBT_S = 3.0
 """When to check a rejected claim again: the peer may have been elected since."""
 DIRECTORY_S = 2.0
 """Delay before the DHT is searched too."""
-_NOWHERE = Digest("0" * 64)
-"""Matches no branch or layout, so a visitor gets a signed refusal and takes no peer's place."""
 
 
 class KeyNotShown(TransferError):
@@ -75,8 +75,9 @@ async def check_syncer(session: Session, url: str, peer: PeerId, *, invite: Invi
             f"{url} says that {peer[:8]} serves, but its chain proves that {served} does", peer=peer
         )
     try:
-        async with asyncio.timeout(SHOW_S):
-            await _check_key(session, url, peer, invite)
+        connection = connect_control(session, url, Identity.generate(), invite.run, expected_peer=peer)
+        async with asyncio.timeout(SHOW_S), connection:
+            pass  # the greeting is signed for this connection
     except TimeoutError as exc:
         raise KeyNotShown(f"{url} did not prove in {SHOW_S:.0f} s that it is {peer[:8]}") from exc
     except TransferError as exc:
@@ -126,43 +127,6 @@ async def _first_kept(session: Session, url: str, low: int, high: int) -> int:
 
 def _text(rank: Rank) -> str:
     return f"reform {rank.lineage}, term {rank.term}, seq {rank.seq}"
-
-
-async def _check_key(session: Session, url: str, peer: PeerId, invite: Invite) -> None:
-    visitor = Identity.generate()  # the owner's own key would take the place of its peer's connection
-    async with connect_control(session, url, visitor, invite.run, expected_peer=peer) as link:
-        proof = ""
-        if invite.token:
-            proof = admission_proof(invite.token, nonce=link.nonce, peer=visitor.peer_id)
-        hello = Hello(
-            wire_version=WIRE_VERSION,
-            layout_digest=_NOWHERE,
-            trains=False,
-            host="",
-            software="",
-            address="",
-            step=0,
-            tokens=0,
-            head_seq=Seq(0),
-            undecided=(),
-            proof=proof,
-        )
-        envelope = Envelope(
-            run=invite.run,
-            branch=BranchId(_NOWHERE),
-            term=Term(0),
-            boot=BootId("0" * 16),
-            sender=visitor.peer_id,
-            to=peer,
-            nonce=link.nonce,
-            number=link.next_number(),
-            message=hello,
-        )
-        link.send(seal_envelope(envelope, visitor))
-        async for item in link:
-            if isinstance(item, Envelope):  # verified: of that peer, for this connection
-                return
-    raise TransferError(link.close_reason)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -306,7 +270,8 @@ def _in_range(*values: int) -> bool:
 
 @asynccontextmanager
 async def finding(owned: OwnedRun) -> AsyncIterator[VerifyingFinder]:
-    async with make_session() as session:
+    trusted = [owned.local_url, *map(url_from_address, owned.invite.contacts)]
+    async with signed_session(Principal.of_invite(owned.invite, owned.identity), trusted) as session:
         finder = VerifyingFinder(owned, session)
         async with finder.discovering(owned.known, after_s=DIRECTORY_S):
             yield finder

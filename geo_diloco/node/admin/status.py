@@ -13,13 +13,15 @@ from geo_diloco.config import checked_contacts
 from geo_diloco.errors import DirectoryError, InviteError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder, known_contacts, likely_urls, visited_directory
+from geo_diloco.node.host.credentials import folder_principal
 from geo_diloco.node.host.finished import ended_status, folders_of
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.node.host.settings import read_ports
 from geo_diloco.node.startup.contacts import first_answer
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts
 from geo_diloco.runtime.discovery.records import by_claim
-from geo_diloco.runtime.net.client import make_session
+from geo_diloco.runtime.net.signing import signed_session
+from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, Invite
 from geo_diloco.runtime.wire.urls import url_from_address
 
@@ -72,8 +74,9 @@ def _invite_of(folder: RunDir, run: RunId, known: Contacts) -> Invite:
 
 async def _fetch(invite: Invite, known: Contacts, *, folders: Sequence[RunDir] = ()) -> dict[str, Any]:
     """Try known addresses, then `folders` (by default the run's folders in the state directory), then the DHT."""
-    async with make_session() as session:
-        urls = [*(read_ports(each).url for each in folders), *likely_urls(invite, known)]
+    principal = folder_principal(folders[0], invite.run) if folders else Principal.of_invite(invite)
+    urls = [*(read_ports(each).url for each in folders), *likely_urls(invite, known)]
+    async with signed_session(principal, urls) as session:
         finder, standbys = PeerFinder(session, invite, urls, timeout_s=LIMIT_S), list[dict[str, Any]]()
         with suppress(TimeoutError):
             async with asyncio.timeout(LIKELY_S):

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Mapping
 
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
-from geo_diloco.manifest import PeerId, RunId
+from geo_diloco.manifest import PeerId
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import DialStandby
 from geo_diloco.protocol.events import StandbyDialled
 from geo_diloco.runtime.driver import Driver, Interpreter
+from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.control import check_peer_at
 from geo_diloco.runtime.wire.urls import url_from_address
 
@@ -22,8 +23,8 @@ PENDING_MAX = 1024
 class DialBackHandler:
     """Performs `DialStandby`, with at most one dial per peer in progress."""
 
-    def __init__(self, driver: Driver, run: RunId, log: EventLog) -> None:
-        self._driver, self._run, self._log = driver, run, log
+    def __init__(self, driver: Driver, access: AccessControl, log: EventLog) -> None:
+        self._driver, self._access, self._log = driver, access, log
         self._pending: set[PeerId] = set()
         self._slots = asyncio.Semaphore(DIALS_MAX)
 
@@ -39,7 +40,9 @@ class DialBackHandler:
         topic, ok = f"standby {peer[:8]}", False
         try:
             async with self._slots:
-                await check_peer_at(url_from_address(address, peer=peer), self._run, peer)
+                await check_peer_at(
+                    url_from_address(address, peer=peer), self._access.own.run, peer, access=self._access
+                )
             ok = True
             self._log.forget(topic)
         except (TransferError, RefusedError, RemoteProtocolError) as exc:

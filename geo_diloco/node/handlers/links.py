@@ -2,13 +2,11 @@
 
 Two peers can have two links, one dialed by each. Messages use the newest open link, and a peer is disconnected when its
 last link closes. A peer is never dialed twice at once, because the second link would replace the first at the other
-end. Each message travels in a signed envelope with the connection's nonce and a counter. The admission proof also
-depends on the connection, so it is added to Hello here.
+end. Each message travels in a signed envelope with the connection's nonce and a counter.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import re
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -17,12 +15,13 @@ from contextlib import AbstractAsyncContextManager
 from geo_diloco.errors import LocalProtocolError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BootId, PeerId, RunId
 from geo_diloco.observability import EventLog
+from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Received
 from geo_diloco.protocol.messages import Envelope, Hello, Message
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import CLOSE_PROTOCOL, ControlLink
-from geo_diloco.runtime.wire.identity import Identity, admission_proof
+from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, seal_envelope
 
 NONCE = re.compile(r"\?nonce=[0-9a-f]+")
@@ -38,22 +37,12 @@ DIAL_PAUSE_S = 1.0
 class Sealer:
     """Wraps outgoing messages in signed envelopes."""
 
-    def __init__(self, identity: Identity, *, run: RunId, boot: BootId, token: str = "") -> None:
+    def __init__(self, identity: Identity, *, run: RunId, boot: BootId) -> None:
         self._identity = identity
         self._run = run
         self._boot = boot
-        self._token = token
-
-    def proof(self, link: ControlLink) -> str:
-        """That this peer was given the run's admission token; empty in a run without one."""
-        if not self._token:
-            return ""
-        return admission_proof(self._token, nonce=link.nonce, peer=self._identity.peer_id)
 
     def seal(self, effect: Send, link: ControlLink) -> str:
-        message = effect.message
-        if isinstance(message, Hello) and self._token:
-            message = dataclasses.replace(message, proof=self.proof(link))
         envelope = Envelope(
             run=self._run,
             branch=effect.branch,
@@ -63,7 +52,7 @@ class Sealer:
             to=effect.to,
             nonce=link.nonce,
             number=link.next_number(),
-            message=message,
+            message=effect.message,
         )
         return seal_envelope(envelope, self._identity)
 
@@ -85,6 +74,7 @@ class Links:
         take_entry: Callable[[Signed], None],
         heard: Callable[[PeerId, Message], None],
         log: EventLog,
+        take_policy: Callable[[str], object] = lambda signed: None,
     ) -> None:
         """`url_of`: where a peer can be dialed, if it can; `heard` is told every message once the core has it."""
         self._driver = driver
@@ -92,6 +82,7 @@ class Links:
         self._connect = connect
         self._url_of = url_of
         self._take_entry = take_entry
+        self._take_policy = take_policy
         self._heard = heard
         self._log = log
         self._links: dict[PeerId, list[ControlLink]] = {}
@@ -113,6 +104,10 @@ class Links:
     def is_settled(self) -> bool:
         """No link is on its way out."""
         return not any(link.is_closing for links in self._links.values() for link in links)
+
+    def rights(self) -> list[Rights]:
+        """Return the verified rights of each connected peer."""
+        return [link.rights for peer in self._links if (link := self._open_link(peer)) is not None]
 
     def broadcast(self, line: str | bytes) -> None:
         for peer in list(self._links):
@@ -142,7 +137,10 @@ class Links:
             return
         if isinstance(item, Signed):
             try:
-                self._take_entry(item)
+                if item.purpose == "amendment":
+                    self._take_policy(item.to_line())
+                else:
+                    self._take_entry(item)
             except RemoteProtocolError as exc:
                 link.close(str(exc), code=CLOSE_PROTOCOL)
         elif self._is_fine(link, item):
@@ -176,7 +174,15 @@ class Links:
 
     def _hear(self, link: ControlLink, envelope: Envelope) -> None:
         self._driver.feed(
-            Received(envelope.sender, envelope.branch, envelope.term, envelope.boot, envelope.message, link.evidence)
+            Received(
+                envelope.sender,
+                envelope.branch,
+                envelope.term,
+                envelope.boot,
+                envelope.message,
+                link.evidence,
+                role=link.rights.role,
+            )
         )
         self._heard(envelope.sender, envelope.message)
 
@@ -215,8 +221,6 @@ class Links:
         return await self.hold(url, expected, seeking=True, up=up)
 
     async def _talk(self, link: ControlLink, *, seeking: bool) -> str:
-        if proof := self._sealer.proof(link):
-            link.send_pass(proof)
         self._add(link, seeking=seeking)
         try:
             async for item in link:

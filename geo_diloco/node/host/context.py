@@ -29,6 +29,8 @@ from geo_diloco.runtime.wire.credentials import Credential
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 
+NEEDED_ROLES: dict[Role, AccessRole] = {"syncer": "standby", "learner": "learner", "follower": "viewer"}
+
 
 @dataclass(eq=False, repr=False)
 class NodeContext:
@@ -57,7 +59,7 @@ class NodeContext:
         self.may_elect = self.may_serve or (self.config.elector and not (grant and grant.role == "viewer"))
         self.policy = PolicyStore(self.manifest, self.run_dir.root)
         self.access = AccessControl(self.manifest, self.policy, self._principal())
-        self.needed_role: AccessRole = "standby" if self.may_serve else "learner" if self.trains else "viewer"
+        self.needed_role = NEEDED_ROLES[self.kind]
         sync = self.manifest.sync
         kept = sync.staleness_max if self.may_serve and sync.late_form == "paper" else 0
         self.outer = OuterState(

@@ -49,6 +49,7 @@ from geo_diloco.protocol.messages import BlobRef, Commit, Hello, Message, RoundO
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import ControlLink, connect_control
+from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import BlobStore
@@ -121,10 +122,11 @@ class Node(ABC):
         self.follower = FollowerHandler(ctx, driver, sources, ResyncHandler(ctx, driver, sources))
         self.links = Links(
             driver,
-            Sealer(ctx.identity, run=ctx.run, boot=boot.boot, token=ctx.token),
+            Sealer(ctx.identity, run=ctx.run, boot=boot.boot),
             connect=self._connect,
             url_of=sources.url_of,
             take_entry=self.follower.take_entry,
+            take_policy=ctx.policy.offer,
             heard=self._heard,
             log=ctx.log,
         )
@@ -180,10 +182,12 @@ class Node(ABC):
 
     def _start_tasks(self, first: Place | None) -> None:
         """Start the tasks that all roles share. The search for the syncer begins at `first`."""
+        sign_requests(self.bulk.session, self.ctx.access.own).may_upload_to = self.ctx.access.is_standby
         if first is not None:
             self.reconnector.begin_at(first)
         self._spawn(self._seek(), name="seek")
         self._spawn(self.ctx.disk.run(), name="disk")
+        self._spawn(self.ctx.access.watch_own(self.ctx.needed_role), name="own rights")
         if self.ctx.may_serve:
             self._spawn(self.locator.publish(), name="publish")
         self._spawn(self.driver.wait_closed(), name="driver")
@@ -215,8 +219,8 @@ class Node(ABC):
 
     def _speaks_for_the_run(self, peer: PeerId | None) -> bool:
         """Whether a refusal by that peer is final. Others may claim to serve and refuse whom they like."""
-        known = {each for each, _ in self.locator.by_chain()} | {self.ctx.manifest.founder}
-        return peer in known
+        known = {each for each, address in self.locator.by_chain() if address} | {self.ctx.manifest.founder}
+        return peer is not None and peer in known and not self.ctx.access.has_lost_role(peer)
 
     def _heard(self, peer: PeerId, message: Message) -> None:
         if isinstance(message, Hello):
@@ -257,7 +261,9 @@ class Node(ABC):
 
     def _connect(self, url: str, expected: PeerId | None) -> AbstractAsyncContextManager[ControlLink]:
         ctx, bulk = self.ctx, self.bulk
-        return connect_control(bulk.session, url, ctx.identity, ctx.run, expected_peer=expected, counters=bulk.counters)
+        return connect_control(
+            bulk.session, url, ctx.identity, ctx.run, expected_peer=expected, counters=bulk.counters, access=ctx.access
+        )
 
     def _blob_damaged(self, blob: BlobRef) -> None:
         """Bytes of an entry turned out to be gone, or of a snapshot. From any thread."""

@@ -20,7 +20,6 @@ from geo_diloco.runtime.driver import LagProbe
 from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
-from geo_diloco.runtime.wire.identity import proof_is_valid
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import build_status
 
@@ -90,7 +89,9 @@ class Endpoints:
         self.late_heldout: list[tuple[Seq, float]] = []
         """Losses measured after the chain ended."""
         self._heldout_at: dict[int, float] = {}
-        self._server = HttpServer(self, ctx.identity, ctx.store, lanes=node.bulk.lanes, assets=ctx.assets.blobs)
+        self._server = HttpServer(
+            self, ctx.identity, ctx.store, lanes=node.bulk.lanes, assets=ctx.assets.blobs, access=ctx.access
+        )
         self.has_begun = False
 
     async def listen(self, port: int) -> int:
@@ -102,7 +103,7 @@ class Endpoints:
             if self._ctx.config.port:
                 raise
             bound = await self._server.start(host, 0)
-        self.address = http_address(self._ctx.config, bound)
+        self.address = self._server.auth.address = http_address(self._ctx.config, bound)
         return bound
 
     def begin(self, syncer: SyncerHandler, proof: ProofCache) -> None:
@@ -215,9 +216,6 @@ class Endpoints:
         return self._node.bulk.lanes.quota.why_used_up() if self._ctx.config.mirror else "mirroring is turned off"
 
     # ---- connections
-
-    def verify_token(self, proof: str, nonce: str, peer: PeerId) -> bool:
-        return not self._ctx.access.is_private or proof_is_valid(proof, self._ctx.token, nonce=nonce, peer=peer)
 
     def opened(self, link: ControlLink, envelope: Envelope) -> None:
         if not self.has_begun:

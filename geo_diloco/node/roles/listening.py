@@ -35,6 +35,7 @@ from geo_diloco.protocol.events import FoundRun, StopRequested
 from geo_diloco.protocol.messages import Commit, Finished
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.driver import Interpreter
+from geo_diloco.runtime.net.signing import sign_requests
 
 AWAY_MS_MAX = 30 * 24 * 3_600_000
 LOOK_AFTER_S = 30.0
@@ -66,6 +67,7 @@ class ListeningNode(Node):
 
     async def start(self) -> FounderInfo:
         ctx, config = self.ctx, self.ctx.config
+        sign_requests(self.bulk.session, ctx.access.own)
         await self._evaluation.prepare()
         earlier = read_ports(ctx.run_dir)
         port = await self._endpoints.listen(config.port or earlier.http)
@@ -153,7 +155,7 @@ class ListeningNode(Node):
         return {
             **self._syncer.interpreters(),
             **self._evaluation.interpreters(driver),
-            **DialBackHandler(driver, self.ctx.run, self.ctx.log).interpreters(),
+            **DialBackHandler(driver, self.ctx.access, self.ctx.log).interpreters(),
             RunFinished: lambda effect: driver.start(self._finish(), name="finish"),
         }
 

@@ -10,7 +10,7 @@ the reason logged. A different wire version, layout or run is an error that name
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -30,7 +30,8 @@ from geo_diloco.errors import (
 from geo_diloco.manifest import Digest, RunId, RunManifest, run_id_from_bytes
 from geo_diloco.node.handlers.follower import Backoff
 from geo_diloco.node.handlers.reconnect import Place
-from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.context import NEEDED_ROLES, NodeContext
+from geo_diloco.node.host.credentials import save_credential
 from geo_diloco.node.host.finished import finished_message, folders_of
 from geo_diloco.node.host.preflight import check_assets
 from geo_diloco.node.host.resources import Role
@@ -42,11 +43,13 @@ from geo_diloco.node.startup.donors import check_contents, check_donated
 from geo_diloco.node.startup.download import SnapshotDownload, begun_snapshot, blobs_of, goes_on_with
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import EventLog
+from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.messages import Snapshot
 from geo_diloco.proxies import Proxy, ProxyError, proxy_for
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord, by_claim
+from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.client import (
     ByteCounters,
     Session,
@@ -55,12 +58,15 @@ from geo_diloco.runtime.net.client import (
     fetch_proof,
     fetch_snapshot,
 )
+from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from, snapshots_in
 from geo_diloco.runtime.storage.store import ChainStore
 from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, read_proof
@@ -100,13 +106,29 @@ class JoinContext:
     def counters(self) -> ByteCounters:
         return self.bulk.counters
 
+    @property
+    def principal(self) -> Principal:
+        return Principal.of_invite(self.invite, self.identity)
+
+    def until_refused(self) -> AbstractAsyncContextManager[None]:
+        """Sign requests, and end the body with RefusedError if a peer that the invite or the user names refuses."""
+        named = Contacts((*self.invite.contacts, *self.book.given.addresses)).addresses
+        return sign_requests(self.session, self.principal).until_refused(map(url_from_address, named))
+
+    def check_role(self, needed: AccessRole) -> None:
+        """Raise RefusedError before any large download if the invite does not allow the role."""
+        AccessControl(self.manifest, PolicyStore(self.manifest, self.run_dir.root), self.principal).check_own(needed)
+
     def downloader(self) -> Downloader:
         return Downloader(self.bulk, self.log, self.url, self._find_mirrors)
 
     def open_node(self, kind: Role, layout: Layout, config: PeerConfig) -> NodeContext:
         """Load this peer's chain and open its stores. Blocks."""
+        self.check_role(NEEDED_ROLES[kind])
         chain, token = chain_of(self.run_dir, self.invite.run), self.invite.token
-        return NodeContext(kind, self.run_dir, self.manifest, layout, config, self.identity, token, self.log, chain)
+        return NodeContext(
+            kind, self.run_dir, self.manifest, layout, config, self.identity, token, self.log, chain, invite=self.invite
+        )
 
     async def find_records(self) -> list[PeerRecord]:
         """Return the run's directory records, or none if the directory is slow or unreachable."""
@@ -159,10 +181,14 @@ async def enter(
     book = ContactBook(invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts)
     join = JoinContext(invite, run_dir, identity, log, directory, bulk_of(config, run_dir), book)
     try:
-        await _find_run_or_its_end(join)
-        check_download("the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk)
-        await asyncio.to_thread(check_assets, join.manifest, config)
-        await join.downloader().fetch_assets(join.manifest.assets, AssetStore(run_dir.assets))
+        async with join.until_refused():
+            await _find_run_or_its_end(join)
+            save_credential(run_dir, join.principal)
+            check_download(
+                "the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk
+            )
+            await asyncio.to_thread(check_assets, join.manifest, config)
+            await join.downloader().fetch_assets(join.manifest.assets, AssetStore(run_dir.assets))
     except BaseException:
         await join.close()
         raise
@@ -298,6 +324,11 @@ async def claimed_syncers(join: JoinContext) -> list[PeerRecord]:
 
 async def catch_up(join: JoinContext, ctx: NodeContext) -> Place:
     """Load a verified snapshot into `ctx` and return the peer that it came from. Raises LayoutError."""
+    async with join.until_refused():
+        return await _catch_up(join, ctx)
+
+
+async def _catch_up(join: JoinContext, ctx: NodeContext) -> Place:
     backoff = Backoff()
     urls = [join.url]
     while True:

@@ -25,6 +25,7 @@ DENIALS = {
     "revoked": "the run's owner revoked this peer or its invite; ask the owner for access",
     "not-learner": "a viewer invite can't train; use --no-train, or ask the run's owner for a learner invite",
     "not-standby": "only a standby invite can serve; join as a learner, or ask the run's owner for one",
+    "tls-required": "this run requires TLS; a reverse proxy must also use it to reach the peer",
 }
 """By the reason that a server sends. With its prefix, each text fits a WebSocket close frame."""
 
@@ -33,6 +34,25 @@ class AccessDenied(RefusedError):
     def __init__(self, reason: str) -> None:
         super().__init__(f"not admitted: {DENIALS[reason]}")
         self.reason = reason
+
+
+class Recheck:
+    """Repeats a check on the event loop until it is cancelled or raises AccessDenied."""
+
+    def __init__(self, check: Callable[[], object], on_denied: Callable[[AccessDenied], None]) -> None:
+        self._check, self._on_denied = check, on_denied
+        self._timer = asyncio.get_running_loop().call_later(RECHECK_S, self._run)
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+
+    def _run(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(RECHECK_S, self._run)
+        try:
+            self._check()
+        except AccessDenied as exc:
+            self.cancel()
+            self._on_denied(exc)
 
 
 class AccessControl:
@@ -47,7 +67,13 @@ class AccessControl:
         self._first_key = manifest.token_key
         if self.is_private and not self._first_key and own.credential and own.credential.grant is None:
             self._first_key = own.credential.key  # older manifests name no key, but every peer has the token
+        self._stored_serial = policy.current.serial
         self._standbys: dict[PeerId, Credential | None] = {}
+
+    @classmethod
+    def without_roles(cls, own: Principal) -> AccessControl:
+        """Admit everyone, for a server that belongs to no real run."""
+        return cls(RunManifest(), PolicyStore(RunManifest()), own)
 
     def check(self, peer: PeerId, credential: Credential | None, needed: AccessRole = "viewer") -> Rights:
         """Return the rights of a peer that has proved its identity. Raises AccessDenied."""
@@ -68,18 +94,24 @@ class AccessControl:
         except AccessDenied:
             return False
 
+    def has_lost_role(self, peer: PeerId) -> bool:
+        """Whether the peer is revoked, or was a standby and no longer is."""
+        return self.policy.current.revokes(peer) or (peer in self._standbys and not self.is_standby(peer))
+
     def own_rights(self, needed: AccessRole = "viewer") -> Rights:
         return self.check(self.own.identity.peer_id, self.own.credential, needed)
 
     def check_own(self, needed: AccessRole) -> None:
         """Raise AccessDenied if this peer certainly lacks the role.
 
-        Servers judge the rest: an unknown token may be newer than our policy, and a volunteer's clock may be wrong.
+        Servers judge the rest: an unknown token may be newer than our policy, a revocation from before this start may
+        have been lifted, and a volunteer's clock may be wrong.
         """
         try:
             self.own_rights(needed)
         except AccessDenied as exc:
-            if exc.reason != "invalid" and (exc.reason != "expired" or needed == "standby"):
+            is_news = self.policy.current.serial > self._stored_serial
+            if {"invalid": False, "revoked": is_news, "expired": needed == "standby"}.get(exc.reason, True):
                 raise
 
     async def watch_own(self, needed: AccessRole) -> None:

@@ -15,18 +15,23 @@ import secrets
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 
 import aiohttp
 from aiohttp import WSMsgType, web
 
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BootId, PeerId, RunId
+from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Vote
 from geo_diloco.protocol.messages import Envelope
+from geo_diloco.runtime.net.access import AccessControl, AccessDenied, Recheck
 from geo_diloco.runtime.net.client import CONNECT_S, ByteCounters, Session, asking, make_session
 from geo_diloco.runtime.net.limits import RateLimit, RequestQueue
+from geo_diloco.runtime.net.signing import CredentialRefused, sign_requests
 from geo_diloco.runtime.net.tls import peer_of
-from geo_diloco.runtime.wire.identity import Identity, is_peer_id
+from geo_diloco.runtime.wire.credentials import Credential
+from geo_diloco.runtime.wire.identity import Identity, is_peer_id, verify
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, MESSAGE_LINE_BYTES_MAX, Signed, open_envelope, unpack_line
 from geo_diloco.runtime.wire.urls import address_from_url, pinned
 
@@ -50,8 +55,6 @@ _LOST = "connection lost"
 _TOO_SLOW = "too slow: it does not read what it is sent"
 _REASON_BYTES_MAX = 120
 _NONCE_HALF = re.compile(r"[0-9a-f]{32}")
-_PASS = '{{"proof":"{}"}}'
-_PASS_FORM = re.compile(r'\{"proof":"([0-9a-f]{64})"\}')
 
 _Socket = web.WebSocketResponse | aiohttp.ClientWebSocketResponse
 _Outgoing = str | bytes | Callable[[], str]
@@ -95,8 +98,9 @@ class ControlLink:
         self._turns = turns
         self._outgoing: deque[_Outgoing] = deque()
         self._outgoing_bytes = 0
-        self.proof = ""
-        """Of the admission token, if the dialing end showed it before its first envelope."""
+        self.rights = Rights(peer=self.peer, role="viewer")
+        """Of the other end; set by `authorize`."""
+        self._recheck: Recheck | None = None
         self._wake = asyncio.Event()
         self._closing = asyncio.Event()
         self._close_code = CLOSE_LEAVING
@@ -143,14 +147,31 @@ class ControlLink:
         self._outgoing_bytes += size
         self._wake.set()
 
-    def send_pass(self, proof: str) -> None:
-        """Show the admission token's proof, before anything else is said."""
-        self.send(_PASS.format(proof))
+    def authorize(self, check: Callable[[], Rights]) -> None:
+        """Set `rights`, and close the connection when they end or the role changes. Raises AccessDenied."""
+
+        def refresh() -> None:
+            role, self.rights = self.rights.role, check()
+            if self.rights.role != role:
+                self.close("the peer's role has changed")
+
+        def refuse(denial: AccessDenied) -> None:
+            if self._is_dialing:
+                self.close(f"peer {self.peer[:8]} may no longer serve this run ({denial.reason})")
+            else:
+                self.close(str(denial), code=CLOSE_REFUSED)
+            asyncio.get_running_loop().call_later(FLUSH_S, self._abort)  # a slow reader must not prolong its access
+
+        self.rights = check()
+        if not self.is_closing:
+            self._recheck = Recheck(refresh, refuse)
 
     def close(self, reason: str = "", *, code: int = CLOSE_LEAVING) -> None:
         """Close after what is queued was sent. Only the first reason counts."""
         if not self.is_closing:
             self._closing.set()
+            if self._recheck is not None:
+                self._recheck.cancel()
             self._close_code = code
             self.close_reason = self.close_reason or reason or "closed"
             self._wake.set()
@@ -196,11 +217,8 @@ class ControlLink:
         return unpack_line(packed, bytes_max=LINE_BYTES_MAX if self._is_dialing else MESSAGE_LINE_BYTES_MAX)
 
     def _verify(self, text: str, *, is_packed: bool) -> Envelope | Signed | None:
-        if self._peer is None and not self.proof and (shown := _PASS_FORM.fullmatch(text)):
-            self.proof = shown[1]
-            return None
         signed = Signed.from_line(text)
-        if signed.purpose == "entry" and self._peer is not None:
+        if signed.purpose == "amendment" or (signed.purpose == "entry" and self._peer is not None):
             return signed
         if is_packed:
             raise RemoteProtocolError("a packed line that is no entry", peer=self._peer or "unknown")
@@ -298,9 +316,42 @@ def is_nonce_half(text: str) -> bool:
     return _NONCE_HALF.fullmatch(text) is not None
 
 
-def greeting(run: RunId, own: PeerId, nonce: str) -> str:
-    """First text from the accepting end. Not signed: what it claims is proven by the envelopes that follow."""
-    return json.dumps({"nonce": nonce, "run": run, "peer": own, "wire": WIRE_VERSION})
+@dataclass(frozen=True, slots=True)
+class _Greeting:
+    peer: PeerId
+    nonce: str
+    credential: Credential | None
+    policy: str
+
+
+def greeting(access: AccessControl, nonce: str) -> str:
+    """Build the accepting end's first message, which proves its identity and shows its credential and policy."""
+    own = access.own
+    fields = {"nonce": nonce, "run": own.run, "peer": own.identity.peer_id, "wire": WIRE_VERSION}
+    signature = own.identity.sign(_greeting_statement(own.run, nonce))
+    credential = own.credential.to_string() if own.credential else ""
+    return json.dumps({**fields, "signature": signature, "credential": credential, "policy": access.policy.signed})
+
+
+def _greeting_statement(run: RunId, nonce: str) -> bytes:
+    return f"geo-diloco greeting 1\n{run}\n{nonce}".encode()
+
+
+def _server_rights(server: _Greeting, access: AccessControl | None) -> Rights:
+    if access is None:
+        return Rights(peer=server.peer, role="standby")
+    return access.check(server.peer, server.credential, "standby")
+
+
+def _check_server(server: _Greeting, address: str, expected: PeerId | None, access: AccessControl | None) -> None:
+    if expected is not None and server.peer != expected:
+        raise RemoteProtocolError(f"{address} is another peer than {expected[:8]}", peer=server.peer)
+    if access is not None and server.policy:
+        access.policy.offer(server.policy)
+    try:
+        _server_rights(server, access)
+    except AccessDenied as exc:
+        raise RemoteProtocolError(f"{address} may not serve this run ({exc.reason})", peer=server.peer) from exc
 
 
 @asynccontextmanager
@@ -312,22 +363,26 @@ async def connect_control(
     *,
     expected_peer: PeerId | None = None,
     counters: ByteCounters | None = None,
+    access: AccessControl | None = None,
 ) -> AsyncIterator[ControlLink]:
     """Dial a peer's control connection; closed on leaving, after what is queued.
 
-    Raises TransferError if it can't be reached, RefusedError if it serves another run or wire version,
-    RemoteProtocolError if it is not `expected_peer` or makes no sense.
+    Raises TransferError if it can't be reached, RefusedError if it refuses us or serves another run or wire version,
+    RemoteProtocolError if it is not `expected_peer`, breaks the protocol, or is no standby according to `access`.
     """
     ours = new_nonce_half()
     socket = await _dial(session, pinned(base_url, expected_peer), ours)
     try:
-        peer, nonce = await _read_greeting(socket, address_from_url(base_url), run, ours)
-        if expected_peer is not None and peer != expected_peer:
-            raise RemoteProtocolError(f"{base_url} is another peer than {expected_peer[:8]}", peer=peer)
+        server = await _read_greeting(socket, address_from_url(base_url), run, ours)
+        _check_server(server, address_from_url(base_url), expected_peer, access)
+        counters = counters or ByteCounters()
         link = ControlLink(
-            socket, run=run, own=identity.peer_id, peer=peer, nonce=nonce, counters=counters or ByteCounters()
+            socket, run=run, own=identity.peer_id, peer=server.peer, nonce=server.nonce, counters=counters
         )
         async with link.running():
+            link.authorize(lambda: _server_rights(server, access))
+            if access is not None and access.policy.signed not in ("", server.policy):
+                link.send(access.policy.signed)
             yield link
     finally:
         with suppress(TimeoutError, aiohttp.ClientError, OSError):
@@ -335,29 +390,32 @@ async def connect_control(
                 await socket.close()
 
 
-async def check_peer_at(base_url: str, run: RunId, expected: PeerId) -> None:
+async def check_peer_at(base_url: str, run: RunId, expected: PeerId, *, access: AccessControl | None = None) -> None:
     """Check that a peer accepts a new connection at this URL. Raises as `connect_control` does."""
     ours = new_nonce_half()
-    async with make_session() as session, await _dial(session, pinned(base_url, expected), ours) as socket:
-        peer, _ = await _read_greeting(socket, address_from_url(base_url), run, ours)
-    if peer != expected:
-        raise RemoteProtocolError(f"{base_url} is another peer than {expected[:8]}", peer=peer)
+    async with make_session() as session:
+        if access is not None:
+            sign_requests(session, access.own)
+        async with await _dial(session, pinned(base_url, expected), ours) as socket:
+            server = await _read_greeting(socket, address_from_url(base_url), run, ours)
+    _check_server(server, address_from_url(base_url), expected, access)
 
 
 async def _dial(session: Session, base_url: str, nonce: str) -> aiohttp.ClientWebSocketResponse:
     async with asking(base_url), asyncio.timeout(CONNECT_S + 2):  # lets a connect timeout report its cause first
-        return await session.ws_connect(
-            f"{base_url}/v1/control?nonce={nonce}",
-            heartbeat=HEARTBEAT_S,
-            max_msg_size=LINE_BYTES_MAX,
-            compress=0,
-            timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_S),
-        )
+        try:
+            return await session.ws_connect(
+                f"{base_url}/v1/control?nonce={nonce}",
+                heartbeat=HEARTBEAT_S,
+                max_msg_size=LINE_BYTES_MAX,
+                compress=0,
+                timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_S),
+            )
+        except CredentialRefused as exc:
+            raise exc.denial from exc
 
 
-async def _read_greeting(
-    socket: aiohttp.ClientWebSocketResponse, base_url: str, run: RunId, ours: str
-) -> tuple[PeerId, str]:
+async def _read_greeting(socket: aiohttp.ClientWebSocketResponse, base_url: str, run: RunId, ours: str) -> _Greeting:
     proven = peer_of(socket)
     async with asking(base_url), asyncio.timeout(CONNECT_S):
         message = await socket.receive()
@@ -379,7 +437,11 @@ async def _read_greeting(
     theirs = nonce.removesuffix(ours) if isinstance(nonce, str) and nonce.endswith(ours) else ""
     if not is_nonce_half(theirs):
         raise RemoteProtocolError(f"{base_url} greets with a nonce that is not of this connection", peer=peer)
-    return PeerId(peer), nonce
+    credential, policy = said.get("credential"), said.get("policy")
+    is_signed = verify(peer, _greeting_statement(run, nonce), said.get("signature"))
+    if not is_signed or not isinstance(credential, str) or not isinstance(policy, str):
+        raise RemoteProtocolError(f"{base_url} did not prove its identity", peer=peer)
+    return _Greeting(PeerId(peer), nonce, Credential.parse(credential) if credential else None, policy)
 
 
 def _cut(reason: str) -> bytes:

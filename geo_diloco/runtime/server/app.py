@@ -1,6 +1,6 @@
 """Serve a reachable peer's HTTP routes: manifest, chain, snapshots, status, blobs, orders and control connections.
 
-Reads are public, because the content is verified by digest or signature. Only blobs that the core expects
+`routes.py` states who may use each route, and `auth.py` enforces it. Only blobs that the core expects
 (`ServerPort.accepts`) can be written. `blobs.py` has the blob routes, and `HttpServer` registers all others.
 """
 
@@ -20,6 +20,7 @@ from geo_diloco.protocol.ballots import Ballot
 from geo_diloco.protocol.messages import BlobRef, Envelope, Hello
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.discovery.contacts import Contacts
+from geo_diloco.runtime.net.access import AccessControl, AccessDenied
 from geo_diloco.runtime.net.client import ByteCounters
 from geo_diloco.runtime.net.control import (
     CLOSE_LEAVING,
@@ -43,10 +44,13 @@ from geo_diloco.runtime.net.limits import (
 )
 from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
 from geo_diloco.runtime.net.tls import TlsAcceptor
+from geo_diloco.runtime.server.auth import Authenticator
 from geo_diloco.runtime.server.blobs import BlobRoutes
 from geo_diloco.runtime.server.responses import Refusal, number, read_body, refusals, write_answer
+from geo_diloco.runtime.server.routes import CONTROL
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits
+from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
 
@@ -109,9 +113,6 @@ class ServerPort(Protocol):
         """An owner's wish, verified to be his; a word to answer with. Raises RefusedError if it can't be followed,
         TransferError if it can't be here and now."""
 
-    def verify_token(self, proof: str, nonce: str, peer: PeerId) -> bool:
-        """Whether the proof it shows, in Hello or before all else, lets the peer in (`identity.proof_is_valid`)."""
-
     def opened(self, link: ControlLink, envelope: Envelope) -> None:
         """A control connection began, with this envelope. An older one that the peer dialed has been closed."""
 
@@ -131,7 +132,10 @@ class HttpServer:
         *,
         lanes: BandwidthLimits | None = None,
         assets: BlobStore | None = None,
+        access: AccessControl | None = None,
     ) -> None:
+        self._access = access or AccessControl.without_roles(Principal(port.run, identity))
+        self.auth = Authenticator(self._access)
         self.counters = ByteCounters()
         self._lanes = lanes or BandwidthLimits()
         self._turns = RequestQueue()
@@ -158,7 +162,7 @@ class HttpServer:
 
     async def start(self, host: str, port: int) -> int:
         """Listen; returns the port, which the system chose if 0 was given. Raises ConfigError if it is not free."""
-        app = web.Application(middlewares=[refusals])
+        app = web.Application(middlewares=[refusals, self.auth.middleware])
         for method, path, handler in (
             ("GET", "/v1/run", self._run),
             ("GET", "/v1/layout", self._layout),
@@ -330,14 +334,14 @@ class HttpServer:
         self._all_links[link] = address
         try:
             async with link.running():
-                link.send(greeting(self._port.run, own, nonce))
-                await self._serve(link)
+                link.send(greeting(self._access, nonce))
+                await self._serve(link, request)
         finally:
             self._all_links.pop(link, None)
         return socket
 
-    async def _serve(self, link: ControlLink) -> None:
-        first = await self._first(link)
+    async def _serve(self, link: ControlLink, request: web.Request) -> None:
+        first = await self._first(link, request)
         if first is None:
             return
         older = self._links.pop(link.peer, None)
@@ -358,11 +362,17 @@ class HttpServer:
                 link.close("connection lost")
                 self._port.closed(link, link.close_reason)
 
-    async def _first(self, link: ControlLink) -> Envelope | None:
+    async def _first(self, link: ControlLink, request: web.Request) -> Envelope | None:
         """The first envelope, if it is an admitted peer's: a learner's Hello, or a ballot."""
         try:
             async with asyncio.timeout(FIRST_S):
                 first = await link.receive()
+                if isinstance(first, Signed):  # the dialing end has a newer policy
+                    self._access.policy.offer(first.to_line())
+                    first = await link.receive()
+        except RemoteProtocolError as exc:
+            link.close(str(exc), code=CLOSE_PROTOCOL)
+            return None
         except TimeoutError:
             link.close("nothing was said in time", code=CLOSE_PROTOCOL)
             return None
@@ -371,8 +381,9 @@ class HttpServer:
         if not isinstance(first.message, Hello | Ballot):
             link.close("a Hello or a ballot must come first", code=CLOSE_PROTOCOL)
             return None
-        proof = first.message.proof if isinstance(first.message, Hello) else link.proof
-        if not self._port.verify_token(proof, link.nonce, link.peer):
-            link.close("not admitted: the invite's admission token is missing or wrong", code=CLOSE_REFUSED)
+        try:
+            link.authorize(lambda: self.auth.check(request, link.peer, CONTROL))
+        except AccessDenied as exc:
+            link.close(str(exc), code=CLOSE_REFUSED)
             return None
         return first

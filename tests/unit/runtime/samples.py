@@ -187,7 +187,6 @@ class RememberingPort:
     runs_owner: PeerId = PEER
     entries_heard: list[Signed] = field(default_factory=list)
     ended: list[str] = field(default_factory=list)
-    admits: Callable[[str, str, PeerId], bool] = lambda proof, nonce, peer: True
     no_mirror: str = ""
     known: Contacts = field(default_factory=Contacts)
     more_status: dict[str, Any] = field(default_factory=dict)
@@ -201,6 +200,9 @@ class RememberingPort:
 
     async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None:
         return self.newest_snapshot
+
+    async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
+        return None
 
     def status(self) -> dict[str, Any]:
         return {"name": "run", "role": self.role} | self.more_status
@@ -230,9 +232,6 @@ class RememberingPort:
 
     def blob_arrived(self, ref: BlobRef) -> None:
         self.arrived.append(ref)
-
-    def verify_token(self, proof: str, nonce: str, peer: PeerId) -> bool:
-        return self.admits(proof, nonce, peer)
 
     def opened(self, link: ControlLink, envelope: Envelope) -> None:
         self.links.append(link)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +17,14 @@ from geo_diloco.node.admin import reform as reforming
 from geo_diloco.node.admin.locate import LocatedPeer
 from geo_diloco.node.admin.owner import Doubt, KeyNotShown, OwnedRun, VerifyingFinder, check_head, check_syncer
 from geo_diloco.node.admin.reform import LiveElector, PeerReport, ReformPlan
-from geo_diloco.protocol.ballots import Rank, Refuse
-from geo_diloco.protocol.messages import Envelope, Hello, Reform
-from geo_diloco.runtime.net.control import ControlLink, greeting
+from geo_diloco.protocol.ballots import Rank
+from geo_diloco.protocol.messages import Reform
+from geo_diloco.runtime.net.control import greeting
 from geo_diloco.runtime.server import app
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.wire.identity import Identity, admission_proof
+from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_envelope
+from geo_diloco.runtime.wire.signed import Signed, open_entry
 from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
 from tests.unit.runtime.samples import RUN, RememberingPort, Served, served
 from tests.unit.runtime.storage.test_chain import (
@@ -46,28 +46,6 @@ INVITE = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
 OWNED = OwnedRun(invite=INVITE, identity=FOUNDER, local_url="")
 
 
-@dataclass
-class SpeakingPort(RememberingPort):
-    """Refuses every Hello as a peer of another branch does, signed by `key`."""
-
-    key: Identity = LIAR
-
-    def opened(self, link: ControlLink, envelope: Envelope) -> None:
-        super().opened(link, envelope)
-        answer = Envelope(
-            run=RUN,
-            branch=envelope.branch,
-            term=Term(1),
-            boot=BootId("0" * 16),
-            sender=self.key.peer_id,
-            to=envelope.sender,
-            nonce=link.nonce,
-            number=link.next_number(),
-            message=Refuse(reason="branch", detail="another", term=Term(1)),
-        )
-        link.send(seal_envelope(answer, self.key))
-
-
 def serving(identity: Identity) -> Chain:
     """The founder takes that peer and another as electors, and it is elected."""
     BOOTS[identity.peer_id] = BootId("f" * 16)
@@ -76,12 +54,11 @@ def serving(identity: Identity) -> Chain:
 
 
 def with_peer(folder: Path, go: Callable[[Served], Awaitable[None]]) -> None:
-    """At a real server, whose port speaks with that server's key, and shows the chain that it serves."""
+    """At a real server that shows the chain that it serves."""
 
     async def scenario() -> None:
-        port = SpeakingPort()
+        port = RememberingPort()
         async with asyncio.timeout(120), served(BlobStore(folder), port) as it:
-            port.key = it.identity
             port.entries = proof(serving(it.identity))
             await go(it)
 
@@ -95,20 +72,7 @@ async def check(it: Served, peer: PeerId | None = None, invite: Invite = INVITE)
 def test_a_syncer_shows_that_it_is(tmp_path: Path) -> None:
     async def go(it: Served) -> None:
         await check(it)
-        (heard,) = [envelope.message for envelope in it.port.heard]
-        assert isinstance(heard, Hello) and not heard.trains
-        assert it.port.heard[0].branch == "0" * 64, "no peer takes it in"
-        assert it.port.heard[0].sender not in (FOUNDER.peer_id, it.identity.peer_id)
-
-    with_peer(tmp_path, go)
-
-
-def test_in_a_run_with_a_token_the_invite_lets_the_question_in(tmp_path: Path) -> None:
-    async def go(it: Served) -> None:
-        it.port.admits = lambda shown, nonce, peer: shown == admission_proof("secret", nonce=nonce, peer=peer)
-        await check(it, invite=replace(INVITE, token="secret"))
-        with pytest.raises(KeyNotShown, match=r"did not prove that it is .*: not admitted"):
-            await check(it)
+        assert not it.port.links, "the check takes no peer's place"
 
     with_peer(tmp_path, go)
 
@@ -168,16 +132,8 @@ def test_who_claims_to_be_the_syncer_that_is_dead_can_not_sign_for_it(
         it.port.entries = proof(handed_over())
         with pytest.raises(RemoteProtocolError, match=f"is another peer than {SECOND.peer_id[:8]}"):
             await check(it, SECOND.peer_id)
-        monkeypatch.setattr(app, "greeting", lambda run, own, nonce: greeting(run, SECOND.peer_id, nonce))
-        with pytest.raises(KeyNotShown, match=f"did not prove (in 1 s )?that it is {SECOND.peer_id[:8]}"):
-            await check(it, SECOND.peer_id)
-
-        async def show_an_entry(self: Any, link: ControlLink) -> None:
-            link.send(it.port.entries[-1].to_line())  # signed by SECOND, and anybody has it
-            await link.receive()
-
-        monkeypatch.setattr(app.HttpServer, "_serve", show_an_entry)
-        with pytest.raises(KeyNotShown):
+        monkeypatch.setattr(app, "greeting", lambda *args: greeting(*args).replace(it.identity.peer_id, SECOND.peer_id))
+        with pytest.raises(RemoteProtocolError, match="did not prove its identity"):
             await check(it, SECOND.peer_id)
 
     with_peer(tmp_path, go)
@@ -229,7 +185,7 @@ def test_a_liar_with_a_higher_term_keeps_nobody_from_the_syncer(
     monkeypatch.setattr(owner, "_checked_status", lambda raw, url: RunStatus.parse(raw))
 
     async def go(it: Served) -> None:
-        async with served(BlobStore(tmp_path / "liar"), SpeakingPort()) as liar:
+        async with served(BlobStore(tmp_path / "liar"), RememberingPort()) as liar:
             liar.port.entries = it.port.entries
             liar.port.more_status = {"peer": liar.identity.peer_id, "term": 1 << 50, "branch": "b"}
             it.port.more_status = {"peer": it.identity.peer_id, "term": 2, "branch": "b"}

@@ -15,6 +15,7 @@ from geo_diloco.errors import LocalProtocolError, RemoteProtocolError, TransferE
 from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, PeerId, RunId, Seq, Term
 from geo_diloco.node.handlers.links import Links, Sealer
 from geo_diloco.observability import EventLog
+from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Serving
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Event, Received
@@ -57,6 +58,7 @@ class Link:
 
     def __init__(self, peer: PeerId = ANN) -> None:
         self.peer = peer
+        self.rights = Rights(peer=peer, role="standby")
         self.close_reason = ""
         self.said: list[str] = []
         self._closing = asyncio.Event()

@@ -14,7 +14,6 @@ from aiohttp import web
 
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BootId, PeerId, RunId
-from geo_diloco.protocol.ballots import Release
 from geo_diloco.protocol.messages import Commit, Envelope, Goodbye, Message, Sampled
 from geo_diloco.runtime.net import control
 from geo_diloco.runtime.net.client import make_session
@@ -22,7 +21,7 @@ from geo_diloco.runtime.net.control import ControlLink, connect_control
 from geo_diloco.runtime.net.limits import RequestQueue
 from geo_diloco.runtime.server import app as http
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.wire.identity import Identity, admission_proof, proof_is_valid
+from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import (
     MESSAGE_LINE_BYTES_MAX,
     Signed,
@@ -373,56 +372,6 @@ def test_who_says_nothing_is_let_go(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             assert await wait_over(link) == "nothing was said in time"
 
     with_server(tmp_path, talk)
-
-
-def test_only_who_knows_the_token_is_admitted_and_a_relayed_proof_is_worth_nothing(tmp_path: Path) -> None:
-    port = RememberingPort(admits=lambda proof, nonce, peer: proof_is_valid(proof, "secret", nonce=nonce, peer=peer))
-    thief = Identity.generate()
-
-    async def attempt(it: Served, identity: Identity, proof: Callable[[ControlLink], str]) -> ControlLink:
-        async with connect_control(it.session, it.url, identity, RUN) as link:
-            link.send(sealed(link, hello(proof(link)), identity=identity))
-            link.send(sealed(link, Goodbye(reason=""), identity=identity))
-            if identity is ME and proof(link):
-                await it.port.wait_until(lambda: len(it.port.heard) == 2)
-            else:
-                await wait_over(link)
-            return link
-
-    async def talk(it: Served) -> None:
-        for link in (
-            await attempt(it, ME, lambda link: ""),
-            await attempt(it, thief, lambda link: admission_proof("secret", nonce=link.nonce, peer=ME.peer_id)),
-            await attempt(it, thief, lambda link: admission_proof("secret", nonce="0" * 64, peer=thief.peer_id)),
-            await attempt(it, thief, lambda link: admission_proof("guess", nonce=link.nonce, peer=thief.peer_id)),
-        ):
-            assert link.is_refused
-            assert "token" in link.close_reason
-        assert not it.port.heard
-        link = await attempt(it, ME, lambda link: admission_proof("secret", nonce=link.nonce, peer=ME.peer_id))
-        assert not link.is_refused
-
-    with_server(tmp_path, talk, port)
-
-
-def test_who_has_the_token_may_begin_with_a_ballot_if_he_shows_a_pass(tmp_path: Path) -> None:
-    port = RememberingPort(admits=lambda proof, nonce, peer: proof_is_valid(proof, "secret", nonce=nonce, peer=peer))
-
-    async def talk(it: Served) -> None:
-        ballot = Release(to=it.identity.peer_id)
-        async with connect_control(it.session, it.url, ME, RUN) as link:
-            link.send(sealed(link, ballot))
-            await wait_over(link)
-            assert link.is_refused
-        async with connect_control(it.session, it.url, ME, RUN) as link:
-            link.send_pass(admission_proof("secret", nonce=link.nonce, peer=ME.peer_id))
-            link.send(sealed(link, ballot))
-            await it.port.wait_until(lambda: bool(it.port.heard))
-            assert it.port.heard[0].message == ballot
-            link.send_pass(admission_proof("secret", nonce=link.nonce, peer=ME.peer_id))
-            assert "signed line" in await wait_over(link), "a pass comes first or never"
-
-    with_server(tmp_path, talk, port)
 
 
 def test_the_same_process_may_dial_again(tmp_path: Path) -> None:
