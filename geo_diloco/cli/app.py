@@ -33,6 +33,8 @@ _COMMANDS = {
     "amend": "admin:amend",
     "reform": "admin:reform",
     "export": "export:export",
+    "snapshots": "export:snapshots",
+    "rollback": "export:rollback",
     "replay": "replay:replay",
     "bench": "bench:app",
     "simulate": "simulate.command:app",

@@ -15,7 +15,7 @@ SECTIONS = {
     "": {
         "Everyday commands": "demo init start join status export",
         "Control a peer on this machine": "pause resume leave",
-        "Manage a run": "amend handover reform bootstrap",
+        "Manage a run": "amend handover snapshots rollback reform bootstrap",
         "Simulate, measure and verify": "simulate bench replay",
     },
     "init": {"Data format": "--text-field --encoding --token-dtype"},
