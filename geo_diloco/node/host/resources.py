@@ -62,6 +62,8 @@ def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConf
         recent = max(1, sync.staleness_max) if sync.late_form == "paper" else 1
         host += 8 * count + recent * frames + max(8 * largest, _evaluation_bytes(manifest, layout)) + frozen
     disk = _STATE_DISK_BYTES[role] * count + (sync.staleness_max + SPARE_VERSIONS) * frames
+    if role == "syncer" and not (config and config.max_disk):  # under a limit, the archive takes only spare space
+        disk += 2 * 4 * count  # the best snapshot, and its successor while that is written
     return ResourceEstimate(LIBRARY_BYTES + host + device, disk + sum(asset.size for asset in manifest.assets), device)
 
 
