@@ -23,7 +23,7 @@ MANIFEST = Path(__file__).with_name("mixture_of_experts.toml")
 
 def found_and_train(folder: Path, num_learners: int = 2) -> None:
     with geo_diloco.found(MANIFEST, run_dir=folder / "founder") as founder:
-        learn = [sys.executable, __file__, founder.invite]
+        learn = [sys.executable, __file__, str(founder.run_dir / "invite.txt")]
         learners = [subprocess.Popen([*learn, str(folder / f"learner-{i}")]) for i in range(num_learners)]
         founder.wait_finished()
         for learner in learners:

@@ -25,7 +25,7 @@ BATCH_SIZE = 32
 
 def found_and_train(folder: Path, num_learners: int = 2) -> None:
     with geo_diloco.found(MANIFEST, run_dir=folder / "founder") as founder:
-        learn = [sys.executable, __file__, founder.invite]
+        learn = [sys.executable, __file__, str(founder.run_dir / "invite.txt")]
         learners = [subprocess.Popen([*learn, str(folder / f"learner-{i}")]) for i in range(num_learners)]
         founder.wait_finished()
         for learner in learners:

@@ -11,7 +11,7 @@
 #SBATCH --open-mode=append
 set -u
 
-invite=$(cat "${1:?give a file that holds the invite}") || exit 2
+invite=${1:?give a file that holds the invite}
 shift
 
 # A requeued job keeps its id, so it finds its checkpoint. Keep --leave-within below the cluster's KillWait.

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from geo_diloco.cli import options
+from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT
 
 ServingFolder = Annotated[Path, typer.Argument(help="Folder of a founder or standby on this machine.")]
 
@@ -17,7 +18,8 @@ ServingFolder = Annotated[Path, typer.Argument(help="Folder of a founder or stan
 def export(
     run_dir: Annotated[
         Path, typer.Argument(metavar="RUN_DIR|INVITE", help="The run's invite, or any peer's folder, running or not.")
-    ],
+    ] = Path(FROM_ENVIRONMENT),
+    *,
     to: Annotated[Path, typer.Option(help="Folder to write the model to, new or empty.")],
     dtype: Annotated[
         str | None, typer.Option(help="Type of the weights: float32, bfloat16 or float16. [default: float32]")

@@ -9,6 +9,7 @@ import typer
 from geo_diloco.cli import options
 from geo_diloco.cli.options import peer_config
 from geo_diloco.errors import ConfigError
+from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
@@ -78,7 +79,9 @@ PauseOnBattery = Annotated[
 
 
 def join(
-    invite: Annotated[str, typer.Argument(help="The invite printed by `geo-diloco start`.")],
+    invite: Annotated[
+        str, typer.Argument(help="The run's invite, a file that holds it, or env:NAME.")
+    ] = FROM_ENVIRONMENT,
     no_train: NoTrain = False,
     elector: Elector = None,
     volunteer: Volunteer = None,
@@ -125,7 +128,7 @@ def join(
     flags = {name: value for name, value in locals().items() if name not in ("invite", "no_train", "pace", "config")}
     from geo_diloco.runtime.wire.invite import Invite
 
-    parsed = Invite.parse(invite)
+    parsed = Invite.parse(invite_text(invite))
     settings = peer_config(config, pace_ms=pace, **flags)
     if keep_contributions and not settings.announce:
         raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce HOST:PORT")

@@ -23,6 +23,7 @@ from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.runtime.storage.store import blob_ref
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
 from geo_diloco.training.models.tokenizer_files import open_tokenizer
@@ -78,8 +79,8 @@ def _parse_source(source: Path | str | Invite) -> Path | Invite:
         return source
     if os.path.isdir(source):
         return Path(source)
-    if re.match(r"\s*gd\d+-", str(source)):
-        return Invite.parse(str(source))
+    if re.match(r"\s*gd\d+-", str(source)) or is_indirect(str(source)):
+        return Invite.parse(invite_text(source))
     raise RunDirError(f"{str(source)[:200]} is no folder; give a peer's run directory, or the run's invite (gd1-...)")
 
 

@@ -21,6 +21,7 @@ from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.startup.found import FounderInfo
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 
 LONG_S = 0.03
 THOROUGH_EVERY_S = 1800.0
@@ -75,17 +76,18 @@ def found(manifest: RunManifest | Path | str, config: PeerConfig | None = None, 
     return Founder(source, _settings(config, settings if config is not None else {"port": 0} | settings))
 
 
-def join(invite: str | Invite, config: PeerConfig | None = None, **settings: Any) -> Peer:
+def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | None = None, **settings: Any) -> Peer:
     """Join a run; a context manager. Waits until the run is found, with the reason told on stderr.
 
+    invite: the invite, a file that holds it, or `env:NAME`; by default it is read from GEO_DILOCO_INVITE.
     settings: fields of PeerConfig, such as `run_dir`, `device`, `dtype`, `threads`, `data_dir`; with `announce` a
     learner brings a standby, a process of its own that can take over the run.
     """
     return Peer(_invite(invite), _settings(config, settings))
 
 
-def _invite(invite: str | Invite) -> Invite:
-    parsed = Invite.parse(invite) if isinstance(invite, str) else invite
+def _invite(invite: str | Path | Invite) -> Invite:
+    parsed = Invite.parse(invite_text(invite)) if isinstance(invite, str | Path) else invite
     if not isinstance(parsed, Invite):
         raise UserError(f"join({_kind(parsed)}): give the invite that `geo-diloco start` printed")
     return parsed
@@ -120,7 +122,7 @@ def run_founder(source: Path, config: PeerConfig, *, on_ready: Callable[[Founder
     return 0
 
 
-def run_standby(invite: str | Invite, config: PeerConfig) -> int:
+def run_standby(invite: str | Path | Invite, config: PeerConfig) -> int:
     """The command line's peer that takes over when the syncer is gone."""
     if config.threads > 0:
         torch.set_num_threads(config.threads)
@@ -162,7 +164,7 @@ def _stay(peer: ListeningPeer, signals: StopSignals) -> None:
         time.sleep(LOOK_S)
 
 
-def run_follower(invite: str | Invite, config: PeerConfig) -> int:
+def run_follower(invite: str | Path | Invite, config: PeerConfig) -> int:
     """The command line's peer that does not train."""
     with join(invite, config) as peer:
         peer.follow()

@@ -125,7 +125,7 @@ def test_a_slurm_job_requeues_resumes_and_hands_in_on_sigterm(machine: Machine, 
 def test_the_systemd_command_runs_at_low_priority(machine: Machine, repository: Path) -> None:
     unit = (repository / "examples/systemd/geo-diloco.service").read_text()
     line = unit.partition("ExecStart=")[2].splitlines()[0]
-    command = line.replace("%h", ".").replace("${INVITE}", Path("founder/invite.txt").read_text()).split()
+    command = ["INVITE=" + Path("founder/invite.txt").read_text(), *line.replace("%h", ".").split()]
     settings = ("GEO_DILOCO_PAUSE_ON_BATTERY=false", "GEO_DILOCO_DEVICE=cpu", "GEO_DILOCO_MAX_DISK=1GB")
     learner = machine.spawn("learner.log", "env", *settings, *command)
     machine.wait_merged(0)
