@@ -11,6 +11,7 @@ from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.settings import http_address
 from geo_diloco.node.roles.base import Node, directory_status
 from geo_diloco.node.roles.proof import ProofCache
+from geo_diloco.node.roles.rollback import RollbackHandler
 from geo_diloco.observability import Counters
 from geo_diloco.protocol.chain.ledger import SERIES_MAX
 from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
@@ -85,6 +86,7 @@ class Endpoints:
         """Where others dial; known once it listens."""
         self.counters = Counters()
         self.lag = LagProbe()
+        self.rollback: RollbackHandler | None = None
         self.disk_bytes = 0
         self.late_heldout: list[tuple[Seq, float]] = []
         """Losses measured after the chain ended."""
@@ -176,6 +178,7 @@ class Endpoints:
             lease_ms=None if lease_until is None else lease_until - now,
             mirror=self.why_no_mirror() or None,
             loop=self.lag.status(),
+            **(self.rollback.status() if self.rollback else {}),
             **directory_status(node.directory),
             **node.bulk.lanes.status(),
         ).to_json()
@@ -193,6 +196,8 @@ class Endpoints:
     def order(self, order: Order) -> str:
         if not self.has_begun:
             raise TransferError("this peer is still starting")
+        if order.wish == "rollback" and self.rollback is not None:
+            return self.rollback.order(order.signed)
         return AdminHandler(self._node).handle(order)
 
     # ---- blobs

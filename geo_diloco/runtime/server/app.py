@@ -292,7 +292,7 @@ class HttpServer:
         except RemoteProtocolError as exc:
             raise Refusal(400, "bad-order", str(exc)) from exc
         owner = self._identity.peer_id if order.wish == "hand_over" else self._port.owner
-        is_his = (signer, order.run) == (owner, self._port.run)
+        is_his = signer in (owner, self._port.owner) and order.run == self._port.run
         if not is_his or not self._occasions.take(order.nonce, asyncio.get_running_loop().time()):
             raise Refusal(403, "not-the-owner", "signed by another key, for another run, or on another occasion")
         try:
