@@ -17,11 +17,12 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from geo_diloco.errors import InviteError, RemoteProtocolError
 from geo_diloco.manifest import PeerId, RunId
-from geo_diloco.protocol.access import NAME_CHARACTERS_MAX, AccessRole
+from geo_diloco.protocol.access import AccessRole
 from geo_diloco.runtime.wire.identity import Identity, verify
 
 ROLES: tuple[AccessRole, ...] = ("viewer", "learner", "standby")
 """Each role includes the rights of those before it. Grants store the index."""
+NAME_CHARACTERS_MAX = 64
 _TERMS = struct.Struct(">BII")
 """Role, token generation and expiry."""
 _KEY_BYTES, _SIGNATURE_BYTES = 32, 64
