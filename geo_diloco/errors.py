@@ -35,7 +35,13 @@ A message says what it was, what was wanted and what to do. Codes never change t
 
 from __future__ import annotations
 
+import re
 from typing import ClassVar
+
+
+def hide_invites(text: str) -> str:
+    """Mask invites, which reach messages when one is given in place of another argument."""
+    return re.sub(r"(gd\d+-)[A-Za-z0-9_-]{40,}", r"\1...", text)
 
 
 class GeoDilocoError(Exception):
@@ -43,6 +49,9 @@ class GeoDilocoError(Exception):
 
     code: ClassVar[str] = "GD-000"
     exit_status: ClassVar[int] = 1
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(hide_invites(each) if isinstance(each, str) else each for each in args))
 
 
 class UserError(GeoDilocoError):
