@@ -356,7 +356,7 @@ def test_a_driver_that_closes_while_contributions_are_checked_waits_for_none(tmp
         it.store.get = lambda ref: (reading.set(), may_go.wait(120), honest(ref))[-1]  # type: ignore[method-assign]
         try:
             for step in range(3 * CHECKED_AT_ONCE):
-                it.do(CheckContribution(ContributionId(ANN, P0, Digest("c" * 64), step), blob))
+                it.do(CheckContribution(ContributionId(PeerId(str(step)), P0, Digest("c" * 64), 8), blob))
             await asyncio.to_thread(reading.wait, 20)
             async with asyncio.timeout(120):
                 await it.driver.close()
@@ -388,7 +388,8 @@ def test_large_contributions_are_shared_out_and_small_ones_go_together(tmp_path:
             it.handler._to_check.clear()
             for step in range(40):
                 blob = BlobRef(Digest("d" * 64), size)
-                it.handler._to_check.append(CheckContribution(ContributionId(ANN, P0, Digest("c" * 64), step), blob))
+                claim = ContributionId(PeerId(str(step)), P0, Digest("c" * 64), 8)
+                it.handler._to_check[claim.peer, P0] = CheckContribution(claim, blob)
             return len(it.handler._next_to_check())
 
         assert next_of(1 << 30) == 1
@@ -410,9 +411,23 @@ def test_however_many_contributions_arrive_at_once_they_are_checked(
         blob = it.store.put(frame_of(torch.ones(N) / N))
         number = JOBS_MAX // 256 + 300
         for step in range(number):
-            it.do(CheckContribution(ContributionId(ANN, P0, Digest("c" * 64), step), blob))
+            it.do(CheckContribution(ContributionId(PeerId(str(step)), P0, Digest("c" * 64), 8), blob))
         assert len(it.driver._jobs) == (3 if are_large else 1)
         assert len(await it.core.wait_for(ContributionChecked, number)) == number
+
+    with_syncer(tmp_path, talk)
+
+
+def test_a_reused_id_gets_the_result_of_its_newest_bytes_only(tmp_path: Path) -> None:
+    async def talk(it: Syncer) -> None:
+        claim = ContributionId(ANN, P0, Digest("c" * 64), 8)
+        valid, invalid = it.store.put(frame_of(torch.ones(N) / N)), it.store.put(b"not a frame")
+        it.do(CheckContribution(claim, valid))
+        await asyncio.sleep(0)  # the first check starts
+        for _ in range(100):
+            it.do(CheckContribution(claim, invalid))
+        await it.wait_jobs()
+        assert [each.ok for each in await it.core.wait_for(ContributionChecked)] == [False]
 
     with_syncer(tmp_path, talk)
 
