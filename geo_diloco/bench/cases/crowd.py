@@ -28,7 +28,7 @@ from geo_diloco.runtime.net.limits import allow_files
 from geo_diloco.runtime.server.app import LINKS_MAX
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import url_from_address
+from geo_diloco.runtime.wire.urls import public_url, url_from_address
 
 LEARNERS_PER_PROCESS = 500
 FILES_PER_LEARNER = 4
@@ -51,7 +51,7 @@ def measure_crowd(*, num_learners: int, seconds: float, step_s: float, say: Call
     ):
         crowd = _Crowd(children, Path(folder), Path(learners), num_learners, step_s)
         crowd.found()
-        say(f"the founder serves at {crowd.url}; {num_learners} learners join it")
+        say(f"the founder serves at {public_url(crowd.url)}; {num_learners} learners join it")
         crowd.join()
         time.sleep(SETTLE_ROUNDS * crowd.round_s)
         say(f"all learners have joined; measuring for {seconds:g} s")

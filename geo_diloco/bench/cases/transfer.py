@@ -1,4 +1,4 @@
-"""`bench transfer`: measure link utilisation, the cost of disconnects, and control latency during a transfer.
+"""`bench transfer`: measure link utilisation, the cost of TLS and of disconnects, and control latency.
 
 Over the relay (`relay.py`), whose rate is known, both directions and several congestion controls; or from another peer,
 whose newest snapshot is fetched and thrown away. Either way small questions are asked all the while over a connection
@@ -35,7 +35,7 @@ from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, Signed, open_snapshot
-from geo_diloco.runtime.wire.urls import url_from_address, url_from_host
+from geo_diloco.runtime.wire.urls import public_url, url_from_address, url_from_host
 
 ASK_EVERY_S = 0.05
 _LOOK_S = 0.01
@@ -114,9 +114,6 @@ class BlobPeer:
     def order(self, order: Order) -> str:
         return "this peer takes no orders"
 
-    def verify_token(self, proof: str, nonce: str, peer: PeerId) -> bool:
-        return False
-
     def opened(self, link: ControlLink, envelope: Envelope) -> None:
         link.close("this peer only measures")
 
@@ -161,6 +158,12 @@ async def _row(link: TransferCase, *, size: int, cuts: int, congestion: str, dir
     async with _ends(link, congestion, size, direction) as ends:
         await ends.transfer_with_cuts(cuts)
         received = ends.received()
+    async with _ends(link, congestion, size, direction) as ends:
+        ends.url = public_url(ends.url)
+        await ends.asked_meanwhile(asyncio.sleep(0))
+        began_at = time.monotonic()
+        await ends.asked_meanwhile(ends.transfer())
+        plain_s = time.monotonic() - began_at
     return {
         "direction": direction,
         "congestion": congestion,
@@ -169,6 +172,8 @@ async def _row(link: TransferCase, *, size: int, cuts: int, congestion: str, dir
         "seconds": round(took_s, 3),
         "mbit_per_s": round(size * 8 / took_s / 1e6, 3),
         "rate_share": round(size / took_s / link.bytes_per_s, 4),
+        "plain_seconds": round(plain_s, 3),
+        "tls_time_ratio": round(took_s / plain_s, 4),
         "streams": streams,
         "cuts": cuts,
         "resent_share": round(max(0, received - size) / size, 5),
@@ -313,5 +318,6 @@ def _line(row: dict[str, Any]) -> str:
     parts = [f"{row['direction']:>4} {asked:>6}: {row['mbit_per_s']:.2f} Mbit/s"]
     if "rate_share" in row:
         parts.append(f"{row['rate_share']:.1%} of the link, {row['resent_share']:.2%} resent after {row['cuts']} cuts")
+        parts.append(f"TLS costs {row['tls_time_ratio'] - 1:+.1%}")
     parts.append(f"{row['streams']} streams, control p99 {row['control_rtt_p99_ms']:.0f} ms")
     return ", ".join(parts)

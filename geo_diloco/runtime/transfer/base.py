@@ -20,6 +20,7 @@ from geo_diloco.runtime.transfer.context import Direction, TransferContext, Tran
 from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Route
 from geo_diloco.runtime.transfer.scheduler import Channel, NotYetError, TransferScheduler
 from geo_diloco.runtime.transfer.spans import Missing, Span
+from geo_diloco.runtime.wire.urls import public_url
 
 ROUNDS_MAX = 5
 """So often is gone on if all of a blob was moved and it is not there: a piece was wrong, or gave way to others."""
@@ -63,7 +64,7 @@ class Transfer:
         self.num_moved += size
         if span is not None:
             self.flow.moved(channel, size, span)
-            self.bulk.lanes.board.moved(self.line, size, channel.url)
+            self.bulk.lanes.board.moved(self.line, size, public_url(channel.url))
             self.line.resumed = max(self.line.resumed, self.flow.resumed)
 
     def _sent(self) -> None:

@@ -49,7 +49,7 @@ class Liar:
         self.identity = Identity.generate()
         self.store = BlobStore(root / f"liar-{self.identity.peer_id[:8]}")
         self.boot = BootId(secrets.token_hex(8))
-        self.url = f"http://{run._ready['http']}"
+        self.url = f"https://peer@{run._ready['http']}"
         self.commits: list[Commit] = []
 
     async def look(self, session: Session) -> None:

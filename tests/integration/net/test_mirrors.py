@@ -17,6 +17,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
 from geo_diloco.runtime.transfer.sources import HEAD_START_S, SourcePool
 from geo_diloco.runtime.transfer.throttle import Shaper
+from geo_diloco.runtime.wire.urls import address_from_url
 from tests.unit.runtime.samples import RememberingPort, Served, bytes_of, served
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -52,19 +53,19 @@ async def spread(tmp_path: Path, num_learners: int, size: int, *, updates: int, 
             lanes = BandwidthLimits(up=Shaper(UPLINK))
             return await stack.enter_async_context(served(BlobStore(tmp_path / label), port, lanes=lanes))
 
-        async def join(store: BlobStore, number: int, *, is_mirror: bool) -> SourcePool:
+        async def join(store: BlobStore, own: PeerId, *, is_mirror: bool) -> SourcePool:
             session = await stack.enter_async_context(make_session())
-            donors = SourcePool(TransferContext(session), store, own=name(number), is_mirror=is_mirror)
+            donors = SourcePool(TransferContext(session), store, own=own, is_mirror=is_mirror)
             donors.found_at(syncer.url)
-            donors.roster_addresses = lambda: [(name(n), url.removeprefix("http://")) for n, url in enumerate(urls)]
+            donors.roster_addresses = lambda: [(it.identity.peer_id, address_from_url(it.url)) for it in servers]
             return donors
 
         syncer = await serve("syncer", RememberingPort())
         mirrors = [await serve(f"mirror{n}", RememberingPort(no_mirror=no_mirror)) for n in range(MIRRORS)]
-        urls = [syncer.url, *(mirror.url for mirror in mirrors)]
-        peers = [await join(mirror.store, 1 + n, is_mirror=True) for n, mirror in enumerate(mirrors)]
+        servers = [syncer, *mirrors]
+        peers = [await join(mirror.store, mirror.identity.peer_id, is_mirror=True) for mirror in mirrors]
         peers += [
-            await join(BlobStore(tmp_path / f"learner{n}"), 100 + n, is_mirror=False) for n in range(num_learners)
+            await join(BlobStore(tmp_path / f"learner{n}"), name(n), is_mirror=False) for n in range(num_learners)
         ]
         took_s = []
         clock = asyncio.get_running_loop().time

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from geo_diloco.errors import ConsentError, RemoteProtocolError, TransferError
+from geo_diloco.errors import ConsentError, TransferError
 from geo_diloco.runtime.net.client import make_session, read_small
 from geo_diloco.runtime.net.control import check_peer_at
 from geo_diloco.runtime.server.app import HttpServer
@@ -75,9 +75,9 @@ def test_websockets_pass_the_proxy_and_loopback_stays_direct(network: Namespaces
         await server.start("0.0.0.0", 7000)
         try:
             for host in (HOST, "127.0.0.1", "[::1]"):
-                await check_peer_at(f"http://{host}:7000", port.run, identity.peer_id)
-            with pytest.raises(RemoteProtocolError, match="another peer"):
-                await check_peer_at("http://127.0.0.1:7000", port.run, Identity.generate().peer_id)
+                await check_peer_at(f"https://peer@{host}:7000", port.run, identity.peer_id)
+            with pytest.raises(TransferError, match="another peer"):
+                await check_peer_at("https://peer@127.0.0.1:7000", port.run, Identity.generate().peer_id)
         finally:
             await server.stop()
 
@@ -164,4 +164,4 @@ def test_the_address_guard_holds_behind_a_proxy(
 def test_a_mistyped_host_is_a_transfer_error(network: Namespaces, monkeypatch: pytest.MonkeyPatch, host: str) -> None:
     monkeypatch.delenv("ALL_PROXY")
     with pytest.raises(TransferError):
-        asyncio.run(check_peer_at(f"http://{host}:7000", RememberingPort().run, Identity.generate().peer_id))
+        asyncio.run(check_peer_at(f"https://peer@{host}:7000", RememberingPort().run, Identity.generate().peer_id))

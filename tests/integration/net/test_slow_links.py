@@ -78,7 +78,7 @@ async def slow_relay(port: int, *, pause_s: float, stop_after: int = 1 << 40) ->
         listening.setblocking(False)
         accepting = asyncio.create_task(accept(listening))
         try:
-            yield f"http://127.0.0.1:{listening.getsockname()[1]}"
+            yield f"https://peer@127.0.0.1:{listening.getsockname()[1]}"
         finally:
             for task in (accepting, *running):
                 task.cancel()
@@ -173,7 +173,7 @@ def test_a_congestion_control_is_asked_for_at_both_ends_and_is_no_error_where_it
         try:
             assert server._listener is not None
             assert congestion_in_use(server._listener.sockets[0]._sock) == expected  # type: ignore[attr-defined]
-            piece = f"http://127.0.0.1:{number}/v1/blobs/{REF.digest}/0"
+            piece = f"https://peer@127.0.0.1:{number}/v1/blobs/{REF.digest}/0"
             async with make_session(congestion=(wanted,)) as session, session.get(piece) as response:
                 assert response.connection is not None
                 transport = response.connection.transport

@@ -44,6 +44,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, Signed, seal_entry
+from geo_diloco.runtime.wire.urls import url_from_address
 
 MANIFEST = RunManifest(nonce="00" * 16).canonical_bytes()
 RUN = RunManifest(nonce="00" * 16).run_id()
@@ -273,14 +274,19 @@ class Served:
 
 @asynccontextmanager
 async def served(
-    store: BlobStore, port: RememberingPort | None = None, *, lanes: BandwidthLimits | None = None
+    store: BlobStore,
+    port: RememberingPort | None = None,
+    *,
+    lanes: BandwidthLimits | None = None,
+    identity: Identity | None = None,
 ) -> AsyncIterator[Served]:
     port = port or RememberingPort()
-    identity = Identity.generate()
+    identity = identity or Identity.generate()
     server = HttpServer(port, identity, store, lanes=lanes)
     number = await server.start("127.0.0.1", 0)
     try:
         async with make_session() as session:
-            yield Served(port, server, identity, store, f"http://127.0.0.1:{number}", TransferContext(session))
+            url = url_from_address(f"127.0.0.1:{number}", peer=identity.peer_id)
+            yield Served(port, server, identity, store, url, TransferContext(session))
     finally:
         await server.stop()

@@ -18,6 +18,7 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import seal_snapshot
+from geo_diloco.runtime.wire.urls import address_from_url
 from tests.unit.runtime.samples import RememberingPort, bytes_of, served, snapshot
 
 
@@ -49,6 +50,7 @@ def test_the_benchmark_fills_no_more_than_the_link_and_counts_what_came_twice() 
         assert 0.0 < row["rate_share"] <= 1.02
         assert 0.0 <= row["resent_share"] < 0.5
         assert row["control_rtt_p99_ms"] >= row["control_rtt_p50_ms"] >= 20.0
+        assert row["tls_time_ratio"] == pytest.approx(row["seconds"] / row["plain_seconds"], rel=0.01)
         assert row["cuts"] == 2 and row["congestion"] == "system"
     json.dumps(result)
 
@@ -72,7 +74,7 @@ def test_another_peers_snapshot_is_fetched_and_the_rate_reported(tmp_path: Path)
         theta, momentum = store.put(bytes_of(700_000, 1)), store.put(bytes_of(700_000, 2))
         whole = dataclasses.replace(snapshot(), theta=(theta,), momentum=(momentum,))
         async with served(store, RememberingPort(newest_snapshot=seal_snapshot(whole, Identity.generate()))) as it:
-            served_at.append(it.url.removeprefix("http://"))
+            served_at.append(address_from_url(it.url))
             await asyncio.to_thread(stop.wait)
 
     server = threading.Thread(target=lambda: asyncio.run(serve()))

@@ -15,6 +15,8 @@ import threading
 import time
 from pathlib import Path
 
+from geo_diloco.runtime.wire.identity import Identity
+
 LIFE_S = 300.0
 """If nobody ends it; far longer than any test takes on the busiest machine."""
 
@@ -62,6 +64,7 @@ def found(run_dir: Path, maddr: str, stopped: threading.Event) -> int:
             pass
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Answer) as http_side:
+        http_side.socket = Identity.generate().tls_context().wrap_socket(http_side.socket, server_side=True)
         thread = threading.Thread(target=http_side.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)
         thread.start()
         address = f"127.0.0.1:{http_side.server_address[1]}"

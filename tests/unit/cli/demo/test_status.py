@@ -13,8 +13,12 @@ import pytest
 from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.runtime.net import client
+from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
-from tests.unit.cli.demo.status_example import STATUS
+from tests.unit.cli.demo.status_example import STATUS as EXAMPLE
+
+IDENTITY = Identity.generate()
+STATUS = EXAMPLE | {"peer": IDENTITY.peer_id}
 
 
 @contextmanager
@@ -35,6 +39,7 @@ def http_status(*bodies: bytes) -> Iterator[tuple[str, list[str]]]:
             pass
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Answer) as http_side:
+        http_side.socket = IDENTITY.tls_context().wrap_socket(http_side.socket, server_side=True)
         thread = threading.Thread(target=http_side.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         yield f"127.0.0.1:{http_side.server_address[1]}", asked
@@ -63,7 +68,7 @@ def test_missing_and_malformed_figures_read_as_nothing(raw: dict[str, object]) -
 @pytest.mark.parametrize("body", [b"[]", b"{", b"\xff\xfe", b"[" * 100_000], ids=len)
 def test_what_isnt_a_json_object_is_refused(body: bytes) -> None:
     with http_status(body) as (address, _), pytest.raises(RemoteProtocolError, match="JSON"):
-        client.poll_status(f"http://{address}")
+        client.poll_status(f"https://peer@{address}")
 
 
 def test_a_poll_asks_the_status_route_and_keeps_the_answer() -> None:

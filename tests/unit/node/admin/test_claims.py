@@ -26,6 +26,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.signed import Signed, open_entry
 from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
+from geo_diloco.runtime.wire.urls import address_from_url, public_url
 from tests.unit.runtime.samples import RUN, RememberingPort, Served, served
 from tests.unit.runtime.storage.test_chain import (
     BOOTS,
@@ -130,6 +131,9 @@ def test_who_claims_to_be_the_syncer_that_is_dead_can_not_sign_for_it(
 
     async def go(it: Served) -> None:
         it.port.entries = proof(handed_over())
+        with pytest.raises(KeyNotShown, match=f"is another peer than {SECOND.peer_id[:8]}"):
+            await check(it, SECOND.peer_id)
+        it.url = public_url(it.url)  # unpinned, as behind a reverse proxy
         with pytest.raises(RemoteProtocolError, match=f"is another peer than {SECOND.peer_id[:8]}"):
             await check(it, SECOND.peer_id)
         monkeypatch.setattr(app, "greeting", lambda *args: greeting(*args).replace(it.identity.peer_id, SECOND.peer_id))
@@ -192,7 +196,7 @@ def test_a_liar_with_a_higher_term_keeps_nobody_from_the_syncer(
             finder = VerifyingFinder(OwnedRun(invite=INVITE, identity=FOUNDER, local_url=liar.url), it.session)
             assert await finder.syncer() is None
             assert "serves, but its chain proves that" in finder.why_not
-            finder.learn(it.url.removeprefix("http://"))
+            finder.learn(address_from_url(it.url))
             assert (found := await finder.syncer()) is not None and found.url == it.url
             it.port.entries = []
             assert await finder.doubt(found) is None, "what was shown is remembered"

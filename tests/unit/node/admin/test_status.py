@@ -21,6 +21,7 @@ from geo_diloco.runtime.discovery.contacts import Contacts, write_contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.urls import address_from_url
 from tests.unit.runtime.samples import RUN, RememberingPort, served
 
 LOCAL = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
@@ -91,13 +92,16 @@ def test_who_says_nothing_is_waited_for_only_shortly(monkeypatch: pytest.MonkeyP
 def test_likely_places_are_the_own_founder_and_the_default_port_of_the_invites_machines(closed_port: int) -> None:
     maddrs = ("/dns4/b.example/tcp/31330/p2p/Qm1", "/ip6/::2/tcp/4/p2p/Qm2", "/dns4/b.example/tcp/5/p2p/Qm3")
     invite = Invite(run=RUN, bootstraps=maddrs)
-    assert locate.likely_urls(invite, Contacts()) == [f"http://b.example:{closed_port}", f"http://[::2]:{closed_port}"]
+    assert locate.likely_urls(invite, Contacts()) == [
+        f"https://peer@b.example:{closed_port}",
+        f"https://peer@[::2]:{closed_port}",
+    ]
     root = default_root(RUN)
     root.mkdir(parents=True)
     (root / "ports.json").write_text(json.dumps({"http": 7, "dht": 8, "host": "0.0.0.0"}))
-    assert locate.likely_urls(invite, Contacts())[0] == "http://127.0.0.1:7"
+    assert locate.likely_urls(invite, Contacts())[0] == "https://peer@127.0.0.1:7"
     known = Contacts(("c.example:9",))
-    assert locate.likely_urls(invite, known)[:2] == ["http://c.example:9", "http://127.0.0.1:7"]
+    assert locate.likely_urls(invite, known)[:2] == ["https://peer@c.example:9", "https://peer@127.0.0.1:7"]
 
 
 def ask_through(tmp_path: Path, *ports: RememberingPort, names_next: bool = False) -> dict[str, Any]:
@@ -108,7 +112,7 @@ def ask_through(tmp_path: Path, *ports: RememberingPort, names_next: bool = Fals
             urls = []
             for number, port in enumerate(ports):
                 store = BlobStore(tmp_path / f"blobs-{number}")
-                urls.append((await stack.enter_async_context(served(store, port))).url.removeprefix("http://"))
+                urls.append(address_from_url((await stack.enter_async_context(served(store, port))).url))
             if names_next:
                 ports[0].more_status["election"] = {"syncer": ["ab" * 32, urls[-1]], "offers": [{"address": 7}, None]}
             return await asyncio.to_thread(status.fetch_status, LOCAL, [urls[0]])
@@ -131,7 +135,7 @@ def test_contacts_that_peers_of_this_machine_have_kept_are_asked(tmp_path: Path)
         async with served(BlobStore(tmp_path / "blobs")) as it:
             folder = RunDir(default_root(RUN))
             folder.root.mkdir(parents=True)
-            write_contacts(folder.contacts, Contacts((it.url.removeprefix("http://"),)))
+            write_contacts(folder.contacts, Contacts((address_from_url(it.url),)))
             return await asyncio.to_thread(status.fetch_status, LOCAL)
 
     assert asyncio.run(go())["role"] == "syncer"
@@ -182,7 +186,7 @@ def test_a_silent_peer_does_not_hold_up_an_address_learned_later(tmp_path: Path)
             async with served(BlobStore(tmp_path / "blobs")) as it:
                 finder = locate.PeerFinder(it.session, LOCAL, timeout_s=60.0)
                 finder.learn(f"127.0.0.1:{silent.getsockname()[1]}")
-                asyncio.get_running_loop().call_soon(finder.learn, it.url.removeprefix("http://"))
+                asyncio.get_running_loop().call_soon(finder.learn, address_from_url(it.url))
                 assert await finder.first(url_of) == it.url
                 assert finder.why_not == "no peer has answered yet", "the silent peer has not timed out"
 

@@ -19,6 +19,7 @@ from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import SeekSyncer
 from geo_diloco.protocol.events import Event, Tick
 from geo_diloco.runtime.driver import Driver
+from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -77,7 +78,8 @@ class Peer:
         return None
 
     def found_at(self, url: str) -> None:
-        self.found.append(url)
+        assert "//peer@" not in url, "transfers are pinned to the peer that answered"
+        self.found.append(address_from_url(url))
 
     def working_address(self, peer: PeerId, announced: str) -> str:
         return announced
@@ -86,7 +88,7 @@ class Peer:
         pass
 
     def serves_at(self, url: str) -> None:
-        self.serving.append(url)
+        self.serving.append(address_from_url(url))
 
     def lost(self) -> None:
         self.found.append("")
@@ -97,13 +99,15 @@ class Peer:
         return self.answers[url]  # type: ignore[return-value]
 
     async def seek(self, url: str, peer: PeerId | None, *, up: Callable[[PeerId], None]) -> str:
-        self.dialed.append(url.removeprefix("http://"))
+        assert url == url_from_address(address_from_url(url), peer=peer)
+        url = address_from_url(url)
+        self.dialed.append(url)
         self.changed.set()
         if url in self.slow:
             try:
                 await self.slow[url].wait()
             except asyncio.CancelledError:
-                self.broken_off.append(url.removeprefix("http://"))
+                self.broken_off.append(url)
                 self.changed.set()
                 raise
         answer = self.answers.get(url, TransferError("nobody is there"))
@@ -145,7 +149,7 @@ def with_peer(monkeypatch: pytest.MonkeyPatch, talk: Callable[[Peer], Awaitable[
 
 def test_only_a_syncer_can_be_lost_and_nobody_is_missed_after_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Peer) -> None:
-        ends = it.up("http://a:1")
+        ends = it.up("a:1")
         it.do(ANN, "a:1")
         await it.wait_dialed("a:1")
         it.seeker.welcomed_by(ANN)
@@ -154,7 +158,7 @@ def test_only_a_syncer_can_be_lost_and_nobody_is_missed_after_the_end(monkeypatc
         await it.wait_until(lambda: it.dialed.count("c:1") == 2)
         assert "link a:1: lost the syncer, searching for it: connection lost" in it.said.getvalue()
         assert "link c:1: no syncer at this address, still searching: nobody is there" in it.said.getvalue()
-        it.up("http://b:1")
+        it.up("b:1")
         it.do(BOB, "b:1")
         await it.wait_dialed("b:1")
         it.do(EVE, "d:1")  # B was no syncer, and says so
@@ -192,13 +196,13 @@ def test_contacts_whose_names_are_not_known_are_each_asked_in_turn(monkeypatch: 
 def test_the_one_named_is_tried_at_once_whatever_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Peer) -> None:
         it.roster = [(ANN, "a:1")]
-        it.up("http://a:1")
+        it.up("a:1")
         await it.wait_dialed("a:1")
-        assert it.seeker.connection > 0 and it.found[-1] == "http://a:1"
-        it.up("http://b:1")
+        assert it.seeker.connection > 0 and it.found[-1] == "a:1"
+        it.up("b:1")
         it.do(BOB, "b:1")
         await it.wait_dialed("b:1")
-        assert it.found[-3:] == ["http://a:1", "", "http://b:1"]
+        assert it.found[-3:] == ["a:1", "", "b:1"]
 
     with_peer(monkeypatch, talk)
 
@@ -207,11 +211,11 @@ def test_whoever_was_lost_is_tried_after_the_others(monkeypatch: pytest.MonkeyPa
     """It may be cut off, and then it takes seconds to find out that it does not answer."""
 
     async def talk(it: Peer) -> None:
-        it.up("http://a:1")
+        it.up("a:1")
         it.do(ANN, "a:1")
         await it.wait_dialed("a:1")
         it.roster = [(ANN, "a:1"), (BOB, "b:1"), (EVE, "c:1")]
-        lost = it.answers.pop("http://a:1")
+        lost = it.answers.pop("a:1")
         assert isinstance(lost, asyncio.Future)
         lost.set_result("connection lost")
         await it.wait_dialed("c:1")
@@ -223,13 +227,13 @@ def test_whoever_was_lost_is_tried_after_the_others(monkeypatch: pytest.MonkeyPa
 def test_work_goes_only_to_whoever_welcomed_us_there(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Peer) -> None:
         it.roster = [(ANN, "a:1")]
-        it.up("http://a:1")
+        it.up("a:1")
         await it.wait_dialed("a:1")
-        assert it.found == ["http://a:1"] and it.serving == []
+        assert it.found == ["a:1"] and it.serving == []
         it.seeker.welcomed_by(BOB)
         assert it.serving == []
         it.seeker.welcomed_by(ANN)
-        assert it.serving == ["http://a:1"]
+        assert it.serving == ["a:1"]
 
     with_peer(monkeypatch, talk)
 
@@ -237,7 +241,7 @@ def test_work_goes_only_to_whoever_welcomed_us_there(monkeypatch: pytest.MonkeyP
 def test_who_does_not_serve_is_tried_after_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Peer) -> None:
         it.roster = [(ANN, "a:1"), (BOB, "b:1")]
-        it.up("http://a:1")
+        it.up("a:1")
         await it.wait_dialed("a:1")
         it.do(None)
         await it.wait_dialed("a:1", "b:1", "a:1")
@@ -248,10 +252,10 @@ def test_who_does_not_serve_is_tried_after_the_others(monkeypatch: pytest.Monkey
 def test_a_connection_that_ends_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Peer) -> None:
         it.roster = [(ANN, "a:1")]
-        first = it.up("http://a:1")
+        first = it.up("a:1")
         await it.wait_dialed("a:1")
         number = it.seeker.connection
-        it.up("http://a:1")
+        it.up("a:1")
         first.set_result("lost")
         await it.wait_dialed("a:1", "a:1")
         assert it.seeker.connection > number
@@ -262,7 +266,7 @@ def test_a_connection_that_ends_is_made_again(monkeypatch: pytest.MonkeyPatch) -
 def test_while_it_serves_itself_it_looks_for_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Peer) -> None:
         it.roster = [(ANN, "a:1")]
-        it.up("http://a:1")
+        it.up("a:1")
         await it.wait_dialed("a:1")
         it.core.election.role = "syncer"
         it.driver.feed(Tick())
@@ -278,10 +282,10 @@ def test_while_it_serves_itself_it_looks_for_nobody(monkeypatch: pytest.MonkeyPa
 def test_only_a_refusal_by_the_run_is_final(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Peer) -> None:
         it.roster = [(BOB, "b:1")]
-        it.answers["http://b:1"] = RefusedError("go away")
+        it.answers["b:1"] = RefusedError("go away")
         await it.wait_dialed("b:1", "b:1")
         assert it.seeker.refused is None
-        it.answers["http://a:1"] = RefusedError("no token")
+        it.answers["a:1"] = RefusedError("no token")
         it.do(ANN, "a:1")
         await it.wait_dialed("a:1")
         await asyncio.sleep(0.05)
@@ -295,8 +299,8 @@ def test_only_a_refusal_by_the_run_is_final(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_a_refusal_by_whom_an_address_turned_out_to_be_is_final(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Peer) -> None:
-        it.who["http://a:1"] = ANN
-        connection = it.up("http://a:1")
+        it.who["a:1"] = ANN
+        connection = it.up("a:1")
         it.directory = [(None, "a:1")]
         await it.wait_until(lambda: it.seeker.connection > 0)
         connection.set_exception(RefusedError("another process has joined with this peer's identity"))
@@ -309,7 +313,7 @@ def test_a_refusal_by_whom_an_address_turned_out_to_be_is_final(monkeypatch: pyt
 def test_who_leaves_looks_for_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Peer) -> None:
         it.roster = [(ANN, "a:1")]
-        lost = it.up("http://a:1")
+        lost = it.up("a:1")
         await it.wait_dialed("a:1")
         it.seeker.leave()
         lost.set_result("leaving")
@@ -332,14 +336,14 @@ def test_beside_a_dial_that_takes_long_the_next_one_is_dialed_and_the_first_that
     slow_dials(monkeypatch)
 
     async def talk(it: Peer) -> None:
-        it.slow["http://a:1"] = asyncio.Event()
-        it.up("http://b:1")
+        it.slow["a:1"] = asyncio.Event()
+        it.up("b:1")
         it.roster = [(ANN, "a:1"), (BOB, "b:1"), (EVE, "c:1")]
         await it.wait_until(lambda: it.broken_off == ["a:1"])
-        assert it.dialed == ["a:1", "b:1"] and it.found == ["http://b:1"]
+        assert it.dialed == ["a:1", "b:1"] and it.found == ["b:1"]
         assert it.seeker.connection == 2
         it.seeker.welcomed_by(BOB)
-        assert it.serving == ["http://b:1"]
+        assert it.serving == ["b:1"]
 
     with_peer(monkeypatch, talk)
 
@@ -348,16 +352,16 @@ def test_a_dial_that_takes_long_may_still_come_up_and_ends_the_later_one(monkeyp
     slow_dials(monkeypatch)
 
     async def talk(it: Peer) -> None:
-        it.slow = {"http://a:1": asyncio.Event(), "http://b:1": asyncio.Event()}
-        connection = it.up("http://a:1")
+        it.slow = {"a:1": asyncio.Event(), "b:1": asyncio.Event()}
+        connection = it.up("a:1")
         it.roster = [(ANN, "a:1"), (BOB, "b:1")]
         await it.wait_dialed("a:1", "b:1")
-        it.slow["http://a:1"].set()
+        it.slow["a:1"].set()
         await it.wait_until(lambda: it.broken_off == ["b:1"])
-        assert it.found == ["http://a:1"] and it.seeker.connection > 0
+        assert it.found == ["a:1"] and it.seeker.connection > 0
         connection.set_result("lost")
         await it.wait_until(lambda: len(it.dialed) > 2)
-        assert it.found[:2] == ["http://a:1", ""]
+        assert it.found[:2] == ["a:1", ""]
 
     with_peer(monkeypatch, talk)
 
@@ -366,17 +370,17 @@ def test_nobody_is_dialed_twice_while_all_take_long_and_all_are_waited_for(monke
     slow_dials(monkeypatch)
 
     async def talk(it: Peer) -> None:
-        it.slow = {"http://a:1": asyncio.Event(), "http://b:1": asyncio.Event()}
+        it.slow = {"a:1": asyncio.Event(), "b:1": asyncio.Event()}
         it.roster = [(ANN, "a:1"), (BOB, "b:1")]
         await it.wait_dialed("a:1", "b:1")
         for _ in range(10):
             await asyncio.sleep(0)
         assert it.dialed == ["a:1", "b:1"]
-        it.slow["http://b:1"].set()
+        it.slow["b:1"].set()
         for _ in range(10):
             await asyncio.sleep(0)
         assert it.dialed == ["a:1", "b:1"] and it.broken_off == []
-        it.slow.pop("http://a:1").set()
+        it.slow.pop("a:1").set()
         await it.wait_until(lambda: len(it.dialed) > 2)
 
     with_peer(monkeypatch, talk)
@@ -386,13 +390,13 @@ def test_one_that_is_named_meanwhile_ends_all_dials(monkeypatch: pytest.MonkeyPa
     slow_dials(monkeypatch)
 
     async def talk(it: Peer) -> None:
-        it.slow = {"http://a:1": asyncio.Event(), "http://b:1": asyncio.Event()}
+        it.slow = {"a:1": asyncio.Event(), "b:1": asyncio.Event()}
         it.roster = [(ANN, "a:1"), (BOB, "b:1")]
         await it.wait_dialed("a:1", "b:1")
-        it.up("http://c:1")
+        it.up("c:1")
         it.do(EVE, "c:1")
         await it.wait_dialed("c:1")
-        assert sorted(it.broken_off) == ["a:1", "b:1"] and it.found == ["http://c:1"]
+        assert sorted(it.broken_off) == ["a:1", "b:1"] and it.found == ["c:1"]
 
     with_peer(monkeypatch, talk)
 
@@ -401,7 +405,7 @@ def test_who_is_elected_itself_meanwhile_ends_all_dials(monkeypatch: pytest.Monk
     slow_dials(monkeypatch)
 
     async def talk(it: Peer) -> None:
-        it.slow = {"http://a:1": asyncio.Event(), "http://b:1": asyncio.Event()}
+        it.slow = {"a:1": asyncio.Event(), "b:1": asyncio.Event()}
         it.roster = [(ANN, "a:1"), (BOB, "b:1")]
         await it.wait_dialed("a:1", "b:1")
         it.core.election.role = "syncer"

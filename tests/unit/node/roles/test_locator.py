@@ -37,7 +37,7 @@ DOUBLE = replace(OURS, boot=BootId("2" * 16), address="192.0.2.9:31340")
 
 def look(records: list[PeerRecord], said: dict[str, Any] | None, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fetch_status(session: object, url: str) -> dict[str, Any]:
-        assert url == "http://192.0.2.9:31340"
+        assert url == f"https://{ME}@192.0.2.9:31340"
         if said is None:
             raise TransferError("connection refused")
         return said

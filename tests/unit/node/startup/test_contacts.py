@@ -39,6 +39,7 @@ from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.signed import Signed, seal_entry
+from geo_diloco.runtime.wire.urls import address_from_url
 from geo_diloco.training.presets import demo_manifest
 from tests.unit.runtime.samples import BOOT, D1, PEER, RememberingPort, served
 
@@ -81,7 +82,7 @@ def honest(known: Contacts | None = None) -> RememberingPort:
 async def peer_at(folder: Path, port: RememberingPort) -> AsyncIterator[str]:
     """Its address."""
     async with served(BlobStore(folder / f"blobs-{id(port)}"), port) as it:
-        yield it.url.removeprefix("http://")
+        yield address_from_url(it.url)
 
 
 @asynccontextmanager
@@ -293,7 +294,7 @@ def test_a_joiner_goes_by_a_contact_says_so_and_enters_the_directory_by_what_it_
         async with peer_at(tmp_path, honest(Contacts(maddrs=(MADDR,)))) as good:
             joiner = joiner_in(tmp_path / "peer", session, log, "127.0.0.1:1", good)
             await join._find_run(joiner)
-            assert joiner.manifest == MANIFEST and joiner.url == f"http://{good}"
+            assert joiner.manifest == MANIFEST and joiner.url == f"https://peer@{good}"
             assert joiner.directory.learned == [MADDR]  # type: ignore[attr-defined]
             assert read_contacts(joiner.run_dir.contacts) == Contacts((good,), (MADDR,))
         log.close()
@@ -342,7 +343,7 @@ def test_if_the_state_does_not_come_from_one_the_next_contact_is_asked(
 
     async def state_from(joiner: JoinContext, url: str, *unused: Any, **more: Any) -> None:
         asked.append(url)
-        if url == "http://good.example:1":
+        if url == "https://peer@good.example:1":
             raise Arrived
         raise RemoteProtocolError("a snapshot that nobody signed")
 
@@ -350,12 +351,12 @@ def test_if_the_state_does_not_come_from_one_the_next_contact_is_asked(
 
     async def go(session: Session) -> None:
         joiner = joiner_in(tmp_path / "peer", session, EventLog(), "liar.example:1", "good.example:1")
-        joiner.url = "http://liar.example:1"
+        joiner.url = "https://peer@liar.example:1"
         with pytest.raises(Arrived):
             await join.catch_up(joiner, None)
 
     with_session(go)
-    assert asked == ["http://liar.example:1", "http://liar.example:1", "http://good.example:1"]
+    assert asked == ["https://peer@liar.example:1", "https://peer@liar.example:1", "https://peer@good.example:1"]
 
 
 def test_contacts_are_candidates_only_where_the_directory_names_nobody() -> None:

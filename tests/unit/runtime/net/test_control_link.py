@@ -443,7 +443,7 @@ def test_another_run_or_peer_is_refused_by_name(tmp_path: Path) -> None:
         with pytest.raises(RefusedError, match="serves run"):
             async with connect_control(it.session, it.url, ME, RunId("0" * 40)):
                 pass
-        with pytest.raises(RemoteProtocolError, match="another peer"):
+        with pytest.raises(TransferError, match="another peer"):
             async with connect_control(it.session, it.url, ME, RUN, expected_peer=PeerId("0" * 64)):
                 pass
         await it.server.stop()

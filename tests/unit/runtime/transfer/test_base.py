@@ -80,7 +80,7 @@ async def relay(it: Served, rest: list[int]) -> AsyncIterator[str]:
         return Budgeted(), Budgeted()
 
     async with Relay(int(it.url.rsplit(":", 1)[1]), budgeted).running() as port:
-        yield f"http://127.0.0.1:{port}"
+        yield f"https://peer@127.0.0.1:{port}"
         await it.session.close()
 
 

@@ -19,6 +19,7 @@ from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source
 from geo_diloco.runtime.transfer.routes import IN_VAIN_MAX
 from geo_diloco.runtime.transfer.sources import HEAD_START_S, KNOWN_MAX, MIRRORS_AT_ONCE, PATIENCE_S, SourcePool
+from geo_diloco.runtime.wire.urls import address_from_url
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -39,7 +40,7 @@ class Net:
         self.sources = list(sources)
         failures: dict[str, TransferError] = {}
         for source in sorted(sources, key=lambda source: source.delay_s):
-            self.asked.append(source.url.removeprefix("http://"))
+            self.asked.append(address_from_url(source.url))
             answer = self.answers[self.asked[-1]]
             if answer is None:
                 store.put(DATA)
@@ -81,7 +82,7 @@ def test_who_can_be_reached_asks_the_syncer_first_because_others_wait_for_him(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
-        donors.found_at("http://bob:1")
+        donors.found_at(f"https://{BOB}@bob:1")
         await donors.blob(REF)
         assert net.asked == ["bob:1"] and store.has(REF)
 
@@ -92,12 +93,12 @@ def test_a_learner_asks_mirrors_first_and_the_syncer_is_the_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
-        donors.found_at("http://bob:1")
+        donors.found_at(f"https://{BOB}@bob:1")
         await donors.blob(REF)
         assert net.asked == ["ann:1"]
         assert net.sources == [
-            Source("http://ann:1", patience_s=PATIENCE_S),
-            Source("http://bob:1", delay_s=HEAD_START_S, has_all=True),
+            Source(f"https://{ANN}@ann:1", patience_s=PATIENCE_S),
+            Source(f"https://{BOB}@bob:1", delay_s=HEAD_START_S, has_all=True),
         ]
 
     with_donors(tmp_path, monkeypatch, {"ann:1": None}, talk)
@@ -106,13 +107,13 @@ def test_a_learner_asks_mirrors_first_and_the_syncer_is_the_reserve(
 @pytest.mark.parametrize("why", ["it was waited for in vain", "it rests"])
 def test_a_mirror_that_was_of_no_use_holds_nobody_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
     async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
-        donors.found_at("http://bob:1")
+        donors.found_at(f"https://{BOB}@bob:1")
         if why == "it rests":
-            donors._bulk.routes.failed("http://ann:1")
+            donors._bulk.routes.failed(f"https://{ANN}@ann:1")
         else:
-            donors._bulk.routes.to("http://ann:1").waited_in_vain = IN_VAIN_MAX
+            donors._bulk.routes.to(f"https://{ANN}@ann:1").waited_in_vain = IN_VAIN_MAX
         await donors.blob(REF)
-        assert net.sources == [Source("http://ann:1"), Source("http://bob:1", has_all=True)]
+        assert net.sources == [Source(f"https://{ANN}@ann:1"), Source(f"https://{BOB}@bob:1", has_all=True)]
 
     with_donors(tmp_path, monkeypatch, {"ann:1": None}, talk)
 
@@ -126,7 +127,7 @@ def test_no_more_mirrors_than_are_of_use_are_asked_at_once_and_not_all_learners_
     async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.directory_addresses = lambda: [(PeerId(f"{n:064x}"), address) for n, address in enumerate(mirrors)]
         donors.roster_addresses = lambda: []
-        donors.found_at("http://bob:1")
+        donors.found_at(f"https://{BOB}@bob:1")
         for _ in range(50):
             await donors.blob(REF)
             assert len(net.sources) == MIRRORS_AT_ONCE + 1
@@ -145,7 +146,7 @@ def test_before_an_update_counts_as_lost_everybody_has_been_asked_for_it(
         donors.directory_addresses = lambda: [(PeerId(f"{n:064x}"), address) for n, address in enumerate(mirrors)]
         donors.no_mirrors = lambda: [PeerId(f"{7:064x}")]
         donors.roster_addresses = lambda: []
-        donors.found_at("http://bob:1")
+        donors.found_at(f"https://{BOB}@bob:1")
         with pytest.raises(TransferRefused):
             await donors.blob(REF)
         assert sorted(net.asked) == sorted([*mirrors, "bob:1"])
@@ -161,7 +162,7 @@ def test_what_a_mirror_can_not_give_the_syncer_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ann: Exception
 ) -> None:
     async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
-        donors.found_at("http://bob:1")
+        donors.found_at(f"https://{BOB}@bob:1")
         await donors.blob(REF)
         assert net.asked == ["ann:1", "bob:1"]
 
@@ -176,7 +177,7 @@ def test_only_the_syncers_word_makes_it_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ann: Exception, bob: Exception, raised: type[Exception]
 ) -> None:
     async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
-        donors.found_at("http://bob:1")
+        donors.found_at(f"https://{BOB}@bob:1")
         with pytest.raises(TransferError) as caught:
             await donors.blob(REF)
         assert isinstance(caught.value, TransferRefused) is (raised is TransferRefused)
@@ -188,7 +189,7 @@ def test_without_a_syncer_others_are_asked_and_never_make_it_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
-        donors.found_at("http://bob:1")
+        donors.found_at(f"https://{BOB}@bob:1")
         donors.lost()
         with pytest.raises(TransferError) as caught:
             await donors.blob(REF)
@@ -211,9 +212,9 @@ def test_addresses_are_believed_by_who_says_them_and_no_more_than_fit(
     async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
         donors.roster_addresses = lambda: [(ANN, "ann:1")]
         donors.says(ANN, "elsewhere:1")
-        assert donors.url_of(ANN) == "http://ann:1"
+        assert donors.url_of(ANN) == f"https://{ANN}@ann:1"
         donors.directory_addresses = lambda: [(ANN, "ann:2")]
-        assert donors.url_of(ANN) == "http://ann:2", "the directory is newer than the chain"
+        assert donors.url_of(ANN) == f"https://{ANN}@ann:2", "the directory is newer than the chain"
         donors.says(BOB, "not an address")
         assert donors.url_of(BOB) is None
         for number in range(KNOWN_MAX + 10):
@@ -236,26 +237,26 @@ def test_work_waits_for_whoever_serves_and_turns_round_when_it_is_another(
 
     async def upload(session: Any, url: str, ref: BlobRef, store: BlobStore, **more: Any) -> int:
         pushed.append(url)
-        if url == "http://ann:1":
+        if url == f"https://{ANN}@ann:1":
             await hangs().wait()
         return 7
 
     monkeypatch.setattr(donor_module, "upload_blob", upload)
 
     async def talk(donors: SourcePool, net: Net, store: BlobStore) -> None:
-        donors.found_at("http://bob:1")
+        donors.found_at(f"https://{BOB}@bob:1")
         handing_in = asyncio.ensure_future(donors.upload(REF, ""))
         await asyncio.sleep(0.02)
         assert pushed == [], "who is only known to be there may not serve"
-        donors.serves_at("http://ann:1")
+        donors.serves_at(f"https://{ANN}@ann:1")
         await asyncio.sleep(0.02)
         donors.lost()
-        donors.serves_at("http://ann:1")
+        donors.serves_at(f"https://{ANN}@ann:1")
         await asyncio.sleep(0.02)
-        assert pushed == ["http://ann:1"] and not handing_in.done(), "the link alone broke"
-        donors.serves_at("http://bob:1")
+        assert pushed == [f"https://{ANN}@ann:1"] and not handing_in.done(), "the link alone broke"
+        donors.serves_at(f"https://{BOB}@bob:1")
         with pytest.raises(TransferError, match="another syncer"):
             await handing_in
-        assert await donors.upload(REF, "") == 7 and pushed[-1] == "http://bob:1"
+        assert await donors.upload(REF, "") == 7 and pushed[-1] == f"https://{BOB}@bob:1"
 
     with_donors(tmp_path, monkeypatch, {}, talk)

@@ -16,6 +16,7 @@ from geo_diloco.runtime.transfer.context import IDLE_S, BandwidthLimits, Transfe
 from geo_diloco.runtime.transfer.fetch import NobodyLeftError, Source, fetch_blob
 from geo_diloco.runtime.transfer.throttle import BURST_S, PORTION_BYTES, WRITE_EVERY_BYTES, Bucket, Quota, Shaper
 from geo_diloco.runtime.transfer.upload import upload_blob
+from geo_diloco.runtime.wire.urls import public_url
 from tests.unit.runtime.samples import RememberingPort, bytes_of, served
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -263,7 +264,7 @@ def test_a_transfer_under_way_is_on_the_board_at_both_ends(tmp_path: Path) -> No
             while not (shown := it.bulk.lanes.board.to_json()) or not shown[0]["bytes"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             (ours,), (theirs_line,) = shown, lanes.board.to_json()
-            assert (ours["what"], ours["with"], ours["bytes_total"]) == ("update", [it.url], len(DATA))
+            assert (ours["what"], ours["with"], ours["bytes_total"]) == ("update", [public_url(it.url)], len(DATA))
             assert (theirs_line["direction"], theirs_line["with"]) == ("up", ["127.0.0.1"])
             assert (ours["resumed"], theirs_line["resumed"]) == (0, 0), "streams that take parts are no resumptions"
             assert lanes.status()["limits"] == {"max_up": 2_000_000}
