@@ -10,6 +10,7 @@ from contextlib import suppress
 from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, RunDirError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, PeerId, Term
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.roles.claims import ClaimVerifier
 from geo_diloco.node.startup.contacts import ContactBook, ContactUpdater
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.events import (
@@ -58,6 +59,7 @@ class PeerLocator:
         """Interval of progress reports that the syncer last asked for."""
         self._records: list[PeerRecord] = []
         self._sighted: tuple[Sighting, ...] = ()
+        self._claims = ClaimVerifier(ctx.access, driver, self._report_sightings)
         self._has_looked = asyncio.Event()
 
     # ---- others
@@ -115,10 +117,10 @@ class PeerLocator:
         return any(peer == self._ctx.identity.peer_id for peer, _ in self.by_chain())
 
     def _report_sightings(self) -> None:
+        others = [record for record in by_claim(self._records) if record.peer != self._ctx.identity.peer_id]
         sightings = tuple(
             Sighting(record.peer, Rank(record.lineage, record.term, record.head_seq), _served(record))
-            for record in by_claim(self._records)
-            if record.peer != self._ctx.identity.peer_id
+            for record in self._claims.verified(others)
         )[:SIGHTINGS_MAX]
         if sightings != self._sighted:
             self._sighted = sightings

@@ -5,8 +5,6 @@ The private key never leaves this module, so it can't reach a log or a tape.
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 import os
 import re
 import secrets
@@ -123,18 +121,6 @@ def verify(peer: PeerId, data: bytes, signature: str) -> bool:
 def is_peer_id(text: object) -> bool:
     """64 lower-case hex characters; any other spelling of the same key is another, refused, string."""
     return isinstance(text, str) and _PEER_ID.fullmatch(text) is not None
-
-
-def admission_proof(token: str, *, nonce: str, peer: PeerId) -> str:
-    """What `Hello.proof` holds: it shows that the peer knows the run's admission token, and is worth nothing for
-    another peer or on another connection. The token itself never travels."""
-    return hmac.new(token.encode(), f"geo-diloco admission\n{nonce}\n{peer}".encode(), hashlib.sha256).hexdigest()
-
-
-def proof_is_valid(proof: str, token: str, *, nonce: str, peer: PeerId) -> bool:
-    """Compared in constant time; false for anything malformed."""
-    expected = admission_proof(token, nonce=nonce, peer=peer)
-    return hmac.compare_digest(proof.encode("utf-8", "replace"), expected.encode())
 
 
 def _create_key_file(path: Path, pem: bytes) -> None:

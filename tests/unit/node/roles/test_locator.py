@@ -43,7 +43,7 @@ def look(records: list[PeerRecord], said: dict[str, Any] | None, monkeypatch: py
         return said
 
     monkeypatch.setattr(module, "fetch_status", fetch_status)
-    ctx = SimpleNamespace(identity=SimpleNamespace(peer_id=ME), run_dir=RunDir(Path("runs/mine")))
+    ctx = SimpleNamespace(access=None, identity=SimpleNamespace(peer_id=ME), run_dir=RunDir(Path("runs/mine")))
     driver = SimpleNamespace(core=SimpleNamespace(boot=BOOT))
     locator = PeerLocator(ctx, driver, None, None, SimpleNamespace(session=None), OURS.address)
     locator._records = records
@@ -85,7 +85,9 @@ def lookups_per_hour(monkeypatch, *, learners=2, seated=False, connected=True):
     monkeypatch.setattr(asyncio, "sleep", sleep)
     monkeypatch.setattr(module, "random", random.Random(0))
     chain = SimpleNamespace(opened=None, roster=[SimpleNamespace(peer=ME if seated else OTHER, address="")])
-    ctx = SimpleNamespace(identity=SimpleNamespace(peer_id=ME), run=OURS.run, may_serve=False, may_elect=True)
+    ctx = SimpleNamespace(
+        access=None, identity=SimpleNamespace(peer_id=ME), run=OURS.run, may_serve=False, may_elect=True
+    )
     driver = SimpleNamespace(core=SimpleNamespace(boot=BOOT, election=chain, ledger=chain))
     directory = SimpleNamespace(find=AsyncMock(return_value=[]), remind=AsyncMock())
     locator = PeerLocator(ctx, driver, directory, None, None, "")

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import PeerId
-from geo_diloco.runtime.wire.identity import Identity, admission_proof, is_peer_id, proof_is_valid, verify
+from geo_diloco.runtime.wire.identity import Identity, is_peer_id, verify
 
 
 def test_a_signature_holds_for_its_signer_and_its_bytes_only() -> None:
@@ -100,15 +100,3 @@ def test_a_folder_that_cant_be_written_is_named(tmp_path: Path) -> None:
 def test_the_private_key_is_not_shown() -> None:
     identity = Identity.generate()
     assert repr(identity) == f"Identity({identity.peer_id[:8]})"
-
-
-def test_a_proof_of_the_token_is_worth_nothing_for_another_peer_or_connection() -> None:
-    one, other = Identity.generate().peer_id, Identity.generate().peer_id
-    proof = admission_proof("secret", nonce="n1", peer=one)
-    assert "secret" not in proof
-    assert proof_is_valid(proof, "secret", nonce="n1", peer=one)
-    assert not proof_is_valid(proof, "secret", nonce="n2", peer=one)
-    assert not proof_is_valid(proof, "secret", nonce="n1", peer=other)
-    assert not proof_is_valid(proof, "Secret", nonce="n1", peer=one)
-    assert not proof_is_valid("ü", "secret", nonce="n1", peer=one)
-    assert not proof_is_valid("", "secret", nonce="n1", peer=one)
