@@ -25,6 +25,7 @@ from geo_diloco.manifest import RunId
 ENVIRONMENT_PREFIX = "GEO_DILOCO_"
 CONFIG_FILE_VARIABLE = "GEO_DILOCO_CONFIG"
 """Names a TOML file of settings, like `--config`."""
+_NOT_SETTINGS = (CONFIG_FILE_VARIABLE, "GEO_DILOCO_INVITE", "GEO_DILOCO_HIDE_INVITE")
 
 _ListenAddress = Annotated[str, Field(pattern=r"^[^\s/]+$", description="an address of this machine to listen on")]
 _BOOTSTRAP = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/[^/\s]+/tcp/[0-9]{1,5}/p2p/[1-9A-HJ-NP-Za-km-z]{40,70}")
@@ -231,7 +232,7 @@ def load_peer_config(
         values = read_toml(file, ConfigError)
         origins = {key: f"{file}: {key}" for key in values}
     for variable, text in sorted(environment.items()):
-        if variable.startswith(ENVIRONMENT_PREFIX) and variable != CONFIG_FILE_VARIABLE and text:
+        if variable.startswith(ENVIRONMENT_PREFIX) and variable not in _NOT_SETTINGS and text:
             key = variable.removeprefix(ENVIRONMENT_PREFIX).lower()
             values[key], origins[key] = text, variable
     for key, value in flags.items():

@@ -99,7 +99,8 @@ class Children:
         self._program = tuple(program or PROGRAM)
         self._interrupted = interrupted or threading.Event()
         self._running: dict[str, Child] = {}
-        self._environment = child_environment(os.environ)
+        # Founders print their invite's file name, so that no secret reaches a log or a command line.
+        self._environment = child_environment(os.environ) | {"GEO_DILOCO_HIDE_INVITE": "true"}
         for name, value in {"keep_history": "true", **(settings or {})}.items():
             self._environment[f"GEO_DILOCO_{name.upper()}"] = value
         self._before_exec = _ends_with_parent()

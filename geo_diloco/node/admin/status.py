@@ -23,6 +23,7 @@ from geo_diloco.runtime.discovery.records import by_claim
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, Invite
+from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 from geo_diloco.runtime.wire.urls import url_from_address
 
 LIMIT_S = 30.0
@@ -35,12 +36,12 @@ NOWHERE = "/ip4/127.0.0.1/tcp/1/p2p/none"
 """Stands in an invite for bootstraps that are not known."""
 
 
-def fetch_status(invite: str | Invite, contacts: Sequence[str] = ()) -> dict[str, Any]:
+def fetch_status(invite: str | Path | Invite = FROM_ENVIRONMENT, contacts: Sequence[str] = ()) -> dict[str, Any]:
     """Return the run's status. `contacts` (`HOST:PORT` of peers) help if no bootstrap answers.
 
     Raises DirectoryError if no peer answers in time.
     """
-    parsed = Invite.parse(invite) if isinstance(invite, str) else invite
+    parsed = Invite.parse(invite_text(invite)) if isinstance(invite, str | Path) else invite
     return asyncio.run(_fetch(parsed, known_contacts(parsed.run, checked_contacts(contacts))))
 
 

@@ -26,6 +26,7 @@ from geo_diloco.node.host.settings import address_warning, bulk_of, directory_ad
 from geo_diloco.node.roles.base import Node
 from geo_diloco.node.roles.endpoints import Endpoints
 from geo_diloco.node.roles.proof import ProofCache
+from geo_diloco.node.roles.rollback import RollbackHandler
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.data import PeerData
 from geo_diloco.node.startup.found import FounderInfo, info_of, state_digests
@@ -81,7 +82,11 @@ class ListeningNode(Node):
         self._build(hello_facts(self._endpoints.address))
         await self._begin()
         proof = self.compactor.proof
+        rollback = RollbackHandler(ctx, self.driver, self._syncer.put_update, lambda: self._evaluation.has_diverged)
+        self._endpoints.rollback = rollback
         self._endpoints.begin(self._syncer, proof)
+        self._spawn(rollback.watch(), name="loss")
+        self._spawn(self._evaluation.archive_periodically(self.driver), name="archive")
         self._start_tasks(self._first)
         self._spawn(self._look_after(proof), name="look after")
         self._spawn(self._endpoints.lag.run(), name="lag")
