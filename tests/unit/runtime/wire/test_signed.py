@@ -446,9 +446,9 @@ def test_what_is_too_large_is_never_sealed() -> None:
 
 
 def test_an_address_is_host_and_port_and_nothing_more() -> None:
-    assert url_from_address("127.0.0.1:31340") == "http://127.0.0.1:31340"
-    assert url_from_address("[::1]:80") == "http://[::1]:80"
-    assert url_from_address("host-1.example.org:1") == "http://host-1.example.org:1"
+    assert url_from_address("127.0.0.1:31340") == "https://peer@127.0.0.1:31340"
+    assert url_from_address("[::1]:80") == "https://peer@[::1]:80"
+    assert url_from_address("host-1.example.org:1") == "https://peer@host-1.example.org:1"
     for bad in (
         "",
         "host",
