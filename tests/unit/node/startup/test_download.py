@@ -33,9 +33,10 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority, read_proof
 from geo_diloco.runtime.wire.signed import seal_snapshot
+from geo_diloco.runtime.wire.urls import address_from_url
 from geo_diloco.training.presets import demo_manifest
 from tests.unit.node.startup.test_contacts import ShutDirectory
-from tests.unit.runtime.samples import RUN, RememberingPort, Served, served
+from tests.unit.runtime.samples import RUN, Served, served
 from tests.unit.runtime.storage.test_chain import BOOTS, FOUNDER, SECOND, THIRD, Chain
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -135,11 +136,11 @@ def with_run(folder: Path, go: Callable[[Run], Awaitable[None]], *, uplink: int 
         async with AsyncExitStack() as stack:
             servers = [
                 await stack.enter_async_context(
-                    served(BlobStore(folder / f"peer-{n}"), RememberingPort(), lanes=BandwidthLimits(up=Shaper(uplink)))
+                    served(BlobStore(folder / f"peer-{n}"), lanes=BandwidthLimits(up=Shaper(uplink)), identity=PEERS[n])
                 )
                 for n in range(len(PEERS))
             ]
-            addresses = [it.url.removeprefix("http://") for it in servers]
+            addresses = [address_from_url(it.url) for it in servers]
             chain, roster = chain_at(addresses)
             for it in servers:
                 it.port.entries = chain.entries

@@ -18,6 +18,7 @@ from geo_diloco.runtime.net.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, Rate
 from geo_diloco.runtime.server import app, responses
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.urls import address_from_url
 from tests.unit.runtime.net.test_control_link import sealed
 from tests.unit.runtime.samples import RUN, RememberingPort, Served, chain_of, hello, served
 
@@ -35,7 +36,7 @@ def with_server(tmp_path: Path, talk: Callable[[Served], Awaitable[None]], port:
 
 
 async def dial(it: Served) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    host, _, port = it.url.removeprefix("http://").rpartition(":")
+    host, _, port = address_from_url(it.url).rpartition(":")
     return await asyncio.open_connection(host, int(port))
 
 
@@ -102,6 +103,7 @@ async def fetch_status_fails(it: Served) -> None:
 @pytest.mark.parametrize("said", [b"", b"GET /v1/status HTTP/1.1\r\nHost: a"], ids=["nothing", "half a header"])
 def test_a_connection_without_a_request_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, said: bytes) -> None:
     monkeypatch.setattr(app, "IDLE_S", 0.2)
+    monkeypatch.setattr("geo_diloco.runtime.net.tls.HANDSHAKE_S", 0.2)
 
     async def talk(it: Served) -> None:
         reader, writer = await dial(it)
