@@ -8,9 +8,11 @@ from pathlib import Path
 
 from geo_diloco.errors import ConfigError, RunDirError, TransferError
 from geo_diloco.manifest import PeerId, RunId
+from geo_diloco.node.host.credentials import folder_principal
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.node.host.settings import read_ports
-from geo_diloco.runtime.net.client import Session, fetch_status, give_order, make_session
+from geo_diloco.runtime.net.client import Session, fetch_status, give_order
+from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, seal_order
 from geo_diloco.runtime.wire.status import RunStatus
@@ -39,7 +41,7 @@ def hand_over(run_dir: Path, *, to: str = "", limit_s: float = 60.0) -> str:
 
 
 async def _hand_over(root: Path, identity: Identity, url: str, run: RunId, *, to: str, limit_s: float) -> str:
-    async with make_session() as session:
+    async with signed_session(folder_principal(RunDir(root), run)) as session:
         try:
             status = RunStatus.parse(await fetch_status(session, url))
         except TransferError as exc:
