@@ -50,19 +50,37 @@ def start(
     congestion: options.Congestion = None,
     log_level: options.LogLevel = None,
     config: options.ConfigFile = None,
+    hide_invite: Annotated[
+        bool,
+        typer.Option(
+            "--hide-invite", envvar="GEO_DILOCO_HIDE_INVITE", help="Print each invite's file name instead, for logs."
+        ),
+    ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the invite and addresses as one JSON object.")] = False,
 ) -> None:
     """Start a run and print its invite, or resume a run.
 
     This process is the syncer: it merges learners' work and does not train. Add learners with `join`.
     """
-    flags = {name: value for name, value in locals().items() if name not in ("source", "config", "as_json")}
+    flags = {
+        name: value for name, value in locals().items() if name not in ("source", "config", "as_json", "hide_invite")
+    }
     settings = peer_config(config, **flags)
     if not source.is_dir():
         options.warn_if_exposed(settings)
     from geo_diloco.node import run_founder
 
-    raise typer.Exit(run_founder(source, settings, on_ready=_print_json if as_json else _print_text))
+    show = _print_json if as_json else _print_text
+    raise typer.Exit(
+        run_founder(source, settings, on_ready=lambda info: show(_as_files(info) if hide_invite else info))
+    )
+
+
+def _as_files(info: FounderInfo) -> FounderInfo:
+    from geo_diloco.node.host.credentials import LEARNER_INVITE_FILE
+
+    learner = info.learner_invite and str(info.run_dir / LEARNER_INVITE_FILE)
+    return dataclasses.replace(info, invite=str(info.run_dir / "invite.txt"), learner_invite=learner)
 
 
 def _print_json(info: FounderInfo) -> None:
