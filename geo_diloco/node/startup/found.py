@@ -12,7 +12,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from torch import nn
@@ -326,7 +326,7 @@ class FounderInfo:
     run: RunId
     name: str
     peer: PeerId
-    invite: str
+    invite: str = field(repr=False)
     http: str
     """`host:port` of the HTTP side."""
     maddrs: tuple[str, ...]
@@ -338,7 +338,7 @@ class FounderInfo:
     """Where that is, if it is another."""
     finished: str | None = None
     """Why, of a run that is over."""
-    learner_invite: str = ""
+    learner_invite: str = field(default="", repr=False)
     """The invite to publish. Empty on a standby, in a run without roles, or once it is revoked."""
 
 

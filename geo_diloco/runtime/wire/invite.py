@@ -18,6 +18,7 @@ from pathlib import Path
 from geo_diloco.errors import InviteError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.wire.credentials import Grant, from_base64, to_base64, token_key
+from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
 from geo_diloco.runtime.wire.urls import url_from_address
 
 PREFIX = "gd1-"
@@ -136,9 +137,11 @@ class Invite:
 
 
 def place_of(where: str) -> Path | Invite:
-    """A folder on this machine, or an invite. Raises InviteError for what is neither."""
+    """A folder on this machine, or an invite, given directly, as a file or as `env:NAME`. Raises InviteError."""
     if os.path.isdir(where):  # an invite is longer than a path may be
         return Path(where)
+    if is_indirect(where):
+        return Invite.parse(invite_text(where))
     try:
         return Invite.parse(where)
     except InviteError as exc:

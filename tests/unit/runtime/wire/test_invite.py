@@ -108,7 +108,7 @@ def test_the_token_is_not_printed() -> None:
 
 @pytest.mark.parametrize(
     "where",
-    ["missing", "gone/run", "gd/run", "", "loop", "file", "/dev/null", "x" * 5000],
+    ["missing", "gone/run", "gd/run", "", "loop", "x" * 5000],
     ids=lambda where: repr(where[:20]),
 )
 def test_what_is_neither_a_folder_nor_an_invite_is_told_so(
@@ -117,7 +117,6 @@ def test_what_is_neither_a_folder_nor_an_invite_is_told_so(
     """Most who mistype a folder have no invite to paste."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "loop").symlink_to("loop")
-    (tmp_path / "file").write_text("")
     with pytest.raises(InviteError, match=r"^'[^']{0,60}' is neither a folder on this machine nor an invite, gd1-"):
         place_of(where)
 
