@@ -14,7 +14,7 @@ from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.access import Rights
 from geo_diloco.runtime.net.access import AccessControl, AccessDenied, Recheck
 from geo_diloco.runtime.server.responses import Refusal
-from geo_diloco.runtime.server.routes import CONTROL, ROUTES, Route
+from geo_diloco.runtime.server.routes import CONTROL, ROUTES, RouteRule
 from geo_diloco.runtime.wire.authorization import DENIAL_HEADER, SCHEME, Authorization
 
 WINDOWS_MAX = 16384
@@ -110,7 +110,7 @@ class Authenticator:
         finally:
             recheck.cancel()
 
-    def check(self, request: web.Request, peer: PeerId, route: Route) -> Rights:
+    def check(self, request: web.Request, peer: PeerId, route: RouteRule) -> Rights:
         """Return the current rights of the peer behind an admitted request. Raises AccessDenied."""
         self._check_tls(request)
         header = request.get(_AUTHORIZATION)
@@ -122,7 +122,7 @@ class Authenticator:
         if self._access.policy.current.tls and not request.secure:
             raise AccessDenied("tls-required")
 
-    def _authenticate(self, request: web.Request, route: Route) -> None:
+    def _authenticate(self, request: web.Request, route: RouteRule) -> None:
         text, own = request.headers.get("Authorization", ""), self._access.own
         if not text.startswith(SCHEME):
             if self._access.is_private or route.role == "standby":

@@ -8,7 +8,7 @@ from geo_diloco.protocol.access import AccessRole
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class RouteRule:
     method: str
     path: str
     role: AccessRole
@@ -17,22 +17,22 @@ class Route:
     """An open run serves it to anyone, also without TLS."""
 
 
-CONTROL = Route("GET", "/v1/control", "viewer")
+CONTROL = RouteRule("GET", "/v1/control", "viewer")
 ROUTES = (
-    Route("GET", "/v1/run", "viewer", is_public=True),
-    Route("GET", "/v1/layout", "viewer", is_public=True),
-    Route("GET", "/v1/chain", "viewer", is_public=True),
-    Route("GET", "/v1/proof", "viewer", is_public=True),
-    Route("GET", "/v1/base", "viewer", is_public=True),
-    Route("GET", "/v1/snapshot", "viewer", is_public=True),
-    Route("GET", "/v1/status", "viewer", is_public=True),
-    Route("GET", "/v1/contacts", "viewer", is_public=True),
-    Route("HEAD", "/v1/blobs/{digest}", "viewer", is_public=True),
-    Route("GET", "/v1/blobs/{digest}", "viewer", is_public=True),
-    Route("GET", "/v1/blobs/{digest}/{pieces}", "viewer", is_public=True),
-    Route("PUT", "/v1/blobs/{digest}/index", "learner"),
-    Route("PUT", "/v1/blobs/{digest}/{pieces}", "learner"),
-    Route("GET", "/v1/order", "viewer"),
-    Route("POST", "/v1/order", "viewer"),  # the order has its own signature
+    RouteRule("GET", "/v1/run", "viewer", is_public=True),
+    RouteRule("GET", "/v1/layout", "viewer", is_public=True),
+    RouteRule("GET", "/v1/chain", "viewer", is_public=True),
+    RouteRule("GET", "/v1/proof", "viewer", is_public=True),
+    RouteRule("GET", "/v1/base", "viewer", is_public=True),
+    RouteRule("GET", "/v1/snapshot", "viewer", is_public=True),
+    RouteRule("GET", "/v1/status", "viewer", is_public=True),
+    RouteRule("GET", "/v1/contacts", "viewer", is_public=True),
+    RouteRule("HEAD", "/v1/blobs/{digest}", "viewer", is_public=True),
+    RouteRule("GET", "/v1/blobs/{digest}", "viewer", is_public=True),
+    RouteRule("GET", "/v1/blobs/{digest}/{pieces}", "viewer", is_public=True),
+    RouteRule("PUT", "/v1/blobs/{digest}/index", "learner"),
+    RouteRule("PUT", "/v1/blobs/{digest}/{pieces}", "learner"),
+    RouteRule("GET", "/v1/order", "viewer"),
+    RouteRule("POST", "/v1/order", "viewer"),  # the order has its own signature
     CONTROL,
 )

@@ -23,7 +23,7 @@ from geo_diloco.runtime.net.control import ControlLink, connect_control
 from geo_diloco.runtime.net.signing import sign_requests, signed_session
 from geo_diloco.runtime.server import auth
 from geo_diloco.runtime.server.app import HttpServer
-from geo_diloco.runtime.server.routes import CONTROL, ROUTES, Route
+from geo_diloco.runtime.server.routes import CONTROL, ROUTES, RouteRule
 from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits
@@ -88,10 +88,10 @@ class Site:
         order = AmendmentOrder(run=self.run, branch=BranchId(""), number=1, changes=Changes(access=policy))
         store.offer(seal_amendment(order, OWNER))
 
-    def target(self, route: Route) -> str:
+    def target(self, route: RouteRule) -> str:
         return route.path.format(digest=self.blob.digest, pieces=0) + ("?nonce=" + "0" * 32 if route is CONTROL else "")
 
-    async def sign(self, route: Route, who: Principal, *, server: str = "", target: str = "") -> str:
+    async def sign(self, route: RouteRule, who: Principal, *, server: str = "", target: str = "") -> str:
         asking = {"Authorization": who.authorization(self.peer, "GET", "/v1/run", ticket="", counter=0)}
         set_authorizer(self.session, lambda request, _: request.headers.update(asking))
         async with self.session.get(f"{self.url}/v1/run") as response:
@@ -99,7 +99,7 @@ class Site:
         target = target or self.target(route)
         return who.authorization(server or self.peer, route.method, target, ticket=ticket, counter=0)
 
-    async def ask(self, route: Route, header: str = "", *, plain: bool = False) -> str:
+    async def ask(self, route: RouteRule, header: str = "", *, plain: bool = False) -> str:
         """Send a request that the route's handler accepts. Return "ok", the denial's reason or the status."""
         headers, body = ({"Authorization": header} if header else {}) | (UPGRADE if route is CONTROL else {}), None
         if route.method == "PUT":
@@ -146,7 +146,7 @@ def test_the_table_matches_the_router_and_unlisted_routes_are_denied(
 
 @each_route
 @pytest.mark.parametrize("manifest", [PRIVATE, OLD_PRIVATE], ids=["new", "old"])
-def test_private_route(tmp_path: Path, route: Route, manifest: RunManifest) -> None:
+def test_private_route(tmp_path: Path, route: RouteRule, manifest: RunManifest) -> None:
     site, other_run = Site(tmp_path, manifest), RunId("f" * 40)
     learner, viewer, by_peer, by_invite = (site.guest(role) for role in ("learner", "viewer", "standby", "standby"))
     promoted = replace(viewer.credential, grant=replace(viewer.credential.grant, role="standby"))
@@ -186,7 +186,7 @@ def test_private_route(tmp_path: Path, route: Route, manifest: RunManifest) -> N
 
 
 @each_route
-def test_open_route(tmp_path: Path, route: Route) -> None:
+def test_open_route(tmp_path: Path, route: RouteRule) -> None:
     site = Site(tmp_path, OPEN)
 
     async def scenario() -> None:
@@ -196,6 +196,25 @@ def test_open_route(tmp_path: Path, route: Route) -> None:
         assert await site.ask(route, expired) == ("ok" if route.is_public else "expired")
 
     site.serve(scenario)
+
+
+def test_a_request_can_be_signed_for_the_announced_reverse_proxy(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+
+    async def scenario() -> None:
+        site.server.auth.address = "https://run.example"
+        for server, expected in (("https://run.example", "ok"), ("https://other.example", "403")):
+            assert await site.ask(ROUTES[0], await site.sign(ROUTES[0], site.holder(), server=server)) == expected
+
+    site.serve(scenario)
+
+
+def test_a_peer_stops_on_a_new_revocation_but_asks_again_after_a_restart(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    site.publish(revoked_peers=(site.peer,))
+    with pytest.raises(RefusedError, match="revoked"):
+        asyncio.run(site.access.watch_own("standby"))
+    AccessControl(site.manifest, site.access.policy, site.access.own).check_own("standby")
 
 
 def test_a_session_needs_one_ticket_per_server_process(tmp_path: Path) -> None:
