@@ -305,7 +305,7 @@ class Hello:
     holds: Allotment | None = None
     """The share it trains on already; none after a process start."""
     proof: str
-    """Proof of the admission token, empty if none; checked by the shell before the core sees the message."""
+    """Unused; stored tapes contain it."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
