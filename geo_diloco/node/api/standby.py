@@ -103,7 +103,7 @@ async def _copy_corpus(join: JoinContext, assets: AssetStore, config: PeerConfig
         )
     try:
         # The run may need the vote of a standby that comes back, so that one does not wait for ever.
-        async with asyncio.timeout(REPAIR_S if join.run_dir.joined.exists() else None):
+        async with asyncio.timeout(REPAIR_S if join.run_dir.joined.exists() else None), join.until_refused():
             await join.downloader().fetch_all(refs, assets, "the corpus", remedy=remedy)
     except TimeoutError:
         join.log.note("join", "this copy of the corpus is incomplete; the next start fetches more", level="warning")
