@@ -42,7 +42,7 @@ from geo_diloco.protocol.events import (
     FragmentReplaced,
     UpdateLost,
 )
-from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.protocol.messages import BlobRef, Commit
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.wire.signed import Signed
@@ -103,7 +103,8 @@ class FollowerHandler:
         if self._driver.core.election.knows(signed.digest):
             return
         entry = ctx.chain.verify(signed)
-        check_update(entry, ctx.outer.layout.num_elements)
+        if isinstance(entry, Commit):
+            check_update(entry, ctx.outer.layout.num_elements)
         ctx.chain.arrives(signed, entry)
         self._driver.feed(EntryArrived(entry, signed.digest, signed.signer))
         ctx.chain.passes(signed.digest)

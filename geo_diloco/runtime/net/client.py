@@ -382,21 +382,23 @@ async def read_small(session: Session, url: str) -> int:
 
 
 async def _ask(session: Session, url: str, *, bytes_max: int, counters: ByteCounters | None) -> bytes:
+    return (await _get(session, url, bytes_max, counters))[0]
+
+
+async def _get(
+    session: Session, url: str, bytes_max: int, counters: ByteCounters | None
+) -> tuple[bytes, PeerId | None]:
     give_up_at = time.monotonic() + BUSY_S
     while True:
         try:
-            return await _ask_once(session, url, bytes_max=bytes_max, counters=counters)
+            return await _get_once(session, url, bytes_max, counters)
         except BusyError as exc:
             if time.monotonic() + exc.wait_s > give_up_at:
                 raise
             await asyncio.sleep(exc.wait_s)
 
 
-async def _ask_once(session: Session, url: str, *, bytes_max: int, counters: ByteCounters | None) -> bytes:
-    return (await _get(session, url, bytes_max, counters))[0]
-
-
-async def _get(
+async def _get_once(
     session: Session, url: str, bytes_max: int, counters: ByteCounters | None
 ) -> tuple[bytes, PeerId | None]:
     """Return the body and the peer id that the server proved in the TLS handshake."""

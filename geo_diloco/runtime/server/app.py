@@ -41,6 +41,7 @@ from geo_diloco.runtime.net.limits import (
     RequestQueue,
     address_of,
     connections_max,
+    network_of,
 )
 from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
 from geo_diloco.runtime.net.tls import TlsAcceptor
@@ -48,6 +49,7 @@ from geo_diloco.runtime.server.auth import Authenticator
 from geo_diloco.runtime.server.blobs import BlobRoutes
 from geo_diloco.runtime.server.responses import Refusal, number, read_body, refusals, write_answer
 from geo_diloco.runtime.server.routes import CONTROL
+from geo_diloco.runtime.server.throttling import throttling
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.authorization import Principal
@@ -162,7 +164,7 @@ class HttpServer:
 
     async def start(self, host: str, port: int) -> int:
         """Listen; returns the port, which the system chose if 0 was given. Raises ConfigError if it is not free."""
-        app = web.Application(middlewares=[refusals, self.auth.middleware])
+        app = web.Application(middlewares=[refusals, self.auth.middleware, throttling()])
         for method, path, handler in (
             ("GET", "/v1/run", self._run),
             ("GET", "/v1/layout", self._layout),
@@ -309,7 +311,7 @@ class HttpServer:
         theirs = request.query.get("nonce", "")
         if not is_nonce_half(theirs):
             raise Refusal(400, "bad-nonce", "nonce wanted: 32 lower-case hex characters")
-        address = address_of(request.transport)
+        address = network_of(address_of(request.transport))
         if len(self._all_links) >= LINKS_MAX or list(self._all_links.values()).count(address) >= LINKS_PER_ADDRESS_MAX:
             raise Refusal(503, "full", f"{len(self._all_links)} control connections are open")
         socket = web.WebSocketResponse(
