@@ -27,6 +27,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import OfferInfo, RunStatus, build_status
+from geo_diloco.runtime.wire.urls import address_from_url
 from tests.support.protocol.standing import Standing, seated_chain
 from tests.unit.runtime import samples
 
@@ -275,7 +276,7 @@ def test_contacts_are_asked_besides_the_run_directorys_own_peer(
 
     async def go() -> None:
         async with samples.served(BlobStore(tmp_path / "blobs")) as it:
-            contact = it.url.removeprefix("http://")
+            contact = address_from_url(it.url)
             for run in (
                 owned(str(tmp_path), None, [contact]),
                 owned(invite.to_string(), tmp_path / "key.pem", [contact]),
