@@ -58,7 +58,9 @@ def measure(megabytes: int, folder: Path, args: argparse.Namespace) -> dict[str,
     write_corpus(corpus, megabytes)
     subprocess.run([*CLI, "init", manifest, "--model", args.model, "--data", corpus], check=True, stdout=sys.stderr)
     began = time.perf_counter()
-    with subprocess.Popen([*CLI, "start", manifest, "--port", "0", "--json"], stdout=subprocess.PIPE) as founder:
+    with subprocess.Popen(
+        [*CLI, "start", manifest, "--port", "0", "--json", "--hide-invite"], stdout=subprocess.PIPE
+    ) as founder:
         try:
             assert founder.stdout is not None
             invite = json.loads(founder.stdout.readline())["invite"]

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, TextIO
 
-from geo_diloco.errors import GeoDilocoError
+from geo_diloco.errors import GeoDilocoError, hide_invites
 from geo_diloco.rotation import RotatingFile
 
 Level = Literal["debug", "info", "warning", "error"]
@@ -102,6 +102,7 @@ class EventLog:
                 self._writing.release()
 
     def _write(self, record: dict[str, object]) -> None:
+        record = {key: hide_invites(value) if isinstance(value, str) else value for key, value in record.items()}
         if self._file is not None:
             self._append(self._file, json.dumps(record, separators=(",", ":"), default=str).encode() + b"\n")
         # ValueError: closed; RuntimeError: a signal came while this thread was writing to the very stream

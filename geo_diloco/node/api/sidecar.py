@@ -20,6 +20,7 @@ from geo_diloco.config.quantities import RATE_MIN
 from geo_diloco.observability import LOG_SEGMENT_BYTES, EventLog
 from geo_diloco.runtime.discovery import watchdog
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.invite_source import INVITE_VARIABLE
 
 TERM_S = 3600.0
 """Last resort: the standby leaves by itself as soon as its last snapshot is written or stalls."""
@@ -104,16 +105,7 @@ class Sidecar:
     def __init__(self, invite: Invite, folder: Path, config: PeerConfig, log: EventLog) -> None:
         self._log = log
         self._may_end = False
-        command = [
-            sys.executable,
-            "-m",
-            "geo_diloco",
-            "join",
-            invite.to_string(),
-            "--no-train",
-            "--run-dir",
-            str(folder),
-        ]
+        command = [sys.executable, "-m", "geo_diloco", "join", "--no-train"]
         folder.mkdir(parents=True, exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
         above = [sys.executable, "-I", "-S", str(Path(watchdog.__file__)), str(os.getpid()), "", str(TERM_S)]
@@ -123,7 +115,7 @@ class Sidecar:
                 stdin=subprocess.PIPE,
                 stdout=console,
                 stderr=subprocess.STDOUT,
-                env=environment | standbys_own(config),
+                env=environment | standbys_own(config) | {INVITE_VARIABLE: invite.to_string()},
                 start_new_session=True,
             )
         log.note("standby", f"beside this learner a standby can take over, at {config.announce}; its files: {folder}")

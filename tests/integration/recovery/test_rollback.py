@@ -1,0 +1,168 @@
+"""Real nodes spoil a model and return to a snapshot."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+from typer.testing import CliRunner
+
+import geo_diloco
+from geo_diloco.cli.app import app
+from geo_diloco.cli.status_text import status_text
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ConfigError, RefusedError
+from geo_diloco.node import export, hand_over, list_snapshots, replay, rollback
+from geo_diloco.node.api.standby import Standby
+from geo_diloco.node.handlers import evaluation
+from geo_diloco.node.roles import base, compaction
+from geo_diloco.protocol.messages import Commit
+from geo_diloco.runtime.storage import snapshots
+from geo_diloco.runtime.storage.archive import SnapshotArchive
+from geo_diloco.runtime.storage.chain import read_entries
+from tests.fixtures.generate import MANIFEST
+from tests.support.waiting import LIMIT_S, wait_until
+
+pytestmark = pytest.mark.integration
+
+
+class Trainer:
+    def __init__(self, peer: geo_diloco.Peer) -> None:
+        self.model = peer.build_model()
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.02)
+        self.learner = peer.learner(self.model, self.optimizer)
+        self._batches = iter(peer.data())
+
+    def train(self, until: Callable[[], object], sign: float = 1.0) -> None:
+        deadline = time.monotonic() + LIMIT_S
+        while not until():
+            assert time.monotonic() < deadline
+            batch = next(self._batches)
+            (sign * self.model(input_ids=batch, labels=batch).loss).backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            self.learner.step(batch.numel())
+
+    def wait_for_weights(self, exported: Path) -> None:
+        wanted = list(AutoModelForCausalLM.from_pretrained(exported).parameters())
+
+        def is_restored() -> bool:
+            self.learner.carry_out_orders()
+            return not self.optimizer.state and all(map(torch.equal, self.model.parameters(), wanted))
+
+        wait_until(is_restored, "the learner to hold exactly the snapshot")
+
+
+def found(root: Path, **settings: Any) -> Any:
+    text = MANIFEST.replace("every_seconds = 0", "every_seconds = 0.2").replace("seconds = 3.0", "seconds = 6.0")
+    (root / "run.toml").write_text(text.replace("sync = {", "sync = { defences = false,"))
+    return geo_diloco.found(root / "run.toml", run_dir=root / "founder", **settings)
+
+
+def join(invite: str, folder: Path) -> geo_diloco.Peer:
+    return geo_diloco.join(invite, run_dir=folder, pace_ms=20, elector=False)
+
+
+def best(folder: Path) -> dict[str, Any]:
+    return next((each for each in list_snapshots(folder) if each["best"]), {"snapshot": -1})
+
+
+def commits(folder: Path) -> list[Commit]:
+    return [each for each in read_entries(folder / "chain.jsonl") if isinstance(each, Commit)]
+
+
+def loss_after_rollback(peer: Any) -> float | None:
+    status = peer.status()
+    return next((loss for seq, loss, _ in status["heldout"] if seq >= status["rollback"]), None)
+
+
+def command(*arguments: object) -> str:
+    return CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False).stdout
+
+
+def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
+    folder = tmp_path / "founder"
+    with found(tmp_path, keep_contributions=True) as founder, join(founder.invite, tmp_path / "learner") as peer:
+        trainer = Trainer(peer)
+        trainer.train(lambda: best(folder)["snapshot"] >= 6)
+        trainer.train(lambda: "geo-diloco rollback" in (folder / "log.jsonl").read_text(), sign=-1)
+        assert "warning: the held-out loss rose" in status_text(founder.status())
+        kept = best(folder)
+        assert f"{kept['heldout_loss']:.4f} (best)" in command("snapshots", folder)
+        assert kept in json.loads(command("snapshots", folder, "--json"))
+        command("export", folder, "--snapshot", "best", "--to", tmp_path / "best")
+
+        with pytest.raises(ConfigError, match="choose from best, 0"):
+            rollback(folder, 10**6)
+        with pytest.raises(ConfigError, match="owner"):
+            rollback(folder, key=tmp_path / "learner" / "identity.key")
+        (folder / "snapshots" / "0" / "1.f32").write_bytes(b"damaged")
+        with pytest.raises(RefusedError, match="damaged"):
+            rollback(folder, 0)
+        assert not any(each.restores for each in commits(folder))
+
+        assert f"continues from snapshot {kept['snapshot']}" in command("rollback", folder, "--yes")
+        trainer.wait_for_weights(tmp_path / "best")
+        trainer.wait_for_weights(export(tmp_path / "learner", tmp_path / "newest"))
+        wait_until(lambda: loss_after_rollback(founder), "a measurement")
+        assert loss_after_rollback(founder) == kept["heldout_loss"]
+        assert not founder.status().get("loss_warning")
+        trainer.train(lambda: best(folder)["heldout_loss"] < kept["heldout_loss"])
+    results = [replay(tmp_path / name / "tape.jsonl") for name in ("founder", "learner")]
+    assert [(each.divergence, each.merges_missing) for each in results] == [(None, 0)] * 2
+
+
+@pytest.mark.slow
+def test_rollback_after_compaction_restart_and_handover(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(base, "ENTRIES_KEPT", 48)
+    monkeypatch.setattr(compaction, "COMPACT_FROM", 0)
+    monkeypatch.setattr(snapshots, "SAVE_EVERY_COMMITS", 8)
+    monkeypatch.setattr(evaluation, "ARCHIVE_POLL_S", 0.2)
+    monkeypatch.setattr(evaluation, "MAPPED_BYTES_MIN", 0)
+    folder, second = tmp_path / "founder", tmp_path / "standby"
+    config = PeerConfig(run_dir=second, announce="127.0.0.1", port=0)
+
+    def is_compacted(version: int) -> bool:
+        return all(each.version > version for name in (folder, second) for each in commits(name))
+
+    with found(tmp_path) as founder, Standby(geo_diloco.Invite.parse(invite := founder.invite), config):
+        with join(invite, tmp_path / "absent") as peer:
+            trainer = Trainer(peer)
+            trainer.train(lambda: best(second)["snapshot"] >= 6)
+            trainer.train(lambda: founder.status().get("loss_warning"), sign=-1)
+            version = max(founder.status()["versions"])
+            trainer.train(lambda: is_compacted(version), sign=-1)
+        kept = best(second)
+
+    with geo_diloco.found(folder) as founder, Standby(geo_diloco.Invite.parse(invite), config) as standby:
+        wait_until(lambda: founder.status()["election"]["standbys"], "the standby")
+        assert best(second) == kept and standby.status()["loss_warning"]
+        with join(invite, tmp_path / "learner") as peer, ThreadPoolExecutor() as pool:
+            trainer = Trainer(peer)
+            done = pool.submit(rollback, second, kept["snapshot"], key=folder / "key.pem")
+            record = SnapshotArchive(second / "snapshots").find("best")
+            trainer.train(done.done)
+            assert done.result() and standby.serves
+            assert tuple(each.state_digest for each in commits(second) if each.restores) == record.digests
+            version = max(standby.status()["versions"])
+            hand_over(second)
+            trainer.train(lambda: is_compacted(version))
+        losses = [loss for _, loss, _ in founder.status()["heldout"]]
+        assert losses[-1] < losses[0] < max(losses)
+        with join(invite, tmp_path / "absent") as peer:  # its checkpoint predates the rollback and the chain
+            Trainer(peer).wait_for_weights(export(folder, tmp_path / "newest"))
+
+
+def test_a_loss_that_is_not_finite_is_reported_and_not_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geo_diloco.training.evaluate.heldout_loss", lambda *_: float("nan"))
+    with found(tmp_path) as founder:
+        wait_until(lambda: founder.status().get("loss_warning"), "the warning")
+        assert "the held-out loss is not finite" in status_text(founder.status())
+        assert list_snapshots(founder.run_dir) == []

@@ -1,0 +1,79 @@
+"""The archive keeps the best weights and a spread of others, within its budgets."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from geo_diloco.node.handlers import archive
+from geo_diloco.node.host.resources import estimate
+from geo_diloco.node.roles.rollback import describe_jump
+from geo_diloco.numerics.fragments import layout_from_module
+from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, thinned
+from tests.unit.node.contexts import node_context
+from tests.unit.node.host.test_resources import MANIFEST
+
+LAYOUT = layout_from_module(torch.nn.Linear(499, 500), num_fragments=2)
+"""1 MB, so one snapshot per second may be written."""
+
+
+def offer(root: Path, at: int, loss: float, *, is_final: bool = False, fails: bool = False, **config: Any) -> list[int]:
+    """Offer weights to a restarted archiver at a time that is also their number; return the numbers kept."""
+
+    def fragments() -> Iterator[torch.Tensor]:
+        for size in LAYOUT.num_elements:
+            yield torch.full((size,), loss)
+            if fails:
+                raise OSError(errno.ENOSPC, "No space left on device")
+
+    ctx = node_context("syncer", root, MANIFEST, LAYOUT, **config)
+    archive.Archiver(ctx, lambda: at).offer(at, loss, fragments(), is_final=is_final)
+    ctx.chain.close()
+    return sorted(int(each.name) for each in root.glob("snapshots/*"))
+
+
+def test_best_and_periodic(tmp_path: Path) -> None:
+    assert offer(tmp_path, 0, 5.0) == [0]
+    assert offer(tmp_path, 10, 4.0) == [0, 10]
+    assert offer(tmp_path, 20, 3.0) == offer(tmp_path, 30, 9.0) == offer(tmp_path, 40, 1.0, fails=True) == [0, 20]
+    assert offer(tmp_path, 600, 9.0) == [0, 20, 600]
+    stored = SnapshotArchive(tmp_path / "snapshots")
+    assert stored.read(stored.find("best"), 1).unique().tolist() == [3.0]
+
+
+def test_write_rate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive, "WRITE_BYTES_PER_S", 10_000)
+    assert offer(tmp_path, 0, 5.0) == offer(tmp_path, 99, 4.0) == [0]
+    assert offer(tmp_path, 100, 3.0) == [0, 100]
+    assert offer(tmp_path, 101, 2.0, is_final=True) == [0, 101]
+
+
+def test_a_lower_disk_limit_keeps_the_best(tmp_path: Path) -> None:
+    for at, loss in ((0, 5.0), (600, 3.0), (1200, 4.0)):
+        offer(tmp_path, at, loss)
+    needed = estimate(MANIFEST, LAYOUT, "syncer").disk_bytes
+    assert offer(tmp_path, 1800, 2.0, max_disk=needed - 2_000_000) == [600]
+    assert offer(tmp_path, 2400, 2.0, max_disk=needed * 8 // 7 + 10) == [2400]
+
+
+def test_a_week_of_snapshots_is_thinned_by_age() -> None:
+    first = ArchivedSnapshot(
+        commit=0, loss=5.0, saved_at=0, periodic=True, layout_digest=LAYOUT.digest, num_elements=()
+    )
+    kept = [first]
+    for commit in range(1, 1009):
+        kept = thinned([*kept, replace(first, commit=commit, loss=1.0 if commit == 100 else 5.0)], 8)
+    ages = [1008 - each.commit for each in kept]
+    assert len(ages) == 8 and {0, 908} <= set(ages)
+    assert all(any(low <= age < 10 * low for age in ages) for low in (1, 10, 90))
+
+
+def test_only_a_large_rise_is_a_jump() -> None:
+    assert not any(map(describe_jump, ([], [5.0, 2.5, 2.7], [0.01, 0.03], [2.5, 9.0, 2.4], [-2.0, -1.9])))
+    assert "from 2.4900 to 2.9700" in describe_jump([5.0, 2.49, 2.7, 2.97])
