@@ -11,12 +11,13 @@ import typer
 from geo_diloco.cli import options
 from geo_diloco.cli.options import answer
 from geo_diloco.cli.status_text import status_text
+from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT
 
 
 def status(
     run: Annotated[
         str, typer.Argument(metavar="RUN_DIR|INVITE", help="A peer's folder on this machine, or the run's invite.")
-    ],
+    ] = FROM_ENVIRONMENT,
     as_json: Annotated[bool, typer.Option("--json", help="Print everything as one JSON object.")] = False,
     contacts: options.Contacts = None,
 ) -> None:
