@@ -341,7 +341,7 @@ class SyncerMachine:
         if hello.layout_digest != self._ledger.layout_digest:
             detail = f"layout {hello.layout_digest[:12]}, this run has {self._ledger.layout_digest[:12]}"
             return [self._refuse(sender, "layout", detail), CloseConnection(sender, detail)]
-        if hello.trains and (standing := self._standings.get(sender)).state == "excluded":
+        if (standing := self._standings.get(sender)).state == "excluded":
             return [self._refuse(sender, "excluded", describe(standing))]
         self._crediting.met(sender, now)
         self._shares.disconnected(sender, now)  # it asks for shares anew after every Welcome
