@@ -16,6 +16,7 @@ SECTIONS = {
         "Everyday commands": "demo init start join status export",
         "Control a peer on this machine": "pause resume leave",
         "Manage a run": "amend handover snapshots rollback reform bootstrap",
+        "Decide who takes part": "invite revoke pardon rotate-token access",
         "Simulate, measure and verify": "simulate bench replay",
     },
     "init": {"Data format": "--text-field --encoding --token-dtype"},

@@ -7,8 +7,8 @@ import re
 _RATE = re.compile(r"\s*([0-9]{1,12}(?:\.[0-9]{1,6})?)\s*([kKmMgG]?)([bB]it(?:/s)?|bps|B/s)\s*")
 _AMOUNT = re.compile(r"\s*([0-9]{1,12}(?:\.[0-9]{1,6})?)\s*([kKmMgGtT]?)B\s*/\s*day\s*")
 _SIZE = re.compile(r"\s*([0-9]{1,15}(?:\.[0-9]{1,6})?)\s*(?:([kKmMgGtT])(i?))?B\s*")
-_DURATION = re.compile(r"\s*([0-9]{1,9}(?:\.[0-9]{1,20})?)\s*(s|m|min|h|)\s*")
-_SECONDS = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600}
+_DURATION = re.compile(r"\s*([0-9]{1,9}(?:\.[0-9]{1,20})?)\s*(s|m|min|h|d|)\s*")
+_SECONDS = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 _FACTORS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 RATE_MIN = 8_000
 """Bytes per second. Below that a transfer's streams could hardly be told from ones that stand still."""

@@ -36,9 +36,11 @@ from geo_diloco.protocol.amendments import AMENDABLE
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.tail import TAIL_MAX
 from geo_diloco.runtime.discovery.contacts import Contacts
+from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.client import Session, TransferRefused, fetch_entries, give_order
-from geo_diloco.runtime.net.control import connect_control
+from geo_diloco.runtime.net.control import check_peer_at, connect_control
 from geo_diloco.runtime.net.signing import signed_session
+from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite, place_of
@@ -139,6 +141,7 @@ class OwnedRun:
     """Of the process in the run directory; empty if none was given."""
     known: Contacts = field(default_factory=Contacts)
     """Who else may be asked."""
+    folder: Path | None = None
 
     @property
     def run(self) -> RunId:
@@ -160,7 +163,8 @@ def owned(where: str, key: Path | None, contacts: Sequence[str] = ()) -> OwnedRu
     if not key.is_file():
         raise ConfigError(f"{key} is not a file: give --key with the founder's key.pem")
     known = known_contacts(invite.run, checked_contacts(contacts))
-    return OwnedRun(invite=invite, identity=Identity.load_or_create(key), local_url=url, known=known)
+    root = None if folder is None else folder.root
+    return OwnedRun(invite=invite, identity=Identity.load_or_create(key), local_url=url, known=known, folder=root)
 
 
 def _invite_in(folder: RunDir) -> Invite:
@@ -185,6 +189,7 @@ class VerifyingFinder(PeerFinder):
     def __init__(self, owned: OwnedRun, session: Session) -> None:
         urls = [owned.local_url] if owned.local_url else likely_urls(owned.invite, owned.known)
         super().__init__(session, owned.invite, urls, timeout_s=ANSWER_S)
+        self._owned = owned
         self._checked: dict[tuple[object, ...], tuple[float, Doubt | None]] = {}
         """The expiry and the result of each checked claim."""
 
@@ -192,6 +197,31 @@ class VerifyingFinder(PeerFinder):
     def manifest(self) -> RunManifest:
         """Available once a peer has answered."""
         return manifest_from_bytes(self.manifest_bytes)
+
+    @cached_property
+    def _access(self) -> AccessControl:
+        own = Principal.of_invite(self.invite, self._owned.identity)
+        return AccessControl(self.manifest, PolicyStore(self.manifest, self._owned.folder), own)
+
+    async def answers(self) -> list[LocatedPeer]:
+        """Leave out learners and revoked peers that listen, so that a reform gives them no serving seat."""
+        found = await super().answers()
+        allowed = await asyncio.gather(*map(self._may_serve, found))
+        return [each for each, is_allowed in zip(found, allowed, strict=True) if is_allowed]
+
+    async def _may_serve(self, found: LocatedPeer) -> bool:
+        peer, policy = PeerId(found.status.peer), self._access.policy
+        if not policy.current.token_key:
+            return not policy.current.revokes(peer)
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                await check_peer_at(found.url, self.invite.run, peer, access=self._access)
+        except (RemoteProtocolError, RefusedError) as exc:
+            self.why_not = str(exc)
+            return False
+        except (TimeoutError, TransferError):
+            self.why_not = f"{peer[:8]} did not prove that it may serve"
+        return self._access.is_standby(peer)
 
     def check_owner(self, identity: Identity) -> None:
         if identity.peer_id != self.manifest.founder:

@@ -7,6 +7,7 @@ from typing import Any
 
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq
+from geo_diloco.node.handlers.policy import access_status
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.settings import http_address
 from geo_diloco.node.roles.base import Node, directory_status
@@ -177,6 +178,7 @@ class Endpoints:
             disk_bytes=self.disk_bytes,
             lease_ms=None if lease_until is None else lease_until - now,
             mirror=self.why_no_mirror() or None,
+            access=access_status(ctx, node.links),
             loop=self.lag.status(),
             **(self.rollback.status() if self.rollback else {}),
             **directory_status(node.directory),

@@ -15,7 +15,7 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from geo_diloco.errors import InviteError, RemoteProtocolError
+from geo_diloco.errors import InviteError, RefusedError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.wire.credentials import Grant, from_base64, to_base64, token_key
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
@@ -83,6 +83,14 @@ class Invite:
             raise InviteError("invite: a role invite has a grant and no token; ask for a new one")
         if self.grant is not None and self.grant.key != token_key(self.secret or self.token):
             raise InviteError("invite: its grant belongs to another invite; ask for a new one")
+
+    def check_role(self, *, trains: bool = False, serves: bool = False) -> None:
+        """Raise RefusedError if the invite's role rules this out, before anything is started or downloaded."""
+        role = self.grant.role if self.grant else "standby"
+        if serves and role != "standby":
+            raise RefusedError(f"a {role} invite can't serve; omit --announce, or ask the owner for a standby invite")
+        if trains and role == "viewer":
+            raise RefusedError("a viewer invite can't train; use --no-train, or ask the owner for a learner invite")
 
     def to_string(self) -> str:
         """The form that `parse` reads."""

@@ -93,6 +93,7 @@ class FounderInfo:
     run: str = RUN
     peer: str = "ab" * 32
     invite: str = "gd1-invite"
+    learner_invite: str = "gd1-learner"
     http: str = "127.0.0.1:31340"
     run_dir: Path = Path("somewhere")
     served_by: str | None = "ab" * 32
@@ -236,7 +237,8 @@ def test_start_hands_the_settings_on_and_prints_how_to_join_and_resume(node: Fak
     (kind, source, config) = node.calls[0]
     assert (kind, source) == ("founder", Path("run.toml"))
     assert config == PeerConfig(port=0, run_dir=tmp_path, bootstraps=(maddr,))
-    assert "geo-diloco join gd1-invite" in result.stdout
+    assert "geo-diloco join gd1-invite" in result.stdout and result.stdout.count("geo-diloco join") == 1
+    assert result.stdout.index("gd1-invite") < result.stdout.index("gd1-learner")
     assert "geo-diloco start somewhere" in result.stdout
 
 
@@ -246,6 +248,7 @@ def test_start_as_json_prints_one_object_on_one_line(node: FakeNode) -> None:
         "run": RUN,
         "peer": "ab" * 32,
         "invite": "gd1-invite",
+        "learner_invite": "gd1-learner",
         "http": "127.0.0.1:31340",
         "run_dir": "somewhere",
         "served_by": "ab" * 32,

@@ -1,0 +1,112 @@
+"""`geo-diloco invite`, `revoke`, `pardon`, `rotate-token` and `access`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import typer
+
+from geo_diloco.cli import options
+from geo_diloco.cli.access import text
+from geo_diloco.cli.options import answer, say
+
+OwnerDir = Annotated[Path, typer.Argument(help="The founder's run folder. The founder need not be running.")]
+Target = Annotated[
+    str, typer.Argument(metavar="PEER_OR_NAME", help="A peer id prefix from `status`, or an invite's name.")
+]
+AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
+
+
+def invite(
+    run_dir: OwnerDir,
+    role: Annotated[
+        Literal["learner", "standby", "viewer"],
+        typer.Option(help="A viewer reads, a learner also trains, and a standby can also become the syncer."),
+    ] = "learner",
+    expires: Annotated[str, typer.Option(help="When access ends, such as 12h or 7d from now.")] = "never",
+    name: Annotated[str, typer.Option(help="Name for `status` and `revoke`. [default: ROLE-NUMBER]")] = "",
+    contacts: options.Contacts = None,
+    as_json: AsJson = False,
+) -> None:
+    """Create an invite with a role and an expiry (owner only).
+
+    The invite is printed once and not stored. `access` lists the names of all invites.
+    """
+    from geo_diloco.node.admin.access.invites import create_invite
+
+    result = create_invite(run_dir, role=role, name=name, expires=expires, contacts=contacts or ())
+    if not as_json:
+        say(f"{role} invite {result['name']!r}, expires {text.expiry(result['expires'])}:", err=True)
+    _report(result, [result["invite"]], as_json)
+
+
+def revoke(
+    run_dir: OwnerDir,
+    target: Target,
+    force: Annotated[
+        bool, typer.Option("--force", help="Do not wait for a handover. The run may then need `reform`.")
+    ] = False,
+    contacts: options.Contacts = None,
+    as_json: AsJson = False,
+) -> None:
+    """Remove a peer, or everyone who holds an invite (owner only)."""
+    from geo_diloco.node.admin.access import revocation
+
+    result = revocation.revoke(run_dir, target, force=force, contacts=contacts or ())
+    _report(result, [f"revoked {text.target(result)}"], as_json)
+
+
+def pardon(run_dir: OwnerDir, target: Target, contacts: options.Contacts = None, as_json: AsJson = False) -> None:
+    """Undo a revocation or an automatic exclusion (owner only)."""
+    from geo_diloco.node.admin.access import revocation
+
+    result = revocation.pardon(run_dir, target, contacts=contacts or ())
+    _report(result, [f"pardoned {text.target(result)}"], as_json)
+
+
+def rotate_token(
+    run_dir: OwnerDir,
+    keep_connected: Annotated[
+        bool, typer.Option("--keep-connected", help="Also keep the learners and viewers that are connected now.")
+    ] = False,
+    contacts: options.Contacts = None,
+    as_json: AsJson = False,
+) -> None:
+    """End all invites and print new ones (owner only).
+
+    Connected standbys and electors keep their place, so the run keeps its majority.
+    """
+    from geo_diloco.node.admin.access import invites
+
+    result = invites.rotate_token(run_dir, keep_connected=keep_connected, contacts=contacts or ())
+    _report(result, text.rotation_lines(result), as_json)
+
+
+def access(
+    run_dir: OwnerDir,
+    tls: Annotated[bool, typer.Option("--tls", help="Require TLS in an older run. This is permanent.")] = False,
+    roles: Annotated[bool, typer.Option("--roles", help="Enforce roles in an older run. This is permanent.")] = False,
+    publish: Annotated[bool, typer.Option("--publish", help="Send the saved policy to the run again.")] = False,
+    contacts: options.Contacts = None,
+    as_json: AsJson = False,
+) -> None:
+    """List invites and revocations, or switch an older run to TLS and roles (owner only)."""
+    from geo_diloco.node.admin.access import invites
+
+    result = invites.access(run_dir, tls=tls, roles=roles, publish=publish, contacts=contacts or ())
+    _report(result, text.policy_lines(result), as_json)
+
+
+def _report(result: Mapping[str, Any], lines: list[str], as_json: bool) -> None:
+    from geo_diloco.observability import printable
+
+    if as_json:
+        answer(json.dumps(result))
+        return
+    state = [text.STATES[result["state"]]] if "state" in result else []
+    answer("\n".join(map(printable, lines + state)))
+    for note in result["notes"]:
+        say(f"note: {printable(note)}", err=True)

@@ -1,0 +1,1 @@
+"""The owner's commands that decide who takes part in a run."""
