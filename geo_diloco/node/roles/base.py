@@ -20,6 +20,7 @@ from geo_diloco.node.handlers.catchup import CatchUpHandler
 from geo_diloco.node.handlers.elector import ElectorHandler, read_vote_record
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.links import Links, Sealer
+from geo_diloco.node.handlers.policy import PolicyHandler
 from geo_diloco.node.handlers.reconnect import Place, Reconnector
 from geo_diloco.node.handlers.resync import ResyncHandler
 from geo_diloco.node.host.context import NodeContext
@@ -194,6 +195,7 @@ class Node(ABC):
         self._spawn(self.locator.look_around(lambda: self.reconnector.connection != 0), name="look around")
         self._spawn(self.locator.contact_updater().run(), name="contacts")
         self._spawn(self._end_if_stranded(), name="stranded")
+        self._spawn(PolicyHandler(self.ctx, self.driver, self.links).run(), name="policy")
         self._spawn(self.compactor.run(), name="compaction")
         catch_up = CatchUpHandler(self.ctx, self.driver, self.bulk, self.sources.urls)
         self._spawn(catch_up.run(self.follower.refused, lambda: self.reconnector.connection != 0), name="catch up")
