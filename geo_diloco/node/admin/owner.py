@@ -299,11 +299,11 @@ def _in_range(*values: int) -> bool:
 
 
 @asynccontextmanager
-async def finding(owned: OwnedRun) -> AsyncIterator[VerifyingFinder]:
+async def finding(owned: OwnedRun, *, uses_dht: bool = True) -> AsyncIterator[VerifyingFinder]:
     trusted = [owned.local_url, *map(url_from_address, owned.invite.contacts)]
     async with signed_session(Principal.of_invite(owned.invite, owned.identity), trusted) as session:
         finder = VerifyingFinder(owned, session)
-        async with finder.discovering(owned.known, after_s=DIRECTORY_S):
+        async with finder.discovering(owned.known, after_s=DIRECTORY_S if uses_dht else math.inf):
             yield finder
 
 

@@ -61,7 +61,7 @@ def rollback(
 
 
 async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:
-    async with finding(run) as finder:
+    async with finding(run, uses_dht=False) as finder:  # the local peer knows the syncer
         if (await _status_of(finder, peer, ANSWER_S)).finished:
             raise ConfigError(f"the run is finished; use `geo-diloco export RUN_DIR --snapshot {commit}`")
         syncer = await wait_syncer(finder)

@@ -526,7 +526,7 @@ def test_an_error_becomes_one_line_with_its_code_and_exit_status(
 @pytest.mark.parametrize(
     ("number", "path", "said"),
     [
-        (errno.ENAMETOOLONG, LOCAL.to_string() * 3, f"{LOCAL.to_string()[:60]}...: file name too long"),
+        (errno.ENAMETOOLONG, LOCAL.to_string() * 3, "gd1-......: file name too long"),
         (errno.EACCES, "runs/ada", "runs/ada: permission denied"),
     ],
 )
@@ -560,7 +560,7 @@ def test_a_bug_keeps_its_traceback(node: FakeNode, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(
-    "arguments", [["unknown"], ["join"], ["start", "run.toml", "--port", "x"], ["join", "--nope", "x"]]
+    "arguments", [["unknown"], ["start"], ["start", "run.toml", "--port", "x"], ["join", "--nope", "x"]]
 )
 def test_wrong_usage_exits_with_2(arguments: list[str]) -> None:
     assert CliRunner().invoke(cli.app, arguments).exit_code == 2
