@@ -166,3 +166,20 @@ def test_a_loss_that_is_not_finite_is_reported_and_not_kept(tmp_path: Path, monk
         wait_until(lambda: founder.status().get("loss_warning"), "the warning")
         assert "the held-out loss is not finite" in status_text(founder.status())
         assert list_snapshots(founder.run_dir) == []
+
+
+@pytest.mark.slow
+def test_a_private_run_with_defences_trains_on_from_its_first_snapshot(tmp_path: Path) -> None:
+    (tmp_path / "run.toml").write_text('admission = "token"\n' + MANIFEST)
+    folder = tmp_path / "founder"
+    with (
+        geo_diloco.found(tmp_path / "run.toml", run_dir=folder) as founder,
+        join(founder.info.learner_invite, tmp_path / "learner") as peer,
+    ):
+        trainer = Trainer(peer)
+        trainer.train(lambda: founder.status()["commits"] >= 24 and list_snapshots(folder))
+        rollback(folder, 0)
+        trainer.wait_for_weights(export(folder, tmp_path / "first", snapshot=0))
+        restored = founder.status()["commits"]
+        trainer.train(lambda: founder.status()["commits"] >= restored + 24)
+        assert all(each.participants and each.rollback for each in commits(folder)[restored:])
