@@ -130,6 +130,7 @@ def join(
 
     parsed = Invite.parse(invite_text(invite))
     settings = peer_config(config, pace_ms=pace, **flags)
+    parsed.check_role(trains=not no_train, serves=bool(settings.announce))
     if keep_contributions and not settings.announce:
         raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce HOST:PORT")
     if pace and no_train:

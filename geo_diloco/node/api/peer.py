@@ -52,6 +52,7 @@ class Peer:
     """Trains in a run or follows it. A context manager, created by `join` and used from the creating thread."""
 
     def __init__(self, invite: Invite, config: PeerConfig) -> None:
+        invite.check_role(serves=bool(config.announce))
         self._invite = invite
         self._config = config
         self.device: torch.device = pick_device(config.device)
