@@ -169,7 +169,7 @@ def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back
     assert syncer["served_by"] == {"peer": syncer["peer"], "address": run.http_of(folder)}
     assert follower["peer"] in [each["peer"] for each in syncer["election"]["standbys"] if each["here"]]
     told = [line for line in told_in(run.learner_dir(1)) if line.startswith("syncer: following ")]
-    assert told[0].endswith(" in term 1") and told[-1].endswith(" again"), told
+    assert told[0].endswith(" in term 1") and syncer["peer"][:8] in told[-1], told
     run.wait_ended()
     for ended in (run.root / "founder", run.learner_dir(1)):
         assert any(line.startswith("finished: the run is finished (60 commits") for line in told_in(ended)), ended

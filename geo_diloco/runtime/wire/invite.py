@@ -53,7 +53,7 @@ class Invite:
     grant: Grant | None = None
     """The owner's grant for the key of `secret` or `token`."""
     tls: bool = False
-    """The run's peers accept only TLS."""
+    """The run requires TLS. Releases without TLS refuse an invite that has this field."""
 
     def __post_init__(self) -> None:
         """Raises InviteError that names what can't be used."""
