@@ -14,12 +14,14 @@ from transformers import AutoModelForCausalLM
 
 import geo_diloco
 from geo_diloco.config import PeerConfig
+from geo_diloco.errors import RefusedError
 from geo_diloco.node import export, replay
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.generate import PORT
+from tests.support.owner import Owner, roster, until
 from tests.support.stored_runs import NAMES, ROLES, copy_run
 
 pytestmark = pytest.mark.integration
@@ -114,3 +116,26 @@ def test_a_full_restart_continues_the_data(root: Path) -> None:
             return seen
 
     assert len(train() | train()) == 20
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_stored_run_switches_to_tls_and_roles(tmp_path: Path) -> None:
+    owner = Owner(copy_run("released", tmp_path))
+    old = (owner.root / "invite.txt").read_text().strip()
+    with geo_diloco.found(owner.folder, port=PORT) as founder, owner.standby(old, "standby") as standby:
+        until(lambda: any(each.serves and each.status()["election"]["standbys"] for each in (founder, standby)))
+        result = owner("access", "--tls", "--roles")
+        assert (result["state"], result["tls"], result["roles"]) == ("durable", True, True)
+        with pytest.raises(RefusedError, match="standby invite"), owner.standby(old, "stranger") as stranger:
+            stranger.wait_finished(60)
+        owner.train(old, "learner")
+        assert standby.failure is None and standby.status()["access"]["tls"]
+        standby.close()
+        until(lambda: roster(founder) == [founder.info.peer])
+    rotated = owner("rotate-token")
+    assert rotated["state"] == "saved"
+    with geo_diloco.found(owner.folder, port=PORT) as founder:
+        assert Invite.parse(founder.invite).token == Invite.parse(rotated["invite"]).token
+        until(lambda: [each["number"] for each in founder.status()["amended"]] == [2])
+        owner.train(rotated["learner_invite"], "learner")

@@ -112,6 +112,11 @@ class Election:
         return self._books.seated()
 
     @property
+    def exchanges_ballots(self) -> bool:
+        """Whether an election needs this peer's connections. A standby without a seat can still be a candidate."""
+        return self.is_elector or (self._books.me.may_serve and self._books.rules.revision >= 1)
+
+    @property
     def branch(self) -> BranchId:
         return self._books.forks.branch
 
