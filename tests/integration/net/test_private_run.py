@@ -51,13 +51,13 @@ def test_role_invites_from_joining_to_expiry(tmp_path: Path, monkeypatch: pytest
 
     with (
         geo_diloco.found(tmp_path / "run.toml", run_dir=tmp_path / "founder", port=0) as founder,
-        Standby(invite(role="standby"), PeerConfig(run_dir=tmp_path / "standby", announce="127.0.0.1")),
+        Standby(invite(role="standby"), PeerConfig(run_dir=tmp_path / "standby", announce="127.0.0.1", port=0)),
     ):
         for name in ("founder", "standby"):
             with pytest.raises(TransferError, match="401 this run is private"):
                 poll_status(read_ports(RunDir(tmp_path / name)).url)
         public = Invite.parse((tmp_path / "founder/invite-learner.txt").read_text())
-        config = PeerConfig(run_dir=tmp_path / "refused", announce="127.0.0.1")
+        config = PeerConfig(run_dir=tmp_path / "refused", announce="127.0.0.1", port=0)
         with pytest.raises(RefusedError, match="only a standby invite"), Standby(public, config):
             pass
 
@@ -72,6 +72,8 @@ def test_role_invites_from_joining_to_expiry(tmp_path: Path, monkeypatch: pytest
             train(4)
             assert folder_status(tmp_path / "learner")["commits"] >= 4
             assert (tmp_path / "learner/credential").stat().st_mode & 0o777 == 0o600
+            while not founder.status()["election"]["standbys"]:
+                train(1)
             assert "serves" in hand_over(tmp_path / "founder")
             train(2)
             now = expiry
