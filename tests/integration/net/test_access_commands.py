@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
 from pathlib import Path
 
 import pytest
 
+import geo_diloco
 from geo_diloco.cli.status_text import status_text
 from geo_diloco.errors import ConfigError, RefusedError
 from geo_diloco.node import fetch_status, hand_over, reform, replay
 from geo_diloco.node.admin.access import publisher
+from geo_diloco.node.admin.access.folder import OwnerFolder, owner_folder
 from geo_diloco.node.handlers import policy
+from geo_diloco.node.roles import base, compaction
+from geo_diloco.protocol.access import REVOKED_MAX
+from geo_diloco.protocol.amendments import policy_of
 from geo_diloco.runtime.net import signing
+from geo_diloco.runtime.storage.chain import read_base
 from tests.support.owner import Owner, roster, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -90,3 +98,25 @@ def test_a_forced_revocation_outlasts_a_reform(owner: Owner, monkeypatch: pytest
         reform(str(owner.folder), ["all-live"], confirm=lambda text: True)  # the revoked peer still listens
         until(lambda: founder.serves and founder.status()["amended"])
         assert roster(founder) == [founder.info.peer] and founder.status()["access"]["revoked"] == 1
+
+
+def test_a_full_policy_outlasts_compaction(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fill(folder: OwnerFolder) -> str:
+        peers = tuple(f"{number:064x}" for number in range(REVOKED_MAX))
+        async with publisher.publishing(folder) as sender:
+            return await sender.publish(dataclasses.replace(folder.policy, revoked_peers=peers))
+
+    def is_in_base() -> bool:
+        stored = read_base(owner.folder / "chain.jsonl", founder.info.run)
+        return stored is not None and policy_of(stored.base.position.amended) is not None
+
+    monkeypatch.setattr(base, "ENTRIES_KEPT", 0)
+    monkeypatch.setattr(compaction, "COMPACT_FROM", 0)
+    monkeypatch.setattr("geo_diloco.runtime.storage.snapshots.SAVE_EVERY_COMMITS", 1)
+    with owner.found() as founder, owner_folder(owner.folder) as folder:
+        assert asyncio.run(fill(folder)) == "durable"
+        until(lambda: owner.train(founder.info.learner_invite, "learner") or is_in_base())
+    (owner.folder / "access.json").unlink()
+    with geo_diloco.found(owner.folder, port=0) as founder:
+        until(lambda: founder.status()["access"]["revoked"] == REVOKED_MAX)
+    assert [replay(owner.root / name / "tape.jsonl").divergence for name in ("founder", "learner")] == [None, None]

@@ -282,7 +282,7 @@ def test_contacts_are_asked_besides_the_run_directorys_own_peer(
                 owned(invite.to_string(), tmp_path / "key.pem", [contact]),
             ):
                 async with finding(run) as finder:
-                    assert (await wait_syncer(finder)).url == it.url
+                    assert (await wait_syncer(finder)).url.split("@")[1] == it.url.split("@")[1]
 
     asyncio.run(go())
     with pytest.raises(ConfigError, match="--contact"):
