@@ -1,0 +1,194 @@
+"""Pinning, downgrade refusal, handshake limits and reverse proxies, on real sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from yarl import URL
+
+from geo_diloco.bench.harness.relay import Flow, Relay
+from geo_diloco.config import peer_config_from
+from geo_diloco.errors import ConfigError, RemoteProtocolError, TransferError
+from geo_diloco.node.host.settings import address_warning, http_address
+from geo_diloco.runtime.net import tls
+from geo_diloco.runtime.net.client import fetch_status, read_small, set_authorizer
+from geo_diloco.runtime.net.control import connect_control, greeting
+from geo_diloco.runtime.server import app
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
+from geo_diloco.runtime.transfer.upload import upload_blob
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.urls import (
+    address_from_url,
+    is_address,
+    pinned,
+    public_url,
+    url_from_address,
+    url_from_host,
+)
+from tests.support.net.nginx import nginx
+from tests.unit.runtime.samples import RUN, Served, bytes_of, served
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+OTHER = Identity.generate()
+
+
+def with_server(folder: Path, scenario: Callable[[Served, int], Awaitable[None]]) -> None:
+    async def run() -> None:
+        async with served(BlobStore(folder / "server")) as it, asyncio.timeout(120):
+            await scenario(it, URL(it.url).port)
+
+    asyncio.run(run())
+
+
+def test_a_pooled_connection_does_not_bypass_the_pin(tmp_path: Path) -> None:
+    async def scenario(it: Served, port: int) -> None:
+        sent = []
+        set_authorizer(it.session, lambda request, server: sent.append((server, "Authorization" in request.headers)))
+        for url in (url_from_host("127.0.0.1", port), it.url):
+            await fetch_status(it.session, url)
+        with pytest.raises(TransferError, match=f"another peer than {OTHER.peer_id[:8]}"):
+            await fetch_status(it.session, pinned(it.url, OTHER.peer_id))
+        assert sent == [(it.identity.peer_id, False)] * 2
+
+    with_server(tmp_path, scenario)
+
+
+def test_an_unknown_server_must_name_its_own_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        app,
+        "greeting",
+        lambda access, nonce: greeting(access, nonce).replace(access.own.identity.peer_id, OTHER.peer_id),
+    )
+
+    async def scenario(it: Served, port: int) -> None:
+        url, it.port.more_status = url_from_host("127.0.0.1", port), {"peer": OTHER.peer_id}
+        with pytest.raises(RemoteProtocolError, match="status of another peer"):
+            await fetch_status(it.session, url)
+        with pytest.raises(RemoteProtocolError, match="its TLS key"):
+            async with connect_control(it.session, url, Identity.generate(), RUN):
+                pass
+
+    with_server(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("kind", ["plain", "TLS 1.2", "redirect"])
+def test_a_client_never_downgrades(tmp_path: Path, kind: str) -> None:
+    context = OTHER.tls_context()
+    if kind == "TLS 1.2":
+        context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2
+
+    async def scenario(it: Served, port: int) -> None:
+        async def redirect(request: web.BaseRequest) -> web.Response:
+            raise web.HTTPTemporaryRedirect(public_url(it.url) + request.path_qs)
+
+        server = RawTestServer(redirect)
+        await server.start_server(ssl=None if kind == "plain" else context)
+        try:
+            with pytest.raises(TransferError, match="redirects" if kind == "redirect" else "TLS handshake failed"):
+                async with connect_control(it.session, url_from_host("127.0.0.1", server.port), OTHER, RUN):
+                    pass
+        finally:
+            await server.close()
+
+    with_server(tmp_path, scenario)
+
+
+def test_a_standard_client_needs_tls_1_3(tmp_path: Path) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+
+    async def scenario(it: Served, port: int) -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+        writer.write(b"GET /v1/run HTTP/1.0\r\n\r\n")
+        assert (await reader.read()).endswith(it.port.manifest)
+        writer.close()
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        with pytest.raises(ssl.SSLError, match="PROTOCOL_VERSION"):
+            await asyncio.open_connection("127.0.0.1", port, ssl=context)
+
+    with_server(tmp_path, scenario)
+
+
+def test_pending_handshakes_count_and_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app, "connections_max", lambda: 4)
+    monkeypatch.setattr(tls, "HANDSHAKE_S", 0.3)
+    monkeypatch.setattr("geo_diloco.runtime.net.limits.LOOK_S", 0.0)
+
+    async def scenario(it: Served, port: int) -> None:
+        pending = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
+        pending[0][1].write(b"\x16\x03\x01")
+        with pytest.raises(TransferError):
+            await fetch_status(it.session, it.url)
+        for reader, writer in pending:
+            with suppress(ConnectionError):
+                assert await reader.read() == b""
+            writer.close()
+        assert await fetch_status(it.session, it.url)
+
+    with_server(tmp_path, scenario)
+
+
+def test_a_changed_byte_ends_the_connection(tmp_path: Path) -> None:
+    class Damaging(Flow):
+        async def read(self, source: asyncio.StreamReader) -> bytes:
+            data = bytearray(await super().read(source))
+            if 0 <= (index := 500_000 - self.passed) < len(data):
+                data[index] ^= 1
+            return bytes(data)
+
+    async def scenario(it: Served, port: int) -> None:
+        it.port.manifest = bytes(1_000_000)
+        async with Relay(port, (Flow(), Damaging())).running() as front:
+            with pytest.raises(TransferError):
+                await read_small(it.session, url_from_host("127.0.0.1", front) + "/v1/run")
+            async with it.session.get(url_from_host("127.0.0.1", front) + "/v1/run") as response:
+                assert await response.read() == it.port.manifest
+
+    with_server(tmp_path, scenario)
+
+
+def test_a_reverse_proxy_carries_blobs_and_is_verified(tmp_path: Path) -> None:
+    async def scenario(it: Served, port: int) -> None:
+        source, copy, data = BlobStore(tmp_path / "source"), BlobStore(tmp_path / "copy"), bytes_of(3_000_000)
+        it.port.announce(ref := source.put(data))
+        with nginx(tmp_path, port) as address:
+            url = url_from_address(address, peer=it.identity.peer_id)
+            await upload_blob(it.bulk, url, ref, source)
+            await fetch_blob(it.bulk, [Source(url, has_all=True)], ref, copy)
+            assert copy.get(ref) == data
+            for wrong, cause in (
+                (address.replace("127.0.0.1", "localhost"), "Hostname mismatch"),
+                (f"https://127.0.0.1:{port}", "untrusted certificate"),
+                (address.removeprefix("https://"), "not a peer's"),
+            ):
+                with pytest.raises(TransferError, match=cause):
+                    await fetch_status(it.session, url_from_address(wrong))
+
+    with_server(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("given", "published"),
+    [("https://Run.Example:443", "https://run.example"), ("https://[::1]:8443", "https://[::1]:8443")],
+)
+def test_an_https_address_is_normalized(given: str, published: str) -> None:
+    config = peer_config_from({"announce": given, "contacts": (given,)})
+    assert http_address(config, 31340) == published == address_from_url(url_from_address(published))
+    assert not address_warning(config, published)
+
+
+@pytest.mark.parametrize(
+    "text", ["https://", "https://a/b", "https://peer@a", "https://a:0", "https://a?b", "http://a:1"]
+)
+def test_a_malformed_https_address_is_refused(text: str) -> None:
+    assert not is_address(text)
+    with pytest.raises(ConfigError, match="announce"):
+        http_address(peer_config_from({"announce": text}), 31340)
