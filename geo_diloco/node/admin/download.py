@@ -29,7 +29,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority, check_entry, check_snapshot
 from geo_diloco.runtime.wire.signed import open_entry, open_snapshot
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import url_from_address
+from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
 SEARCH_S = 45.0
 """Long enough for a failover with the default lease."""
@@ -98,7 +98,7 @@ async def _find_syncer(session: Session, invite: Invite, contacts: Sequence[str]
             if opened.syncer == peer.status.peer:
                 return _Syncer(peer.url, manifest, authority)
             finder.learn(opened.address)
-        finder.why_not = f"{peer.url} is not the syncer"
+        finder.why_not = f"{address_from_url(peer.url)} is not the syncer"
         return None
 
     with suppress(TimeoutError):
@@ -132,7 +132,7 @@ async def _newest_state(session: Session, syncer: _Syncer, log: EventLog) -> tup
     deadline = time.monotonic() + SNAPSHOT_S
     while (signed := await fetch_snapshot(session, syncer.url)) is None:
         if time.monotonic() > deadline:
-            raise TransferError(f"{syncer.url} has no snapshot")
+            raise TransferError(f"{address_from_url(syncer.url)} has no snapshot")
         log.note("export", "waiting for the syncer to write a snapshot")
         await asyncio.sleep(PAUSE_S)
     # The roster may have changed meanwhile.

@@ -47,7 +47,7 @@ from geo_diloco.runtime.wire.invite import Invite, place_of
 from geo_diloco.runtime.wire.proof import Authority, check_entry, is_of_proof
 from geo_diloco.runtime.wire.signed import INTEGER_MAX, Order, Signed, open_entry, seal_order
 from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
-from geo_diloco.runtime.wire.urls import url_from_address
+from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
 FIND_S = 30.0
 ANSWER_S = 5.0
@@ -69,21 +69,21 @@ async def check_syncer(session: Session, url: str, peer: PeerId, *, invite: Invi
         async with asyncio.timeout(SHOW_S):
             authority = await fetch_authority(session, url, run=invite.run, founder=founder)
     except TimeoutError as exc:
-        raise TransferError(f"{url} sent no election proof within {SHOW_S:.0f} s") from exc
+        raise TransferError(f"{address_from_url(url)} sent no election proof within {SHOW_S:.0f} s") from exc
     opened = authority.opened.get(authority.term)
     if opened is None or opened.syncer != peer:
         served = "nobody" if opened is None else opened.syncer[:8]
         raise RemoteProtocolError(
-            f"{url} says that {peer[:8]} serves, but its chain proves that {served} does", peer=peer
+            f"{address_from_url(url)} says that {peer[:8]} serves, but its chain proves that {served} does", peer=peer
         )
     try:
         connection = connect_control(session, url, Identity.generate(), invite.run, expected_peer=peer)
         async with asyncio.timeout(SHOW_S), connection:
             pass  # the greeting is signed for this connection
     except TimeoutError as exc:
-        raise KeyNotShown(f"{url} did not prove in {SHOW_S:.0f} s that it is {peer[:8]}") from exc
+        raise KeyNotShown(f"{address_from_url(url)} did not prove in {SHOW_S:.0f} s that it is {peer[:8]}") from exc
     except TransferError as exc:
-        raise KeyNotShown(f"{url} did not prove that it is {peer[:8]}: {exc}") from exc
+        raise KeyNotShown(f"{address_from_url(url)} did not prove that it is {peer[:8]}: {exc}") from exc
 
 
 async def check_head(
@@ -103,7 +103,7 @@ async def check_head(
             seq = await _first_kept(session, url, seq + 1, entry.header.seq)
             continue
         if not entries:
-            raise TransferError(f"{url} shows no entry {seq}")
+            raise TransferError(f"{address_from_url(url)} shows no entry {seq}")
         for each in entries:
             shown, seq = open_entry(each), seq + 1
             if is_of_proof(shown) and shown.header.seq <= entry.header.seq:
@@ -111,7 +111,9 @@ async def check_head(
     check_entry(signed, entry, authority)
     shown_rank = Rank(authority.lineage, entry.header.term, entry.header.seq)
     if shown_rank != rank:
-        raise RemoteProtocolError(f"{url} shows an entry of {_text(shown_rank)} and calls it {_text(rank)}")
+        raise RemoteProtocolError(
+            f"{address_from_url(url)} shows an entry of {_text(shown_rank)} and calls it {_text(rank)}"
+        )
     return authority
 
 
@@ -276,7 +278,7 @@ def _checked_status(raw: Mapping[str, Any], url: str) -> RunStatus:
     }
     for key, is_valid in valid.items():
         if not is_valid or (key in raw and key not in status.model_fields_set):
-            raise RemoteProtocolError(f"{url} sent a status with an invalid {key} field")
+            raise RemoteProtocolError(f"{address_from_url(url)} sent a status with an invalid {key} field")
     return status
 
 

@@ -34,6 +34,7 @@ from geo_diloco.protocol.messages import EntryHeader, Found, Reform
 from geo_diloco.runtime.net.client import fetch_entries
 from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_entry
 from geo_diloco.runtime.wire.status import ElectionInfo, ElectorInfo, HeadRow, OfferInfo
+from geo_diloco.runtime.wire.urls import address_from_url
 
 LOOK_AROUND_S = 12.0
 OFFERED_S = 6.0
@@ -238,7 +239,7 @@ async def _believed(finder: VerifyingFinder, run: OwnedRun, reports: Mapping[str
     for url, task in tasks.items():
         shown = task.result()
         if isinstance(shown, RemoteProtocolError | RefusedError):
-            finder.why_not = f"{url} is left out: {shown}"
+            finder.why_not = f"{address_from_url(url)} is left out: {shown}"
         else:
             believed[url] = shown
     return believed

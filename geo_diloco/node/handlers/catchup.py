@@ -15,6 +15,7 @@ from geo_diloco.runtime.storage.chain import StoredBase
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, check_base
 from geo_diloco.runtime.wire.signed import Signed, open_base, seal_base
+from geo_diloco.runtime.wire.urls import address_from_url
 
 STALLED_S = 10.0
 ASKED_MAX = 4
@@ -47,7 +48,9 @@ class CatchUpHandler:
             except TransferError as exc:
                 self._ctx.log.note("catch-up", f"no chain base: {exc}", level="debug")
             except (RemoteProtocolError, OSError) as exc:
-                self._ctx.log.note("catch-up", f"the chain base from {url} can't be used: {exc}", level="warning")
+                self._ctx.log.note(
+                    "catch-up", f"the chain base from {address_from_url(url)} can't be used: {exc}", level="warning"
+                )
 
     async def _load_from(self, url: str) -> bool:
         ctx, core, session, counters = self._ctx, self._driver.core, self._bulk.session, self._bulk.counters

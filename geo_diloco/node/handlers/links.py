@@ -23,6 +23,7 @@ from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import CLOSE_PROTOCOL, ControlLink
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, seal_envelope
+from geo_diloco.runtime.wire.urls import address_from_url
 
 NONCE = re.compile(r"\?nonce=[0-9a-f]+")
 """Left out of reasons, so that the same one reads the same."""
@@ -198,7 +199,7 @@ class Links:
         async with self._connect(url, expected) as link:
             peer = link.peer
             if peer == self._driver.core.peer:
-                raise TransferError(f"{url} is this peer itself")
+                raise TransferError(f"{address_from_url(url)} is this peer itself")
             if peer not in self._held:
                 self._held.add(peer)
                 try:

@@ -9,6 +9,7 @@ from geo_diloco.protocol.messages import Commit, Entry, Found, Snapshot
 from geo_diloco.runtime.net.client import Session, fetch_entries
 from geo_diloco.runtime.wire.proof import Authority, check_entry, check_snapshot
 from geo_diloco.runtime.wire.signed import Signed, open_entry
+from geo_diloco.runtime.wire.urls import address_from_url
 
 PAGE_ENTRIES = 64
 ENTRIES_MAX = 4096
@@ -33,7 +34,9 @@ async def check_donated(
     if signed.signer in {snapshot.opened.syncer, authority.founder, *candidates}:
         return
     if may_serve:
-        raise RemoteProtocolError(f"{url} is not an elector, and a new standby takes its state only from one")
+        raise RemoteProtocolError(
+            f"{address_from_url(url)} is not an elector, and a new standby takes its state only from one"
+        )
     bases = await _fetch_bases(session, url, snapshot, authority)
     for fragment, head in enumerate(snapshot.heads):
         entry, claimed = bases.get(head.base), (fragment, head.version, head.state_digest)
@@ -41,7 +44,9 @@ async def check_donated(
             continue
         if isinstance(entry, Found) and claimed == (fragment, 0, entry.state_digests[fragment]):
             continue
-        raise RemoteProtocolError(f"the chain does not confirm fragment {fragment} of the snapshot at {url}")
+        raise RemoteProtocolError(
+            f"the chain does not confirm fragment {fragment} of the snapshot at {address_from_url(url)}"
+        )
 
 
 async def _fetch_bases(session: Session, url: str, snapshot: Snapshot, authority: Authority) -> dict[str, Entry]:

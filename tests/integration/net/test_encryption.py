@@ -14,12 +14,12 @@ from threading import Thread
 
 import pytest
 import torch
-from geo_diloco.node.admin.access.invites import access
 
 import geo_diloco
 from geo_diloco.bench.harness.relay import Flow, Relay
 from geo_diloco.config import PeerConfig
 from geo_diloco.node import fetch_status, hand_over
+from geo_diloco.node.admin.access.invites import access
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.host.settings import free_port
 from geo_diloco.runtime.discovery.records import tcp_of_maddr
@@ -27,6 +27,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.generate import MANIFEST, PORT
 from tests.support.net.nginx import nginx
 from tests.support.stored_runs import NAMES, copy_run
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 RUN = MANIFEST.replace("seconds = 3.0", "seconds = 10.0")
@@ -136,14 +137,18 @@ def test_a_private_run_behind_nginx(tmp_path: Path) -> None:
     with (
         nginx(tmp_path, port) as address,
         geo_diloco.found(tmp_path / "run.toml", run_dir=home, port=port, announce=address) as founder,
-        Standby(Invite.parse(founder.invite), PeerConfig(run_dir=tmp_path / "standby", announce="127.0.0.1")),
+        Standby(
+            Invite.parse(founder.invite), PeerConfig(run_dir=tmp_path / "standby", announce="127.0.0.1", port=0)
+        ) as standby,
         training(founder.invite, tmp_path) as train,
     ):
         assert Invite.parse(founder.invite).contacts == (address,)
         train(4)
         assert fetch_status(Invite.parse(founder.invite))["commits"] >= 4
+        wait_until(lambda: founder.status()["election"]["standbys"], "the standby's seat")
         assert "serves" in hand_over(home)
-        train(2)  # now the standby is the one behind nginx
+        wait_until(lambda: standby.status()["election"]["standbys"], "the dial back through nginx")
+        train(2)
     log = (tmp_path / "access.log").read_text()
     assert "PUT /v1/blobs" in log and "GET /v1/control" in log
 

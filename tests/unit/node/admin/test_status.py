@@ -187,7 +187,7 @@ def test_a_silent_peer_does_not_hold_up_an_address_learned_later(tmp_path: Path)
                 finder = locate.PeerFinder(it.session, LOCAL, timeout_s=60.0)
                 finder.learn(f"127.0.0.1:{silent.getsockname()[1]}")
                 asyncio.get_running_loop().call_soon(finder.learn, address_from_url(it.url))
-                assert await finder.first(url_of) == it.url
+                assert address_from_url(await finder.first(url_of)) == address_from_url(it.url)
                 assert finder.why_not == "no peer has answered yet", "the silent peer has not timed out"
 
     asyncio.run(go())
