@@ -57,8 +57,20 @@ def _lines(status: RunStatus) -> list[str]:
     if status.disk_bytes:
         whose = "the syncer" if status.role == "syncer" else status.peer[:8]
         lines.append(f"{status.disk_bytes / 1e6:.1f} MB on {whose}'s disk")
-    lines += [*_learner_lines(status), *_standing_lines(status), *_round_lines(status)]
+    lines += [*_learner_lines(status), *_standing_lines(status), *_access_lines(status), *_round_lines(status)]
     return [*lines, *_bulk_lines(status)]
+
+
+def _access_lines(status: RunStatus) -> list[str]:
+    if (access := status.access) is None or not access.roles:
+        return []
+    groups: dict[str, list[str]] = {}
+    for each in access.peers:
+        unnamed = "full invite" if each.role == "standby" else "no invite"
+        invite = f"invite {each.name[:64]!r}" if each.name else unnamed
+        groups.setdefault(f"{each.role}, {invite}", []).append(each.peer[:8])
+    heading = f"roles ({access.revoked} revoked):" if access.revoked else "roles:"
+    return [heading, *(f"  {group}: {' '.join(peers)}" for group, peers in sorted(groups.items()))]
 
 
 def _bytes_text(status: RunStatus) -> str:
