@@ -54,7 +54,7 @@ class Session:
     def _turn_away(self, why: str) -> list[Effect]:
         """As `seek`, from one that answered. An elector lets the connection be: who does not serve may ask for votes,
         and an elector that only dials out is asked over what it has dialed."""
-        if not self._chain.election.is_elector:
+        if not self._chain.election.exchanges_ballots:
             return self.seek(why)
         self.disconnected()
         return [SeekSyncer(None, "")]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from geo_diloco.manifest import Digest, MonoMs, Seq, Term
 from geo_diloco.protocol.ballots import Ack, Append, Ask, Head, Rank, Refuse, Release
-from geo_diloco.protocol.effects import Effect, Merge, Note, ReadyToLeave, Seal, SeekSyncer
+from geo_diloco.protocol.effects import CloseConnection, Effect, Merge, Note, ReadyToLeave, Seal, SeekSyncer
 from geo_diloco.protocol.election.state import LEAVE_QUIET_MS, LEAVE_SEAT_MS
-from geo_diloco.protocol.events import HandoverAsked, StopRequested
+from geo_diloco.protocol.events import Connected, HandoverAsked, StopRequested
 from geo_diloco.protocol.messages import Commit, Contribution, Goodbye, RoundOpen
-from tests.support.protocol.chains import ANN, BEN, CYD, FOUNDER, FOUNDER_BOOT, contribution
+from tests.support.protocol.chains import ANN, BEN, CYD, FOUNDER, FOUNDER_BOOT, ChainBuilder, contribution
 from tests.support.protocol.single import BOOT, Syncing, hello, merged, only, said
 from tests.support.protocol.standing import LEASE_MS, Standing, seated_chain
 
@@ -163,3 +163,10 @@ def test_a_release_of_anybody_but_its_syncer_unbinds_nobody() -> None:
     standing.offer()
     effects = standing.hear(Release(to=BEN), CYD) + standing.hear(Release(to=BEN), FOUNDER, BOOT)
     assert said(effects + standing.pass_time(2_000), Ask) == []
+
+
+def test_a_standby_without_a_seat_stays_connected_to_the_elector_that_stopped_serving() -> None:
+    standby = Standing(ChainBuilder.opened(), durable_seq=1)
+    standby.give(Connected(FOUNDER, seeking=True))
+    effects = standby.tell(Refuse(reason="not_serving", detail="", term=Term(1)), FOUNDER)
+    assert only(effects, SeekSyncer) and not only(effects, CloseConnection)
