@@ -95,6 +95,8 @@ class LearnerMachine:
         self._shares = ShareHolder(rules)
         self._loader_is_stale = True
         self._shares_are_withheld = False
+        self._rejections = 0
+        """Rejected minus merged contributions. Only powers of two cause a warning."""
         self.started = False
         self._started_alone = False
         self._activity: Activity = "training"
@@ -449,7 +451,9 @@ class LearnerMachine:
         self._uploads.let_go(blob)
         if message.verdict == "rejected":
             self._again_at[account.fragment] = message.id.last_step + self._sync.interval_steps
-            note = Note("rejected", f"the syncer rejected fragment {account.fragment}: {message.reason}", "warning")
+            self._rejections += 1
+            text = f"the work on fragment {account.fragment} is dropped: {message.reason}"
+            note = Note("rejected", text, "warning" if self._rejections.bit_count() == 1 else "debug")
             return [*dropped, DiscardWork(account.fragment), ForgetBlob(blob), note, *self._next_upload()]
         note = Note("contribution", f"fragment {account.fragment} refused, carried on: {message.reason}")
         effects: list[Effect] = [*dropped, ForgetBlob(blob), note, *self._next_upload()]
@@ -477,6 +481,7 @@ class LearnerMachine:
         blob = account.contribution_blob() if adoption.taken else None
         booked, over = self._adoptions.book(adoption, account, event), list[Effect]()
         if blob is not None:
+            self._rejections = max(0, self._rejections - 1)
             self._uploads.let_go(blob)
             over = [ForgetBlob(blob), *self._next_upload()]
         taken_back = self._adoptions.take_back(adoption, account) if adoption.abandoned else []

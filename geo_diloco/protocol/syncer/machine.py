@@ -378,10 +378,10 @@ class SyncerMachine:
         before, after = self._standings.get(peer), self._standings.grade(peer, grade, reason)
         effects: list[Effect] = []
         if grade in REJECTED:
-            text = f"rejected fragment {fragment} of learner {peer[:8]}: {after.reason}"
+            text = f"fragment {fragment} of learner {peer[:8]}: {after.reason}"
             effects.append(Note("rejected", text, "debug" if before.penalty else "info"))
             if self._holdings.of_fragment(fragment).get(peer) is item and not item.merging:
-                why = describe(after) if (before.state, after.state) == ("accepted", "suspect") else after.reason
+                why = describe(after) if after.state == "suspect" else after.reason
                 effects += self._holdings.refuse(item, why, "rejected")
         if (after.last_was_rejected, after.has_record) != (before.last_was_rejected, before.has_record):
             self._membership.standing_changed(peer, now)
