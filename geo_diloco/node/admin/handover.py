@@ -16,6 +16,7 @@ from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, seal_order
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.urls import address_from_url
 
 LOOK_S = 0.2
 ELECTED_S = 10.0
@@ -47,7 +48,7 @@ async def _hand_over(root: Path, identity: Identity, url: str, run: RunId, *, to
         except TransferError as exc:
             raise RunDirError(f"the peer of {root} is not running, so it has nothing to hand over: {exc}") from exc
         if status.peer != identity.peer_id:
-            raise RunDirError(f"this folder's peer is not running: a different peer answers at {url}")
+            raise RunDirError(f"this folder's peer is not running: a different peer answers at {address_from_url(url)}")
         if status.role != "syncer":
             raise ConfigError("this peer is not the syncer now, so it has nothing to hand over")
         target = _named(to, status)
