@@ -35,7 +35,9 @@ Host = Annotated[
 Port = Annotated[int | None, typer.Option(help="TCP port to listen on for HTTP; 0 takes a free one. [default: 31340]")]
 Announce = Annotated[
     str | None,
-    typer.Option(help="HOST or HOST:PORT at which other machines can reach this one. Set --host too."),
+    typer.Option(
+        help="HOST or HOST:PORT at which others reach this machine (set --host too), or a proxy's https://HOST."
+    ),
 ]
 DhtHost = Annotated[
     str | None,

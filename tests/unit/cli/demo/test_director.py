@@ -68,7 +68,7 @@ def direct(
 ) -> Director:
     monkeypatch.setenv("FAKE_MISDEED", misdeed)
     interruption = interruption or Interruption()
-    program = (sys.executable, "-I", "-S", str(FAKE))
+    program = (sys.executable, str(FAKE))
     options = DemoOptions(num_learners=2, chaos=chaos)
     with Children(files.logs, program=program, interrupted=interruption.asked) as children:
         director = Director(options, files, children, view, interruption)
