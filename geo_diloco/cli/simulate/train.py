@@ -6,6 +6,7 @@ With `--json`, standard output holds only JSON lines, the summary last. Progress
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, get_args
 
@@ -76,6 +77,14 @@ Lockstep = Annotated[
     bool,
     typer.Option("--lockstep", help="Make decoupled learners wait, so that every merge includes all of them."),
 ]
+Behave = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="N:TRAIT[,...]",
+        help="Give learner N (from 1) bad traits (lr=100, ascent, flip, noise, garbage, tokens=8) or honest ones "
+        "(batch=8, prose); after=0.5 starts them midway. Decoupled arms only. Repeatable.",
+    ),
+]
 Out = Annotated[Path | None, typer.Option(help="Cache results in this folder, and run only those that are missing.")]
 
 
@@ -98,6 +107,7 @@ def train(
     out: Out = None,
     plot: Annotated[Path | None, typer.Option(help="Draw curves into this file (.png, .svg, .pdf).")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines, with a summary last.")] = False,
+    behave: Behave = None,
 ) -> None:
     """Compare training methods on a small real model, in one process with virtual time."""
     from geo_diloco.cli.simulate.goodput_plot import check_plot
@@ -115,7 +125,9 @@ def train(
     base = base_manifest(
         num_learners=fleet.num_learners, tokens=budget, lockstep=lockstep, model=_model(model), seconds=seconds
     )
-    arms = arms_from(arm or list(DEFAULT_ARMS), base, num_learners=learners)
+    arms = arms_from(arm or (["decoupled"] if behave else list(DEFAULT_ARMS)), base, num_learners=learners)
+    if behave:
+        fleet = _with_behaviours(fleet, behave, arms, is_text=model != "vit")
     if plot is not None:
         check_plot(plot)
     results, failures = _compared(arms, fleet, chosen, out=out, as_json=as_json)
@@ -127,11 +139,37 @@ def train(
         answer(json.dumps(summarize(tuple(complete), results, facts | {"seeds": chosen, "lockstep": lockstep})))
     elif complete:
         answer(table(results))
+        for each in results if behave else ():
+            counts, excluded = (", ".join(map(str, numbers)) or "none" for numbers in (each.rejected, each.excluded))
+            answer(f"{each.arm}, seed {each.seed}: rejected per learner: {counts}; excluded: {excluded}")
     if plot is not None and complete:
         plot_training(results, plot)
     if failures:
         number = f"; {num_missing} trainings of {len(arms) * len(chosen)} failed" if num_missing > 1 else ""
         raise ConfigError(f"{failures[0]}{number}")
+
+
+def _with_behaviours(fleet: TrainingFleet, texts: list[str], arms: tuple[Arm, ...], *, is_text: bool) -> TrainingFleet:
+    from geo_diloco.sim.train.behaviour import NORMAL, parse_behaviour
+
+    if any(arm.kind != "decoupled" or arm.manifest.sync.lockstep for arm in arms):
+        raise ConfigError("--behave: only for decoupled arms without --lockstep; leave the others out")
+    machines = {str(number): machine for number, machine in enumerate(fleet.machines, 1)}
+    for text in texts:
+        number, _, traits = text.partition(":")
+        if number not in machines or machines[number].behaviour != NORMAL:
+            raise ConfigError(f"--behave {text}: wanted N:TRAITS, once for each N from 1 to {len(machines)}")
+        try:
+            behaviour = parse_behaviour(traits)
+        except ConfigError as exc:
+            raise ConfigError(f"--behave {text}: {exc}") from exc
+        if not is_text and (behaviour.garbage or behaviour.prose):
+            raise ConfigError(f"--behave {text}: garbage and prose are text; choose a language model")
+        machines[number] = replace(machines[number], behaviour=behaviour)
+    fleet = replace(fleet, machines=tuple(machines.values()))
+    if all(machine.behaviour.is_bad for machine in fleet.machines[: fleet.num_founders]):
+        raise ConfigError("--behave: only honest learners spend the budget; leave at least one of --learners honest")
+    return fleet
 
 
 def _compared(

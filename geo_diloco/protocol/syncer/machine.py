@@ -19,6 +19,7 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import CloseConnection, Effect, Evaluate, Note, Send
 from geo_diloco.protocol.events import (
     AmendmentAsked,
+    Audited,
     BlobArrived,
     ContributionChecked,
     Evaluated,
@@ -130,6 +131,8 @@ class SyncerMachine:
                 return self._merged(event, now)
             case MergeFailed():
                 return self._rounds.merge_failed(event, now)
+            case Audited():
+                return self._rounds.audited(event, now)
             case Evaluated():
                 return self._evaluated(event)
             case RollbackAsked():
@@ -278,6 +281,8 @@ class SyncerMachine:
             self._sync = self._rules.sync
             self._rounds.amend(self._rules)
             cleared = self._standings.pardon(policy_of(amended), entry.changes.access)
+            for peer in cleared:
+                self._crediting.screen.forget(peer)
             return [effect for peer in cleared for effect in self._standing_changed(peer, now)]
         if isinstance(entry, Commit) and entry.restores:
             self._rollback.sealed()
@@ -366,9 +371,12 @@ class SyncerMachine:
     # -- contributions --------------------------------------------------------------------------------------------
 
     def _checked(self, event: ContributionChecked, now: MonoMs) -> list[Effect]:
+        if rejection := self._rounds.reject_implausible(event, now):
+            return rejection
         item, effects = self._holdings.checked(event)
         if item is not None:
             self._membership.delivered(event.id.peer, event.id.fragment, now)
+            self._rounds.observe(item, event)
             self._rounds.delivered(event.id.peer)
         return effects
 

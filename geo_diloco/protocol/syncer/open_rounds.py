@@ -14,7 +14,7 @@ from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules, Version
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.momentum import guarded
 from geo_diloco.protocol.effects import Effect, Merge, Note, Send
-from geo_diloco.protocol.events import Merged, MergeFailed
+from geo_diloco.protocol.events import Audited, ContributionChecked, Merged, MergeFailed
 from geo_diloco.protocol.messages import Commit, Grade, RoundOpen, Sampled
 from geo_diloco.protocol.schedule import MICRO, FragmentSchedule, InnerClock, moving_average, progress_every_ms
 from geo_diloco.protocol.status import RoundStatus, Waiting
@@ -221,7 +221,7 @@ class OpenRounds:
                 continue
             if round_.touched or (round_.look_at is not None and now >= round_.look_at):
                 effects += self._look(round_, outlook, now)
-        if self._membership.pace_us() != pace_us:  # a learner was demoted
+        if self._membership.pace_us() != pace_us or (effects and self._is_defended):  # demoted or graded
             self.move_clock(now)
             effects += self.close_due(now, ending=ending)
         return effects
@@ -242,13 +242,51 @@ class OpenRounds:
         if outlook.ending is not None and facts.fresh >= sync.quorum:
             close, reason = True, f"the run ends: {outlook.ending}"
         if close and self._may_commit_more():
+            effects, has_rejected = self._screen(round_, now)
+            if has_rejected:
+                return effects + self._look(round_, outlook, now)
             round_.touched = False
             for member in self._membership.live(now) if is_overdue else ():
                 if self._patience.is_over(member.peer):
                     self._membership.set_demoted(member, True, now)
-            return [self._close(round_, now, reason)]
+            return [*effects, self._close(round_, now, reason)]
         round_.touched = close
         return []
+
+    @property
+    def _is_defended(self) -> bool:
+        return self.rules.sync.defences and self._membership.cadence is not None
+
+    def observe(self, item: InboxItem, event: ContributionChecked) -> None:
+        """Record the measurements of a contribution that became valid."""
+        if self._is_defended:
+            self._crediting.screen.observe(item.contribution, event)
+
+    def reject_implausible(self, event: ContributionChecked, now: MonoMs) -> list[Effect]:
+        """Grade a delta that is absurdly long beside Theta. A plain refusal would leave room for it in the portion."""
+        if event.ok or not self._is_defended or not event.reason.startswith("implausible"):
+            return []
+        item = self._holdings.of_fragment(event.id.fragment).get(event.id.peer)
+        if item is None or item.contribution.id != event.id or item.ready:
+            return []
+        return self._grade(item, "bad" if self._membership.num_live(now) > 1 else "withheld", event.reason, now)
+
+    def audited(self, event: Audited, now: MonoMs) -> list[Effect]:
+        self._crediting.screen.auditor.finished(event, now)
+        return []
+
+    def _screen(self, round_: Round, now: MonoMs) -> tuple[list[Effect], bool]:
+        """Grade the round's valid work. Also returns whether any was rejected, which may undo the quorum."""
+        if not self._is_defended:
+            return [], False
+        held = self._holdings.of_fragment(round_.fragment)
+        ready = {peer: held[peer] for peer in sorted(held) if held[peer].ready}
+        grades, audits = self._crediting.screen.grade(round_.fragment, list(ready), now)
+        effects: list[Effect] = [*audits]
+        for peer, (grade, reason) in grades.items():
+            effects += self._grade(ready[peer], grade, reason, now)
+        self._count_changed()
+        return effects, any(peer not in held for peer in ready)
 
     def _overdue_at(self, round_: Round) -> MonoMs | None:
         """When a round with only extra work stops waiting for the learners that claim to be faster."""
@@ -284,11 +322,10 @@ class OpenRounds:
         held, live = self._holdings.of_fragment(round_.fragment), self._contributors(round_.fragment, now)
         outer = guarded(self.rules.outer, self._ledger.heads[round_.fragment])
         closing = close_round(round_, held, live, now=now, reason=reason, outer=outer)
-        counted = self._crediting.count(closing.taken, round_.fragment, now)
         taken = {item.contribution.id.peer for item in closing.taken}
         absent = [each.peer for each in live if each.peer not in taken and self._is_missed(each)]
-        portion = self._crediting.portion(counted, absent)
-        rbar_min = self._crediting.rbar_min(counted)
+        counted, portion = self._crediting.weigh(closing.taken, absent, round_.fragment, now)
+        rbar_min = self._crediting.rbar_min(counted, round_.fragment)
         round_.closing = closing = replace(closing, counted=counted, portion=portion, rbar_min=rbar_min)
         round_.retry_at = round_.look_at = None
         for item in closing.taken:

@@ -41,6 +41,7 @@ from geo_diloco.protocol.chain.plausibility import (
     lower_median,
     tokens_per_second,
 )
+from geo_diloco.protocol.screening.screen import Screen
 from geo_diloco.protocol.syncer.cadence import RATE_FACTOR
 from geo_diloco.protocol.syncer.inbox import InboxItem
 from geo_diloco.protocol.syncer.membership import Membership
@@ -92,6 +93,8 @@ def portion(present: Sequence[float], absent: Sequence[float | None], reference:
     return held / (held + sum(min(weight, weight_max) for weight in missing))
 
 
+NEWCOMER_RATIO = 0.5
+"""Learners without a record together weigh at most this many times as much as those with one."""
 STRANGERS_MAX = 4096
 """More peers met than that, and those who are gone are forgotten."""
 
@@ -116,6 +119,12 @@ class WeightPolicy:
         self._credited: dict[tuple[PeerId, FragmentId], int] = {}
         self._lengths: dict[FragmentId, deque[float]] = {}
         """Norms of this term's latest deltas, without those of negligible weight."""
+        interval_tokens = rules.sync.interval_steps * rules.tokens_per_step
+        self.screen = Screen(membership.standings, self._claimed_rate, interval_tokens=interval_tokens)
+
+    def _claimed_rate(self, peer: PeerId) -> int:
+        member, cadence = self._membership.live_member(peer), self._membership.cadence
+        return 0 if member is None or cadence is None else cadence.rate(member.pace)
 
     def begin(self, *, away_ms: int) -> None:
         """This process serves; nobody did for `away_ms` before it."""
@@ -134,7 +143,7 @@ class WeightPolicy:
     def count(self, taken: Sequence[InboxItem], fragment: FragmentId, now: MonoMs) -> tuple[Counted, ...]:
         self._advance(now)
         credits = [self._credit(item.contribution.id.peer, fragment) for item in taken]
-        claims = [(item.contribution, item.norm) for item in taken]
+        claims = [(self.screen.believed(item.contribution), item.norm) for item in taken]
         lengths = self._usual_lengths(fragment)
         sync, spans = self._rules.sync, None
         if self._weighs_absent:
@@ -149,10 +158,48 @@ class WeightPolicy:
         cap = weight_cap(weights, reference)
         return tuple(replace(each, weight=min(weight, cap)) for each, weight in zip(counted, weights, strict=True))
 
-    def rbar_min(self, counted: Sequence[Counted]) -> float:
+    def weigh(
+        self, taken: Sequence[InboxItem], absent: Sequence[PeerId], fragment: FragmentId, now: MonoMs
+    ) -> tuple[tuple[Counted, ...], float]:
+        """Return how each contribution counts, and the merge's portion. `absent` train but are not in the merge."""
+        counted, evidence = self.count(taken, fragment, now), self.screen.fragments[fragment]
+        if not self.screen.conduct:
+            return counted, self.portion(counted, absent)
+        peers = [item.contribution.id.peer for item in taken]
+        weights = {peer: each.weight for peer, each in zip(peers, counted, strict=True)}
+        usual, interval = lower_median(list(weights.values())), self._interval()
+        for peer in absent if self._weighs_absent else ():
+            pace = self._pace(peer)
+            weight = interval.weight(pace) if self._rules.sync.token_weights else None
+            weights[peer] = weight * self.screen.credence(peer, pace.tokens / pace.step) ** 2 if weight else usual
+        weights = self._earned(weights, fragment)
+        screened = []
+        for peer, item, each in zip(peers, taken, counted, strict=True):
+            scale = min(each.scale, delta.scale if (delta := evidence.get(peer)) else 1.0)
+            screened.append(replace(each, weight=weights[peer], scale=scale, norm=item.norm * scale))
+        return tuple(screened), min(1.0, sum(weights[peer] for peer in peers) / sum(weights.values()))
+
+    def _earned(self, claimed: dict[PeerId, float], fragment: FragmentId) -> dict[PeerId, float]:
+        """Limit weights by each learner's evidence and standing."""
+        standings, values = self._membership.standings, list(claimed.values())
+        recorded = {peer: weight for peer, weight in claimed.items() if standings.has_record(peer)}
+        usual = max(lower_median(values), lower_median(list(recorded.values())) if len(recorded) > 1 else 0.0)
+        ceiling, weights = weight_cap([usual], self._reference_weight()), {}
+        for peer, weight in claimed.items():
+            conduct, delta = self.screen.conduct.get(peer), self.screen.fragments[fragment].get(peer)
+            allowance = conduct.allowance if conduct and peer in recorded else 1.0
+            factor = standings.factor(peer) * (delta.weight_factor if delta else 1.0)
+            weights[peer] = factor * min(weight, ceiling, WEIGHT_FACTOR * usual * allowance)
+        room = NEWCOMER_RATIO * sum(weights[peer] for peer in recorded)
+        new = sum(weight for peer, weight in weights.items() if peer not in recorded)
+        share = room / new if 0 < room < new else 1.0
+        return {peer: weight * (1.0 if peer in recorded else share) for peer, weight in weights.items()}
+
+    def rbar_min(self, counted: Sequence[Counted], fragment: FragmentId) -> float:
         if self._membership.cadence is None:
             return 0.0
-        return sum(each.weight * each.norm for each in counted) / sum(each.weight for each in counted)
+        mean = sum(each.weight * each.norm for each in counted) / sum(each.weight for each in counted)
+        return max(mean, self.screen.fragments[fragment].typical_norm)
 
     def _usual_lengths(self, fragment: FragmentId) -> Sequence[float]:
         recorded, own = self._ledger.lengths.get(fragment, ()), self._lengths.get(fragment, ())

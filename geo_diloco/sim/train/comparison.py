@@ -63,6 +63,7 @@ def _decoupled(
     ended(simulation.trained_model())
     num_elements = simulation.world.layout.num_elements
     chain = chain_figures(link.entry for link in outcome.syncer.chain)
+    excluded = {row.peer for row in outcome.syncer.core.ledger.standings if row.state == "excluded"}
     updates_bytes = sum(len(frame) for frame in outcome.syncer.updates.values())
     return _result(
         arm,
@@ -79,6 +80,8 @@ def _decoupled(
         mu_mean=chain.mu_mean,
         wall_s=outcome.wall_s,
         effects_digest=outcome.effects_digest,
+        rejected=tuple(outcome.syncer.rejected[member.peer] for member in simulation.members),
+        excluded=tuple(number for number, member in enumerate(simulation.members, 1) if member.peer in excluded),
     )
 
 

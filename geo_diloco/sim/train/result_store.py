@@ -100,13 +100,15 @@ def _read(line: bytes) -> tuple[str, ArmResult] | None:
         return None
     if not isinstance(values, dict) or not isinstance(key := values.pop("key", None), str):
         return None
+    values = {"rejected": [], "excluded": []} | values  # older results lack these
     if set(values) != {field.name for field in fields(ArmResult)}:
         return None
     kinds = {field.name: str(field.type) for field in fields(ArmResult)}
     if not all(_fits(values[name], kind) for name, kind in kinds.items()):
         return None
     curve = tuple((tokens, ms, loss) for tokens, ms, loss in values["curve"])
-    return key, ArmResult(**values | {"curve": curve, "curve_accuracy": tuple(values["curve_accuracy"])})
+    tuples = {name: tuple(values[name]) for name in ("curve_accuracy", "rejected", "excluded")}
+    return key, ArmResult(**values | tuples | {"curve": curve})
 
 
 def _fits(value: Any, kind: str) -> bool:
@@ -128,6 +130,8 @@ def _fits(value: Any, kind: str) -> bool:
             return isinstance(value, dict) and all(type(each) is int for each in value.values())
         case "tuple[float | None, ...]":
             return isinstance(value, list) and all(_fits(each, "float | None") for each in value)
+        case "tuple[int, ...]":
+            return isinstance(value, list) and all(type(each) is int for each in value)
         case _:  # the curve
             return isinstance(value, list) and bool(value) and all(_is_point(each) for each in value)
 

@@ -49,6 +49,10 @@ class ArmResult:
     """Cosine between successive updates of a fragment, over all commits; none for a baseline, which tells no rho."""
     mu_mean: float | None = None
     """Momentum that was used."""
+    rejected: tuple[int, ...] = ()
+    """For each learner, how many of its contributions the defences rejected; empty for a baseline."""
+    excluded: tuple[int, ...] = ()
+    """The excluded learners, counted from 1."""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)

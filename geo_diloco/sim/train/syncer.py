@@ -7,6 +7,7 @@ disk is that of `node/handlers/syncer.py`: an entry is on disk before the core h
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -43,7 +44,7 @@ from geo_diloco.protocol.events import (
     VotePersisted,
 )
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer
-from geo_diloco.protocol.messages import BlobRef, Commit, Entry
+from geo_diloco.protocol.messages import BlobRef, Commit, Decision, Entry
 from geo_diloco.runtime.outer_state import MergeError, OuterState
 from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.sim.train.world import FSYNC_MS, WORK_MS, SimControlLink, TrainingProcess, TrainingWorld, entry_digest
@@ -79,6 +80,7 @@ class SyncerProcess(TrainingProcess):
         self.links: dict[PeerId, SimControlLink] = {}
         self.updates: dict[BlobRef, bytes] = {}
         self.last_commit_at = 0
+        self.rejected: Counter[PeerId] = Counter()
         self._measure, self._audit = measure, audit
         self.outer.sketch_seed = world.manifest.model.seed
         self._accepted: set[BlobRef] = set()
@@ -100,6 +102,8 @@ class SyncerProcess(TrainingProcess):
     def do(self, effect: Effect) -> None:
         match effect:
             case Send():
+                if isinstance(effect.message, Decision) and effect.message.verdict == "rejected":
+                    self.rejected[effect.to] += 1
                 if (link := self.links.get(effect.to)) is not None:
                     link.send(self, effect)
             case CloseConnection():

@@ -1,0 +1,117 @@
+"""Measure the held-out loss with bad learners, and what the defences cost without them.
+
+python -m benchmarks.bad_learners --out DIR [--seeds 3] [--only REGEX] [--full-size]
+
+All runs last the same virtual time, so the honest learners do the same steps on the same data with and without bad
+ones. Results are cached in DIR; use a new folder after changing the code.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import mean
+
+from geo_diloco import __version__
+from geo_diloco.manifest import RunManifest
+from geo_diloco.sim.train.arms import arms_from, base_manifest
+from geo_diloco.sim.train.behaviour import parse_behaviour
+from geo_diloco.sim.train.comparison import run_arm
+from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
+from geo_diloco.sim.train.result_store import ResultStore
+from geo_diloco.sim.train.results import ArmResult
+
+SECONDS = 40
+PLAIN = TrainingMachine(step_ms=160, up_mbit=100, down_mbit=100, delay_ms=20)
+FAULTS = ("lr=100", "ascent,tokens=8", "flip", "noise", "garbage", "tokens=8", "ascent,after=0.5")
+ON, OFF = "decoupled", "decoupled:defences=off"
+
+
+@dataclass(frozen=True)
+class Case:
+    """A fleet and arm, and the fleet and arm that they are compared with."""
+
+    name: str
+    tested: tuple[TrainingFleet, str]
+    control: tuple[TrainingFleet, str]
+
+
+def fleet(plain: int, *others: TrainingMachine) -> TrainingFleet:
+    return TrainingFleet(machines=(PLAIN,) * plain + others)
+
+
+def behaving(traits: str) -> TrainingMachine:
+    return replace(PLAIN, behaviour=parse_behaviour(traits))
+
+
+def manifest(*, full_size: bool) -> RunManifest:
+    run = base_manifest(num_learners=8, tokens=1, lockstep=False, seconds=SECONDS)
+    if full_size:
+        return run
+    config = {**(run.model.config or {}), "hidden_size": 48, "intermediate_size": 96, "num_hidden_layers": 1}
+    return replace(
+        run,
+        model=replace(run.model, config=config),
+        data=replace(run.data, sequence_length=32),
+        evaluation=replace(run.evaluation, sequences=256),
+    )
+
+
+def cases(run: RunManifest) -> Iterator[Case]:
+    for honest, bad in ((4, 1), (6, 2)):
+        for fault in FAULTS:
+            mixed = fleet(honest, *[behaving(fault)] * bad)
+            yield Case(f"{bad} of {honest + bad} {fault}", (mixed, ON), (fleet(honest), ON))
+    variants = {
+        "equal": fleet(4),
+        "slow": fleet(3, replace(PLAIN, step_ms=10 * PLAIN.step_ms)),
+        "fast": fleet(1, *[replace(PLAIN, step_ms=20 * PLAIN.step_ms)] * 3),
+        "late joiner": replace(fleet(4), joins=(300 * run.rules().tokens_per_step,)),
+        "late work": fleet(3, replace(PLAIN, delay_ms=400)),
+        "batch=8": fleet(3, behaving("batch=8")),
+        "prose": fleet(3, behaving("prose")),
+    }
+    for name, variant in variants.items():
+        yield Case(f"honest {name}", (variant, ON), (variant, OFF))
+    for fault in FAULTS:
+        yield Case(f"undefended {fault}", (fleet(4, behaving(fault)), OFF), (fleet(4), OFF))
+
+
+def result(store: ResultStore, run: RunManifest, learners: TrainingFleet, text: str, seed: int) -> ArmResult:
+    (arm,) = arms_from([text], run, num_learners=learners.num_founders)
+    key = store.key(arm, learners, seed)
+    found = store.get(key, arm)
+    if found is None:
+        found = run_arm(arm, learners, seed, num_points=1)
+        store.add(key, found)
+    return found
+
+
+def row(case: Case, pairs: list[tuple[ArmResult, ArmResult]]) -> str:
+    changes = [(tested.heldout or float("inf")) / (control.heldout or float("nan")) - 1 for tested, control in pairs]
+    rejected = [sum(counts) for counts in zip(*(tested.rejected for tested, _ in pairs), strict=True)]
+    excluded = [number for tested, _ in pairs for number in tested.excluded]
+    return f"| {case.name} | {mean(changes):+.2%} | {max(changes):+.2%} | {rejected} | {excluded} |"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, required=True, help="folder for cached results")
+    parser.add_argument("--seeds", type=int, default=3, help="number of seeds; undefended cases use one")
+    parser.add_argument("--only", default="", help="regular expression that selects cases by name")
+    parser.add_argument("--full-size", action="store_true", help="use the default model of `simulate train`")
+    options = parser.parse_args()
+    run, store = manifest(full_size=options.full_size), ResultStore(options.out, print, version=__version__)
+    print("| Case | Mean loss change | Worst seed | Rejected per learner | Excluded |\n|---|---|---|---|---|")
+    for case in cases(run):
+        if re.search(options.only, case.name):
+            seeds = range(1 if case.tested[1] == OFF else options.seeds)
+            pairs = [(result(store, run, *case.tested, n), result(store, run, *case.control, n)) for n in seeds]
+            print(row(case, pairs), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,69 @@
+"""Choose which deltas to audit within a time budget, and turn the measured losses into each learner's harm."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from statistics import median_low
+
+from geo_diloco.manifest import MonoMs, PeerId
+from geo_diloco.protocol.effects import Audit, MergeInput
+from geo_diloco.protocol.events import Audited
+from geo_diloco.protocol.screening.conduct import STRIKES_PER_AUDIT, Conduct
+from geo_diloco.protocol.screening.evidence import DeltaEvidence
+
+INPUTS_MAX = 3
+PAUSE_FACTOR = 9
+"""Audits take at most a tenth of the time."""
+UNUSUAL_PRIORITY = 4
+OTHERS_FACTOR = 3
+"""If the others raise the loss too, only an increase beyond this many times theirs is harm."""
+CHANGES_KEPT = 8
+
+
+class Auditor:
+    """Runs one audit at a time. No round waits for it: a finding applies to the learner's later work."""
+
+    def __init__(self) -> None:
+        self._number = 0
+        self._began = self._next_at = 0
+        self._pending: list[tuple[PeerId, Conduct]] = []
+        self._changes: dict[int, dict[PeerId, float]] = {}
+        """The newest relative loss changes, by fragment and learner."""
+
+    def request(self, deltas: Sequence[DeltaEvidence], conduct: Mapping[PeerId, Conduct], now: MonoMs) -> list[Audit]:
+        """Audit those that have waited longest, if the budget allows."""
+        if self._pending or now < self._next_at:
+            return []
+
+        def waited(delta: DeltaEvidence) -> int:
+            each = conduct[delta.peer]
+            return (self._number - each.audited) * (UNUSUAL_PRIORITY if each.is_unusual or each.doubt else 1)
+
+        chosen = sorted(deltas, key=waited, reverse=True)[:INPUTS_MAX]
+        self._pending, self._began = [(each.peer, conduct[each.peer]) for each in chosen], now
+        inputs = (MergeInput(each.peer, each.claim.blob, each.claim.base_version, 1.0, each.scale) for each in chosen)
+        return [Audit(chosen[0].claim.id.fragment, tuple(inputs))]
+
+    def finished(self, event: Audited, now: MonoMs) -> None:
+        pending, self._pending = self._pending, []
+        if not pending:
+            return
+        self._next_at = now + PAUSE_FACTOR * (now - self._began)
+        if len(event.losses) != len(pending) + 1 or (before := event.losses[0]) is None:
+            return
+        changes = self._changes.setdefault(event.fragment, {})
+        for (peer, _), after in zip(pending, event.losses[1:], strict=True):
+            changes.pop(peer, None)
+            changes[peer] = 1.0 if after is None else min(1.0, (after - before) / max(1.0, abs(before)))
+        while len(changes) > CHANGES_KEPT:
+            del changes[next(iter(changes))]
+        audited = [peer for peer, _ in pending]
+        for peer, conduct in pending:
+            others = [changes[other] for other in (audited if len(audited) > 1 else changes) if other != peer]
+            if others:
+                usual = median_low(others)
+                harm = max(0.0, changes[peer] - OTHERS_FACTOR * max(0.0, usual))
+                conduct.harm += (harm - conduct.harm) / 2
+                conduct.helps = changes[peer] < min(0.0, usual)
+                conduct.strikes, conduct.audited = STRIKES_PER_AUDIT, self._number
+        self._number += 1

@@ -1,0 +1,127 @@
+"""Judge one learner's deltas by their norm, direction and audited loss, and decide which claims to believe."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from geo_diloco.protocol.messages import Grade
+from geo_diloco.protocol.screening.evidence import DeltaEvidence, TypicalDelta
+
+CLIP_FACTOR = 2.0
+NORM_BAD = 10.0
+NORM_SHORT = 0.25
+"""Multiples of the typical norm: clipped above the first, bad above the second, and less weight below the third."""
+NORM_GROWTH = 1.25
+AGREES = 0.5
+UNRELATED = 0.15
+OPPOSED = -0.7
+"""Multiples of the typical cosine."""
+MOMENTUM_COSINE_MIN = 0.03
+HARM_WITHHELD = 0.06
+HARM_BAD = 0.25
+HARM_DECAY = 0.99
+"""Per contribution, so that a finding expires if audits stop."""
+STRIKES_PER_AUDIT = 4
+PASSES_TO_CLEAR = 2.0
+CLAIM_SLACK = 2.0
+MERIT_POWER = 4
+"""Empirical: 8 times the batch gives a merit of 1.2 early in a run and over 2 later."""
+UNVERIFIED_BATCH_MAX = 8.0
+
+
+@dataclass(slots=True)
+class Conduct:
+    """What one learner's recent deltas showed, across all fragments."""
+
+    harm: float = 0.0
+    """Moving average of the audited relative loss increase, beyond that of the other learners."""
+    helps: bool = False
+    """In its last audit it lowered the loss, and by more than the others."""
+    strikes: int = 0
+    """Bad grades that its last audit may still cause. One audit must not exclude a learner."""
+    audited: int = -1
+    """Number of its last audit."""
+    doubt: float = 0.0
+    """Direction checks that it must pass before its work is merged again."""
+    is_unusual: bool = False
+    merit: float = 1.0
+    """Moving average of its progress along the others' direction, as a multiple of the typical one."""
+    batch_max: float | None = None
+    """The batch size that its deltas support, if it claims far more."""
+    allowance: float = 1.0
+    """Factor on its weight cap."""
+
+    def judge(
+        self, delta: DeltaEvidence, typical: TypicalDelta, *, has_record: bool, is_exempt: bool
+    ) -> tuple[Grade, str]:
+        """Grade a delta. An exempt learner is judged by its audits only."""
+        agreement = _agreement(delta, typical)
+        agrees = agreement is not None and agreement >= AGREES
+        self.is_unusual = agreement is not None and not agrees
+        self.harm *= HARM_DECAY
+        harmful = f"it raises the held-out loss {self.harm:.0%} more than the other learners' work"
+        if self.harm > HARM_BAD and self.strikes > 0:
+            self.strikes -= 1
+            return "bad", harmful
+        finding = None
+        if not is_exempt and typical.has_majority_over(delta.peer):
+            expected = max(typical.norm * max(1.0, delta.steps / typical.steps), delta.accepted_norm / CLIP_FACTOR)
+            if delta.norm > NORM_BAD * expected > 0 and not agrees:
+                return "bad", f"its norm is {delta.norm / typical.norm:.0f} times the others'; check the learning rate"
+            finding = self._direction(delta, typical, agreement, has_record)
+        if finding is None and self.harm > (HARM_BAD if agrees else HARM_WITHHELD):
+            return "withheld", harmful
+        return finding or ("neutral" if self.is_unusual else "good", "")
+
+    def _direction(
+        self, delta: DeltaEvidence, typical: TypicalDelta, agreement: float | None, has_record: bool
+    ) -> tuple[Grade, str] | None:
+        along = None if typical.momentum_cosine is None else delta.momentum_cosine / typical.momentum_cosine
+        score = along if agreement is None else agreement
+        # Work on other data drifts away from the rest as the model converges, but stays aligned with the momentum.
+        is_aligned = delta.momentum_cosine >= max(MOMENTUM_COSINE_MIN, 2 * UNRELATED * (typical.momentum_cosine or 0))
+        is_ahead = self.helps and min(delta.steps / typical.steps, delta.norm / (typical.norm or 1)) >= CLIP_FACTOR
+        if score is None:
+            self.doubt = max(0.0, self.doubt - 0.25)
+        elif score >= UNRELATED or is_ahead or (has_record and is_aligned and score > OPPOSED):
+            self.doubt = max(0.0, self.doubt - 1)
+        else:
+            self.doubt = PASSES_TO_CLEAR
+            if agreement is not None and agreement <= OPPOSED and delta.momentum_cosine <= 0:
+                return "bad", "it points against the other learners' work"
+        return ("withheld", "its direction is unrelated to the other learners'; check the data") if self.doubt else None
+
+    def clip(self, delta: DeltaEvidence, typical: TypicalDelta, *, has_record: bool) -> None:
+        """Shorten a long delta, and take weight from a short one, which would dilute the merge."""
+        if typical.norm == 0:
+            return
+        steps = delta.steps / typical.steps
+        limit = CLIP_FACTOR * typical.norm * max(1.0, steps if has_record else min(steps, CLIP_FACTOR))
+        if has_record and not typical.has_majority_over(delta.peer):  # the other learner may be the faulty one
+            limit = max(limit, delta.accepted_norm * (NORM_GROWTH if self.helps or self.audited < 0 else 1.0))
+        elif has_record:
+            limit = max(limit, delta.accepted_norm / NORM_GROWTH)
+        delta.scale = limit / max(limit, delta.norm)
+        delta.weight_factor = min(1.0, max(1e-3, delta.norm / (NORM_SHORT * typical.norm * min(1.0, steps))))
+
+    def believe(self, delta: DeltaEvidence, typical: TypicalDelta, *, interval_tokens: int) -> None:
+        """Bound the claimed work: more steps must show in the norm, and larger batches also in the direction."""
+        length = delta.norm * delta.scale / typical.norm if typical.norm else 1.0
+        agreement, batch = _agreement(delta, typical), max(1.0, delta.batch / typical.batch)
+        if agreement is not None:
+            merit = max(0.0, agreement) * min(length, CLIP_FACTOR if agreement >= 1 else 1.0)
+            self.merit += (merit - self.merit) / 4
+            supported = max(1.0, self.merit**MERIT_POWER, (length / CLIP_FACTOR) ** 2)
+            self.batch_max = supported * typical.batch if batch > CLAIM_SLACK * supported else None
+        elif self.batch_max is not None:
+            self.batch_max /= HARM_DECAY if self.batch_max < delta.batch else 1.0
+        if self.batch_max is not None:
+            batch = max(1.0, min(batch, self.batch_max / typical.batch))
+        speed = max(1.0, length) ** 2
+        self.allowance = speed * (min(batch, UNVERIFIED_BATCH_MAX) if agreement is None else batch**2)
+        delta.tokens_max = round(CLAIM_SLACK**2 * speed * batch * max(typical.tokens, interval_tokens))
+
+
+def _agreement(delta: DeltaEvidence, typical: TypicalDelta) -> float | None:
+    own = delta.agreement(typical.peers, 2)
+    return None if own is None or typical.agreement is None else own / typical.agreement
