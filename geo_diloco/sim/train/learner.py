@@ -292,7 +292,8 @@ class SimLearnerProcess(TrainingProcess):
                 size = 4 * self.world.layout.num_elements[effect.fragment]
                 self._fetch(size, lambda: self._take_fragment(effect.fragment))
             case RefusedForGood():
-                raise AssertionError(effect.reason)
+                assert effect.reason.startswith("excluded"), effect.reason
+                self.crash()
             case ReadyToLeave() | TokensMerged() | TokensDropped():
                 pass
             case _:
