@@ -43,6 +43,8 @@ class Conduct:
     """Number of its last audit."""
     doubt: float = 0.0
     """Direction checks that it must pass before its work is merged again."""
+    misses: float = 0.0
+    """Recent failed direction checks. A learner with a record may fail one in three."""
     is_unusual: bool = False
     merit: float = 1.0
     """Moving average of its progress along the others' direction, as a multiple of the typical one."""
@@ -85,8 +87,11 @@ class Conduct:
             self.doubt = max(0.0, self.doubt - 0.25)
         elif score >= UNRELATED or is_ahead or (has_record and is_aligned and score > OPPOSED):
             self.doubt = max(0.0, self.doubt - 1)
+            self.misses = max(0.0, self.misses - 0.5)
+        elif has_record and score > OPPOSED and not self.misses:
+            self.misses, self.is_unusual = 1.0, True
         else:
-            self.doubt = PASSES_TO_CLEAR
+            self.misses, self.doubt = 1.0, PASSES_TO_CLEAR
             if agreement is not None and agreement <= OPPOSED and delta.momentum_cosine <= 0:
                 return "bad", "it points against the other learners' work"
         return ("withheld", "its direction is unrelated to the other learners'; check the data") if self.doubt else None
