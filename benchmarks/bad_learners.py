@@ -24,7 +24,7 @@ from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.sim.train.result_store import ResultStore
 from geo_diloco.sim.train.results import ArmResult
 
-SECONDS = 40
+SECONDS = 32
 PLAIN = TrainingMachine(step_ms=160, up_mbit=100, down_mbit=100, delay_ms=20)
 FAULTS = ("lr=100", "ascent,tokens=8", "flip", "noise", "garbage", "tokens=8", "ascent,after=0.5")
 ON, OFF = "decoupled", "decoupled:defences=off"

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import numpy as np
@@ -384,7 +384,7 @@ class OuterState:
 
 def audit_losses(
     audit: Audit,
-    frames: Sequence[bytes],
+    frames: Iterable[bytes],
     theta_N: Tensor,
     layout: Layout,
     load: Callable[[Tensor], object],

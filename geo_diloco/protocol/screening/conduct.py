@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geo_diloco.protocol.messages import Grade
-from geo_diloco.protocol.screening.evidence import DeltaEvidence, TypicalDelta
+from geo_diloco.protocol.screening.evidence import COSINE_MIN, DeltaEvidence, TypicalDelta
 
 CLIP_FACTOR = 2.0
 NORM_BAD = 10.0
@@ -45,6 +45,8 @@ class Conduct:
     """Direction checks that it must pass before its work is merged again."""
     misses: float = 0.0
     """Recent failed direction checks. A learner with a record may fail one in three."""
+    alignment: float = 0.0
+    """Slow moving average of its cosine with the momentum, limited so that no fragment dominates."""
     is_unusual: bool = False
     merit: float = 1.0
     """Moving average of its progress along the others' direction, as a multiple of the typical one."""
@@ -71,6 +73,10 @@ class Conduct:
             if delta.norm > NORM_BAD * expected > 0 and not agrees:
                 return "bad", f"its norm is {delta.norm / typical.norm:.0f} times the others'; check the learning rate"
             finding = self._direction(delta, typical, agreement, has_record)
+            if typical.momentum_cosine is not None:
+                self.alignment += (max(-COSINE_MIN, min(COSINE_MIN, delta.momentum_cosine)) - self.alignment) / 8
+            if finding and self.alignment < -MOMENTUM_COSINE_MIN and self.harm > HARM_WITHHELD / 2:
+                return "bad", f"it keeps undoing the run's progress, and {harmful}"
         if finding is None and self.harm > (HARM_BAD if agrees else HARM_WITHHELD):
             return "withheld", harmful
         return finding or ("neutral" if self.is_unusual else "good", "")
@@ -120,7 +126,9 @@ class Conduct:
             self.batch_max = supported * typical.batch if batch > CLAIM_SLACK * supported else None
         elif self.batch_max is not None:
             self.batch_max /= HARM_DECAY if self.batch_max < delta.batch else 1.0
-        if self.batch_max is not None:
+        # Cutting honest tokens delays the stop rule, so they need less evidence than weight does.
+        delta.is_credited = batch <= CLAIM_SLACK * self.merit ** (2 * MERIT_POWER)
+        if self.batch_max is not None and not delta.is_credited:
             batch = max(1.0, min(batch, self.batch_max / typical.batch))
         speed = max(1.0, length) ** 2
         self.allowance = speed * (min(batch, UNVERIFIED_BATCH_MAX) if agreement is None else batch**2)

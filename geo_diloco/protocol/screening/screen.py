@@ -94,9 +94,9 @@ class Screen:
         delta = self.fragments[claim.id.fragment].get(claim.id.peer)
         if delta is None or delta.tokens_max is None:
             return claim
-        share = min(self.credence(delta.peer, delta.batch), delta.tokens_max / claim.tokens_unmerged)
-        fresh, unmerged = (max(1, round(share * tokens)) for tokens in (claim.tokens, claim.tokens_unmerged))
-        return replace(claim, tokens=fresh, tokens_unmerged=unmerged)
+        share = self.credence(delta.peer, delta.batch)
+        unmerged = max(1, min(delta.tokens_max, round(claim.tokens_unmerged * (1 if delta.is_credited else share))))
+        return replace(claim, tokens=max(1, min(unmerged, round(share * claim.tokens))), tokens_unmerged=unmerged)
 
 
 def _is_only(delta: DeltaEvidence, group: Sequence[DeltaEvidence]) -> bool:

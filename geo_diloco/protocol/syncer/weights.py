@@ -168,10 +168,20 @@ class WeightPolicy:
         peers = [item.contribution.id.peer for item in taken]
         weights = {peer: each.weight for peer, each in zip(peers, counted, strict=True)}
         usual, interval = lower_median(list(weights.values())), self._interval()
+        batches = {
+            p: each.tokens / item.contribution.steps for p, item, each in zip(peers, taken, counted, strict=True)
+        }
         for peer in absent if self._weighs_absent else ():
             pace = self._pace(peer)
             weight = interval.weight(pace) if self._rules.sync.token_weights else None
-            weights[peer] = weight * self.screen.credence(peer, pace.tokens / pace.step) ** 2 if weight else usual
+            weights[peer] = usual
+            if weight:
+                credence = self.screen.credence(peer, pace.tokens / pace.step)
+                weights[peer], batches[peer] = weight * credence**2, credence * pace.tokens / pace.step
+        usual_batch = lower_median(list(batches.values()))
+        for peer, batch in batches.items() if self._rules.sync.token_weights else ():
+            if batch > usual_batch and not self._membership.standings.has_record(peer):
+                weights[peer] *= (usual_batch / batch) ** 2
         weights = self._earned(weights, fragment)
         screened = []
         for peer, item, each in zip(peers, taken, counted, strict=True):

@@ -176,7 +176,7 @@ class TrainingLoop(Reporter):
         behaviour = self.behaviour
         batch = behaviour.inputs(stream.next_batch(), self.generator)
         loss = training_loss(self._model, batch)
-        rates = [(group, group["lr"]) for group in learner.optimizer.param_groups]
+        rates = [(group, group["lr"]) for group in learner.optimizer.param_groups if behaviour.lr != 1]
         for group, rate in rates:
             group["lr"] = rate * behaviour.lr
         clip = self._world.manifest.inner.gradient_clip

@@ -1,0 +1,116 @@
+"""Screening and weights in the real syncer core, given the measurements of each delta."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import pytest
+
+from geo_diloco.manifest import PeerId
+from geo_diloco.protocol.chain.plausibility import PREFIX_LENGTH, WEIGHT_FACTOR
+from geo_diloco.protocol.effects import Audit, Effect, Merge, Seal
+from geo_diloco.protocol.events import Audited, BlobArrived, ContributionChecked
+from geo_diloco.protocol.messages import Commit, Participant
+from tests.support.protocol.chains import contribution
+from tests.support.protocol.single import Syncing, only, progress
+
+PEERS = [PeerId(str(number) * 64) for number in range(8)]
+ODD = PEERS[0]
+
+
+@dataclass(frozen=True)
+class Work:
+    norm: float = 1.0
+    signal: float = 0.6
+    """Cosine with the momentum. The cosine of two deltas is the product of their signals."""
+    tokens: int = 10
+    loss: float = 1.99
+    """Audited, where Theta's is 2."""
+
+
+class Rounds:
+    def __init__(self, size: int = 4, *, odd_us: int = 100_000, others_us: int = 100_000) -> None:
+        self.syncing, self.peers, self.step = Syncing.founding(tokens_per_step=10), PEERS[:size], 0
+        self.step_us = dict.fromkeys(PEERS, others_us) | {ODD: odd_us}
+        for peer in self.peers:
+            self.syncing.join(peer, self.step_us[peer])
+
+    def play(self, odd: Work, others: Work | None = None, times: int = 1) -> dict[PeerId, Participant]:
+        for _ in range(times):
+            commit = self._round({peer: odd if peer == ODD else others or Work() for peer in self.peers})
+        return {each.peer: each for each in commit.participants}
+
+    def _round(self, works: dict[PeerId, Work]) -> Commit:
+        syncing, effects = self.syncing, list[Effect]()
+        asked = syncing.asked()
+        for peer, work in works.items():
+            syncing.hear(progress(self.step + 2, self.step_us[peer]), peer)
+            claim = contribution(
+                peer,
+                base=asked.base,
+                fragment=asked.fragment,
+                base_version=asked.version,
+                first_step=self.step,
+                last_step=self.step + 1,
+                steps=1,
+            )
+            syncing.hear(replace(claim, tokens=work.tokens, tokens_unmerged=work.tokens), peer)
+            syncing.give(BlobArrived(claim.blob))
+            cosines = tuple((p[:PREFIX_LENGTH], work.signal * each.signal) for p, each in works.items() if p != peer)
+            effects += syncing.give(
+                ContributionChecked(claim.id, True, "", work.norm, cosines=cosines, momentum_cosine=work.signal)
+            )
+        self.step += 1
+        for audit in only(effects, Audit):
+            syncing.give(Audited(audit.fragment, (2.0, *(works[each.peer].loss for each in audit.inputs))))
+        (merge,) = only(effects, Merge)
+        (commit,) = [each.entry for each in only(syncing.merged(merge), Seal) if isinstance(each.entry, Commit)]
+        return commit
+
+
+@pytest.mark.parametrize("work", [Work(norm=80, signal=0.2), Work(signal=-0.6), Work(signal=0), Work(norm=0, signal=0)])
+def test_bad_work_misses_even_the_first_merge_and_does_not_shrink_it(work: Work) -> None:
+    merged = Rounds().play(work)
+    assert {peer: each.weight for peer, each in merged.items()} == pytest.approx(dict.fromkeys(PEERS[1:4], 1 / 3))
+
+
+def test_a_long_delta_is_clipped_and_a_short_one_loses_weight() -> None:
+    assert Rounds().play(Work(norm=6))[ODD].norm == pytest.approx(2)
+    assert Rounds().play(Work(norm=0.01))[ODD].weight < 0.02
+
+
+def test_a_large_batch_counts_only_if_its_deltas_show_it() -> None:
+    liar = Rounds().play(Work(tokens=80), times=8)[ODD]
+    honest = Rounds().play(Work(tokens=80, norm=1.4, signal=0.8), times=8)[ODD]
+    assert (liar.tokens_unmerged, liar.weight) == (10, pytest.approx(0.25))
+    assert honest.tokens_unmerged == 80 and honest.weight > 0.7
+
+
+@pytest.mark.parametrize(("norm", "ratio"), [(1, WEIGHT_FACTOR), (2, 4 * WEIGHT_FACTOR)])
+def test_claimed_speed_counts_only_as_far_as_the_norm_shows_it(norm: float, ratio: float) -> None:
+    rounds = Rounds(others_us=20_000_000)
+    rounds.peers.reverse()
+    merged = rounds.play(Work(norm=norm), times=6)
+    assert merged[ODD].weight / merged[PEERS[1]].weight == pytest.approx(ratio)
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_audits_find_harm_where_directions_say_nothing_and_clear_it_again(size: int) -> None:
+    rounds, quiet = Rounds(size), Work(signal=0)
+    assert ODD not in rounds.play(replace(quiet, loss=2.4), quiet, times=3)
+    assert ODD in rounds.play(quiet, quiet, times=5)
+
+
+@pytest.mark.parametrize("size", [1, 4])
+def test_nobody_is_starved_when_all_look_bad(size: int) -> None:
+    work = Work(signal=0, loss=3)
+    assert len(Rounds(size).play(work, work, times=8)) == size
+
+
+def test_newcomers_share_a_third_and_cannot_vote_out_the_established_learner() -> None:
+    rounds = Rounds(1)
+    rounds.play(Work(), times=4)
+    rounds.peers = PEERS
+    for peer in PEERS[1:]:
+        rounds.syncing.join(peer)
+    assert rounds.play(Work(), Work(signal=-0.6))[ODD].weight == pytest.approx(2 / 3)
