@@ -21,7 +21,8 @@ def checks_between_layers(model: nn.Module, check: Callable[[], None]) -> Iterat
             if not isinstance(layer, torch.jit.ScriptModule):
                 hooks.enter_context(layer.register_forward_hook(lambda *_: check()))
             if (weight := next((p for p in layer.parameters() if p.requires_grad), None)) is not None:
-                hooks.enter_context(weight.register_post_accumulate_grad_hook(lambda _: check()))
+                hook = weight.register_post_accumulate_grad_hook(lambda _: check())  # type: ignore[no-untyped-call]
+                hooks.enter_context(hook)
         yield
 
 
