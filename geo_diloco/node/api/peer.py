@@ -235,6 +235,8 @@ class Peer:
         assert handler is not None
         self._thread.wait(handler.started.wait(), check=self._check)
         self._check()
+        if handler.mailbox.failed is not None:
+            raise handler.mailbox.failed
         return initial
 
     def _begin_text(self, model: nn.Module) -> str:
