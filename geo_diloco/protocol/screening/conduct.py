@@ -73,9 +73,8 @@ class Conduct:
             if delta.norm > NORM_BAD * expected > 0 and not agrees:
                 return "bad", f"its norm is {delta.norm / typical.norm:.0f} times the others'; check the learning rate"
             finding = self._direction(delta, typical, agreement, has_record)
-            if typical.momentum_cosine is not None:
-                self.alignment += (max(-COSINE_MIN, min(COSINE_MIN, delta.momentum_cosine)) - self.alignment) / 8
-            if finding and self.alignment < -MOMENTUM_COSINE_MIN and self.harm > HARM_WITHHELD / 2:
+            self.alignment += (max(-COSINE_MIN, min(COSINE_MIN, delta.momentum_cosine)) - self.alignment) / 8
+            if self.alignment < -MOMENTUM_COSINE_MIN and self.harm > HARM_WITHHELD / (2 if finding else 1):
                 return "bad", f"it keeps undoing the run's progress, and {harmful}"
         if finding is None and self.harm > (HARM_BAD if agrees else HARM_WITHHELD):
             return "withheld", harmful
@@ -90,7 +89,7 @@ class Conduct:
         is_aligned = delta.momentum_cosine >= max(MOMENTUM_COSINE_MIN, 2 * UNRELATED * (typical.momentum_cosine or 0))
         is_ahead = self.helps and min(delta.steps / typical.steps, delta.norm / (typical.norm or 1)) >= CLIP_FACTOR
         if score is None:
-            self.doubt = max(0.0, self.doubt - 0.25)
+            self.doubt = max(0.0, self.doubt - 0.5)
         elif score >= UNRELATED or is_ahead or (has_record and is_aligned and score > OPPOSED):
             self.doubt = max(0.0, self.doubt - 1)
             self.misses = max(0.0, self.misses - 0.5)

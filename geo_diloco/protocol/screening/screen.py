@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import median_low
@@ -16,6 +16,9 @@ from geo_diloco.protocol.screening.audits import Auditor
 from geo_diloco.protocol.screening.conduct import Conduct
 from geo_diloco.protocol.screening.evidence import GROUP_MIN, DeltaEvidence, FragmentEvidence, TypicalDelta
 
+SIGNAL_MIN = 0.15
+SIGNALS_KEPT = 16
+"""Directions count only while the typical cosine reaches SIGNAL_MIN in at least half of this many recent rounds."""
 MINOR_RATE = 1 / 8
 """Below this share of the typical token rate, a learner's deltas are too noisy to judge and weigh very little."""
 
@@ -37,6 +40,7 @@ class Screen:
         self.fragments: defaultdict[FragmentId, FragmentEvidence] = defaultdict(FragmentEvidence)
         self.conduct: dict[PeerId, Conduct] = {}
         self.auditor = Auditor()
+        self._signals: deque[bool] = deque(maxlen=SIGNALS_KEPT)
 
     def observe(self, claim: Contribution, event: ContributionChecked) -> None:
         if event.cosines is not None:
@@ -67,6 +71,8 @@ class Screen:
         group = recorded if len(recorded) >= GROUP_MIN - 1 else recent
         typical, everyone = TypicalDelta.of(group), TypicalDelta.of(trusted)
         jury = typical if len(group) >= GROUP_MIN or len(recent) > GROUP_MIN else TypicalDelta.of(recent)
+        if not self._has_signal(jury, recent):
+            jury, everyone = (replace(each, agreement=None, momentum_cosine=None) for each in (jury, everyone))
         minor_rate = MINOR_RATE * median_low(self._rate(each.peer) for each in group)
         evidence.typical_norm = typical.norm
         for delta in deltas:
@@ -83,6 +89,16 @@ class Screen:
                 delta.accepted_norm = delta.norm * delta.scale
             grades[delta.peer], delta.is_graded = (grade, reason), True
         return grades, self.auditor.request(deltas, self.conduct, now) if len(known) > 1 else []
+
+    def _has_signal(self, typical: TypicalDelta, recent: Sequence[DeltaEvidence]) -> bool:
+        """One round may agree by chance. The momentum counts half, because it contains the learners' own deltas."""
+        if len(typical.peers) > 1:
+            has_pairs = any(
+                each.peer in typical.peers and not typical.peers.isdisjoint(each.cosines) for each in recent
+            )
+            cosine = (typical.agreement or 0) if has_pairs else (typical.momentum_cosine or 0) / 2
+            self._signals.append(cosine >= SIGNAL_MIN)
+        return 2 * sum(self._signals) >= len(self._signals)
 
     def credence(self, peer: PeerId, batch: float) -> float:
         """The share of a claimed batch size that is believed."""

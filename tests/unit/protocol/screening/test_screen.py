@@ -107,6 +107,12 @@ def test_nobody_is_starved_when_all_look_bad(size: int) -> None:
     assert len(Rounds(size).play(work, work, times=8)) == size
 
 
+def test_occasional_agreement_among_the_others_does_not_lock_a_learner_out() -> None:
+    rounds = Rounds()
+    for signal in (0.2, 0.2, 0.2, 0.8, 0.8, 0.2):
+        assert ODD in rounds.play(Work(signal=-0.05), Work(signal=signal))
+
+
 def test_newcomers_share_a_third_and_cannot_vote_out_the_established_learner() -> None:
     rounds = Rounds(1)
     rounds.play(Work(), times=4)
