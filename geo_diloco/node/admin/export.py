@@ -13,7 +13,15 @@ from pathlib import Path
 from torch import nn
 
 from geo_diloco.config import checked_contacts
-from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, DirectoryError, FrameError, RunDirError
+from geo_diloco.errors import (
+    BlobError,
+    ConfigError,
+    DigestMismatch,
+    DirectoryError,
+    FrameError,
+    InviteError,
+    RunDirError,
+)
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.admin.download import download, model_assets
 from geo_diloco.node.admin.weights import StoredWeights, from_archive, stored_weights
@@ -80,7 +88,13 @@ def _parse_source(source: Path | str | Invite) -> Path | Invite:
     if os.path.isdir(source):
         return Path(source)
     if re.match(r"\s*gd\d+-", str(source)) or is_indirect(str(source)):
-        return Invite.parse(invite_text(source))
+        try:
+            text = invite_text(source)
+        except InviteError as exc:
+            if os.path.isfile(source):
+                raise RunDirError(f"{source} is not a folder, and {exc}") from exc
+            raise
+        return Invite.parse(text)
     raise RunDirError(f"{str(source)[:200]} is no folder; give a peer's run directory, or the run's invite (gd1-...)")
 
 
