@@ -103,7 +103,7 @@ def _print_text(info: FounderInfo) -> None:
         say("\njoin from any machine that reaches this one:\n")
     say(f"  geo-diloco join {info.invite}\n")
     if info.learner_invite:
-        say("keep that invite private: its holders can become the syncer. Publish this learner invite instead:\n")
+        say("keep that invite private: its holders can become the syncer. Give learners this invite instead:\n")
         say(f"  {info.learner_invite}\n")
     say("press Ctrl-C to stop; resume with")
     say(f"  geo-diloco start {folder}")

@@ -137,8 +137,9 @@ class ProgressLogger:
     def _learners_text(self, status: PeerStatus) -> str:
         here = [each for each in status.learners if each.connected]
         if not here:
-            invite = shlex.quote(str(self._folder / "invite.txt"))
-            return f"no learners are connected: they can join with the invite in {invite}"
+            invite = self._folder / "invite-learner.txt"  # never suggest invite.txt, which lets its holder serve
+            where = f"the invite in {shlex.quote(str(invite))}" if invite.exists() else "an invite from the owner"
+            return f"no learners are connected: they can join with {where}"
         rate = sum(each.tokens_per_s or 0 for each in here)
         return f"{_num(len(here), 'learner')}{f' at {rate} tokens/s' if rate else ''}"
 

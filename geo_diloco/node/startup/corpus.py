@@ -124,8 +124,8 @@ def check_served_corpus(manifest: RunManifest, store: AssetStore, log: EventLog)
     if index is None:
         return
     size = sum(chunk.size for chunk in index.chunks) / 1e6
-    who = "anyone who can reach this peer or a mirror can download it"
-    log.note("data", f"serving the corpus ({size:,.1f} MB compressed): {who}", level="warning")
+    who = "anyone with an invite" if manifest.admission == "token" else "anyone who can reach this peer or a mirror"
+    log.note("data", f"serving the corpus ({size:,.1f} MB compressed): {who} can download it", level="warning")
     lost = [n for n in range(HELDOUT, index.num_chunks) if not store.blobs.has(chunk_ref(index.chunk(n)))]
     if not lost:
         return

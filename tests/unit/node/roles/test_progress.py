@@ -140,7 +140,7 @@ def test_many_learners_at_once_are_one_line(peer: Peer) -> None:
 
 def test_a_syncer_without_learners_or_commits_says_what_it_waits_for(peer: Peer) -> None:
     peer.serves = True
-    assert "no learners are connected: they can join with the invite in " in peer.look(FIRST_S)[0]
+    assert "no learners are connected: they can join with an invite from the owner" in peer.look(FIRST_S)[0]
     soon = (
         Waiting(fragment=FragmentId(0), reason="", due_ms=97_000),
         Waiting(fragment=FragmentId(1), reason="", due_ms=90_000),
