@@ -100,7 +100,8 @@ def _read(line: bytes) -> tuple[str, ArmResult] | None:
         return None
     if not isinstance(values, dict) or not isinstance(key := values.pop("key", None), str):
         return None
-    values = {"rejected": [], "excluded": []} | values  # older results lack these
+    for name in ("rejected", "excluded"):  # older results lack these
+        values.setdefault(name, [])
     if set(values) != {field.name for field in fields(ArmResult)}:
         return None
     kinds = {field.name: str(field.type) for field in fields(ArmResult)}
