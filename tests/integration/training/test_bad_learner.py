@@ -36,7 +36,8 @@ class AttackedRun(Run):
     def __init__(self, root: Path) -> None:
         super().__init__(root, num_commits=10_000)
         manifest = load_manifest(root / "run.toml")
-        manifest = replace(manifest, evaluation=replace(manifest.evaluation, every_seconds=2.0))
+        sync = replace(manifest.sync, interval_steps=24)  # the default; 8 steps of ascent barely change the loss
+        manifest = replace(manifest, sync=sync, evaluation=replace(manifest.evaluation, every_seconds=10.0))
         (root / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
 
     def launcher(self, name: str) -> tuple[str, ...]:
