@@ -69,7 +69,10 @@ def _npy(head: bytes) -> _Layout | None:
         return None  # Dolma's .npy files have no header
     stream, npy = io.BytesIO(head), np.lib.format
     read_header = npy.read_array_header_1_0 if npy.read_magic(stream) == (1, 0) else npy.read_array_header_2_0
-    shape, fortran, dtype = read_header(stream)
+    try:
+        shape, fortran, dtype = read_header(stream)
+    except Exception as error:  # NumPy parses the header as Python source and lets the parser's errors through
+        raise FormatError("the .npy header is damaged; download or write the file again") from error
     if dtype.kind not in "iu":
         raise FormatError(f"an array of {dtype.name}, not of token ids; save integers or remove it from the corpus")
     if fortran:
