@@ -8,7 +8,6 @@ defaults exist once, and a manifest from a peer goes through the same checks as 
 from __future__ import annotations
 
 import dataclasses
-import functools
 import json
 import math
 import re
@@ -342,7 +341,9 @@ def _model_conflicts(m: RunManifest, *, founded: bool) -> Iterator[tuple[str, An
     if not isinstance(config.get("model_type"), str):
         yield "model.config.model_type", config.get("model_type"), 'the name of an architecture, such as "llama"'
     for key in keys_naming_code(config):
-        value = functools.reduce(lambda inner, part: inner[part], key.split("."), config)
+        value = config
+        for part in key.split("."):  # a name may itself contain a dot
+            value = value.get(part, "...") if isinstance(value, Mapping) else "..."
         yield f"model.config.{key}", value, "nothing: code that comes with a model is never run or fetched"
     vocabulary, positions = config.get("vocab_size"), config.get("max_position_embeddings")
     if m.data.tokenizer == "bytes" and isinstance(vocabulary, int) and vocabulary < 256:

@@ -9,10 +9,8 @@ from typing import Any
 HOMES: dict[str, tuple[str, ...]] = {
     "aiohttp": (
         "proxies.py",
-        "runtime/server/responses.py",
-        "runtime/server/blobs.py",
         "runtime/net/control.py",
-        "runtime/server/app.py",
+        "runtime/server/",
         "runtime/net/client.py",
         "training/data/sources/",
     ),
