@@ -358,6 +358,8 @@ def _spec_from_row(row: object) -> TensorSpec:
     shape = row["shape"]
     if not isinstance(shape, list) or not all(type(side) is int and side > 0 for side in shape):
         raise LayoutError(f"tensor {row['name']!r} has shape {shape!r}: a list of positive integers is wanted")
+    if sum(side.bit_length() - 1 for side in shape) > 63:  # multiplying millions of sides would take hours
+        raise LayoutError(f"tensor {row['name']!r} has more elements than PyTorch allows")
     return TensorSpec(
         name=row["name"],
         shape=tuple(shape),
