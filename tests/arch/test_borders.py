@@ -25,6 +25,8 @@ ALLOWED_IN_THE_CORE = {
     "json",
     "math",
     "operator",
+    "re",
+    "statistics",
     "typing",
     "geo_diloco",
 }
