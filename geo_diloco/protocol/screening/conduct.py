@@ -24,7 +24,7 @@ HARM_DECAY = 0.99
 STRIKES_PER_AUDIT = 4
 PASSES_TO_CLEAR = 2.0
 CLAIM_SLACK = 2.0
-MERIT_POWER = 4
+MERIT_POWER = 10
 """Empirical: 8 times the batch gives a merit of 1.2 early in a run and over 2 later."""
 UNVERIFIED_BATCH_MAX = 8.0
 
@@ -125,9 +125,7 @@ class Conduct:
             self.batch_max = supported * typical.batch if batch > CLAIM_SLACK * supported else None
         elif self.batch_max is not None:
             self.batch_max /= HARM_DECAY if self.batch_max < delta.batch else 1.0
-        # Cutting honest tokens delays the stop rule, so they need less evidence than weight does.
-        delta.is_credited = batch <= CLAIM_SLACK * self.merit ** (2 * MERIT_POWER)
-        if self.batch_max is not None and not delta.is_credited:
+        if self.batch_max is not None:
             batch = max(1.0, min(batch, self.batch_max / typical.batch))
         speed = max(1.0, length) ** 2
         self.allowance = speed * (min(batch, UNVERIFIED_BATCH_MAX) if agreement is None else batch**2)

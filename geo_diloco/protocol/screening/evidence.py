@@ -35,8 +35,6 @@ class DeltaEvidence:
     scale: float = 1.0
     weight_factor: float = 1.0
     tokens_max: int | None = None
-    is_credited: bool = False
-    """Its claimed batch size counts towards the run's progress, even if not for its weight."""
     is_graded: bool = False
 
     @property

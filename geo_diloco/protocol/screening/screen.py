@@ -13,7 +13,7 @@ from geo_diloco.protocol.effects import Audit
 from geo_diloco.protocol.events import ContributionChecked
 from geo_diloco.protocol.messages import Contribution, Grade
 from geo_diloco.protocol.screening.audits import Auditor
-from geo_diloco.protocol.screening.conduct import Conduct
+from geo_diloco.protocol.screening.conduct import CLAIM_SLACK, Conduct
 from geo_diloco.protocol.screening.evidence import GROUP_MIN, DeltaEvidence, FragmentEvidence, TypicalDelta
 
 SIGNAL_MIN = 0.15
@@ -100,19 +100,22 @@ class Screen:
             self._signals.append(cosine >= SIGNAL_MIN)
         return 2 * sum(self._signals) >= len(self._signals)
 
-    def credence(self, peer: PeerId, batch: float) -> float:
-        """The share of a claimed batch size that is believed."""
+    def credence(self, peer: PeerId, batch: float, slack: float = CLAIM_SLACK) -> float:
+        """The share of a claimed batch size that is believed. Weights get slack, because early evidence is weak."""
         conduct = self.conduct.get(peer)
-        return 1.0 if conduct is None or conduct.batch_max is None else min(1.0, conduct.batch_max / max(1.0, batch))
+        if conduct is None or conduct.batch_max is None:
+            return 1.0
+        return min(1.0, slack * conduct.batch_max / max(1.0, batch))
 
     def believed(self, claim: Contribution) -> Contribution:
         """The claim with its token counts cut to what the evidence supports."""
         delta = self.fragments[claim.id.fragment].get(claim.id.peer)
         if delta is None or delta.tokens_max is None:
             return claim
-        share = self.credence(delta.peer, delta.batch)
-        unmerged = max(1, min(delta.tokens_max, round(claim.tokens_unmerged * (1 if delta.is_credited else share))))
-        return replace(claim, tokens=max(1, min(unmerged, round(share * claim.tokens))), tokens_unmerged=unmerged)
+        share = self.credence(delta.peer, delta.batch, slack=1.0)
+        unmerged = max(1, min(delta.tokens_max, round(claim.tokens_unmerged * share)))
+        fresh = max(1, min(delta.tokens_max, round(claim.tokens * self.credence(delta.peer, delta.batch))))
+        return replace(claim, tokens=fresh, tokens_unmerged=unmerged)
 
 
 def _is_only(delta: DeltaEvidence, group: Sequence[DeltaEvidence]) -> bool:

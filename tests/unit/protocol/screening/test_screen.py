@@ -82,7 +82,7 @@ def test_a_long_delta_is_clipped_and_a_short_one_loses_weight() -> None:
 def test_a_large_batch_counts_only_if_its_deltas_show_it() -> None:
     liar = Rounds().play(Work(tokens=80), times=8)[ODD]
     honest = Rounds().play(Work(tokens=80, norm=1.4, signal=0.8), times=8)[ODD]
-    assert (liar.tokens_unmerged, liar.weight) == (10, pytest.approx(0.25))
+    assert (liar.tokens_unmerged, liar.weight) == (10, pytest.approx(4 / 7))
     assert honest.tokens_unmerged == 80 and honest.weight > 0.7
 
 
