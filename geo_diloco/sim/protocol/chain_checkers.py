@@ -94,6 +94,10 @@ class ElectionInvariants:
         for opened in self.opens:
             self._check_inherited(entry, opened)
 
+    def is_durable(self, digest: Digest) -> bool:
+        """Whether the entry became durable on any branch, including one that a reform had already superseded."""
+        return any(self._is_ancestor(digest, top) for top in self._durable.values())
+
     def _check_inherited(self, durable: EntryFacts, opened: EntryFacts) -> None:
         if opened.branch == durable.branch and opened.term > durable.term:
             assert self._is_ancestor(durable.digest, opened.digest), f"I3: term {opened.term} lacks entry {durable.seq}"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from geo_diloco.manifest import Digest, FragmentId
@@ -244,16 +244,21 @@ class StateChecker(Watch):
 
 class PruneChecker(Watch):
     """What a disk lets go of, a snapshot on it contains (I5, I6: what is held is held), and those a little behind can
-    still have."""
+    still have.
 
-    def __init__(self, world: World) -> None:
+    `Watch.durable` reports only the newest branch, but peers commit and prune on an older one until they move.
+    """
+
+    def __init__(self, world: World, is_durable: Callable[[Digest], bool]) -> None:
         self._world = world
-        self._entries: dict[Digest, list[Commit]] = defaultdict(list)
+        self._is_durable = is_durable
+        self._commits: dict[Digest, dict[Digest, Commit]] = defaultdict(dict)
+        """By update digest, then entry digest."""
         self.num_pruned = 0
 
-    def durable(self, process: Process, signed: SignedEntry) -> None:
+    def sealed(self, process: Process, signed: SignedEntry) -> None:
         if isinstance(signed.entry, Commit):
-            self._entries[signed.entry.update.digest].append(signed.entry)
+            self._commits[signed.entry.update.digest][signed.digest] = signed.entry
 
     def handled(self, process: Process, event: Event, effects: list[Effect]) -> None:
         for effect in effects:
@@ -266,7 +271,7 @@ class PruneChecker(Watch):
         held = disk.checkpoint.accounts.resume_at if process.learn and disk.checkpoint else disk.snapshot
         assert held is not None, "updates go, and there is no snapshot"
         for update in effect.updates:
-            commits = self._entries[update.digest]
+            commits = [each for digest, each in self._commits[update.digest].items() if self._is_durable(digest)]
             assert commits, f"host {process.host.index} lets go of what is not durable"
             for commit in commits:
                 assert commit.version <= held.heads[commit.fragment].version, (

@@ -82,7 +82,7 @@ class Run:
         self.states = StateChecker(self.world)
         self.tokens = TokenChecker(self.world)
         self.rules = RulesChecker(self.world)
-        self.pruning = PruneChecker(self.world)
+        self.pruning = PruneChecker(self.world, self.elections.invariants.is_durable)
         self.contributions = ContributionWatch(self.world)
         self.world.watches = (
             self.elections,

@@ -10,7 +10,9 @@ from dataclasses import replace
 import pytest
 
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
-from geo_diloco.protocol.messages import Finished
+from geo_diloco.protocol.effects import Effect, Prune
+from geo_diloco.protocol.events import Event, Tick
+from geo_diloco.protocol.messages import Commit, Finished
 from geo_diloco.sim.protocol.disk import SignedEntry
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, drawn_plan, learners
 from geo_diloco.sim.protocol.process import Process
@@ -46,6 +48,38 @@ def test_a_liar_takes_no_run_and_no_term(seed: int) -> None:
 def test_a_liar_does_not_stop_a_founder_that_serves_alone() -> None:
     outcome = simulate(stormy_plan(4, has_liar=True))
     assert outcome.num_commits >= 5
+
+
+# ---- pruning on a branch that a reform has superseded
+
+
+class SupersededCommits(Watch):
+    """Tracks the updates that a syncer commits after a newer branch has become durable."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._updates: set[str] = set()
+        self.num_pruned = 0
+
+    def sealed(self, process: Process, signed: SignedEntry) -> None:
+        if isinstance(signed.entry, Commit) and process.core.ledger.lineage < self._run.world.lineage:
+            self._updates.add(signed.entry.update.digest)
+            with pytest.raises(AssertionError, match="not durable"):
+                self._run.pruning.handled(process, Tick(), [Prune((signed.entry.update,), ())])
+
+    def handled(self, process: Process, event: Event, effects: list[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, Prune):
+                self.num_pruned += sum(update.digest in self._updates for update in effect.updates)
+
+
+def test_updates_of_a_superseded_branch_may_be_pruned_only_once_durable() -> None:
+    """The founder is down during a reform, then restarts as the only elector of the old branch."""
+    run = Run(drawn_plan(217))
+    superseded = SupersededCommits(run)
+    run.world.watches = (*run.world.watches, superseded)
+    assert run.go().num_branches == 2
+    assert superseded.num_pruned > 0
 
 
 # ---- the end of a run
