@@ -122,17 +122,21 @@ class Evaluator:
         """Have the measurement that goes on end at its next batch, with None. From any thread, for good."""
         self._stopped = True
 
-    def measure(self, model: nn.Module) -> float | None:
-        """Held-out loss; None if this model has no measure or the loss is not finite. Raises DataError."""
+    def measure(self, model: nn.Module, *, before_pass: Callable[[], None] = lambda: None) -> float | None:
+        """Held-out loss; None if this model has no measure or the loss is not finite. Raises DataError.
+
+        `before_pass` may use the model between forward passes, if it restores the weights.
+        """
         own = getattr(model, "heldout_loss", None)
         if callable(own):
+            before_pass()
             loss = float(own())
         elif not can_measure(model):
             return None
         else:
             if self._batches is None:
                 self._batches = self._read()
-            loss = heldout_loss(model, self._until_stopped(self._batches))
+            loss = heldout_loss(model, self._until_stopped(self._batches, before_pass))
         return loss if math.isfinite(loss) and not self._stopped else None
 
     def sample(self, model: nn.Module) -> float | None:
@@ -146,8 +150,9 @@ class Evaluator:
         loss = heldout_loss(model, [torch.stack(rows[:: math.ceil(len(rows) / count)])] if rows else [])
         return loss if math.isfinite(loss) else None
 
-    def _until_stopped(self, batches: Iterable[Tensor]) -> Iterator[Tensor]:
-        for batch in batches:
+    def _until_stopped(self, batches: Iterable[Tensor], before_pass: Callable[[], None]) -> Iterator[Tensor]:
+        for batch in (part for whole in batches for part in _split(whole, TOKENS_MAX)):
             if self._stopped:
                 return
+            before_pass()
             yield batch

@@ -38,10 +38,10 @@ def test_a_run_ends_while_both_hang_and_its_losses_follow(tmp_path: Path, monkey
     def block(owner: type, name: str) -> None:
         original = getattr(owner, name)
 
-        def blocked(*arguments: Any) -> Any:
+        def blocked(*arguments: Any, **options: Any) -> Any:
             calls.append(name)
             proceed.wait()
-            return original(*arguments)
+            return original(*arguments, **options)
 
         monkeypatch.setattr(owner, name, blocked)
 

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import BinaryIO
 
 import torch
@@ -72,7 +73,8 @@ class EvaluationHandler:
         self._interrupt_audit = threading.Event()
         self._audit_done = asyncio.Event()
         self._audit_done.set()
-        self._audit_was_declined = False
+        self._queued_audit: Callable[[bool], None] | None = None
+        """An audit that waits for the running measurement's next forward pass. Calling it with False declines it."""
         self._periodic: Seq | None = None
         """The entry being measured, unless this is the first or the final measurement, which are never interrupted."""
         self._order: Evaluate | None = None
@@ -135,28 +137,44 @@ class EvaluationHandler:
         return {Evaluate: evaluate, Audit: lambda order: self._start_audit(driver, order)}
 
     def _yields_to_audit(self) -> bool:
-        """Whether to skip a periodic measurement of a large model.
-
-        Waiting for an audit would keep an old Theta in memory, and measuring without a break would prevent all audits.
-        """
-        if self._mapped is None or not self._idle.is_set():
-            return False
-        was_declined, self._audit_was_declined = self._audit_was_declined, False
-        return was_declined or not self._audit_done.is_set()
+        """Whether to skip a periodic measurement of a large model. Waiting would keep an old Theta in memory."""
+        return self._mapped is not None and self._idle.is_set() and not self._audit_done.is_set()
 
     def _start_audit(self, driver: Driver, order: Audit) -> None:
         """Open the frames and request Theta now: the next effects may delete the former and change the latter."""
-        ctx, is_measuring = self._ctx, not self._idle.is_set() or self._model_lock.locked()
-        self._audit_was_declined = is_measuring
-        if not is_measuring and self._audit_done.is_set() and can_measure(self._model) and not driver.core.is_ending:
+        ctx, is_measuring = self._ctx, not self._idle.is_set()
+        is_free = self._queued_audit is None if is_measuring else not self._model_lock.locked()
+        if is_free and self._audit_done.is_set() and can_measure(self._model) and not driver.core.is_ending:
             with suppress(BlobError), ExitStack() as stack:
                 files = [stack.enter_context(ctx.store.open(each.blob)) for each in order.inputs]
-                self._audit_done.clear()
-                self._interrupt.clear()
-                driver.start(self._audit(driver, order, files, ctx.worker.begin(self._thetas)), name="audit")
+                if is_measuring:
+                    self._queued_audit = partial(self._audit_loaded_model, driver, order, files)
+                else:
+                    self._audit_done.clear()
+                    self._interrupt.clear()
+                    driver.start(self._audit(driver, order, files, ctx.worker.begin(self._thetas)), name="audit")
                 stack.pop_all()
                 return
         driver.feed(Audited(order.fragment, ()))
+
+    def _audit_loaded_model(self, driver: Driver, order: Audit, files: list[BinaryIO], proceed: bool) -> None:
+        """Audit against the weights being measured. A slow syncer measures without a break, so audits cannot wait."""
+        losses: tuple[float | None, ...] = ()
+        try:
+            if proceed:
+                theta = gather(named_trainable(self._model), self._ctx.layout, order.fragment)
+                losses = self._audit_losses(order, files, theta)
+                self._load_fragment(order.fragment, theta)  # an exception ends the measurement too
+        finally:
+            self._queued_audit = None
+            for file in files:
+                file.close()
+            driver.feed_from_thread(Audited(order.fragment, losses))
+
+    def _run_queued_audit(self) -> None:
+        """Called by a background measurement. Audits run at normal priority, because the core limits their time."""
+        if self._queued_audit is not None:
+            self._foreground.submit(self._queued_audit, True).result()
 
     async def _audit(
         self, driver: Driver, order: Audit, files: list[BinaryIO], pending: asyncio.Future[Weights]
@@ -167,7 +185,7 @@ class EvaluationHandler:
             _, thetas = await pending
             theta = thetas[order.fragment]
             await run(self._foreground, self._load, thetas)
-            losses = await run(self._background, self._audit_losses, order, files, theta)
+            losses = await run(self._foreground, self._audit_losses, order, files, theta)
         except _Interrupted:
             pass
         except Exception as exc:  # the model's code may raise anything
@@ -191,6 +209,8 @@ class EvaluationHandler:
 
     async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[Weights]) -> None:
         loss = await self._measure(seq, await thetas, urgent=driver.core.is_ending)
+        if self._queued_audit is not None:
+            self._queued_audit(False)
         self._order = None
         self._idle.set()
         # Once the end is drafted, no record may follow it.
@@ -310,7 +330,8 @@ class EvaluationHandler:
     def _loss_archived(self, commit: int, is_final: bool) -> float | None:
         """Measure the model and offer it to the archive; without held-out data, as an unmeasured snapshot."""
         try:
-            loss = self._loss(self._evaluator.measure)
+            measure = self._evaluator.measure
+            loss = self._loss(measure if is_final else partial(measure, before_pass=self._run_queued_audit))
         except DataError:
             self._archiver.offer(commit, None, self._fragments())
             raise

@@ -64,7 +64,8 @@ def test_an_audit_outlives_its_blobs_and_does_not_disturb_measurements(
             await core.wait_for(Audited, 3)
             do[Audit](audit)
             _, busy, done, missing = await core.wait_for(Audited, 4)
-            assert busy.losses == missing.losses == ()
+            assert missing.losses == ()
+            assert busy.losses == done.losses, "an audit also runs during a measurement"
             at_theta, descent, ascent = done.losses
             assert descent < at_theta < ascent and at_theta == pytest.approx(measured.loss)
         finally:
