@@ -36,6 +36,7 @@ WAIT_S = 8.0
 """Longest time for one question to one DHT peer. hivemind's own 3 s lose most joins on a long, lossy link."""
 SHUT_S = 0.3
 """Longest time for hivemind's own goodbye to p2pd, which ends right after it."""
+DAEMON_CONNECTIONS_MAX = 64
 VERIFIED_MAX = 1024
 """Signature checks that are remembered. Every replica returns the same records at every lookup."""
 _MALFORMED: tuple[type[Exception], ...] = (
@@ -154,6 +155,7 @@ class HivemindOverlay:
         await asyncio.to_thread(self._state.sweep)
         self._is_client = as_client
         self._daemon = await self._start_daemon()
+        _daemon_connections()[self._daemon.socket] = []
         async with _translated():
             self._p2p = await P2P.replicate(Multiaddr(self._daemon.socket))
             visible = [str(maddr) for maddr in await self._p2p.get_visible_maddrs()]
@@ -249,7 +251,29 @@ class HivemindOverlay:
                         await p2p.shutdown()
         finally:
             if daemon is not None:
+                for writer in _daemon_connections().pop(daemon.socket, ()):
+                    writer.close()
                 await daemon.close()
+
+
+@functools.cache
+def _daemon_connections() -> dict[str, list[asyncio.StreamWriter]]:
+    """Track the connections to our daemons, by socket. hivemind leaves one open whenever a call is cancelled."""
+    from hivemind.p2p.p2p_daemon_bindings.control import DaemonConnector
+
+    tracked: dict[str, list[asyncio.StreamWriter]] = {}
+    connect = DaemonConnector.open_connection
+
+    async def open_connection(self: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        reader, writer = await connect(self)
+        writers = tracked.get(str(self.control_maddr), [])
+        writers[:] = [*(each for each in writers if not each.is_closing()), writer]
+        if len(writers) > DAEMON_CONNECTIONS_MAX:
+            writers.pop(1).close()  # the first is the persistent one
+        return reader, writer
+
+    DaemonConnector.open_connection = open_connection
+    return tracked
 
 
 def _at_port_of(visible: Sequence[str], listen: str) -> str:

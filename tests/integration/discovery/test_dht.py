@@ -530,3 +530,13 @@ def test_a_record_is_verified_once_however_often_it_is_looked_up(tmp_path, monke
 
     run(scenario, tmp_path)
     assert checks.call_count == 1
+
+
+def test_closing_the_directory_closes_connections_that_hivemind_abandoned(tmp_path):
+    async def scenario(site):
+        directory = await site.start()
+        _, writer = await directory._overlay._p2p._client.control.daemon_connector.open_connection()
+        await directory.close()
+        assert writer.is_closing()
+
+    run(scenario, tmp_path)
