@@ -263,7 +263,7 @@ def _bulk_lines(status: RunStatus) -> list[str]:
         moved = f"{item.bytes / 1e6:.1f} of {item.bytes_total / 1e6:.1f} MB"
         lines.append(
             f"  {item.direction} {plain_text(item.what)}: {moved}, {item.bytes_per_s * 8 / 1e6:.2f} Mbit/s, "
-            f"{left}, with {plain_text(', '.join(item.addresses))}{resumed}"
+            f"{left}, with {plain_text(', '.join(item.addresses)) or 'no peer yet'}{resumed}"
         )
     return lines
 

@@ -40,6 +40,8 @@ from tests.support.waiting import LIMIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
+REFUSALS = ("refused", "rejected")
+
 
 class Liar:
     """A peer with a key of its own that says what it likes, on one control connection."""
@@ -134,7 +136,7 @@ class Liar:
                     entry = open_entry(item)
                     if isinstance(entry, Commit) and any(each.peer == claim.peer for each in entry.participants):
                         return "merged"
-                elif isinstance(said := item.message, Decision) and (said.id, said.verdict) == (claim, "refused"):
+                elif isinstance(said := item.message, Decision) and said.id == claim and said.verdict in REFUSALS:
                     return said.reason
         return f"closed: {link.close_reason}"
 

@@ -46,7 +46,7 @@ def test_export_during_and_after_a_pretrained_run(tmp_path: Path, monkeypatch: p
         closed.bind(("127.0.0.1", 0))
         invite, home = Invite.parse(founder.invite), founder.run_dir
         dead_end = f"/ip4/127.0.0.1/tcp/{closed.getsockname()[1]}/p2p/{invite.bootstraps[0].rpartition('/')[2]}"
-        without_dht = replace(invite, bootstraps=(dead_end,))
+        without_dht = replace(invite, contacts=(), bootstraps=(dead_end,))
         (tmp_path / "model").rename(tmp_path / "hidden")
         with geo_diloco.join(founder.invite, run_dir=tmp_path / "learner", pace_ms=10, elector=False) as peer:
             model = peer.build_model()
