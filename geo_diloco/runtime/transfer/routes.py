@@ -150,6 +150,9 @@ class Route:
     """Under way now."""
     upload_over_at: float = 0.0
     """When the last upload there had its answer."""
+    grace_s: float = 0.0
+    """No younger request is taken over. Grows when a transfer fails after dropping this address as silent, and shrinks
+    with faster responses."""
 
     @property
     def is_worth_waiting_for(self) -> bool:

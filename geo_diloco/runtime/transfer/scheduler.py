@@ -69,6 +69,8 @@ class SpanRequest:
     """The rest of it is on its way: another may begin."""
     is_taken_over: bool = False
     is_silent: bool = False
+    takeovers: int = 0
+    """The channel's count when this request began, so that parallel requests count once."""
 
     def rate(self) -> float:
         return self.moved / max(self.heard_at - self.began_at, 0.01)
@@ -98,6 +100,11 @@ class ChannelState:
     runs: dict[asyncio.Task[None], SpanRequest] = field(default_factory=dict)
     began_at: float = 0.0
     moved: int = 0
+    moved_at: float = 0.0
+    takeovers: int = 0
+    """Requests cancelled as too slow since one completed. Each doubles the time that the next one gets."""
+    silent_s: float = 0.0
+    """The silence for which the channel was dropped, if it was."""
     window_at: float = 0.0
     window_moved: int = 0
     is_window_full: bool = False
@@ -165,10 +172,13 @@ class TransferScheduler:
         idle for a round trip: what we send goes out as soon as all of this one has, what we ask for needs a while."""
         state = next(each for each in self._seats if each.channel is channel)
         state.moved += size
+        state.moved_at = time.monotonic()
         state.waits_since = None
         run = self._heard(state, span)
         if run is None:
             return
+        if not run.moved and channel.is_towards_us:
+            state.route.grace_s = min(state.route.grace_s, SLOWER * (run.heard_at - run.began_at))
         run.moved += size
         in_flight = run.rate() * state.route.round_trip_s * channel.is_towards_us
         if not run.is_ending and run.size - run.moved <= min(in_flight, run.size / 2):
@@ -210,6 +220,8 @@ class TransferScheduler:
             await asyncio.gather(*tasks, return_exceptions=True)
         if self.is_done:
             return {}
+        for state in self._seats:
+            state.route.grace_s = max(state.route.grace_s, 2 * state.silent_s)
         return {state.channel.url: state.failure for state in self._seats if state.failure is not None}
 
     # ---- one channel
@@ -357,7 +369,7 @@ class TransferScheduler:
             if span is None:
                 break
             task = asyncio.create_task(state.channel.move(span), name=f"bytes {span.begin} to {span.end}")
-            state.runs[task] = SpanRequest(span, span.num_bytes, now, now)
+            state.runs[task] = SpanRequest(span, span.num_bytes, now, now, takeovers=state.takeovers)
         if at_work < streams:
             state.is_window_full = False
             self._take_over(state, rate)
@@ -396,13 +408,15 @@ class TransferScheduler:
         run = state.runs.pop(task)
         failure = None if task.cancelled() else task.exception()
         if failure is None and not task.cancelled():
+            state.takeovers = 0
             self._missing.finished(run.span)
             if self.is_done:
                 self._tell()
             return
         await self._give_back(state, run)
         if run.is_silent:
-            raise StallError(f"{address_from_url(state.channel.url)} gave nothing for {SILENT_S:g} s")
+            state.silent_s = time.monotonic() - run.heard_at
+            raise StallError(f"{address_from_url(state.channel.url)} gave nothing for {state.silent_s:.0f} s")
         if failure is None:
             state.must_open = True  # taken over; what has come of it is asked before anything is sent again
             return
@@ -442,6 +456,9 @@ class TransferScheduler:
         """Others move the rest, or this channel hasn't got what is missing: it may have it soon."""
         await self._wait(IDLE_S)
         if self._missing.num_bytes and not self._missing.has_any_of(state.having):
+            if any(each.silent_s for each in self._seats) and not any(each.runs for each in self._seats):
+                # The dropped channel may be the only one with the rest. The caller's retry includes it again.
+                raise NotYetError(f"{address_from_url(state.channel.url)} has only part of the blob")
             state.must_open = True
 
     def _take_over(self, state: ChannelState, own_rate: float) -> None:
@@ -450,10 +467,14 @@ class TransferScheduler:
         now = time.monotonic()
         if self._missing.has_any_of(state.having):
             return
-        slowest: tuple[float, asyncio.Task[None], SpanRequest] | None = None
+        slowest: tuple[float, asyncio.Task[None], ChannelState] | None = None
         for other in self._seats:
             for task, run in other.runs.items():
                 if run.is_taken_over or not (state.having is None or set(run.span.pieces()) <= set(state.having)):
+                    continue
+                if other is state and state.moved_at <= run.began_at:
+                    continue  # the peer is busy or unreachable; a new request would only go to the back of its queue
+                if now - run.began_at < other.route.grace_s:
                     continue
                 if other is not state and now - run.heard_at > SILENT_S + 4 * other.route.round_trip_s:
                     run.is_taken_over = run.is_silent = True
@@ -463,11 +484,14 @@ class TransferScheduler:
                 left_s = run.left_s(now)
                 margin_s = max(TAKEN_OVER_S, 4 * state.route.round_trip_s)
                 is_too_slow = left_s > margin_s + (SLOWER * left / own_rate if own_rate >= 1.0 else UNKNOWN_S)
-                if is_too_slow and now - run.began_at > 2 * margin_s and (slowest is None or left_s > slowest[0]):
-                    slowest = (left_s, task, run)
+                is_due = now - run.began_at > 2 * margin_s * 2**run.takeovers
+                if is_too_slow and is_due and (slowest is None or left_s > slowest[0]):
+                    slowest = (left_s, task, other)
         if slowest is not None:
-            slowest[2].is_taken_over = True
-            slowest[1].cancel()
+            _, task, other = slowest
+            other.runs[task].is_taken_over = True
+            other.takeovers = other.runs[task].takeovers + 1
+            task.cancel()
 
     def _tell(self) -> None:
         self._pulse.set()
