@@ -213,6 +213,8 @@ class CrowdLearner:
         while effect.update is not None and not self._store.has(effect.update):
             try:
                 await self._sources.blob(effect.update)
+            except TransferRefused:
+                break  # pruned; a real learner would download the fragment instead
             except TransferError:
                 await backoff.wait()
         self.driver.feed(EntryStored(effect.digest))

@@ -41,6 +41,8 @@ CLOSE_S = 1.0
 """For the closing words."""
 FLUSH_S = 2.0
 """For what is queued and the closing words together: leaving must not take long."""
+URGENT_TURNS = 6
+"""Covers a Hello, its Welcome, and the policy and entries that may precede them."""
 QUEUE_MESSAGES_MAX = 1024
 QUEUE_BYTES_MAX = 64 << 20
 
@@ -96,6 +98,7 @@ class ControlLink:
         self._counters = counters
         self._allowance = allowance
         self._turns = turns
+        self._turns_taken = 0
         self._outgoing: deque[_Outgoing] = deque()
         self._outgoing_bytes = 0
         self.rights = Rights(peer=self.peer, role="viewer")
@@ -190,8 +193,7 @@ class ControlLink:
         while True:
             message = await self._socket.receive()
             if message.type is WSMsgType.TEXT or (message.type is WSMsgType.BINARY and self._peer is not None):
-                if self._turns is not None:
-                    await self._turns.take()
+                await self._take_turn()
                 self._counters.control_in += len(message.data)
                 try:
                     text = message.data if message.type is WSMsgType.TEXT else self._unpack(message.data)
@@ -212,6 +214,15 @@ class ControlLink:
             else:
                 self.close("binary message on a control connection", code=CLOSE_PROTOCOL)
                 return None
+
+    async def _take_turn(self) -> None:
+        """The greeting queues normally, which paces new connections; the next few messages go first.
+
+        A peer whose Hello is answered late reconnects, and its handshake adds to the load that delayed the answer.
+        """
+        if self._turns is not None:
+            taken, self._turns_taken = self._turns_taken, self._turns_taken + 1
+            await self._turns.take(urgent=0 < taken <= URGENT_TURNS)
 
     def _unpack(self, packed: bytes) -> str:
         return unpack_line(packed, bytes_max=LINE_BYTES_MAX if self._is_dialing else MESSAGE_LINE_BYTES_MAX)
@@ -269,8 +280,7 @@ class ControlLink:
         """Ends without an exception when the connection is over: the reading side says so."""
         try:
             while await self._wait_outgoing():
-                if self._turns is not None:
-                    await self._turns.take()
+                await self._take_turn()
                 if not self._outgoing:  # let go of meanwhile
                     continue
                 outgoing = self._outgoing.popleft()

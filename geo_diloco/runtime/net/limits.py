@@ -198,16 +198,17 @@ class RequestQueue:
         self._at_once = at_once
         self._left = at_once
         self._waiting: deque[asyncio.Future[None]] = deque()
+        self._urgent: deque[asyncio.Future[None]] = deque()
         self._is_round_due = False
 
-    async def take(self) -> None:
-        """At once, as long as there are turns left in this round."""
+    async def take(self, *, urgent: bool = False) -> None:
+        """Wait for a turn. Urgent callers go before all others."""
         self._see_to_next_round()
         if self._left > 0 and not self._waiting:
             self._left -= 1
             return
         turn = asyncio.get_running_loop().create_future()
-        self._waiting.append(turn)
+        (self._urgent if urgent else self._waiting).append(turn)
         await turn
 
     def _see_to_next_round(self) -> None:
@@ -218,10 +219,10 @@ class RequestQueue:
     def _begin_round(self) -> None:
         self._is_round_due = False
         self._left = self._at_once
-        while self._left and self._waiting:
-            turn = self._waiting.popleft()
+        while self._left and (queue := self._urgent or self._waiting):
+            turn = queue.popleft()
             if not turn.done():  # else whoever waited is gone
                 turn.set_result(None)
                 self._left -= 1
-        if self._waiting:
+        if self._urgent or self._waiting:
             self._see_to_next_round()

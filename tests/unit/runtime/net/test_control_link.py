@@ -142,9 +142,9 @@ def test_whatever_a_server_hears_says_and_serves_takes_a_turn(tmp_path: Path, mo
     class CountedTurns(RequestQueue):
         taken = 0
 
-        async def take(self) -> None:
+        async def take(self, *, urgent: bool = False) -> None:
             CountedTurns.taken += 1
-            await super().take()
+            await super().take(urgent=urgent)
 
     monkeypatch.setattr(http, "RequestQueue", CountedTurns)
 

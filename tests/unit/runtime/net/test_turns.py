@@ -2,10 +2,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
+from geo_diloco.protocol.messages import Goodbye
+from geo_diloco.runtime.net import control
+from geo_diloco.runtime.net.control import connect_control
 from geo_diloco.runtime.net.limits import RequestQueue
+from tests.unit.runtime.net.test_control_link import ME, sealed, with_server
+from tests.unit.runtime.samples import RUN, Served, hello
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -77,3 +83,20 @@ def test_one_who_is_gone_takes_nobodys_turn() -> None:
             await gone
 
     asyncio.run(run())
+
+
+def test_a_hello_and_its_answer_overtake_a_backlog_but_later_messages_do_not(tmp_path: Path) -> None:
+    async def talk(it: Served) -> None:
+        async with connect_control(it.session, it.url, ME, RUN, expected_peer=it.identity.peer_id) as link:
+            backlog = [asyncio.create_task(it.server._turns.take()) for _ in range(8000)]
+            link.send(sealed(link, hello()))
+            await it.port.wait_until(lambda: bool(it.port.links))
+            (theirs,) = it.port.links
+            waited = []
+            for _ in range(control.URGENT_TURNS):
+                theirs.send(sealed(theirs, Goodbye(reason="answer"), identity=it.identity))
+                await anext(link)
+                waited.append(backlog[-1].done())
+            assert waited == [False] * (control.URGENT_TURNS - 1) + [True]
+
+    with_server(tmp_path, talk)
