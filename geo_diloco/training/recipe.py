@@ -105,7 +105,7 @@ def to_toml(recipe: Recipe) -> str:
         *_model_lines(m.model),
         "\n[data]",
         _line("source", m.data.source),
-        _line("serve", m.data.serve or None, "learners, and anyone else who can reach the run, can download it"),
+        _line("serve", m.data.serve or None, "learners, and anyone else who can read the run, can download it"),
         _line("text_field", None if m.data.text_field == DataSpec.text_field else m.data.text_field),
         _line("encoding", m.data.encoding),
         _line("token_dtype", m.data.token_dtype),

@@ -50,6 +50,8 @@ def test_every_field_is_part_of_the_run_id(field: str) -> None:
         "model": ModelSpec(config={"model_type": "mixtral"}),
         "data": dataclasses.replace(FOUNDED.data, seed=1),
         "inner": dataclasses.replace(FOUNDED.inner, warmup_steps=1),
+        "tls": True,
+        "token_key": "ef" * 32,
         "sync": SyncSpec(quorum=2),
         "outer": OuterSpec(mu=0.9),
         "codec_up": dataclasses.replace(FOUNDED.codec_up, block=256),
