@@ -20,7 +20,7 @@ from geo_diloco.node.api.standby import Standby
 from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.invite import Invite
-from tests.fixtures.generate import PORT
+from tests.fixtures.generate import COMPACTED_COMMITS, PORT
 from tests.support.owner import Owner, roster, until
 from tests.support.stored_runs import NAMES, ROLES, copy_run
 
@@ -139,3 +139,10 @@ def test_a_stored_run_switches_to_tls_and_roles(tmp_path: Path) -> None:
         assert Invite.parse(founder.invite).token == Invite.parse(rotated["invite"]).token
         until(lambda: [each["number"] for each in founder.status()["amended"]] == [2])
         owner.train(rotated["learner_invite"], "learner")
+
+
+def test_a_compacted_folder_resumes(tmp_path):
+    folder = copy_run("secured", tmp_path) / "compacted"
+    assert read_entries(folder / "chain.jsonl")[0].header.seq > 0
+    with geo_diloco.found(folder, port=0) as founder:
+        assert founder.serves and founder.status()["commits"] == COMPACTED_COMMITS
