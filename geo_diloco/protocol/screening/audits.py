@@ -65,5 +65,6 @@ class Auditor:
                 harm = max(0.0, changes[peer] - OTHERS_FACTOR * max(0.0, usual))
                 conduct.harm += (harm - conduct.harm) / 2
                 conduct.helps = changes[peer] < min(0.0, usual)
+                conduct.hurts = harm > 0
                 conduct.strikes, conduct.audited = STRIKES_PER_AUDIT, self._number
         self._number += 1

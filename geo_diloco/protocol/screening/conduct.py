@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from statistics import median_high
 
 from geo_diloco.protocol.messages import Grade
 from geo_diloco.protocol.screening.evidence import COSINE_MIN, DeltaEvidence, TypicalDelta
@@ -17,6 +18,7 @@ UNRELATED = 0.15
 OPPOSED = -0.7
 """Multiples of the typical cosine."""
 MOMENTUM_COSINE_MIN = 0.03
+CONFLICT_COSINE = -0.08
 HARM_WITHHELD = 0.06
 HARM_BAD = 0.25
 HARM_DECAY = 0.99
@@ -37,6 +39,10 @@ class Conduct:
     """Moving average of the audited relative loss increase, beyond that of the other learners."""
     helps: bool = False
     """In its last audit it lowered the loss, and by more than the others."""
+    hurts: bool = False
+    """In its last audit it raised the loss, by however little, and far more than the others."""
+    cosine: float = 0.0
+    """Moving average of its cosine with the others' deltas."""
     strikes: int = 0
     """Bad grades that its last audit may still cause. One audit must not exclude a learner."""
     audited: int = -1
@@ -78,7 +84,18 @@ class Conduct:
                 return "bad", f"it keeps undoing the run's progress, and {harmful}"
         if finding is None and self.harm > (HARM_BAD if agrees else HARM_WITHHELD):
             return "withheld", harmful
+        if self._is_in_conflict(delta) and agreement is None and finding is None and not is_exempt:
+            return "withheld", "it opposes the other learners' work and raises the held-out loss"
         return finding or ("neutral" if self.is_unusual else "good", "")
+
+    def _is_in_conflict(self, delta: DeltaEvidence) -> bool:
+        """Without a majority direction, the sign of the audit tells which of two opposed learners is wrong."""
+        was_in_conflict = self.hurts and self.cosine < CONFLICT_COSINE
+        if delta.cosines:
+            change = median_high(delta.cosines.values()) - self.cosine
+            # Opposition fades once the others no longer have to undo its work, so recovery is slow.
+            self.cosine += change / (256 if was_in_conflict and change > 0 else 8)
+        return self.hurts and self.cosine < CONFLICT_COSINE
 
     def _direction(
         self, delta: DeltaEvidence, typical: TypicalDelta, agreement: float | None, has_record: bool

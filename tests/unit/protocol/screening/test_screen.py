@@ -101,6 +101,12 @@ def test_audits_find_harm_where_directions_say_nothing_and_clear_it_again(size: 
     assert ODD in rounds.play(quiet, quiet, times=5)
 
 
+@pytest.mark.parametrize(("signal", "loss", "is_merged"), [(-0.4, 2.001, False), (0, 2.001, True), (-0.4, 1.999, True)])
+def test_of_two_opposed_learners_the_one_that_raises_the_loss_is_withheld(signal, loss, is_merged):
+    merged = Rounds(2).play(Work(signal=signal, loss=loss), Work(loss=1.999), times=8)
+    assert PEERS[1] in merged and (ODD in merged) == is_merged
+
+
 @pytest.mark.parametrize("size", [1, 4])
 def test_nobody_is_starved_when_all_look_bad(size: int) -> None:
     work = Work(signal=0, loss=3)
