@@ -1,0 +1,58 @@
+"""Locate this rank's shard of a parameter. Nothing here communicates."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor, Replicate, Shard
+
+from geo_diloco.errors import ModelError
+
+Region = tuple[range, ...]
+"""A block of a tensor: one range of indices per dimension."""
+
+
+def reshard(model: nn.Module) -> None:
+    """Free the gathered parameters that FSDP keeps after a forward pass without a backward pass.
+
+    Until then the model lists those copies as its parameters, and its next forward pass ignores changes to the shards.
+    """
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
+
+
+def local_shard(tensor: Tensor) -> Tensor:
+    """Return a detached view of the elements that this rank holds."""
+    with torch.no_grad():
+        return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
+
+
+def shard_region(tensor: Tensor) -> Region:
+    """Return the position of `local_shard` in the full tensor. Raises ModelError for an unsupported placement."""
+    region = [range(size) for size in tensor.shape]
+    if isinstance(tensor, DTensor):
+        mesh = tensor.device_mesh
+        for axis, placement in enumerate(tensor.placements):
+            if type(placement) is Shard:  # splits as `torch.chunk` does, so the last shards may be short or empty
+                indices, index = region[placement.dim], mesh.get_local_rank(axis)
+                size = -(-len(indices) // mesh.size(axis))
+                region[placement.dim] = indices[index * size : (index + 1) * size]
+            elif not isinstance(placement, Replicate):
+                raise ModelError(
+                    f"a parameter has the placement {placement!r}, and only Shard and Replicate can be synchronised; "
+                    "use DDP, FSDP2 or HSDP without tensor parallelism"
+                )
+    return tuple(region)
+
+
+def select(tensor: Tensor, region: Region) -> Tensor:
+    """Return a view of a region."""
+    return tensor[tuple(slice(indices.start, indices.stop) for indices in region)]
+
+
+def load_shard_(target: Tensor, full: Tensor) -> None:
+    """Copy this rank's part of `full` into a parameter, reading only that part."""
+    if (shard := local_shard(target)).numel():
+        shard.copy_(select(full, shard_region(target)))
