@@ -18,6 +18,7 @@
     ├── TransferError              GD-205  a blob could not be moved
     ├── SlowError                  GD-206  a peer did not leave, or answer, in the time it has for that
     ├── RunOverError               GD-207  the run is finished, and nobody serves it any more (exit 0)
+    ├── RankError                  GD-211  another rank of this learner failed or is out of step
     ├── FrameError                 GD-301  bytes that are not a valid codec frame
     │   ├── TruncatedFrame         GD-302  shorter than it declares
     │   ├── FrameLengthError       GD-303  a declared length disagrees with the layout or the bytes
@@ -162,6 +163,12 @@ class RunOverError(GeoDilocoError):
 
     code = "GD-207"
     exit_status = 0
+
+
+class RankError(GeoDilocoError):
+    """Another rank of this learner failed, exited or made a different call."""
+
+    code = "GD-211"
 
 
 class FrameError(GeoDilocoError):

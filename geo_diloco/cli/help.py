@@ -29,7 +29,7 @@ SECTIONS = {
     "join": {
         "Sharing this machine": "--volunteer --hours --when-idle --pause-on-battery --max-memory --max-disk "
         "--leave-within",
-        "Memory": "--dtype --micro-batch --activation-checkpointing --resource-check",
+        "Memory": "--parallel --dtype --micro-batch --activation-checkpointing --resource-check",
         "Data": "--data-dir --data-cache --allow-private-urls",
         "Network": f"{_NETWORK} --contact",
         "Bandwidth": _BANDWIDTH,

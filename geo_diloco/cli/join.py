@@ -32,6 +32,10 @@ Elector = Annotated[
 
 
 Device = Annotated[str | None, typer.Option(help="Device to train on: auto, cpu, cuda[:N] or mps. [default: auto]")]
+Parallel = Annotated[
+    str | None,
+    typer.Option(help="Under torchrun, train as one learner on all ranks: ddp, fsdp or off. [default: off]"),
+]
 Dtype = Annotated[
     str | None,
     typer.Option(help="Precision of the forward and backward pass: float32 or bfloat16. [default: float32]"),
@@ -92,6 +96,7 @@ def join(
     max_disk: options.MaxDisk = None,
     leave_within: options.LeaveWithin = None,
     device: Device = None,
+    parallel: Parallel = None,
     dtype: Dtype = None,
     threads: options.Threads = None,
     data_dir: options.DataDir = None,

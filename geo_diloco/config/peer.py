@@ -123,6 +123,8 @@ class PeerConfig(BaseModel):
     """Read a corpus URL that leads to a private or local address, or that needs this machine's credentials."""
     micro_batch: Annotated[int, Field(ge=0, le=1 << 16)] = 0
     """Sequences in one forward pass of the built-in learner; 0 is the whole batch."""
+    parallel: Literal["ddp", "fsdp", "off"] | None = None
+    """How the built-in loop uses torchrun's ranks. With "off" each process is a separate peer, also in a script."""
     activation_checkpointing: bool = False
     """The built-in learner recomputes activations in the backward pass."""
     resource_check: bool = True

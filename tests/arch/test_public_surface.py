@@ -65,6 +65,7 @@ COMMANDS: dict[str, list[str]] = {
             *PEER_FLAGS,
             *("--volunteer", "--hours", "--when-idle", "--pause-on-battery"),
             "--activation-checkpointing",
+            "--parallel",
             "--allow-private-urls",
             "--data-cache",
             "--micro-batch",

@@ -27,6 +27,7 @@ TERM_S = 3600.0
 LEARNERS_ALONE = {
     "run_dir",
     "device",
+    "parallel",
     "dtype",
     "threads",
     "save_every_s",
