@@ -1,19 +1,22 @@
 """Which parameter lies where: the layout of a model's fragments, and flat vectors in that layout.
 
-Whole tensors are packed into P fragments by greedy LPT (largest first into the lightest bin; the largest fragment is
+Tensors are packed into P fragments by greedy LPT (largest first into the lightest bin; the largest fragment is
 at most 4/3 - 1/(3P) of the optimum). Two peers whose layouts differ by a single name, shape or offset would add
 unlike numbers and notice nothing, so the layout is hashed, the hash is part of the run, and a difference is refused
 by the name of its first tensor. Here also are the only two byte forms of a fragment: its vector as little-endian
 float32, and the digest of those bytes.
+
+A run may split very large tensors into ranges of rows, which are packed and merged like tensors of their own.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -22,30 +25,51 @@ from blake3 import blake3
 from torch import Tensor, nn
 
 from geo_diloco.errors import BlobError, LayoutError, ModelError
-from geo_diloco.manifest import Digest
+from geo_diloco.manifest import Digest, RunManifest
 from geo_diloco.numerics.buffers import zero_vector
+from geo_diloco.numerics.parameters import COMPILED, distinct_trainable, embedding_keys, plain_name, tie_key
+from geo_diloco.numerics.parameters import named_trainable as named_trainable
+from geo_diloco.numerics.parameters import plain_buffers as plain_buffers
+from geo_diloco.numerics.parameters import plain_modules as plain_modules
+from geo_diloco.numerics.parameters import plain_parameters as plain_parameters
+from geo_diloco.numerics.parameters import unwrap as unwrap
 
 BYTES_PER_ELEMENT = 4
 """Fragments are float32, whatever the model's own dtype."""
 
-_COMPILED_PREFIX = "_orig_mod."
-"""What torch.compile puts before a parameter's name; the parameter is the same one."""
+LARGE_TENSOR = 1 << 24
+"""By default, a model is split only if it has a tensor with more elements than this."""
 
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """Where one tensor lies."""
+    """The position of a parameter, or of a range of its rows."""
 
     name: str
     shape: tuple[int, ...]
+    """Of the whole parameter."""
     dtype: str
-    """The model's own, such as `float32`; the fragment is float32 always."""
+    """Of the run's weights: `float32`, whatever a learner trains in."""
     fragment: int
     offset: int
     """Elements from the start of the fragment."""
     num_elements: int
     embedding: bool
     """Input or output embedding: merged by plain mean."""
+    rows: tuple[int, int] | None = None
+    """Start and stop along dimension 0, or None for the whole parameter. `num_elements` counts these rows only."""
+
+    @property
+    def part_shape(self) -> tuple[int, ...]:
+        return self.shape if self.rows is None else (self.rows[1] - self.rows[0], *self.shape[1:])
+
+    def select(self, tensor: Tensor) -> Tensor:
+        """Return a view of this part of the whole parameter."""
+        return tensor if self.rows is None else tensor[self.rows[0] : self.rows[1]]
+
+    def view(self, vector: Tensor) -> Tensor:
+        """Return a view of this part in its fragment's vector."""
+        return vector[self.offset : self.offset + self.num_elements].view(self.part_shape)
 
 
 @dataclass(frozen=True)
@@ -56,6 +80,7 @@ class Layout:
 
     def __post_init__(self) -> None:
         _validate(self.tensors)
+        _validate_coverage(self.tensors)
 
     @cached_property
     def num_fragments(self) -> int:
@@ -70,6 +95,31 @@ class Layout:
     def digest(self) -> Digest:
         """BLAKE3 of the canonical JSON."""
         return Digest(blake3(self.to_json().encode()).hexdigest())
+
+    @cached_property
+    def parameters(self) -> dict[str, TensorSpec]:
+        """One spec for each parameter, for its name, shape and kind. A split parameter has more in `tensors`."""
+        return {spec.name: spec for spec in self.tensors}
+
+    def bind(self, model: nn.Module) -> dict[str, Tensor]:
+        """Return the model's parameters under this layout's names, sorted. Raises LayoutError if they do not fit."""
+        tensors = named_trainable(model)
+        shapes = {plain_name(name): spec.shape for name, spec in self.parameters.items()}
+        for name in sorted(tensors.keys() | shapes.keys()):
+            if name not in shapes:
+                difference = "is here but not there (the run lacks, ties or freezes it)"
+            elif name not in tensors:
+                difference = _why_absent(plain_parameters(model).get(name))
+            elif tuple(tensors[name].shape) != shapes[name]:
+                difference = f"has shape {tuple(tensors[name].shape)} here and {shapes[name]} there"
+            elif not tensors[name].is_floating_point():
+                difference = f"has dtype {tensors[name].dtype} here: only floating point can be merged"
+            else:
+                continue
+            raise LayoutError(
+                f"this model is not the run's (here: this model; there: the run): tensor {name!r} {difference}"
+            )
+        return {name: tensors[plain_name(name)] for name in sorted(self.parameters)}
 
     def of(self, fragment: int) -> tuple[TensorSpec, ...]:
         """The fragment's tensors in the order of their offsets."""
@@ -88,6 +138,7 @@ class Layout:
                 "offset": spec.offset,
                 "embedding": spec.embedding,
             }
+            | ({} if spec.rows is None else {"rows": list(spec.rows)})
             for spec in self.tensors
         ]
         return json.dumps({"tensors": rows}, sort_keys=True, separators=(",", ":"), ensure_ascii=True)
@@ -107,8 +158,7 @@ class Layout:
         """What differs first, named for people: `self` is "here", `other` is "there". None if the layouts are equal."""
         if self.tensors == other.tensors:
             return None
-        here = {spec.name: spec for spec in self.tensors}
-        there = {spec.name: spec for spec in other.tensors}
+        here, there = self.parameters, other.parameters
         for name in sorted(here.keys() | there.keys()):
             if name not in there:
                 return f"tensor {name!r} is here but not there"
@@ -125,7 +175,8 @@ class Layout:
             mine, theirs = (here[name].fragment, here[name].offset), (there[name].fragment, there[name].offset)
             if mine != theirs:
                 return f"tensor {name!r} lies at (fragment, offset) {mine} here and {theirs} there"
-        raise AssertionError("unequal layouts without a difference")  # every field was compared above
+        name = min(spec.name for spec in set(self.tensors) ^ set(other.tensors))
+        return f"tensor {name!r} is split differently here and there"
 
     @cached_property
     def _parts(self) -> tuple[tuple[TensorSpec, ...], ...]:
@@ -135,13 +186,40 @@ class Layout:
         return tuple(tuple(part) for part in parts)
 
 
-def layout_from_module(module: nn.Module, *, num_fragments: int) -> Layout:
-    """Pack the module's trainable tensors into fragments; the same on every peer with the same model.
+def layout_from_module(module: nn.Module, *, num_fragments: int, split_above: int = 0) -> Layout:
+    """Pack the trainable tensors into fragments. Wrappers, sharding, dtype and device make no difference.
 
-    ModelError if there is nothing to train, a trainable tensor is not floating point, or there are more fragments
-    than tensors.
+    Tensors with more than `split_above` elements are split by rows; 0 keeps all whole. Raises ModelError if there is
+    nothing to train, a trainable tensor is not floating point, or there are more fragments than tensors.
     """
-    tensors = named_trainable(module)
+    embeddings = embedding_keys(unwrap(module), plain_modules(module))
+    return _build(named_trainable(module), embeddings, num_fragments, split_above)
+
+
+def layout_for_run(model: nn.Module, manifest: RunManifest) -> Layout:
+    """Return the run's layout, given the model as the manifest builds it."""
+    num_fragments, split_above = manifest.sync.num_fragments, split_threshold(model, manifest) or 0
+    if manifest.model.factory is None:
+        return layout_from_module(model, num_fragments=num_fragments, split_above=split_above)
+    # Checkpoint wrappers that the factory itself applies are part of the names, which stored digests cover.
+    model = unwrap(model)
+    named = model.named_parameters(remove_duplicate=False)
+    tensors = distinct_trainable((name.replace(f"{COMPILED}.", ""), tensor) for name, tensor in named)
+    return _build(tensors, embedding_keys(model, model.named_modules()), num_fragments, split_above)
+
+
+def split_threshold(model: nn.Module, manifest: RunManifest) -> int | None:
+    """Return `sync.split_above`, or the value that founding will write there."""
+    if manifest.founder or manifest.sync.split_above is not None:
+        return manifest.sync.split_above
+    sizes = [tensor.numel() for tensor in named_trainable(model).values()]
+    mean = sum(sizes) // manifest.sync.num_fragments
+    return mean // 2 if max(sizes, default=0) > max(mean, LARGE_TENSOR) else None
+
+
+def _build(
+    tensors: Mapping[str, Tensor], embeddings: set[tuple[Any, ...]], num_fragments: int, split_above: int
+) -> Layout:
     if not tensors:
         raise ModelError("the model has no trainable parameters: at least one must have requires_grad=True")
     for name, tensor in tensors.items():
@@ -149,47 +227,24 @@ def layout_from_module(module: nn.Module, *, num_fragments: int) -> Layout:
             raise ModelError(
                 f"trainable parameter {name!r} has dtype {tensor.dtype}: only floating point can be merged"
             )
-    if not 1 <= num_fragments <= len(tensors):
+    if split_above and num_fragments > 0:  # bounds the number of parts, whatever a manifest asks for
+        split_above = max(split_above, sum(tensor.numel() for tensor in tensors.values()) // (8 * num_fragments))
+    parts = []
+    for name, tensor in tensors.items():  # sorted by name, hence so is every fragment
+        whole = TensorSpec(name, tuple(tensor.shape), "float32", 0, 0, tensor.numel(), tie_key(tensor) in embeddings)
+        parts += _split(whole, split_above)
+    if not 1 <= num_fragments <= len(parts):
+        packed = "whole" if len(parts) == len(tensors) else f"in {len(parts)} parts"
         raise ModelError(
             f"num_fragments is {num_fragments}: this model has {len(tensors)} trainable tensors, which are packed "
-            f"whole, so 1 to {len(tensors)} are possible"
+            f"{packed}, so 1 to {len(parts)} are possible"
         )
-    embeddings = _embedding_keys(module)
-    fragment_of = _pack({name: tensor.numel() for name, tensor in tensors.items()}, num_fragments)
     offsets = [0] * num_fragments
     specs = []
-    for name, tensor in tensors.items():  # sorted by name, hence so is every fragment
-        fragment = fragment_of[name]
-        specs.append(
-            TensorSpec(
-                name=name,
-                shape=tuple(tensor.shape),
-                dtype=str(tensor.dtype).removeprefix("torch."),
-                fragment=fragment,
-                offset=offsets[fragment],
-                num_elements=tensor.numel(),
-                embedding=_tie_key(tensor) in embeddings,
-            )
-        )
-        offsets[fragment] += tensor.numel()
+    for part, fragment in zip(parts, _pack([part.num_elements for part in parts], num_fragments), strict=True):
+        specs.append(replace(part, fragment=fragment, offset=offsets[fragment]))
+        offsets[fragment] += part.num_elements
     return Layout(tuple(sorted(specs, key=lambda spec: (spec.fragment, spec.offset))))
-
-
-def named_trainable(module: nn.Module) -> dict[str, Tensor]:
-    """The parameters that are trained, by name in sorted order; tied ones once, under their first name.
-
-    ModelError if one has no values yet.
-    """
-    found: dict[tuple[Any, ...], str] = {}
-    tensors: dict[str, Tensor] = {}
-    for name, parameter in sorted(_plain_names(module)):
-        if nn.parameter.is_lazy(parameter) or parameter.is_meta:
-            raise ModelError(f"parameter {name!r} has no values yet: it is lazy or on the meta device")
-        if not parameter.requires_grad or parameter.numel() == 0:
-            continue
-        if found.setdefault(_tie_key(parameter), name) == name:
-            tensors[name] = parameter
-    return tensors
 
 
 def gather(
@@ -210,13 +265,13 @@ def gather(
         _check_vector(minus, size)
     with torch.no_grad():
         for spec in specs:
-            part, source = _part(out, spec), _lookup(tensors, spec)
+            part, source = spec.view(out), _lookup(tensors, spec)
             if minus is None:
                 part.copy_(source)
             elif _is_plain(source):
-                torch.sub(source, _part(minus, spec), out=part)  # in one pass: training waits for it
+                torch.sub(source, spec.view(minus), out=part)  # in one pass: training waits for it
             else:
-                part.copy_(source).sub_(_part(minus, spec))
+                part.copy_(source).sub_(spec.view(minus))
     return out
 
 
@@ -233,11 +288,11 @@ def scatter_(
     with torch.no_grad():
         for spec, target in targets:
             if plus is None:
-                target.copy_(_part(vector, spec))
+                target.copy_(spec.view(vector))
             elif _is_plain(target):
-                torch.add(_part(vector, spec), _part(plus, spec), out=target)
+                torch.add(spec.view(vector), spec.view(plus), out=target)
             else:
-                target.copy_(_part(vector, spec) + _part(plus, spec))
+                target.copy_(spec.view(vector) + spec.view(plus))
 
 
 def fragment_digest(vector: Tensor) -> Digest:
@@ -277,57 +332,42 @@ def vector_from_bytes(data: bytes | memoryview, *, num_elements: int) -> Tensor:
     return vector
 
 
-def _pack(sizes: Mapping[str, int], num_fragments: int) -> dict[str, int]:
-    """Greedy LPT. Ties between tensors go by name, between bins to the lowest."""
-    loads = [0] * num_fragments
-    placed: dict[str, int] = {}
-    for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
-        lightest = min(range(num_fragments), key=loads.__getitem__)
-        placed[name] = lightest
-        loads[lightest] += sizes[name]
+def _split(whole: TensorSpec, limit: int) -> list[TensorSpec]:
+    """Cut a tensor into nearly equal ranges of at most `limit` elements, but at least one row."""
+    if not 0 < limit < whole.num_elements or whole.shape[0] == 1:
+        return [whole]
+    num_rows, row_size = whole.shape[0], math.prod(whole.shape[1:])
+    count = -(-num_rows // max(1, limit // row_size))
+    edges = [num_rows * index // count for index in range(count + 1)]
+    return [replace(whole, rows=(a, b), num_elements=(b - a) * row_size) for a, b in pairwise(edges)]
+
+
+def _pack(sizes: list[int], num_fragments: int) -> list[int]:
+    """Return each item's fragment by greedy LPT. Ties go to the first item and the lowest fragment."""
+    loads, placed = [0] * num_fragments, [0] * len(sizes)
+    for index in sorted(range(len(sizes)), key=lambda index: -sizes[index]):
+        placed[index] = min(range(num_fragments), key=loads.__getitem__)
+        loads[placed[index]] += sizes[index]
     return placed
 
 
-def _plain_names(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
-    for name, parameter in module.named_parameters(remove_duplicate=False):
-        yield name.replace(_COMPILED_PREFIX, ""), parameter
-
-
-def _tie_key(tensor: Tensor) -> tuple[Any, ...]:
-    """Equal for two parameters that are one: the same object, or the same memory seen in the same shape."""
-    if tensor.device.type == "meta" or tensor.data_ptr() == 0:
-        return ("object", id(tensor))
-    return (str(tensor.device), tensor.data_ptr(), tuple(tensor.shape), tensor.stride())
-
-
-def _embedding_keys(module: nn.Module) -> set[tuple[Any, ...]]:
-    """Tie keys of input and output embeddings: a tied pair is covered whichever name the layout uses."""
-    keys: set[tuple[Any, ...]] = set()
-    for name, part in module.named_modules():
-        is_head = isinstance(part, nn.Linear) and name.rsplit(".", 1)[-1] == "lm_head"
-        if is_head or isinstance(part, nn.Embedding | nn.EmbeddingBag):
-            keys.add(_tie_key(part.weight))
-    getter = getattr(module, "get_output_embeddings", None)
-    head = getter() if callable(getter) else None
-    weight = getattr(head, "weight", None)
-    if isinstance(weight, Tensor):
-        keys.add(_tie_key(weight))
-    return keys
+def _why_absent(parameter: Tensor | None) -> str:
+    if parameter is None or parameter.numel() == 0:
+        return "is there but not here"
+    if parameter.requires_grad:
+        return "is tied to another tensor here but not there"
+    # Its zero deltas would shrink everyone's updates and distort the screening of contributions.
+    return "is frozen here but trained there; set requires_grad=True, or found a run whose model freezes it"
 
 
 def _lookup(tensors: Mapping[str, Tensor], spec: TensorSpec) -> Tensor:
     try:
-        tensor = tensors[spec.name]
+        tensor = tensors[spec.name if spec.name in tensors else plain_name(spec.name)]
     except KeyError:
         raise LayoutError(f"tensor {spec.name!r} of the layout is not among the model's") from None
     if tuple(tensor.shape) != spec.shape:
         raise LayoutError(f"tensor {spec.name!r} has shape {tuple(tensor.shape)}: the layout has {spec.shape}")
-    return tensor.detach()
-
-
-def _part(vector: Tensor, spec: TensorSpec) -> Tensor:
-    """A tensor's place in its fragment's vector."""
-    return vector[spec.offset : spec.offset + spec.num_elements].view(spec.shape)
+    return spec.select(tensor.detach())
 
 
 def _is_plain(tensor: Tensor) -> bool:
@@ -353,40 +393,40 @@ _ROW_KEYS = {"name", "shape", "dtype", "fragment", "offset", "embedding"}
 
 
 def _spec_from_row(row: object) -> TensorSpec:
-    if not isinstance(row, dict) or set(row) != _ROW_KEYS:
+    if not isinstance(row, dict) or set(row) - {"rows"} != _ROW_KEYS:
         raise LayoutError(f"a tensor of a layout has the keys {sorted(_ROW_KEYS)}")
     shape = row["shape"]
     if not isinstance(shape, list) or not all(type(side) is int and side > 0 for side in shape):
         raise LayoutError(f"tensor {row['name']!r} has shape {shape!r}: a list of positive integers is wanted")
     if sum(side.bit_length() - 1 for side in shape) > 63:  # multiplying millions of sides would take hours
         raise LayoutError(f"tensor {row['name']!r} has more elements than PyTorch allows")
+    rows = row.get("rows")
+    if "rows" in row and not (isinstance(rows, list) and [type(edge) for edge in rows] == [int, int]):
+        raise LayoutError(f"tensor {row['name']!r}: rows must be two integers")
     return TensorSpec(
         name=row["name"],
         shape=tuple(shape),
         dtype=row["dtype"],
         fragment=row["fragment"],
         offset=row["offset"],
-        num_elements=math.prod(shape),
+        num_elements=math.prod(shape) if rows is None else (rows[1] - rows[0]) * math.prod(shape[1:]),
         embedding=row["embedding"],
+        rows=None if rows is None else (rows[0], rows[1]),
     )
 
 
 def _validate(tensors: tuple[TensorSpec, ...]) -> None:
-    """Names are unique, fragments count up from 0, and each fragment is filled without a gap or an overlap."""
+    """Fragments count up from 0, and each fragment is filled without a gap or an overlap."""
     if not tensors:
         raise LayoutError("a layout without tensors")
-    names: set[str] = set()
     fragment, offset = 0, 0
     for spec in tensors:
         if type(spec.name) is not str or type(spec.dtype) is not str or type(spec.embedding) is not bool:
             raise LayoutError(f"tensor {spec.name!r}: name and dtype are strings, embedding is true or false")
         if type(spec.fragment) is not int or type(spec.offset) is not int:
             raise LayoutError(f"tensor {spec.name!r}: fragment and offset are integers")
-        if spec.num_elements != math.prod(spec.shape) or spec.num_elements < 1:
+        if spec.num_elements != math.prod(spec.part_shape) or spec.num_elements < 1:
             raise LayoutError(f"tensor {spec.name!r}: {spec.num_elements} elements do not fit shape {spec.shape}")
-        if spec.name in names:
-            raise LayoutError(f"tensor {spec.name!r} is there twice")
-        names.add(spec.name)
         if offset and spec.fragment == fragment + 1:
             fragment, offset = spec.fragment, 0
         if (spec.fragment, spec.offset) != (fragment, offset):
@@ -395,3 +435,17 @@ def _validate(tensors: tuple[TensorSpec, ...]) -> None:
                 f"{(fragment, offset)} is next"
             )
         offset += spec.num_elements
+
+
+def _validate_coverage(tensors: tuple[TensorSpec, ...]) -> None:
+    """Check that every row of every parameter occurs exactly once."""
+    by_name: dict[str, list[TensorSpec]] = {}
+    for spec in tensors:
+        by_name.setdefault(spec.name, []).append(spec)
+    for name, parts in by_name.items():
+        ranges = sorted(part.rows for part in parts if part.rows is not None)
+        kinds = {(part.shape, part.dtype, part.embedding) for part in parts}
+        if len(parts) > 1 and (len(ranges) < len(parts) or len(kinds) > 1):
+            raise LayoutError(f"tensor {name!r} is there twice")
+        if ranges and [0, *(stop for _, stop in ranges)] != [*(start for start, _ in ranges), *parts[0].shape[:1]]:
+            raise LayoutError(f"the parts of tensor {name!r} do not cover each of its rows once")

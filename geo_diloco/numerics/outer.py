@@ -154,7 +154,7 @@ def _chunks(size: int) -> Iterator[slice]:
 
 
 def _scratch(size: int) -> Tensor:
-    return torch.empty(min(_CHUNK_ELEMENTS, size), dtype=torch.float32)
+    return torch.empty(min(_CHUNK_ELEMENTS, size), dtype=torch.float32, device="cpu")
 
 
 def _float32(value: float) -> float:

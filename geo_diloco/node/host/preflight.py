@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from torch import nn
+
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import ModelError, RemoteProtocolError, ResourceError
+from geo_diloco.errors import LayoutError, ModelError, RemoteProtocolError, ResourceError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.host.memory import available_memory
-from geo_diloco.numerics.fragments import Layout, layout_from_module
+from geo_diloco.numerics.fragments import Layout, layout_for_run, layout_from_module
+from geo_diloco.numerics.parameters import plain_name, unwrap
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.protocol.syncer.inbox import blob_size_max
 from geo_diloco.training.models.bounds import bounded_skeleton
@@ -27,7 +30,26 @@ def checked_layout(manifest: RunManifest, config: PeerConfig | None = None) -> L
         skeleton = bounded_skeleton(manifest.model, _memory_bytes(config))
     except ResourceError as error:
         raise _refusal(str(error), config) from None
-    return layout_from_module(skeleton, num_fragments=manifest.sync.num_fragments)
+    return layout_for_run(skeleton, manifest)
+
+
+def learner_layout(model: nn.Module, manifest: RunManifest, known: Layout | None = None) -> Layout:
+    """Return the layout with which a script's model joins. Raises LayoutError if it cannot be the run's.
+
+    Unless the run's layout is `known`, it is derived from the model where possible. Joining verifies its digest.
+    """
+    has_wrappers = any(name != plain_name(name) for name, _ in unwrap(model).named_modules())
+    has_frozen = not all(parameter.requires_grad for parameter in model.parameters())
+    if known is None and (has_frozen or (has_wrappers and manifest.model.factory is not None)):
+        with suppress(ModelError, ResourceError):  # a script may bring a model that cannot be built here
+            known = checked_layout(manifest)  # tells the script's changes from the run's own
+    try:
+        sync = manifest.sync
+        layout = known or layout_from_module(model, num_fragments=sync.num_fragments, split_above=sync.split_above or 0)
+        layout.bind(model)
+    except ModelError as error:
+        raise LayoutError(f"this model is not the run's: {error}") from error
+    return layout
 
 
 def check_assets(manifest: RunManifest, config: PeerConfig | None = None) -> None:

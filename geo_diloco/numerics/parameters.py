@@ -1,0 +1,98 @@
+"""A model's tensors by name, independent of DDP, activation checkpointing, `torch.compile` and sharding."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from torch import Tensor, nn
+
+from geo_diloco.errors import ModelError
+
+COMPILED = "_orig_mod"
+CHECKPOINTED = "_checkpoint_wrapped_module"
+
+
+def unwrap(model: nn.Module) -> nn.Module:
+    """Return the model inside any outer wrappers."""
+    for name, child in model.named_children():
+        if _wraps(model, name):
+            return unwrap(child)
+    return model
+
+
+def plain_name(name: str) -> str:
+    """Remove what `torch.compile` and `checkpoint_wrapper` add to a dotted name."""
+    return ".".join(part for part in name.split(".") if part not in (COMPILED, CHECKPOINTED))
+
+
+def plain_modules(model: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
+    """Yield every module except wrappers. A shared module appears under each of its names."""
+    model = unwrap(model)
+    yield prefix, model
+    for name, child in model._modules.items():  # named_children() skips repeated modules
+        if child is not None:
+            yield from plain_modules(child, f"{prefix}.{name}" if prefix else name)
+
+
+def plain_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return all parameters, frozen ones too. A tied parameter appears under each of its names."""
+    return {
+        name: parameter
+        for prefix, module in plain_modules(model)
+        for name, parameter in nn.Module.named_parameters(module, prefix, recurse=False, remove_duplicate=False)
+    }
+
+
+def plain_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """Return each buffer once, under its first name."""
+    first: dict[int, tuple[str, Tensor]] = {}
+    for prefix, module in plain_modules(model):
+        for name, buffer in module.named_buffers(prefix, recurse=False):
+            first.setdefault(id(buffer), (name, buffer))
+    return dict(first.values())
+
+
+def named_trainable(module: nn.Module) -> dict[str, Tensor]:
+    """Return the trainable parameters sorted by name; tied ones once, under their first name.
+
+    Raises ModelError if one has no values yet.
+    """
+    return distinct_trainable(plain_parameters(module).items())
+
+
+def distinct_trainable(parameters: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
+    first: dict[tuple[Any, ...], tuple[str, Tensor]] = {}
+    for name, parameter in sorted(parameters, key=lambda pair: pair[0]):
+        if nn.parameter.is_lazy(parameter) or parameter.is_meta:
+            raise ModelError(f"parameter {name!r} has no values yet: it is lazy or on the meta device")
+        if parameter.requires_grad and parameter.numel():
+            first.setdefault(tie_key(parameter), (name, parameter))
+    return dict(first.values())
+
+
+def tie_key(tensor: Tensor) -> tuple[Any, ...]:
+    """Return a key that is equal for tied parameters: the same object, or the same view of the same memory."""
+    # A DTensor has no address, and its shard may be empty on some ranks, which must all find the same ties.
+    if hasattr(tensor, "device_mesh") or tensor.is_meta or tensor.data_ptr() == 0:
+        return ("object", id(tensor))
+    return (str(tensor.device), tensor.data_ptr(), tuple(tensor.shape), tensor.stride())
+
+
+def embedding_keys(model: nn.Module, modules: Iterable[tuple[str, nn.Module]]) -> set[tuple[Any, ...]]:
+    """Return the tie keys of the input and output embeddings."""
+    keys: set[tuple[Any, ...]] = set()
+    for name, part in modules:
+        is_head = isinstance(part, nn.Linear) and name.rsplit(".", 1)[-1] == "lm_head"
+        if is_head or isinstance(part, nn.Embedding | nn.EmbeddingBag):
+            keys.add(tie_key(part.weight))  # type: ignore[arg-type]
+    getter = getattr(model, "get_output_embeddings", None)
+    weight = getattr(getter() if callable(getter) else None, "weight", None)
+    if isinstance(weight, Tensor):
+        keys.add(tie_key(weight))
+    return keys
+
+
+def _wraps(parent: nn.Module, child: str) -> bool:
+    is_ddp = isinstance(parent, nn.parallel.DistributedDataParallel)
+    return child in (COMPILED, CHECKPOINTED) or (is_ddp and child == "module")
