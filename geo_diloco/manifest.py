@@ -185,6 +185,8 @@ class SyncSpec:
     """Deterministic order for tests and research; the only mode in which `step` may wait."""
     defences: bool = field(default=True, metadata=OPTIONAL)
     """Screen contributions and keep bad ones out of merges. Has no effect in lockstep."""
+    split_above: int | None = field(default=None, metadata=OPTIONAL)
+    """Split tensors with more elements than this across fragments; 0: never. If unset, founding decides."""
 
 
 @dataclass(frozen=True, kw_only=True)

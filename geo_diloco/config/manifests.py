@@ -76,6 +76,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
     SyncSpec: {
         "interval_steps": {"ge": 1, "le": 1_000_000},
         "num_fragments": {"ge": 1, "le": 1024},
+        "split_above": {"ge": 0, "le": _COUNT_MAX},
         "overlap_steps": {"ge": 0, "le": 1_000_000},
         "quorum": {"ge": 1, "le": 1024},
         "grace_gamma": _SHARE,
