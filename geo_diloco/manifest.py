@@ -84,6 +84,18 @@ class Asset:
 
 
 @dataclass(frozen=True, kw_only=True)
+class LoraSpec:
+    """Low-rank adapters, which are trained while the pretrained weights stay frozen."""
+
+    rank: int = 16
+    alpha: float = 32.0
+    """An adapter's output is scaled by `alpha / rank`."""
+    dropout: float = 0.0
+    target_modules: tuple[str, ...] = ()
+    """Module names or their last parts, never patterns. Empty: every linear layer but the output layer."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class ModelSpec:
     """Which model is trained. Exactly one of `config`, `factory`, `pretrained` is set."""
 
@@ -98,6 +110,7 @@ class ModelSpec:
     """Branch, tag or commit of a hub model. `start` pins it to a commit."""
     from_scratch: bool = field(default=False, metadata=OPTIONAL)
     """Use the architecture and tokenizer of `pretrained` with random weights."""
+    lora: LoraSpec | None = field(default=None, metadata=OPTIONAL)
     seed: int = 0
     """Seed of Theta_0."""
 

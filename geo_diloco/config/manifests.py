@@ -31,6 +31,7 @@ from geo_diloco.manifest import (
     ElectionSpec,
     EvalSpec,
     InnerSpec,
+    LoraSpec,
     ModelSpec,
     OuterSpec,
     PeerId,
@@ -52,6 +53,16 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "pretrained": _NOT_EMPTY,
         "revision": _NOT_EMPTY,
         "seed": _SEED,
+    },
+    LoraSpec: {
+        "rank": {"ge": 1, "le": 1024},
+        "alpha": {"gt": 0.0, "le": 1e6},
+        "dropout": {"ge": 0.0, "lt": 1.0},
+        "target_modules": {
+            "strict": False,
+            "max_length": 64,
+            "description": 'a list of up to 64 module names such as "q_proj"; leave it out for all linear layers',
+        },
     },
     DataSpec: {
         "source": _NOT_EMPTY,
@@ -105,6 +116,8 @@ _STRICT = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, protected
 def _section(spec: type) -> type[BaseModel]:
     """The strict model of one dataclass of the manifest."""
     types = typing.get_type_hints(spec)
+    if spec is ModelSpec:
+        types["lora"] = _section(LoraSpec)
     fields: dict[str, Any] = {}
     for field in dataclasses.fields(spec):
         limit = _LIMITS[spec].get(field.name, {})
@@ -284,7 +297,10 @@ def _fit_defaults(parsed: Any) -> None:
 
 
 def _spec_from(parsed: BaseModel, spec: type) -> Any:
-    return spec(**{field.name: getattr(parsed, field.name) for field in dataclasses.fields(spec)})
+    values = {field.name: getattr(parsed, field.name) for field in dataclasses.fields(spec)}
+    if values.get("lora") is not None:
+        values["lora"] = _spec_from(values["lora"], LoraSpec)
+    return spec(**values)
 
 
 def _conflicts(m: RunManifest, *, founded: bool) -> Iterator[tuple[str, Any, str]]:
@@ -332,6 +348,12 @@ def _model_conflicts(m: RunManifest, *, founded: bool) -> Iterator[tuple[str, An
     for key in ("revision", "from_scratch"):
         if getattr(model, key) and model.pretrained is None:
             yield f"model.{key}", getattr(model, key), "nothing without model.pretrained"
+    if model.lora is not None:
+        if model.pretrained is None or model.from_scratch:
+            yield "model.lora", stored_form(model.lora), "nothing without the weights of model.pretrained"
+        for i, name in enumerate(model.lora.target_modules):
+            if not re.fullmatch(r"[A-Za-z0-9_.]{1,200}", name):
+                yield f"model.lora.target_modules[{i}]", name, 'a module name such as "q_proj", not a pattern'
     for key in ("config", "factory_arguments"):
         for odd, value in _not_plain(getattr(model, key), f"model.{key}"):
             yield odd, value, "text, finite numbers, true, false, lists and tables, not nested deeper than 16"

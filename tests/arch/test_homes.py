@@ -22,6 +22,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "huggingface_hub": ("training/",),
     "matplotlib": ("cli/simulate/goodput_plot.py", "cli/simulate/train_plot.py"),
     "numpy": ("bench/", "node/", "numerics/", "runtime/", "sim/goodput/", "training/"),
+    "peft": ("training/models/",),
     "platformdirs": ("config/peer.py", "bench/harness/files.py"),
     "psutil": ("bench/", "node/", "training/"),
     "pyarrow": ("training/data/",),
