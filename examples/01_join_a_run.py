@@ -18,10 +18,11 @@ import geo_diloco
 
 def main(invite: str) -> None:
     with geo_diloco.join(invite) as peer:  # starts the node in a background thread
-        model = peer.build_model()  # as the manifest says; an instance of your own with the same parameters will do
+        model = peer.build_model().to(peer.device)  # or your own model with the same parameters
         inner_optimizer = torch.optim.AdamW(model.parameters(), lr=peer.manifest.inner.learning_rate)
         learner = peer.learner(model, inner_optimizer)  # adopts Theta into the model
         for batch in peer.data():  # int64 [batch, sequence]; or your own loader
+            batch = batch.to(peer.device)
             loss = model(input_ids=batch, labels=batch).loss
             loss.backward()
             inner_optimizer.step()

@@ -35,10 +35,11 @@ def found_and_train(folder: Path, num_learners: int = 2) -> None:
 def learn(invite: str, run_dir: str | None = None) -> None:
     torch.set_num_threads(1)
     with geo_diloco.join(invite, run_dir=run_dir, threads=1) as peer:
-        model = peer.build_model()
+        model = peer.build_model().to(peer.device)
         optimizer = torch.optim.AdamW(model.parameters(), lr=peer.manifest.inner.learning_rate)
         learner = peer.learner(model, optimizer)
         for batch in peer.data():
+            batch = batch.to(peer.device)
             loss = model(input_ids=batch, labels=batch).loss
             loss.backward()
             optimizer.step()

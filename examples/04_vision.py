@@ -39,7 +39,8 @@ def learn(invite: str, run_dir: str | None = None) -> None:
     torch.seed()  # each learner draws its own images
     images, labels = digits(held_out=False)
     with geo_diloco.join(invite, run_dir=run_dir, threads=1) as peer:
-        model = peer.build_model()
+        images, labels = images.to(peer.device), labels.to(peer.device)
+        model = peer.build_model().to(peer.device)
         optimizer = torch.optim.AdamW(model.parameters(), lr=peer.manifest.inner.learning_rate)
         learner = peer.learner(model, optimizer)
         while True:
