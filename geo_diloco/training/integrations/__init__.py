@@ -1,0 +1,1 @@
+"""Adapters for training loops that do not call `Learner.step` themselves."""
