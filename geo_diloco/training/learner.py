@@ -17,24 +17,24 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from geo_diloco.errors import UserError
+from geo_diloco.errors import ModelError, UserError
 from geo_diloco.manifest import FragmentId, RunManifest
-from geo_diloco.numerics.fragments import Layout
+from geo_diloco.numerics.fragments import BYTES_PER_ELEMENT, Layout
 from geo_diloco.observability import Level
 from geo_diloco.protocol.events import Event, Paused, StopRequested, Unpaused, WorkDiscarded
 from geo_diloco.protocol.schedule import lockstep_duties
-from geo_diloco.training.checkpoint import LearnerCheckpoint, capture_state, restore_state, saved_schedulers
+from geo_diloco.training.checkpoint import LearnerCheckpoint
 from geo_diloco.training.lifecycle.control import TrainingControl
 from geo_diloco.training.lifecycle.deadline import plan_leave
 from geo_diloco.training.lifecycle.divergence import DivergenceGuard, is_finite
-from geo_diloco.training.lifecycle.memory import Offload
 from geo_diloco.training.replica import Merge, Replica
-from geo_diloco.training.schedule import LearningRates
 from geo_diloco.training.schedule import schedule_factor as schedule_factor
+from geo_diloco.training.state.local import Optimizers, TrainingState
+from geo_diloco.training.state.local import check_given as check_given
+from geo_diloco.training.state.saving import Stateful
 
 LOSS_EVERY_STEPS = 16
 """A loss on an accelerator is read back, which waits for the device, only this often."""
@@ -189,14 +189,23 @@ class LearnerSetup:
 class Learner:
     """One replica in training. Belongs to the thread that runs the training loop; nothing here is thread-safe."""
 
-    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer, port: NodePort, setup: LearnerSetup) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizers,
+        port: NodePort,
+        setup: LearnerSetup,
+        state: TrainingState | None = None,
+    ) -> None:
         """Puts Theta (or this learner's own checkpoint) into the model.
 
         Raises LayoutError if the model isn't the run's, ModelError if the checkpoint doesn't fit model and optimizer.
         """
         self.model = model
-        self.optimizer = optimizer
-        self.replica = Replica(model, setup.layout)
+        self.state = state or TrainingState(model, optimizer, setup.layout)
+        self.optimizers = self.state.optimizers
+        self.optimizer = self.optimizers[0]
+        self.replica = Replica(model, setup.layout, self.state.weights)
         self.num_steps, self.num_tokens = port.resume
         self.finished = False
         self.finish_reason = ""
@@ -208,25 +217,20 @@ class Learner:
         self.control.activity = "training"
         self._port = port
         self._setup = replace(setup, theta=(), checkpoint=None)
-        self._schedulers: list[LRScheduler] = []
-        self._saved_schedulers = [] if setup.checkpoint is None else saved_schedulers(setup.checkpoint)
+        self._noted_own_schedule = False
         self._loss: float | None = None
         self._first_tokens = self.num_tokens
         self._first_step = self.num_steps
         self._num_saves = 0
-        self._guard = DivergenceGuard(model, optimizer, self.replica, setup.manifest)
+        self._guard = DivergenceGuard(self.state.find_nonfinite, setup.manifest)
         if setup.checkpoint is None:
             for fragment, theta in enumerate(setup.theta):
                 self.replica.reset(fragment, theta)
             self._warm_from: int | None = self.num_steps
         else:
-            self._warm_from = restore_state(setup.checkpoint, self.model, self.optimizer, self.replica)
-            self._num_saves = setup.checkpoint.save
-            if self._guard.check_state() is not None:
-                self._recover("the checkpoint")
-        self._rates = LearningRates(optimizer, self._note_own_schedule) if setup.sets_learning_rate else None
-        if self._rates is not None:
-            self._rates.apply_at_first_step(self._rate_factor())
+            self._restore(setup.checkpoint)
+        if setup.sets_learning_rate:
+            self.state.start_schedule(self._rate_factor())
         self._left_at = setup.clock()
         self._saved_at = self._left_at
         self._save_rest_s = 0.0
@@ -276,19 +280,12 @@ class Learner:
 
         The script still calls `scheduler.step()`. Register several in the same order at every start.
         """
-        if not all(callable(getattr(scheduler, name, None)) for name in ("state_dict", "load_state_dict")):
-            raise UserError(f"register_scheduler takes a learning rate scheduler, not a {type(scheduler).__name__}")
-        if self._rates is not None:
-            self._rates.release()
-        if self._saved_schedulers:
-            saved = self._saved_schedulers.pop(0)
-            if saved["class"] == type(scheduler).__name__ and len(saved["rates"]) == len(self.optimizer.param_groups):
-                scheduler.load_state_dict(saved["state"])
-                for group, rate in zip(self.optimizer.param_groups, saved["rates"], strict=True):
-                    group["lr"] = rate
-            else:
-                self._port.note("schedule", f"this scheduler differs from the saved {saved['class']} and starts anew")
-        self._schedulers.append(scheduler)
+        if (note := self.state.register_scheduler(scheduler)) is not None:
+            self._port.note("schedule", note)
+
+    def register_state(self, name: str, value: Stateful) -> None:
+        """Save `value.state_dict()` with every checkpoint, and load it now if this learner resumed from one."""
+        self.state.register_state(name, value)
 
     def boundary(self, tokens: int, loss: Tensor | float | None) -> Generator[Accept, Order | None, bool]:
         """`step` without the waiting: yields what it waits for and is sent an order of that kind, or None once the run
@@ -311,8 +308,7 @@ class Learner:
         else:
             self.carry_out_orders()
         self._save_if_due(entered, self._setup.save_every_s)
-        if self._rates is not None:
-            self._rates.apply(self._rate_factor())
+        self._set_rates()
         self._left_at = self._setup.clock()
         self.seconds_inside += self._left_at - entered
         return self.finished
@@ -344,16 +340,14 @@ class Learner:
 
     def save(self) -> None:
         """Take a checkpoint of model, optimizer and anchors. Waits if the previous one is still being written."""
-        if (where := self._guard.check_state()) is not None:
+        if (where := self.state.find_nonfinite()) is not None:
             self._recover(where)
         self._num_saves += 1
-        rates = [group.get("lr") for group in self.optimizer.param_groups]
-        states = [{"class": type(s).__name__, "state": s.state_dict(), "rates": rates} for s in self._schedulers]
-        states += self._saved_schedulers  # loaded, but not registered again yet
-        tensors, extra = capture_state(
-            self.model, self.optimizer, self.replica, warm_from=self._warm_from, schedulers=states
-        )
-        if missing := extra["not_saved"]:
+        tensors, extra = self.state.capture()
+        layout, undecided = self.replica.layout, list(self.replica.undecided_scale)
+        tensors |= {f"anchor.{p}": self.replica.anchor(p) for p in range(layout.num_fragments)}
+        extra |= {"layout": layout.digest, "undecided_scale": undecided, "warm_from": self._warm_from}
+        if missing := extra.get("not_saved"):
             self._port.note("checkpoint", f"{len(missing)} value(s) will not survive a restart, such as {missing[0]}")
         extra |= {"step": self.num_steps, "tokens": self.num_tokens, "cursor": self.cursor, "save": self._num_saves}
         self._port.save(self._num_saves, self.num_steps, self.num_tokens, tensors, extra)
@@ -374,16 +368,29 @@ class Learner:
             self.warn("leave", f"a checkpoint takes {save_s:.0f} s, so the previous one stays; raise --leave-within")
 
     def _state_bytes(self) -> int:
-        tensors, _ = capture_state(self.model, self.optimizer, self.replica, warm_from=None)
-        return sum(tensor.nbytes for tensor in tensors.values())
+        return self.state.checkpoint_bytes() + BYTES_PER_ELEMENT * sum(self.replica.layout.num_elements)
+
+    def _restore(self, checkpoint: LearnerCheckpoint) -> None:
+        layout, extra = self.replica.layout, checkpoint.extra
+        if extra.get("layout") != layout.digest:
+            raise ModelError("this learner's checkpoint was made with another model than the run's")
+        self.state.restore(checkpoint)
+        try:
+            anchors = checkpoint.anchors or [checkpoint.tensors[f"anchor.{p}"] for p in range(layout.num_fragments)]
+            self.replica.restore(anchors, extra["undecided_scale"])
+        except KeyError as error:
+            raise ModelError(f"this learner's checkpoint does not fit its model and optimizer: {error}") from error
+        self._warm_from, self._num_saves = extra.get("warm_from"), checkpoint.save
+        if self.state.find_nonfinite() is not None:
+            self._recover("the checkpoint")
 
     def _pause(self) -> None:
         control, port = self.control, self._port
         port.send(Paused())
         self.save()
         self._saved_at = self._setup.clock()
-        offload = Offload(self.model, self.optimizer)
-        if not (control.host_has_room(offload.num_bytes) and offload.to_host()):
+        has_room = control.host_has_room(self.state.offload_bytes())
+        if not (has_room and self.state.offload()):
             self.warn("memory", "main memory is too small for the training state, so the accelerator is not freed")
         control.activity = "paused"
         retry_at = -math.inf
@@ -391,20 +398,21 @@ class Learner:
             if reasons := control.pause_reasons:
                 port.note("pause", f"paused: {', '.join(reasons)}")
             elif self._setup.clock() >= retry_at:
-                if offload.restore():
+                if self.state.reload():
                     port.send(Unpaused())
                     port.note("pause", "resumed")
                     break
+                self.state.offload()  # the ranks that did have room
                 self.warn("pause", "still paused: waiting for free memory on the accelerator")
                 retry_at = self._setup.clock() + RESTORE_RETRY_S
             port.wait_over(PAUSE_POLL_S)
             self._follow_run()
         else:
-            offload.restore()  # the script may still use its model
+            self.state.reload()  # the script may still use its model
         control.activity = "training"
         self._left_at = self._setup.clock()
-        if self._rates is not None and self.num_steps > self._first_step:
-            self._rates.apply(self._rate_factor())
+        if self.num_steps > self._first_step:
+            self._set_rates()
 
     def _follow_run(self) -> None:
         """Adopt new versions without training, so that no orders or updates pile up."""
@@ -413,10 +421,14 @@ class Learner:
             every = self._setup.save_every_s
             self._save_if_due(self._setup.clock(), every and max(every, PAUSED_SAVE_S))
 
-    def _recover(self, where: str) -> None:
+    def _reset(self) -> None:
         """Drop the unmerged work and warm up again from the run's model."""
-        self._guard.reset()
+        self.replica.discard_work()
+        self.state.reset()
         self._warm_from = self.num_steps
+
+    def _recover(self, where: str) -> None:
+        self._reset()
         self._port.send(WorkDiscarded(self.num_steps, self.num_tokens, reason="diverged"))
         self._guard.count_reset(self.num_steps, where)
         self.warn("diverged", f"NaN or infinity in {where} at step {self.num_steps}; reset to the run's model")
@@ -426,8 +438,7 @@ class Learner:
             self.replica.discard_work(fragment)
             self._port.send(WorkDiscarded(self.num_steps, self.num_tokens, "rejected", FragmentId(fragment)))
             return
-        self._guard.reset()
-        self._warm_from = self.num_steps
+        self._reset()
         self._port.send(WorkDiscarded(self.num_steps, self.num_tokens, "rollback"))
         self._port.note("rollback", "the owner rolled the model back; unmerged work is discarded")
 
@@ -509,26 +520,16 @@ class Learner:
             factor *= min(1.0, (self.num_steps - self._warm_from + 1) / (inner.warmup_steps + 1))
         return factor
 
-    def _note_own_schedule(self) -> None:
+    def _set_rates(self) -> None:
+        if self._setup.sets_learning_rate:
+            self.state.set_rate_factor(self._rate_factor())
+        if self._noted_own_schedule or not self.state.has_own_schedule:
+            return
+        self._noted_own_schedule = True
         text = "this script sets the learning rate, so the manifest's schedule is not applied"
         if self._first_step:
             text += "; a scheduler resumes only if it is passed to learner.register_scheduler"
         self._port.note("schedule", text)
-
-
-def check_given(model: object, optimizer: object) -> None:
-    """Raises UserError if a script handed over something else than a model and the optimizer that trains it."""
-    if not isinstance(model, nn.Module):
-        raise UserError(f"peer.learner(model, optimizer): the model is a {type(model).__name__}, not a torch.nn.Module")
-    if not isinstance(optimizer, torch.optim.Optimizer):
-        kind = type(optimizer).__name__
-        raise UserError(f"peer.learner(model, optimizer): the optimizer is a {kind}, not a torch.optim.Optimizer")
-    own = {id(parameter) for parameter in model.parameters()}
-    if not any(id(parameter) in own for group in optimizer.param_groups for parameter in group["params"]):
-        raise UserError(
-            "peer.learner(model, optimizer): the optimizer trains none of this model's parameters; make it from "
-            "model.parameters(), after the model is on its device"
-        )
 
 
 def _whole(tokens: int) -> int:

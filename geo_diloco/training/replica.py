@@ -17,8 +17,10 @@ from torch import Tensor, nn
 from geo_diloco.errors import LayoutError
 from geo_diloco.numerics.adopt import carry_scale_ppm, shrink_to_carry_
 from geo_diloco.numerics.buffers import zero_vector
-from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable, scatter_
+from geo_diloco.numerics.fragments import Layout
 from geo_diloco.numerics.merge import quick_norm
+from geo_diloco.training.state.masters import MasterWeights
+from geo_diloco.training.state.weights import Weights, local_weights
 
 SCALE_ONE = 1_000_000
 """A scale of one, in parts per million."""
@@ -29,13 +31,11 @@ Merge = tuple[Tensor | None, float]
 class Replica:
     """A module's trainable parameters by fragment. `theta` and `delta` vectors are float32, 1-D, on the CPU."""
 
-    def __init__(self, model: nn.Module, layout: Layout) -> None:
+    def __init__(self, model: nn.Module, layout: Layout, weights: Weights | None = None) -> None:
         """Raises LayoutError, naming the first difference, if the module has another layout than the run."""
-        difference = layout_from_module(model, num_fragments=layout.num_fragments).first_difference(layout)
-        if difference is not None:
-            raise LayoutError(f"this model is not the run's (here: this model; there: the run): {difference}")
         self.layout = layout
-        self.tensors = named_trainable(model)
+        self.tensors = layout.bind(model)
+        self.weights = weights or local_weights(MasterWeights(self.tensors), layout)
         self._anchors: list[Tensor | None] = [None] * layout.num_fragments
         usual_size = 2 * sum(layout.num_elements) // layout.num_fragments
         self._room = zero_vector(max(size for size in layout.num_elements if size <= usual_size))
@@ -52,7 +52,7 @@ class Replica:
 
     def reset(self, fragment: int, theta: Tensor) -> None:
         """Take Theta as it is and drop what the replica carries."""
-        scatter_(theta, self.tensors, self.layout, fragment)
+        self.weights.write(fragment, theta)
         self._anchors[fragment] = theta
         self.undecided_scale[fragment] = 1.0
 
@@ -69,7 +69,7 @@ class Replica:
 
     def sample(self, fragment: int) -> Tensor:
         """The delta, in a tensor of its own. What is sampled is undecided until merged or refused."""
-        delta = gather(self.tensors, self.layout, fragment, minus=self.anchor(fragment))
+        delta = self.weights.read(fragment, minus=self.anchor(fragment))
         self.undecided_scale[fragment] = 1.0
         return delta
 
@@ -93,7 +93,7 @@ class Replica:
         """
         size = self.layout.num_elements[fragment]
         room = self._room[:size] if size <= len(self._room) else None
-        carry = gather(self.tensors, self.layout, fragment, minus=self.anchor(fragment), out=room)
+        carry = self.weights.read(fragment, minus=self.anchor(fragment), out=room)
         factor, norm = 1.0, None  # the carry so far is `factor * carry`
         undecided = self.undecided_scale[fragment]
         scales = []
@@ -111,9 +111,9 @@ class Replica:
                 factor, norm, undecided = (1.0 if scale_ppm else 0.0), None, 1.0
             scales.append(scale_ppm)
         if factor == 0.0:
-            scatter_(theta, self.tensors, self.layout, fragment)
+            self.weights.write(fragment, theta)
         else:
-            scatter_(_scale_(carry, factor), self.tensors, self.layout, fragment, plus=theta)
+            self.weights.write(fragment, _scale_(carry, factor), plus=theta)
         self._anchors[fragment] = theta
         self.undecided_scale[fragment] = undecided
         return scales

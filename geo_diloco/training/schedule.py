@@ -25,7 +25,7 @@ class LearningRates:
     """Sets each group's rate to its initial rate times a factor, until a scheduler or the script sets that rate."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, on_takeover: Callable[[], None]) -> None:
-        self._optimizer = optimizer
+        self.optimizer = optimizer
         self._on_takeover = on_takeover
         self._hook: RemovableHandle | None = None
         self._initial: dict[int, float] = {}
@@ -42,7 +42,7 @@ class LearningRates:
     def apply_at_first_step(self, factor: float) -> None:
         """Defer `apply` to `optimizer.step()`: a scheduler created before then must see the unscaled rates."""
         try:
-            self._hook = self._optimizer.register_step_pre_hook(lambda *_: self._scale(factor))
+            self._hook = self.optimizer.register_step_pre_hook(lambda *_: self._scale(factor))
         except AttributeError:  # a wrapper that skips Optimizer.__init__
             self._scale(factor)
 
@@ -58,7 +58,7 @@ class LearningRates:
 
     def _scale(self, factor: float) -> None:
         for index in list(self._initial):
-            group = self._optimizer.param_groups[index]
+            group = self.optimizer.param_groups[index]
             stored, value = self._written[index]
             if "initial_lr" in group or group["lr"] is not stored or float(stored) != value:
                 del self._initial[index]
@@ -67,7 +67,7 @@ class LearningRates:
                 self._write(index, factor)
 
     def _write(self, index: int, factor: float) -> None:
-        group = self._optimizer.param_groups[index]
+        group = self.optimizer.param_groups[index]
         rate = self._initial[index] * factor  # a new object, so assigning even an equal rate is noticed
         group["lr"] = torch.full_like(group["lr"], rate) if isinstance(group["lr"], torch.Tensor) else rate
         self._written[index] = group["lr"], float(group["lr"])

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-TrainingState = Literal["starting", "training", "pausing", "paused", "leaving"]
+TrainingPhase = Literal["starting", "training", "pausing", "paused", "leaving"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +42,7 @@ class TrainingControl:
         """Asked before a pause moves that many bytes off the accelerator."""
 
     @property
-    def state(self) -> TrainingState:
+    def state(self) -> TrainingPhase:
         if self.leave_reason is not None:
             return "leaving"
         return "pausing" if self.pause_reasons and self.activity == "training" else self.activity

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import torch
 from torch import Tensor, nn
@@ -27,11 +27,20 @@ def empty_caches(devices: Iterable[torch.device]) -> None:
         getattr(torch, kind).empty_cache()
 
 
-def training_tensors(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[list[Tensor]]:
+def local_part(tensor: Tensor) -> Tensor:
+    """Return a detached view of the tensor, or of this rank's shard of a DTensor."""
+    tensor = tensor.detach()
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+def training_tensors(
+    model: nn.Module, *optimizers: torch.optim.Optimizer, masters: Mapping[str, Tensor] | None = None
+) -> list[list[Tensor]]:
     """Return parameters, gradients, buffers and optimizer state, with tied tensors grouped together."""
     parameters = list(model.parameters())
+    states = [optimizer.state for optimizer in optimizers]
     groups: dict[object, list[Tensor]] = {}
-    for tensor in tensors_in([parameters, [p.grad for p in parameters], list(model.buffers()), optimizer.state]):
+    for tensor in tensors_in([parameters, [p.grad for p in parameters], list(model.buffers()), states, masters]):
         if type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided and not tensor.is_meta:
             key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
             groups.setdefault(key, []).append(tensor)
@@ -41,8 +50,9 @@ def training_tensors(model: nn.Module, optimizer: torch.optim.Optimizer) -> list
 class Offload:
     """Moves tensors by assigning `.data`, as `Module.to` does, so all references to them stay valid."""
 
-    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        self._groups = [(tied[0].device, tied) for tied in training_tensors(model, optimizer) if not tied[0].is_cpu]
+    def __init__(self, model: nn.Module, *optimizers: torch.optim.Optimizer, masters: Mapping[str, Tensor]) -> None:
+        groups = training_tensors(model, *optimizers, masters=masters)
+        self._groups = [(tied[0].device, tied) for tied in groups if not tied[0].is_cpu]
         self.num_bytes = sum(tied[0].nbytes for _, tied in self._groups)
 
     def to_host(self) -> bool:

@@ -1,0 +1,164 @@
+"""Everything that a learner does to the model and optimizers of one process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from geo_diloco.errors import UserError
+from geo_diloco.numerics.fragments import Layout, plain_buffers
+from geo_diloco.training.checkpoint import LearnerCheckpoint
+from geo_diloco.training.lifecycle.divergence import is_finite
+from geo_diloco.training.lifecycle.memory import Offload
+from geo_diloco.training.nested import tensors_in
+from geo_diloco.training.schedule import LearningRates
+from geo_diloco.training.state.masters import MasterWeights
+from geo_diloco.training.state.saving import SavedState, Stateful
+from geo_diloco.training.state.weights import Weights, local_weights
+
+Optimizers = Optimizer | Sequence[Optimizer]
+
+
+class TrainingState:
+    """A model and its optimizers. Makes no decisions, so several ranks can run the same calls."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Optimizers,
+        layout: Layout,
+        *,
+        weights: Callable[[MasterWeights, Layout], Weights] = local_weights,
+    ) -> None:
+        """Raises LayoutError if the model is not the run's."""
+        self.model, self.layout = model, layout
+        self.optimizers = tuple(optimizers) if isinstance(optimizers, Sequence) else (optimizers,)
+        self.masters = MasterWeights(layout.bind(model), self.optimizers)
+        self.tensors = self.masters.tensors
+        self.weights = weights(self.masters, layout)
+        self.saved = SavedState(model, self.optimizers, self.masters)
+        self.has_own_schedule = False
+        """Whether the script has taken over a learning rate."""
+        persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
+        self._initial_buffers = {
+            name: buffer.detach().to("cpu", copy=True)
+            for name, buffer in plain_buffers(model).items()
+            if id(buffer) in persistent and buffer.is_floating_point() and is_finite(buffer)  # a mask may hold -inf
+        }
+        self._with_lazy_state = [optimizer for optimizer in self.optimizers if not optimizer.state]
+        self._rates: list[LearningRates] = []
+        self._offload: Offload | None = None
+
+    def find_nonfinite(self) -> str | None:
+        """Name the first part of the state that holds NaN or infinity."""
+        for name, tensor in (self.masters.parameters | self._buffers()).items():
+            if not is_finite(tensor):
+                return name
+        return None if all(map(is_finite, self._optimizer_tensors())) else "the optimizer state"
+
+    @torch.no_grad()
+    def reset(self) -> None:
+        """Clear gradients and optimizer state, and restore the buffers that are not finite."""
+        self.model.zero_grad(set_to_none=True)
+        for optimizer in self._with_lazy_state:
+            optimizer.state.clear()
+        for tensor in self._optimizer_tensors():
+            tensor.zero_()
+        for name, buffer in self._buffers().items():
+            if not is_finite(buffer):
+                buffer.copy_(self._initial_buffers[name])
+
+    def start_schedule(self, factor: float) -> None:
+        """Take charge of the learning rates, and scale them by `factor` at the first step."""
+        self._rates = [LearningRates(optimizer, self._on_takeover) for optimizer in self.optimizers]
+        for rates in self._rates:
+            rates.apply_at_first_step(factor)
+
+    def set_rate_factor(self, factor: float) -> None:
+        for rates in self._rates:
+            rates.apply(factor)
+
+    def offload_bytes(self) -> int:
+        """Return the host memory that `offload` needs."""
+        return Offload(self.model, *self.optimizers, masters=self.tensors).num_bytes
+
+    def offload(self) -> bool:
+        """Move the state off the accelerator. Returns False if some of it did not fit."""
+        self._offload = self._offload or Offload(self.model, *self.optimizers, masters=self.tensors)
+        return self._offload.to_host()
+
+    def reload(self) -> bool:
+        """Undo `offload`. Returns False if the accelerator has no room."""
+        if self._offload is not None and self._offload.restore():
+            self._offload = None
+        return self._offload is None
+
+    def checkpoint_bytes(self) -> int:
+        """Estimate the size of what `capture` returns."""
+        tensors = [*self.tensors.values(), *self._buffers().values(), *self._optimizer_tensors()]
+        return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+
+    def capture(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the live tensors and the JSON data of a checkpoint."""
+        self.masters.refresh()
+        return self.saved.capture()
+
+    def restore(self, checkpoint: LearnerCheckpoint) -> None:
+        """Raises ModelError if the checkpoint does not fit."""
+        self.saved.restore(checkpoint)
+        self.masters.publish()
+
+    def register_state(self, name: str, value: Stateful) -> None:
+        if not (isinstance(name, str) and name and _is_stateful(value)):
+            raise UserError(
+                "register_state takes a name and an object with state_dict() and load_state_dict(), "
+                f"not {name!r:.60} and a {type(value).__name__}"
+            )
+        self.saved.register_state(name, value)
+
+    def register_scheduler(self, scheduler: LRScheduler) -> str | None:
+        """Leave its optimizer's rates to the scheduler. Returns a note if the saved state does not fit."""
+        if not _is_stateful(scheduler):
+            raise UserError(f"register_scheduler takes a learning rate scheduler, not a {type(scheduler).__name__}")
+        own = [rates for rates in self._rates if rates.optimizer is getattr(scheduler, "optimizer", None)]
+        for rates in own or self._rates:
+            rates.release()
+        return self.saved.register_scheduler(scheduler)
+
+    def _on_takeover(self) -> None:
+        self.has_own_schedule = True
+
+    def _buffers(self) -> dict[str, Tensor]:
+        return {name: buffer for name, buffer in plain_buffers(self.model).items() if name in self._initial_buffers}
+
+    def _optimizer_tensors(self) -> list[Tensor]:
+        return list(tensors_in([optimizer.state for optimizer in self.optimizers]))
+
+
+def check_given(model: object, optimizer: object) -> None:
+    """Raise UserError unless these are a model and one or more optimizers that train it."""
+    call = "peer.learner(model, optimizer)"
+    if not isinstance(model, nn.Module):
+        raise UserError(f"{call}: the model is a {type(model).__name__}, not a torch.nn.Module")
+    optimizers = optimizer if isinstance(optimizer, Sequence) and optimizer else [optimizer]
+    trained: set[int] = set()
+    for each in optimizers:
+        if not isinstance(each, Optimizer):
+            raise UserError(f"{call}: the optimizer is a {type(each).__name__}, not a torch.optim.Optimizer")
+        trained.update(id(parameter) for group in each.param_groups for parameter in group["params"])
+    if len(set(map(id, optimizers))) < len(optimizers):
+        raise UserError(f"{call}: an optimizer is listed twice; pass each one once")
+    if trained.isdisjoint(map(id, model.parameters())):
+        raise UserError(
+            f"{call}: the optimizer trains none of this model's parameters; make it from "
+            "model.parameters(), after the model is on its device"
+        )
+
+
+def _is_stateful(value: object) -> bool:
+    return all(callable(getattr(value, name, None)) for name in ("state_dict", "load_state_dict"))

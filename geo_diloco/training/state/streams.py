@@ -1,0 +1,85 @@
+"""Copies between host memory and a device. On CUDA they use a side stream and do not block the host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import cache, partial
+
+import torch
+from torch import Tensor
+
+from geo_diloco.numerics.buffers import zero_vector
+
+Wait = Callable[[], object]
+"""Blocks until a transfer is done with its host memory. May be called from any thread."""
+
+
+def host_buffer(num_elements: int, device: torch.device) -> Tensor:
+    """Allocate a float32 vector for transfers with `device`, pinned if possible."""
+    if device.type == "cuda":
+        with suppress(RuntimeError), torch.cuda.device(device):
+            return torch.empty(num_elements, dtype=torch.float32, device="cpu", pin_memory=True)
+    return zero_vector(num_elements)
+
+
+def copy_to_host(pairs: Iterable[tuple[Tensor, Tensor]]) -> Wait:
+    """Start copying each (tensor, host) pair. Later writes to the tensors do not affect the result."""
+    events = {}
+    for tensor, host in pairs:
+        if tensor.is_cuda:
+            with suppress(torch.OutOfMemoryError):
+                events[tensor.device] = _download(tensor, host)
+                continue
+        host.copy_(tensor)
+    return partial(_wait, list(events.values()))
+
+
+def add_from_host(pairs: Iterable[tuple[Tensor, Tensor]]) -> Wait:
+    """Add the host values to the tensor of each (tensor, host) pair, before any later work on the current stream."""
+    events = {}
+    for tensor, host in pairs:
+        try:
+            if tensor.is_cuda:
+                events[tensor.device] = _upload_and_add(tensor, host)
+            else:
+                tensor.add_(host.to(tensor.device))
+        except torch.OutOfMemoryError:
+            tensor.copy_(tensor.cpu().add_(host))
+    return partial(_wait, list(events.values()))
+
+
+def _download(tensor: Tensor, host: Tensor) -> torch.cuda.Event:
+    side = _side_stream(tensor.device)
+    snapshot = tensor.to(torch.float32, copy=True, memory_format=torch.contiguous_format)
+    side.wait_stream(torch.cuda.current_stream(tensor.device))
+    with torch.cuda.stream(side):
+        host.copy_(snapshot, non_blocking=True)
+    snapshot.record_stream(side)  # keeps the allocator from reusing it during the copy
+    return _record(side)
+
+
+def _upload_and_add(tensor: Tensor, host: Tensor) -> torch.cuda.Event:
+    side, current = _side_stream(tensor.device), torch.cuda.current_stream(tensor.device)
+    with torch.cuda.stream(side):
+        values = host.to(tensor.device, non_blocking=True)
+    current.wait_stream(side)
+    values.record_stream(current)
+    tensor.add_(values)
+    return _record(side)
+
+
+@cache
+def _side_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)
+
+
+def _record(stream: torch.cuda.Stream) -> torch.cuda.Event:
+    event = torch.cuda.Event(blocking=True)  # a waiting thread sleeps instead of spinning
+    event.record(stream)
+    return event
+
+
+def _wait(events: list[torch.cuda.Event]) -> None:
+    for event in events:
+        event.synchronize()

@@ -1,0 +1,116 @@
+"""Read and write a model's fragments as flat float32 vectors in host memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+from geo_diloco.errors import LayoutError
+from geo_diloco.numerics.buffers import zero_vector
+from geo_diloco.numerics.fragments import Layout
+from geo_diloco.training.state.masters import MasterWeights, refresh_master_
+from geo_diloco.training.state.streams import Wait, add_from_host, copy_to_host
+
+Views = Callable[[Mapping[str, Tensor], int], Sequence[Tensor]]
+"""Given tensors by name and a fragment, returns the detached views whose concatenation is the fragment's vector."""
+
+
+class Weights(Protocol):
+    """Access to fragments, for the training thread between two steps."""
+
+    @property
+    def device(self) -> torch.device:
+        """Where the model trains."""
+
+    def read(self, fragment: int, *, minus: Tensor | None = None, out: Tensor | None = None) -> Tensor:
+        """Return the fragment, less `minus` if given."""
+
+    def start_read(self, fragment: int, out: Tensor) -> Wait:
+        """Start copying the fragment's current values into `out`."""
+
+    def write(self, fragment: int, vector: Tensor, *, plus: Tensor | None = None) -> None:
+        """Set the fragment to `vector`, or to its sum with `plus`."""
+
+    def add(self, fragment: int, vector: Tensor) -> Wait:
+        """Add `vector` to the fragment. Wait before changing `vector`."""
+
+
+class LocalWeights:
+    """`Weights` for the tensors or shards of this process."""
+
+    def __init__(self, masters: MasterWeights, views: Views) -> None:
+        self._masters, self._views = masters, views
+        self.device = next(iter(masters.parameters.values())).device
+
+    def read(self, fragment: int, *, minus: Tensor | None = None, out: Tensor | None = None) -> Tensor:
+        views = self._refreshed(fragment)
+        if out is None:
+            out = zero_vector(sum(view.numel() for view in views))
+        if minus is None:
+            for view, part in zip(views, _split(out, views), strict=True):
+                part.copy_(view)
+            return out
+        for view, part, other in zip(views, _split(out, views), _split(minus, views), strict=True):
+            torch.sub(view if _is_host_float32(view) else part.copy_(view), other, out=part)
+        return out
+
+    def start_read(self, fragment: int, out: Tensor) -> Wait:
+        views = self._refreshed(fragment)
+        return copy_to_host(zip(views, _split(out, views), strict=True))
+
+    def write(self, fragment: int, vector: Tensor, *, plus: Tensor | None = None) -> None:
+        views = self._views(self._masters.tensors, fragment)
+        others = [None] * len(views) if plus is None else _split(plus, views)
+        for view, part, other in zip(views, _split(vector, views), others, strict=True):
+            if other is None:
+                view.copy_(part)
+            elif _is_host_float32(view):
+                torch.add(part, other, out=view)
+            else:
+                view.copy_(part + other)
+        self._publish(fragment, views)
+
+    def add(self, fragment: int, vector: Tensor) -> Wait:
+        views = self._refreshed(fragment)
+        wait = add_from_host(zip(views, _split(vector, views), strict=True))
+        self._publish(fragment, views)
+        return wait
+
+    def _refreshed(self, fragment: int) -> Sequence[Tensor]:
+        views = self._views(self._masters.tensors, fragment)
+        for master, parameter in self._rounded(fragment, views):
+            refresh_master_(master, parameter)
+        return views
+
+    def _publish(self, fragment: int, views: Sequence[Tensor]) -> None:
+        for master, parameter in self._rounded(fragment, views):
+            parameter.copy_(master)
+
+    def _rounded(self, fragment: int, views: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
+        """Pair each view of a master with the same view of its parameter."""
+        pairs = zip(views, self._views(self._masters.parameters, fragment), strict=True)
+        return [(master, parameter) for master, parameter in pairs if master.dtype != parameter.dtype]
+
+
+def local_weights(masters: MasterWeights, layout: Layout) -> Weights:
+    """Return the weights of a model that is not sharded."""
+
+    def views(tensors: Mapping[str, Tensor], fragment: int) -> list[Tensor]:
+        return [spec.select(tensors[spec.name].detach()) for spec in layout.of(fragment)]
+
+    return LocalWeights(masters, views)
+
+
+def _split(vector: Tensor, views: Sequence[Tensor]) -> list[Tensor]:
+    sizes = [view.numel() for view in views]
+    if not _is_host_float32(vector) or vector.shape != (sum(sizes),):
+        found = f"{tuple(vector.shape)} {vector.dtype} on {vector.device}"
+        raise LayoutError(f"a vector of {found}: this fragment is ({sum(sizes)},) torch.float32 on cpu")
+    return [part.view(view.shape) for part, view in zip(vector.split_with_sizes(sizes), views, strict=True)]
+
+
+def _is_host_float32(tensor: Tensor) -> bool:
+    return tensor.dtype == torch.float32 and tensor.is_cpu
