@@ -5,6 +5,8 @@ state are taken together, so that a learner that comes back continues the very t
 books belong to the same instant and lie in the same folder. A folder appears whole, by rename, or not at all; the
 one before is kept as well, in case the disk tells otherwise. Tensors are safetensors, the rest JSON: reading a
 checkpoint never runs code.
+
+A learner with several ranks keeps only its anchors in the main tensor file; see `state/shard_files.py` for the rest.
 """
 
 from __future__ import annotations
@@ -13,24 +15,21 @@ import hashlib
 import json
 import os
 import shutil
+import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import torch
 from blake3 import blake3
 from safetensors import SafetensorError
-from torch import Tensor, nn
+from torch import Tensor
 
-from geo_diloco.errors import ModelError, RunDirError
+from geo_diloco.errors import RunDirError
 from geo_diloco.training.models.export import export_model as export_model  # scripts import it from here too
-from geo_diloco.training.nested import flatten, unflatten
+from geo_diloco.training.state.shard_files import INDEX, ShardIndex
 from geo_diloco.training.tensorfile import TensorFile, write_tensors
-
-if TYPE_CHECKING:
-    from geo_diloco.training.replica import Replica
 
 KEPT = 2
 """Checkpoints kept: the newest, and one to fall back on."""
@@ -41,7 +40,10 @@ _BLAKE3 = "blake3:"
 _PREFIX = "save-"
 _TENSORS, _EXTRA, _ACCOUNTS = "state.safetensors", "extra.json", "accounts.json"
 _DIGESTS = "digests.json"
-"""Of the other three: a flipped bit in a weight would otherwise be read as a weight."""
+"""Of the other files: a flipped bit in a weight would otherwise be read as a weight."""
+
+WriteShards = Callable[[Path], object]
+"""Makes every rank write its state into a draft folder. Raises RunDirError."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -60,6 +62,10 @@ class LearnerCheckpoint:
     """The protocol's books, as they were handed in."""
     anchors: Sequence[Tensor] = ()
     """The anchors, if they are already in memory and can be shared."""
+    path: Path | None = None
+    """Its folder; None in a simulator."""
+    shards: ShardIndex | None = None
+    """Set if several ranks wrote it."""
 
 
 def save_learner(folder: Path, tensors: Mapping[str, Tensor], extra: Mapping[str, Any], accounts_json: str) -> Path:
@@ -71,16 +77,20 @@ def save_learner(folder: Path, tensors: Mapping[str, Tensor], extra: Mapping[str
     return _publish(_write_draft(folder, tensors), extra, accounts_json)
 
 
-def begin_save(folder: Path, tensors: Mapping[str, Tensor], extra: Mapping[str, Any]) -> Callable[[str], Path]:
+def begin_save(
+    folder: Path, tensors: Mapping[str, Tensor], extra: Mapping[str, Any], write_shards: WriteShards | None = None
+) -> Callable[[str], Path]:
     """Do the part of `save_learner` that needs the live tensors, and return the rest for a background thread.
 
     Large state goes straight to the page cache, which the system can reclaim when memory is short. The returned
     function takes `accounts_json`, hashes and syncs the files, and raises the RunDirError of either part.
     """
-    if sum(tensor.nbytes for tensor in tensors.values()) <= COPY_BYTES_MAX:
+    if write_shards is None and sum(tensor.nbytes for tensor in tensors.values()) <= COPY_BYTES_MAX:
         return partial(save_learner, folder, copy_state(tensors), extra)
     try:
-        return partial(_publish, _write_draft(folder, tensors), extra)
+        if write_shards is None:
+            return partial(_publish, _write_draft(folder, tensors), extra)
+        return partial(_publish_shards, _write_draft(folder, {}, write_shards), copy_state(tensors), extra)
     except RunDirError as error:
         problem = str(error)
 
@@ -95,28 +105,44 @@ def copy_state(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: tensor if name.startswith("anchor.") else _copy(tensor) for name, tensor in tensors.items()}
 
 
-def _write_draft(folder: Path, tensors: Mapping[str, Tensor]) -> Path:
-    draft = folder / f".{_PREFIX}{os.getpid()}"
+def _write_draft(folder: Path, tensors: Mapping[str, Tensor], write_shards: WriteShards | None = None) -> Path:
+    # Never reuse the name: an NFS client may still resolve it to the previous checkpoint.
+    draft = folder / f".{_PREFIX}{uuid.uuid4().hex}"
     for left in folder.glob(f".{_PREFIX}*"):  # by a process that was killed; each is as large as a checkpoint
         shutil.rmtree(left, ignore_errors=True)
     try:
         draft.mkdir(parents=True)
-        write_tensors(tensors, draft / _TENSORS)
-    except OSError as error:
+        if write_shards is None:
+            write_tensors(tensors, draft / _TENSORS)
+        else:
+            write_shards(draft)
+    except (OSError, RunDirError) as error:
         shutil.rmtree(draft, ignore_errors=True)
         raise RunDirError(f"checkpoint in {folder}: {error}") from error
     return draft
 
 
-def _publish(draft: Path, extra: Mapping[str, Any], accounts_json: str) -> Path:
+def _publish_shards(draft: Path, anchors: dict[str, Tensor], extra: Mapping[str, Any], accounts_json: str) -> Path:
+    """Add the anchors in the background, so that the other ranks do not wait for them."""
+    try:
+        write_tensors(anchors, draft / _TENSORS)
+        anchors.clear()  # frees those that an adoption has replaced
+        files = ShardIndex.read(draft).files
+    except (OSError, ValueError) as error:
+        shutil.rmtree(draft, ignore_errors=True)
+        raise RunDirError(f"checkpoint in {draft.parent}: {error}") from error
+    return _publish(draft, {**extra, "sharded": True}, accounts_json, [INDEX, *files])
+
+
+def _publish(draft: Path, extra: Mapping[str, Any], accounts_json: str, shard_files: Sequence[str] = ()) -> Path:
     folder = draft.parent
     final = folder / f"{_PREFIX}{int(extra['save']):08d}"
     try:
         (draft / _EXTRA).write_text(json.dumps(dict(extra), sort_keys=True), "utf-8")
         (draft / _ACCOUNTS).write_text(accounts_json, "utf-8")
-        digests = {name: _digest_of(draft / name) for name in (_TENSORS, _EXTRA, _ACCOUNTS)}
+        digests = {name: _digest_of(draft / name) for name in (_TENSORS, _EXTRA, _ACCOUNTS, *shard_files)}
         (draft / _DIGESTS).write_text(json.dumps(digests), "utf-8")
-        for name in (_TENSORS, _EXTRA, _ACCOUNTS, _DIGESTS):
+        for name in (*digests, _DIGESTS):
             _sync_to_disk(draft / name)
         _sync_to_disk(draft)
         if final.exists():
@@ -148,92 +174,6 @@ def load_learner(folder: Path) -> LearnerCheckpoint | None:
     return None
 
 
-def capture_state(
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    replica: Replica,
-    *,
-    warm_from: int | None,
-    schedulers: Sequence[Mapping[str, Any]] = (),
-) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Collect what a learner needs to resume: its live tensors (not copies), and the rest as JSON data."""
-    tensors = {f"model.{name}": tensor for name, tensor in replica.tensors.items()}
-    tensors |= {f"buffer.{name}": buffer for name, buffer in _persistent_buffers(model).items()}
-    tensors |= {f"anchor.{p}": replica.anchor(p) for p in range(replica.layout.num_fragments)}
-    numbers: dict[str, dict[str, float | int | bool]] = {}
-    nested: dict[str, list[Any]] = {}  # (key, value) pairs by parameter name; "" for state of no parameter
-    scheduler_states: list[Any] = []
-    not_saved: list[str] = []
-
-    def store(into: list[Any], label: str, value: object) -> None:
-        try:
-            into.append(flatten(value, tensors))
-        except TypeError as error:
-            not_saved.append(f"{label} ({error})")
-
-    for name, parameter in _optimized(optimizer, replica):
-        for key, value in optimizer.state.get(parameter, {}).items():
-            is_name = isinstance(key, str) and "." not in key
-            if is_name and _loads_unchanged(key, value, parameter):
-                tensors[f"optimizer.{name}.{key}"] = value
-            elif is_name and isinstance(value, bool | int | float):
-                numbers.setdefault(name, {})[key] = value
-            else:
-                store(nested.setdefault(name, []), f"{name}.{key}", (key, value))
-    whole_state: Mapping[Any, Any] = optimizer.state
-    for key, value in whole_state.items():
-        if not isinstance(key, Tensor):
-            store(nested.setdefault("", []), f"optimizer.{key}", (key, value))
-    for scheduler in schedulers:
-        store(scheduler_states, scheduler["class"], scheduler)
-    tensors["rng.cpu"] = torch.get_rng_state()
-    device = next(iter(replica.tensors.values())).device
-    if device.type == "cuda":
-        tensors["rng.cuda"] = torch.cuda.get_rng_state(device)
-    return tensors, {
-        "layout": replica.layout.digest,
-        "optimizer": numbers,
-        "optimizer_nested": nested,
-        "schedulers": scheduler_states,
-        "device": device.type,
-        "not_saved": not_saved,
-        "undecided_scale": list(replica.undecided_scale),
-        "warm_from": warm_from,
-    }
-
-
-def restore_state(
-    checkpoint: LearnerCheckpoint, model: nn.Module, optimizer: torch.optim.Optimizer, replica: Replica
-) -> int | None:
-    """Put a checkpoint into model, optimizer, anchors and torch's random state; returns where warm-up began, if it
-    still goes on. The optimizer keeps the hyperparameters it was built with. Raises ModelError if they don't fit."""
-    tensors, extra = checkpoint.tensors, checkpoint.extra
-    if extra.get("layout") != replica.layout.digest:
-        raise ModelError("this learner's checkpoint was made with another model than the run's")
-    try:
-        with torch.no_grad():
-            for name, tensor in replica.tensors.items():
-                tensor.copy_(tensors[f"model.{name}"])
-            for name, buffer in _persistent_buffers(model).items():
-                buffer.copy_(tensors[f"buffer.{name}"])
-        anchors = checkpoint.anchors or [tensors[f"anchor.{p}"] for p in range(replica.layout.num_fragments)]
-        replica.restore(anchors, extra["undecided_scale"])
-        _restore_optimizer(optimizer, replica, tensors, extra)
-        torch.set_rng_state(tensors["rng.cpu"])
-        device = next(iter(replica.tensors.values())).device
-        if "rng.cuda" in tensors and device.type == "cuda":
-            torch.cuda.set_rng_state(tensors["rng.cuda"], device)
-    except (KeyError, RuntimeError, ValueError) as error:
-        raise ModelError(f"this learner's checkpoint does not fit its model and optimizer: {error}") from error
-    warm_from = extra.get("warm_from")
-    return warm_from if isinstance(warm_from, int) else None
-
-
-def saved_schedulers(checkpoint: LearnerCheckpoint) -> list[dict[str, Any]]:
-    """Return the `schedulers` that `capture_state` was given."""
-    return [unflatten(state, checkpoint.tensors, {}) for state in checkpoint.extra.get("schedulers", [])]
-
-
 def _digest_of(path: Path, *, like: str = _BLAKE3) -> str:
     with path.open("rb") as file:
         if not like.startswith(_BLAKE3):
@@ -248,6 +188,11 @@ def _load(path: Path) -> LearnerCheckpoint:
     for name, digest in json.loads((path / _DIGESTS).read_text("utf-8")).items():
         if _digest_of(path / name, like=str(digest)) != digest:
             raise ValueError(f"{name} was damaged on disk")
+    return open_checkpoint(path)
+
+
+def open_checkpoint(path: Path) -> LearnerCheckpoint:
+    """Open a checkpoint whose digests `load_learner` has checked, possibly on another rank."""
     extra = json.loads((path / _EXTRA).read_text("utf-8"))
     return LearnerCheckpoint(
         save=int(extra["save"]),
@@ -257,50 +202,9 @@ def _load(path: Path) -> LearnerCheckpoint:
         tensors=TensorFile(path / _TENSORS),
         extra=extra,
         accounts_json=(path / _ACCOUNTS).read_text("utf-8"),
+        path=path.absolute(),
+        shards=ShardIndex.read(path) if extra.get("sharded") else None,
     )
-
-
-def _loads_unchanged(key: str, value: object, parameter: Tensor) -> bool:
-    """Whether this is a tensor that survives `Optimizer.load_state_dict`, which casts to the parameter's dtype."""
-    if not isinstance(value, Tensor) or value.layout != torch.strided:
-        return False
-    return key == "step" or value.dtype == parameter.dtype
-
-
-def _restore_optimizer(
-    optimizer: torch.optim.Optimizer, replica: Replica, tensors: Mapping[str, Tensor], extra: Mapping[str, Any]
-) -> None:
-    keys: dict[str, list[str]] = {}
-    for stored in tensors:
-        owner, _, key = stored.rpartition(".")
-        keys.setdefault(owner, []).append(key)
-    parameters = _optimized(optimizer, replica)
-    state: dict[int, dict[str, Any]] = {}
-    for index, (name, parameter) in enumerate(parameters):
-        values = dict(extra["optimizer"].get(name, {}))
-        for key in keys.get(f"optimizer.{name}", []):
-            tensor = tensors[f"optimizer.{name}.{key}"]
-            values[key] = tensor if key == "step" else tensor.to(parameter.device)  # one at a time on the host
-        if values:
-            state[index] = values
-    optimizer.load_state_dict({"state": state, "param_groups": optimizer.state_dict()["param_groups"]})
-    # Set directly, because load_state_dict would cast these tensors and mangle strings.
-    for name, parameter in [("", parameters[0][1]), *parameters]:
-        for pair in extra.get("optimizer_nested", {}).get(name, []):
-            target = optimizer.state[parameter] if name else optimizer.state
-            target.update([unflatten(pair, tensors, {extra["device"]: parameter.device})])
-
-
-def _optimized(optimizer: torch.optim.Optimizer, replica: Replica) -> list[tuple[str, Tensor]]:
-    """The optimizer's parameters with their names in a checkpoint."""
-    names = {id(tensor): name for name, tensor in replica.tensors.items()}
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    return [(names.get(id(parameter), f"#{index}"), parameter) for index, parameter in enumerate(parameters)]
-
-
-def _persistent_buffers(model: nn.Module) -> dict[str, Tensor]:
-    saved = model.state_dict().keys()
-    return {name: buffer for name, buffer in model.named_buffers() if name in saved}
 
 
 def _copy(tensor: Tensor) -> Tensor:

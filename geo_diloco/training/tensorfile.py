@@ -36,11 +36,16 @@ def write_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
     with path.open("wb") as file:
         file.write(_HEADER_LENGTH.pack(len(text)) + text)
         for name in names:
-            tensor = tensors[name].detach().contiguous()
-            # A tensor of one element counts as contiguous with any stride.
-            octets = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
-            for chunk in torch.split(octets, _CHUNK_BYTES):
-                file.write(chunk.cpu().numpy().data)
+            file.writelines(tensor_bytes(tensors[name]))
+
+
+def tensor_bytes(tensor: Tensor) -> Iterator[memoryview]:
+    """Yield the contents of a tensor on any device, in chunks of bounded size."""
+    tensor = tensor.detach().contiguous()
+    # A tensor of one element counts as contiguous with any stride.
+    octets = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    for chunk in torch.split(octets, _CHUNK_BYTES):
+        yield chunk.cpu().numpy().data
 
 
 @cache

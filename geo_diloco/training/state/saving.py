@@ -2,65 +2,105 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from types import SimpleNamespace
-from typing import Any, Protocol
+from collections.abc import Iterator, Sequence
+from typing import Any
 
+import torch
+from safetensors import SafetensorError
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
-from geo_diloco.training.checkpoint import LearnerCheckpoint, capture_state, restore_state, saved_schedulers
-from geo_diloco.training.nested import flatten, unflatten
+from geo_diloco.errors import ModelError, RunDirError
+from geo_diloco.numerics.fragments import plain_buffers
+from geo_diloco.training.checkpoint import LearnerCheckpoint
+from geo_diloco.training.lifecycle.memory import local_part
+from geo_diloco.training.state.contents import StateCollector, StateReader, is_dtensor
 from geo_diloco.training.state.masters import MasterWeights
-
-
-class Stateful(Protocol):
-    def state_dict(self) -> Any: ...
-
-    def load_state_dict(self, state: Any, /) -> object: ...
+from geo_diloco.training.state.optimizer_state import OptimizerState, state_holders
+from geo_diloco.training.state.registry import Stateful as Stateful
+from geo_diloco.training.state.registry import StateRegistry
 
 
 class SavedState:
+    """One rank's share of a checkpoint. Runs no collectives."""
+
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], masters: MasterWeights) -> None:
-        self._model, self._optimizer, self._masters = model, optimizers[0], masters
-        self._schedulers: list[LRScheduler] = []
-        self._saved_schedulers: list[dict[str, Any]] = []
-        self._registered: dict[str, Stateful] = {}
-        self._saved: dict[str, Any] = {}
+        self._model, self._optimizers, self._masters = model, optimizers, masters
+        self._registry = StateRegistry(optimizers)
+        self._rank, self._world_size = 0, 1
+        self._device = next(iter(masters.tensors.values())).device
+        self.warnings: list[str] = []
+        """What could not be restored exactly. The learner reports and clears these."""
+
+    def set_rank(self, rank: int, world_size: int) -> None:
+        self._rank, self._world_size = rank, world_size
 
     def capture(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        rates = [group.get("lr") for group in self._optimizer.param_groups]
-        states = [{"class": type(s).__name__, "state": s.state_dict(), "rates": rates} for s in self._schedulers]
-        states += self._saved_schedulers  # loaded, but not registered again yet
-        tensors, extra = capture_state(self._model, self._optimizer, self._replica(), warm_from=None, schedulers=states)
-        registered = self._saved | {name: value.state_dict() for name, value in self._registered.items()}
-        extra["registered"] = {name: flatten(state, tensors) for name, state in registered.items()}
-        return tensors, extra
+        """Return what goes into the main files. With several ranks that is nothing: each writes its own file."""
+        if self._world_size > 1:
+            return {}, {"not_saved": []}
+        tensors, extra = self.capture_rank()
+        return {name: local_part(t) if is_dtensor(t) else t for name, t in tensors.items()}, extra
 
+    def capture_rank(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return this rank's live tensors (not copies) and JSON data."""
+        collector = StateCollector(is_distributed=self._world_size > 1)
+        if self._world_size > 1:
+            self._masters.refresh()
+        collector.tensors |= {f"model.{name}": tensor for name, tensor in self._masters.tensors.items()}
+        for name, buffer in self._buffers().items():
+            if self._rank == 0 or is_dtensor(buffer):  # as in DDP, rank 0's buffers count
+                collector.tensors[name] = buffer
+        device = next(iter(self._masters.tensors.values())).device  # the CPU while offloaded
+        extra: dict[str, Any] = {"device": device.type, "not_saved": collector.not_saved}
+        for optimizer in self._optimizer_states():
+            extra |= optimizer.capture(collector)
+        extra |= self._registry.capture(collector)
+        collector.tensors[self._rng_name("cpu")] = torch.get_rng_state()
+        if self._device.type == "cuda":
+            collector.tensors[self._rng_name("cuda")] = torch.cuda.get_rng_state(self._device)
+        return collector.tensors, extra
+
+    @torch.no_grad()
     def restore(self, checkpoint: LearnerCheckpoint) -> None:
-        restore_state(checkpoint, self._model, self._optimizer, self._replica(checkpoint.extra["layout"]))
-        self._saved_schedulers = saved_schedulers(checkpoint)
-        for name, state in checkpoint.extra.get("registered", {}).items():
-            self._saved[name] = unflatten(state, checkpoint.tensors, {})
+        """Load a checkpoint from any number of ranks. Raises ModelError if it does not fit."""
+        try:
+            reader = StateReader(checkpoint, self._rank, self._world_size)
+            for name, tensor in self._masters.tensors.items():
+                reader.read_into(f"model.{name}", tensor)
+            stored = {name.replace("_orig_mod.", ""): name for name in reader.names}  # older names of compiled models
+            for name, buffer in self._buffers().items():
+                reader.read_into(stored[name], buffer)
+            self.warnings += filter(None, (optimizer.restore(reader) for optimizer in self._optimizer_states()))
+            self._restore_rng(reader)
+            self._registry.restore(reader)
+        except (KeyError, RuntimeError, ValueError) as error:
+            raise ModelError(f"this learner's checkpoint does not fit its model and optimizer: {error}") from error
+        except (OSError, SafetensorError) as error:
+            raise RunDirError(f"cannot read the checkpoint {checkpoint.path}: {error}") from error
 
     def register_state(self, name: str, value: Stateful) -> None:
-        if name in self._saved:
-            value.load_state_dict(self._saved.pop(name))
-        self._registered[name] = value
+        if (warning := self._registry.register(name, value)) is not None:
+            self.warnings.append(warning)
 
-    def register_scheduler(self, scheduler: LRScheduler) -> str | None:
-        self._schedulers.append(scheduler)
-        if self._saved_schedulers:
-            saved, groups = self._saved_schedulers.pop(0), self._optimizer.param_groups
-            if saved["class"] != type(scheduler).__name__ or len(saved["rates"]) != len(groups):
-                return f"this scheduler differs from the saved {saved['class']} and starts anew"
-            scheduler.load_state_dict(saved["state"])
-            for group, rate in zip(groups, saved["rates"], strict=True):
-                group["lr"] = rate
-        return None
+    def register_scheduler(self, scheduler: Stateful) -> str | None:
+        return self._registry.register_scheduler(scheduler)
 
-    def _replica(self, digest: str = "") -> Any:
-        """A replica without anchors: the learner saves those."""
-        layout = SimpleNamespace(digest=digest, num_fragments=0)
-        return SimpleNamespace(tensors=self._masters.tensors, layout=layout, undecided_scale=[], restore=lambda *_: 0)
+    def _restore_rng(self, reader: StateReader) -> None:
+        """An added rank keeps its own seed; a copy of another rank's state would repeat that rank's dropout masks."""
+        if (name := self._rng_name("cpu")) in reader.names:
+            torch.set_rng_state(reader.read(name))
+        if self._device.type == "cuda" and (name := self._rng_name("cuda")) in reader.names:
+            torch.cuda.set_rng_state(reader.read(name), self._device)
+
+    def _rng_name(self, device: str) -> str:
+        return f"rng.{device}.{self._rank}" if self._rank else f"rng.{device}"
+
+    def _optimizer_states(self) -> Iterator[OptimizerState]:
+        for index, outer in enumerate(self._optimizers):
+            for prefix, optimizer in state_holders(outer, f"optimizer{index or ''}"):
+                yield OptimizerState(optimizer, prefix, self._masters.parameters, self._masters.tensors)
+
+    def _buffers(self) -> dict[str, Tensor]:
+        persistent = {id(tensor) for tensor in self._model.state_dict(keep_vars=True).values()}
+        return {f"buffer.{name}": each for name, each in plain_buffers(self._model).items() if id(each) in persistent}
