@@ -1,7 +1,7 @@
 """The training loop of `geo-diloco join`.
 
-It extends `examples/01_join_a_run.py` with the manifest's optimizer, clipping, mixed precision, gradient accumulation
-and recovery from running out of memory.
+It extends `examples/01_join_a_run.py` with the manifest's optimizer, clipping, mixed precision, gradient accumulation,
+data parallelism and recovery from running out of memory.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -23,6 +23,9 @@ from geo_diloco.training.learner import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers
 from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
 
+if TYPE_CHECKING:
+    from geo_diloco.training.distributed.parallel import ParallelPasses
+
 
 class LoopSettings(Protocol):
     """The fields of `PeerConfig` that the loop reads."""
@@ -32,6 +35,9 @@ class LoopSettings(Protocol):
 
     @property
     def activation_checkpointing(self) -> bool: ...
+
+    @property
+    def parallel(self) -> str | None: ...
 
 
 class TrainingPeer(Protocol):
@@ -50,7 +56,9 @@ class TrainingPeer(Protocol):
     def dtype(self) -> torch.dtype:
         """Of the forward and backward pass; parameters stay float32."""
 
-    def build_model(self, *, initialize: bool = True) -> nn.Module: ...
+    def build_model(
+        self, *, initialize: bool = True, shard: Callable[[nn.Module], None] | None = None
+    ) -> nn.Module: ...
 
     def learner(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> Learner: ...
 
@@ -78,6 +86,11 @@ def train(peer: TrainingPeer) -> TrainingSummary:
         if not is_out_of_memory(error):
             raise
         cause = str(error).partition("\n")[0] or type(error).__name__
+        if _is_parallel(peer):
+            raise ResourceError(
+                f"a rank on {peer.device} ran out of memory ({cause}). Restart with a smaller --micro-batch, "
+                "--activation-checkpointing, or --parallel fsdp on more ranks; raise --max-memory if it is set"
+            ) from error
         raise ResourceError(
             f"training on {peer.device} ran out of memory, and a smaller micro-batch cannot help ({cause}). Close "
             "other programs, raise --max-memory if it is set, or try --dtype bfloat16 or another --device"
@@ -86,13 +99,13 @@ def train(peer: TrainingPeer) -> TrainingSummary:
 
 def _train(peer: TrainingPeer) -> TrainingSummary:
     inner, config = peer.manifest.inner, peer.config
-    model = peer.build_model(initialize=False).to(peer.device)
+    model = _build_model(peer)
     if config.activation_checkpointing:
         enable_activation_checkpointing(model)
     optimizer = make_optimizer(model, inner)
     learner = peer.learner(model, optimizer)
     began = time.perf_counter()
-    passes = _GradientPasses(learner, config, peer.dtype)
+    passes = _make_passes(peer, learner)
     with checks_between_layers(model, passes.check):
         for batch in peer.data():
             loss = passes.run(batch.to(peer.device))
@@ -109,6 +122,30 @@ def _train(peer: TrainingPeer) -> TrainingSummary:
         seconds_inside=learner.seconds_inside,
         finish_reason=learner.finish_reason,
     )
+
+
+def _is_parallel(peer: TrainingPeer) -> bool:
+    return getattr(peer, "world_size", 1) > 1
+
+
+def _build_model(peer: TrainingPeer) -> nn.Module:
+    if not _is_parallel(peer) or peer.config.parallel != "fsdp":
+        return peer.build_model(initialize=False).to(peer.device)
+    from geo_diloco.training.distributed.parallel import shard_model  # slow to import
+
+    return peer.build_model(initialize=False, shard=lambda model: shard_model(model, peer.device))
+
+
+def _make_passes(peer: TrainingPeer, learner: Learner) -> _GradientPasses | ParallelPasses:
+    if not _is_parallel(peer):
+        return _GradientPasses(learner, peer.config, peer.dtype)
+    from geo_diloco.training.distributed.parallel import ParallelPasses
+
+    def loss(model: nn.Module, batch: Tensor) -> Tensor:
+        with mixed_precision(batch.device, peer.dtype):
+            return training_loss(model, batch)
+
+    return ParallelPasses(learner, loss, peer.config.micro_batch)
 
 
 class _GradientPasses:
@@ -246,7 +283,8 @@ def _takes_use_cache(forward: Callable[..., object]) -> bool:
 
 
 def _hugging_face_loss(model: nn.Module, batch: Tensor) -> object:
-    options = {"use_cache": False} if _takes_use_cache(type(model).forward) else {}
+    base = getattr(model, "get_base_model", lambda: model)()  # peft's wrapper hides the signature
+    options = {"use_cache": False} if _takes_use_cache(type(base).forward) else {}
     try:
         return getattr(model(input_ids=batch, labels=batch, **options), "loss", None)
     except TypeError as error:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from geo_diloco.errors import ModelError
+from geo_diloco.training.lifecycle.memory import local_part
 
 Region = tuple[range, ...]
 """A block of a tensor: one range of indices per dimension."""
@@ -23,14 +23,8 @@ def reshard(model: nn.Module) -> None:
             module.reshard()
 
 
-def local_shard(tensor: Tensor) -> Tensor:
-    """Return a detached view of the elements that this rank holds."""
-    with torch.no_grad():
-        return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
-
-
 def shard_region(tensor: Tensor) -> Region:
-    """Return the position of `local_shard` in the full tensor. Raises ModelError for an unsupported placement."""
+    """Return the position of `local_part` in the full tensor. Raises ModelError for an unsupported placement."""
     region = [range(size) for size in tensor.shape]
     if isinstance(tensor, DTensor):
         mesh = tensor.device_mesh
@@ -54,5 +48,5 @@ def select(tensor: Tensor, region: Region) -> Tensor:
 
 def load_shard_(target: Tensor, full: Tensor) -> None:
     """Copy this rank's part of `full` into a parameter, reading only that part."""
-    if (shard := local_shard(target)).numel():
+    if (shard := local_part(target)).numel():
         shard.copy_(select(full, shard_region(target)))

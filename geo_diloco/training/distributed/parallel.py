@@ -1,0 +1,135 @@
+"""Data parallelism for the built-in loop: wrap the model in DDP or FSDP2, and compute gradients across the ranks."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FSDPModule, fully_shard, register_fsdp_forward_method
+from torch.nn.parallel import DistributedDataParallel
+
+from geo_diloco.errors import ModelError
+from geo_diloco.training.distributed.group import TIMEOUT
+from geo_diloco.training.learner import Learner
+
+LossFunction = Callable[[nn.Module, Tensor], Tensor]
+
+
+def shard_model(model: nn.Module, device: torch.device) -> None:
+    """Apply FSDP2 in place. Blocks move to the device one at a time, so it never holds all of them."""
+    _check_shardable(model)
+    mesh = init_device_mesh(device.type, (dist.get_world_size(),))
+    uses = _parameter_uses(model)
+    for block in _blocks(model):
+        own = _parameter_uses(block)
+        if own and all(uses[key] == count for key, count in own.items()):  # weights tied across blocks go to the root
+            fully_shard(block, mesh=mesh)
+    fully_shard(model, mesh=mesh).set_reduce_scatter_unused_params(True)
+    if callable(getattr(model, "training_loss", None)):
+        register_fsdp_forward_method(model, "training_loss")
+
+
+def _check_shardable(model: nn.Module) -> None:
+    names: dict[int, str] = {}
+    for name, parameter in model.named_parameters():
+        if parameter.dim() == 0 or not parameter.is_contiguous():
+            raise ModelError(f"FSDP cannot shard {name!r}, which is a scalar or not contiguous; use --parallel ddp")
+        if parameter.numel() and (first := names.setdefault(parameter.data_ptr(), name)) != name:
+            raise ModelError(f"FSDP would untie {name!r} and {first!r}, which share memory; use --parallel ddp")
+
+
+def _parameter_uses(module: nn.Module) -> Counter[int]:
+    return Counter(id(parameter) for _, parameter in module.named_parameters(remove_duplicate=False))
+
+
+def _blocks(module: nn.Module) -> Iterator[nn.Module]:
+    """Yield the items of the outermost module lists, which all ranks must call in the same order."""
+    for name, child in module.named_children():
+        if "expert" in name or getattr(child, "layerdrop", 0):  # each rank calls different ones
+            continue
+        if isinstance(module, nn.ModuleList | nn.Sequential) and type(child).forward is not nn.Module.forward:
+            yield child
+        else:
+            yield from _blocks(child)
+
+
+class _Loss(nn.Module):
+    """Routes the loss through `forward`, the only method that DDP intercepts."""
+
+    def __init__(self, model: nn.Module, function: LossFunction) -> None:
+        super().__init__()
+        self.model, self._function = model, function
+
+    def forward(self, batch: Tensor) -> Tensor:
+        return self._function(self.model, batch)
+
+
+class ParallelPasses:
+    """Computes the gradient of the mean loss over all ranks' sequences, with DDP unless the model is sharded.
+
+    A rank that abandoned a pass would leave the others waiting in a collective. So the ranks agree on interruptions
+    between micro-batches, and an allocation failure is not retried.
+    """
+
+    def __init__(self, learner: Learner, loss: LossFunction, micro_batch: int) -> None:
+        self._learner, self._micro_batch = learner, micro_batch
+        self._over_memory = False
+        self._group = dist.new_group(backend="gloo", timeout=TIMEOUT)  # does not wait for the accelerator
+        self._loss: nn.Module = _Loss(learner.model, loss)
+        if not isinstance(learner.model, FSDPModule):
+            # The learner has given all ranks the same weights already.
+            self._loss = DistributedDataParallel(
+                self._loss, init_sync=False, find_unused_parameters=True, gradient_as_bucket_view=True
+            )
+
+    def run(self, batch: Tensor) -> Tensor | None:
+        """Return the mean loss of this rank's sequences, or None on all ranks if training should end."""
+        while not self._learner.wait_if_paused():
+            sizes, over_memory = self._gather(len(batch), self._over_memory)
+            if any(over_memory):
+                self._use_less_memory(max(sizes))
+            if (loss := self._accumulate(batch, sizes)) is not None:
+                return loss
+            self._learner.model.zero_grad(set_to_none=True)
+        return None
+
+    def check(self) -> None:
+        """Record whether the process exceeds its memory limit. The ranks act on it at the next batch."""
+        self._over_memory = self._over_memory or self._learner.control.over_memory()
+
+    def _accumulate(self, batch: Tensor, sizes: list[int]) -> Tensor | None:
+        count = -(-max(sizes) // (self._micro_batch or max(sizes)))
+        losses = []
+        for index, part in enumerate(batch.tensor_split(count)):
+            if index and self._is_interrupted():
+                return None
+            # FSDP reduces after every pass: deferring that would keep the full gradient on each rank.
+            module, is_last = self._loss, index == count - 1
+            with module.no_sync() if isinstance(module, DistributedDataParallel) and not is_last else nullcontext():
+                # A rank that has run out of sequences takes part with a weight of zero.
+                loss = module(part if len(part) else batch[:1]) * len(part)
+                (loss * (len(sizes) / sum(sizes))).backward()  # both wrappers divide by the number of ranks
+            losses.append(loss.detach())
+        return torch.stack(losses).sum() / len(batch)
+
+    def _is_interrupted(self) -> bool:
+        return self._learner.should_stop() or any(self._gather(len(self._learner.control.pause_reasons))[0])
+
+    def _use_less_memory(self, batch_size: int) -> None:
+        size = min(self._micro_batch or batch_size, batch_size)
+        if size == 1:
+            raise MemoryError("the process exceeds --max-memory")
+        self._micro_batch, self._over_memory = (size + 1) // 2, False
+        self._learner.warn("memory", f"over --max-memory; continuing with --micro-batch {self._micro_batch}")
+
+    def _gather(self, *values: int) -> list[list[int]]:
+        """Return, for each value, the list of what every rank passed."""
+        own = torch.tensor(values, dtype=torch.int64, device="cpu")
+        rows = [torch.empty_like(own) for _ in range(dist.get_world_size())]
+        dist.all_gather(rows, own, group=self._group)
+        return torch.stack(rows, dim=1).tolist()
