@@ -112,7 +112,9 @@ class EvaluationHandler:
         device = pick_device(self._ctx.config.device)
         if self._ctx.config.device != "auto":
             return device
-        if self._ctx.manifest.model.factory or (device.type == "cuda" and torch.cuda.mem_get_info()[0] < 2 * size):
+        if self._ctx.manifest.model.factory:
+            return torch.device("cpu")
+        if device.type == "cuda" and torch.cuda.mem_get_info(device)[0] < 2 * size:
             return torch.device("cpu")
         return device
 

@@ -1,0 +1,108 @@
+"""Device selection. The CUDA runtime is simulated, except in the last test."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from geo_diloco.errors import ConfigError
+from geo_diloco.node.host import gpus, hardware
+from geo_diloco.node.host.hardware import claim_device, device_text, device_warning, pick_device
+
+CPU = torch.device("cpu")
+
+
+@pytest.fixture
+def cuda(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
+    state = SimpleNamespace(capabilities=[], current=0, initialized=False, built=["sm_75", "sm_86", "sm_100"])
+
+    def properties(index: int) -> SimpleNamespace:
+        major, minor = state.capabilities[index]
+        return SimpleNamespace(name=f"GPU {index}", uuid=f"uuid{index}", major=major, minor=minor)
+
+    for name, function in {
+        "is_available": lambda: bool(state.capabilities),
+        "is_initialized": lambda: state.initialized,
+        "device_count": lambda: len(state.capabilities),
+        "get_arch_list": lambda: state.built,
+        "get_device_properties": properties,
+        "current_device": lambda: state.current,
+        "set_device": lambda index: setattr(state, "current", index),
+    }.items():
+        monkeypatch.setattr(torch.cuda, name, function)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
+    monkeypatch.setattr(hardware, "_reserved", set())
+    monkeypatch.setattr(hardware, "default_root", lambda _: tmp_path)
+    monkeypatch.setattr(gpus, "PCI_DEVICES", tmp_path / "pci")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    return state
+
+
+@pytest.mark.parametrize(("version", "reason"), [(None, "without CUDA"), ("13.0", "CUDA 13.0 with driver 535.54")])
+def test_unusable_gpu_is_explained(cuda, monkeypatch, tmp_path, version, reason) -> None:
+    assert device_warning("auto", CPU) is None
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho 'Tesla T4, 535.54'\n")
+    (tmp_path / "nvidia-smi").chmod(0o700)
+    monkeypatch.setattr(torch.version, "cuda", version)
+    assert reason in device_warning("auto", claim_device("auto"))
+    with pytest.raises(ConfigError, match=f"Tesla T4.*{reason}"):
+        pick_device("cuda")
+    assert device_warning("cpu", CPU) is None
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert device_warning("auto", CPU) is None
+
+
+def test_gpu_without_a_driver(cuda, tmp_path) -> None:
+    (card := tmp_path / "pci" / "0000:01:00.0").mkdir(parents=True)
+    (card / "vendor").write_text("0x10de\n")
+    (card / "class").write_text("0x030200\n")
+    assert "install NVIDIA's driver" in device_warning("auto", CPU)
+
+
+def test_gpus_without_kernels_are_skipped(cuda) -> None:
+    cuda.capabilities = [(7, 0)]
+    assert "compute capability 7.0" in device_warning("auto", pick_device("auto"))
+    cuda.capabilities += [(8, 9), (12, 0)]
+    assert gpus.usable_gpus() == [1] and pick_device("auto").index == 1
+    cuda.built.append("compute_100")
+    assert gpus.usable_gpus() == [1, 2]
+    cuda.built = ["gfx90a"]
+    assert gpus.usable_gpus() == [0, 1, 2]
+
+
+def test_each_rank_takes_its_own_gpu(cuda, monkeypatch) -> None:
+    cuda.capabilities = [(8, 6)] * 2
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    assert claim_device("auto").index == pick_device("cuda").index == cuda.current == 1
+    assert pick_device("cuda:0").index == 0
+    monkeypatch.setenv("LOCAL_RANK", "2")
+    with pytest.raises(ConfigError, match="lower --nproc-per-node"):
+        pick_device("auto")
+
+
+@pytest.mark.parametrize("initialized", [False, True])
+def test_learners_spread_over_gpus(cuda, tmp_path, initialized) -> None:
+    cuda.capabilities, cuda.initialized = [(8, 6)] * 2, initialized
+    others = [gpus.reserve_gpu([0, 1], tmp_path) for _ in range(4)]
+    assert [index for index, _ in others] == [0, 1, 0, 1]
+    os.close(others.pop()[1])
+    assert claim_device("auto").index == claim_device("auto").index == (0 if initialized else 1)
+    for _, handle in others:
+        os.close(handle)
+
+
+def test_model_left_on_the_cpu() -> None:
+    assert "model.to(peer.device)" in device_warning("auto", torch.device("cuda", 0), CPU)
+
+
+@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs CUDA")
+def test_real_gpu() -> None:
+    device = claim_device("auto")
+    assert torch.ones(3, device=device).sum().item() == 3
+    assert device.index == torch.cuda.current_device() and gpus.gpu_problem(device.index) is None
+    assert device_text(device, 2) == f"2 x {torch.cuda.get_device_name(device)[:40]}"
