@@ -10,12 +10,12 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import DigestMismatch, LayoutError, RunDirError, TapeError
 from geo_diloco.manifest import Digest, FragmentId
-from geo_diloco.node.host.rundir import RunDir, joined_snapshot
+from geo_diloco.node.host.rundir import RunDir, joined_snapshot, read_manifest
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import (
     fragment_digest,
     gather,
-    layout_from_module,
+    layout_for_run,
     named_trainable,
     scatter_,
     vector_from_bytes,
@@ -57,7 +57,7 @@ class StoredWeights:
 
     def load_into(self, model: nn.Module) -> None:
         """Write the weights into the model, one fragment at a time. Raises BlobError, FrameError, DigestMismatch."""
-        layout = layout_from_module(model, num_fragments=len(self.digests))
+        layout = layout_for_run(model, read_manifest(self.folder))
         check_layout(layout.digest, self.layout_digest)
         tensors, store = named_trainable(model), BlobStore(self.folder.blobs, is_read_only=True)
         for p, size in enumerate(layout.num_elements):

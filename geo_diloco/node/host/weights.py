@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import mmap
 import tempfile
 from itertools import accumulate
@@ -10,7 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.numerics.fragments import Layout, named_trainable
+from geo_diloco.numerics.fragments import Layout
 
 
 class MappedWeights:
@@ -21,23 +22,27 @@ class MappedWeights:
     """
 
     def __init__(self, model: nn.Module, layout: Layout, folder: Path) -> None:
-        self._starts = [0, *accumulate(layout.num_elements)]
+        self._layout, tensors = layout, layout.bind(model)
+        # The file is ordered by parameter, so that one that spans fragments is still a single view.
+        *starts, total = accumulate((tensor.numel() for tensor in tensors.values()), initial=0)
+        self._starts = dict(zip(tensors, starts, strict=True))
         self._file = tempfile.TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115
-        self._file.truncate(4 * self._starts[-1])
+        self._file.truncate(4 * total)
         self._pages = mmap.mmap(self._file.fileno(), 0)
-        flat, tensors = torch.frombuffer(self._pages, dtype=torch.float32), named_trainable(model)
-        specs = {(tensors[spec.name].data_ptr(), spec.shape): spec for spec in layout.tensors}
+        flat = torch.frombuffer(self._pages, dtype=torch.float32)
+        places = {(tensor.data_ptr(), tensor.shape): self._starts[name] for name, tensor in tensors.items()}
         for parameter in model.parameters():  # by address: distinct parameters may be tied
-            if spec := specs.get((parameter.data_ptr(), tuple(parameter.shape))):
-                start = self._starts[spec.fragment] + spec.offset
-                parameter.data = flat[start : start + spec.num_elements].view(spec.shape)
+            if (start := places.get((parameter.data_ptr(), parameter.shape))) is not None:
+                parameter.data = flat[start : start + parameter.numel()].view(parameter.shape)
 
     def load(self, fragment: int, theta: Tensor) -> None:
         """Set one fragment. Raises OSError on a full disk, where writing to the mapping would kill the process."""
-        self._file.seek(4 * self._starts[fragment])
-        data = theta.numpy().data.cast("B")
-        while data:
-            data = data[self._file.write(data) :]
+        for spec in self._layout.of(fragment):
+            skipped = spec.rows[0] * math.prod(spec.shape[1:]) if spec.rows else 0
+            self._file.seek(4 * (self._starts[spec.name] + skipped))
+            data = spec.view(theta).view(-1).numpy().data.cast("B")
+            while data:
+                data = data[self._file.write(data) :]
 
     def release(self) -> None:
         """Drop the resident pages. They are read back on the next use."""

@@ -50,9 +50,11 @@ def test_logits_are_computed_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(positions) == 70
 
 
-def test_mapped_weights_give_the_same_loss(tmp_path: Path) -> None:
+@pytest.mark.parametrize("split_above", [0, 300])
+def test_mapped_weights_give_the_same_loss(tmp_path: Path, split_above: int) -> None:
     model = tiny(tie_word_embeddings=True)
-    layout = layout_from_module(model, num_fragments=3)
+    layout = layout_from_module(model, num_fragments=3, split_above=split_above)
+    assert any(spec.rows for spec in layout.tensors) == bool(split_above)
     mapped = MappedWeights(model, layout, tmp_path)
     for seed in (1, 2):
         source = tiny(seed, tie_word_embeddings=True)
