@@ -28,7 +28,14 @@ from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
 from geo_diloco.node.startup.consent import record_founder
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus
-from geo_diloco.numerics.fragments import Layout, fragment_digest, gather, layout_from_module, named_trainable
+from geo_diloco.numerics.fragments import (
+    Layout,
+    fragment_digest,
+    gather,
+    layout_for_run,
+    named_trainable,
+    split_threshold,
+)
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.protocol.ballots import NO_RANK, Opened
 from geo_diloco.protocol.events import SnapshotLoaded
@@ -137,7 +144,8 @@ def _complete_manifest(
             resolved = resolve_manifest(manifest)
             check_resources(resolved, run_layout(resolved), "syncer", config, run_dir.root)
         manifest, model = prepare_model(manifest, run_dir.assets, lambda text: log.note("model", text, level="warning"))
-        layout = layout_from_module(model, num_fragments=manifest.sync.num_fragments)
+        manifest = replace(manifest, sync=replace(manifest.sync, split_above=split_threshold(model, manifest)))
+        layout = layout_for_run(model, manifest)
         check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=4 * sum(layout.num_elements))
         manifest = prepare_corpus(manifest, store, config.data_dir, log)
     founder = Identity.load_or_create(run_dir.key).peer_id
