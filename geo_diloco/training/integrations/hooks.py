@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -73,10 +75,16 @@ class StepHooks:
             raise TrainingFinished
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if self._is_stepping:
-            self._is_stepping = False  # hooks run twice if a subclass calls `super().step()`
+        if self._is_stepping and not _is_nested_step(optimizer):
             tokens, loss = self._meter.take()
             self._is_over = self._learner.step(tokens, loss if self._loss is None else self._loss())
+
+
+def _is_nested_step(optimizer: Optimizer) -> bool:
+    """Hooks also run for a subclass's `super().step()`. Unlike a counter, the stack stays right after an exception."""
+    hook_runner = type(optimizer).step.__code__
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code is hook_runner)
+    return sum(frame.f_locals.get("self") is optimizer for frame in frames) > 1
 
 
 def _only_allocates_state(optimizer: Optimizer) -> bool:
