@@ -7,9 +7,9 @@ exists, the signal raises SystemExit.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -41,8 +41,14 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.data.streaming import DataSource
 from geo_diloco.training.data.tokens import TokenStream
+from geo_diloco.training.integrations.dataset import PeerDataset
+from geo_diloco.training.integrations.hooks import LossGetter, StepHooks, TrainingFinished, unwrap_optimizers
+from geo_diloco.training.integrations.meter import StepMeter, TokenCount
 from geo_diloco.training.learner import Learner, LearnerSetup, check_given
 from geo_diloco.training.models.builder import build_model
+
+if TYPE_CHECKING:
+    from geo_diloco.training.integrations.trainer import LearnerCallback
 
 LEAVE_S = 30.0
 """What it does then is bounded by less; only what can't be bounded, such as a disk, takes longer."""
@@ -50,6 +56,9 @@ LEAVE_S = 30.0
 
 class Peer:
     """Trains in a run or follows it. A context manager, created by `join` and used from the creating thread."""
+
+    rank = 0
+    _hooks: StepHooks | None = None
 
     def __init__(self, invite: Invite, config: PeerConfig) -> None:
         invite.check_role(serves=bool(config.announce))
@@ -101,7 +110,13 @@ class Peer:
 
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    ) -> bool | None:
+        if self._hooks is not None:
+            self._hooks.remove()
+        self._exit(None if kind is TrainingFinished else kind)
+        return kind is TrainingFinished
+
+    def _exit(self, kind: type[BaseException] | None) -> None:
         exited = kind is SystemExit and self._learner is not None and self._learner.finished  # sys.exit() after step()
         self.close(save=kind is None or exited)
         if self._supervisor.failure is not None and kind in (None, SystemExit):
@@ -209,8 +224,47 @@ class Peer:
         self._signals.raises = False  # from here on `Learner.step` tells
         return self._learner
 
+    def attach(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+        *,
+        tokens: TokenCount = None,
+        loss: LossGetter | None = None,
+        sets_learning_rate: bool = True,
+    ) -> Learner:
+        """Like `learner`, but a hook calls `Learner.step` after each step of the last optimizer.
+
+        tokens: this rank's tokens per step, or a function that returns them. By default, the model's inputs.
+        loss: a function that returns the step's mean loss. By default, the `loss` of the counted forward passes.
+        When training is over, `data` ends. A loop that continues is unwound to the end of the peer's `with` block.
+        """
+        if loss is not None and not callable(loss):
+            raise UserError("peer.attach(loss=...) takes a function that returns the loss, such as `lambda: loss`")
+        optimizers, meter = unwrap_optimizers(optimizer), StepMeter(tokens)
+        learner = self.learner(model, optimizers, sets_learning_rate=sets_learning_rate)
+        self._hooks = StepHooks(learner, optimizers, meter, loss)
+        return learner
+
+    def trainer_callback(self, *, tokens: TokenCount = None) -> LearnerCallback:
+        """Return a callback that makes a `transformers.Trainer` this peer's learner. For `tokens`, see `attach`."""
+        from geo_diloco.training.integrations.trainer import LearnerCallback  # transformers is slow to import
+
+        return LearnerCallback(self.learner, tokens)
+
+    def dataset(self) -> PeerDataset:
+        """Return this learner's share as an iterable dataset of `input_ids` and `labels`, for Accelerate or Trainer."""
+        return PeerDataset(self._whole_batches if self.rank == 0 else None)
+
     def data(self) -> Iterator[Tensor]:
         """Batches of this learner's share, endless; after `learner`. The share may change while the run goes on."""
+        batches = self._rank_batches()
+        yield from batches if self._hooks is None else self._hooks.limit(batches)
+
+    def _rank_batches(self) -> Iterator[Tensor]:
+        return self._whole_batches()
+
+    def _whole_batches(self) -> Iterator[Tensor]:
         if self._learner is None:
             raise UserError("call peer.learner(model, optimizer) before peer.data(): a share comes with it")
         while True:
