@@ -11,15 +11,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from urllib.parse import unquote
 
-from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
+from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.training.data.index import BYTES_PER_TOKEN
 from geo_diloco.training.data.sources import Location, discover, is_remote
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
-from geo_diloco.training.models.builder import run_layout, vocabulary_of
+from geo_diloco.training.models.builder import base_layout, run_layout, vocabulary_of
 from geo_diloco.training.models.hub import is_hub_name
 from geo_diloco.training.models.pretrained import context_length, resolve_manifest
 
 TOKENS_PER_PARAMETER = 20
+LORA_RATE_FACTOR = 10
 STEPS_MIN = 100
 """A small corpus gets smaller steps, and then more passes, so that a run has this many."""
 
@@ -51,7 +52,8 @@ def make_recipe(model: ModelSpec, data: DataSpec, *, on_gpu: bool, note: Callabl
         size = sum(file.weight for file in corpus.train)
     tokens = max(1, size // (1 if manifest.data.tokenizer == "bytes" else BYTES_PER_TOKEN))
     parameters = sum(run_layout(manifest).num_elements)
-    manifest = choose_settings(manifest, parameters, tokens, on_gpu=on_gpu)
+    frozen = sum(base_layout(manifest.model).num_elements) if model.lora else 0
+    manifest = choose_settings(manifest, parameters + frozen, tokens, on_gpu=on_gpu)
     return Recipe(manifest=manifest, parameters=parameters, corpus_bytes=size, corpus_tokens=tokens, on_gpu=on_gpu)
 
 
@@ -69,6 +71,8 @@ def choose_settings(base: RunManifest, parameters: int, corpus_tokens: int, *, o
     rate = min(2e-3, 6e-4 * (125e6 / parameters) ** (1 / 3))
     if continues:
         rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
+    if base.model.lora is not None:
+        rate *= LORA_RATE_FACTOR
     interval = min(96 if on_gpu else 24, steps // 12)
     return replace(
         base,
@@ -136,6 +140,17 @@ def _model_lines(model: ModelSpec) -> list[str]:
         _line("pretrained", model.pretrained),
         _line("revision", model.revision),
         _line("from_scratch", model.from_scratch or None, "random weights"),
+        *(_lora_lines(model.lora) if model.lora else ()),
+    ]
+
+
+def _lora_lines(lora: LoraSpec) -> list[str]:
+    return [
+        "\n[model.lora]",
+        _line("rank", lora.rank, "traffic grows in proportion"),
+        _line("alpha", lora.alpha, "adapters are scaled by alpha / rank"),
+        _line("dropout", lora.dropout),
+        _line("target_modules", lora.target_modules, 'such as ["q_proj", "v_proj"]; empty: all linear layers'),
     ]
 
 

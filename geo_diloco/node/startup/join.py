@@ -38,6 +38,7 @@ from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot
 from geo_diloco.node.host.settings import bulk_of, directory_addresses
 from geo_diloco.node.startup.assets import Downloader, check_download
+from geo_diloco.node.startup.base_model import fetch_base
 from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_answer, first_introduction
 from geo_diloco.node.startup.donors import check_contents, check_donated
 from geo_diloco.node.startup.download import SnapshotDownload, begun_snapshot, blobs_of, goes_on_with
@@ -188,6 +189,7 @@ async def enter(
                 "the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk
             )
             await asyncio.to_thread(check_assets, join.manifest, config)
+            await fetch_base(join.manifest, run_dir, join.bulk.lanes.down, log)
             await join.downloader().fetch_assets(join.manifest.assets, AssetStore(run_dir.assets))
     except BaseException:
         await join.close()

@@ -5,6 +5,7 @@ The meta device is not enough: config and model classes also build Python lists 
 
 from __future__ import annotations
 
+import importlib
 import re
 import sys
 from collections.abc import Iterator, Mapping
@@ -46,6 +47,8 @@ def bounded_skeleton(spec: ModelSpec, memory_bytes: int) -> nn.Module:
                 return build_skeleton(spec)
         _check_values(spec.config, "model.config")
         _import_classes(spec.config)
+        if spec.lora is not None:
+            importlib.import_module("peft")
         with _TensorBudget(memory_bytes) as budget, _python_budget():
             model = build_skeleton(spec)
         budget.require(sum(_size(tensor) for tensor in (*model.parameters(), *model.buffers())))

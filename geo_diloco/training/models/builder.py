@@ -15,8 +15,11 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import json
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -27,9 +30,19 @@ from torch.overrides import TorchFunctionMode
 
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest, keys_naming_code
-from geo_diloco.numerics.fragments import Layout, layout_from_module, named_trainable
+from geo_diloco.numerics.fragments import (
+    Layout,
+    layout_for_run,
+    layout_from_module,
+    named_trainable,
+    plain_buffers,
+    plain_parameters,
+    zero_vector,
+)
+from geo_diloco.training.models.base_weights import read_base
 from geo_diloco.training.models.hub import load_pretrained, one_line
 from geo_diloco.training.models.hub import with_config as with_config
+from geo_diloco.training.models.lora import add_adapters, base_name, check_adapters, is_adapter
 
 FIXED_TENSORS = "model/fixed.safetensors"
 GENERATION_CONFIG = "model/generation_config.json"
@@ -37,6 +50,7 @@ _LARGE_TENSOR = 1 << 18
 _RANDOM_FILLS = frozenset({"normal_", "uniform_", "kaiming_uniform_", "trunc_normal_"})
 
 Factory = TypeVar("Factory", bound=Callable[..., nn.Module])
+_HAS_BASE = "_geo_diloco_base"
 _MARK = "__geo_diloco_model_factory__"
 
 
@@ -51,15 +65,24 @@ def model_factory(function: Factory) -> Factory:
 
 
 def build_model(
-    spec: ModelSpec, *, with_weights: bool = False, assets: Path | None = None, initialize: bool = False
+    spec: ModelSpec,
+    *,
+    with_weights: bool = False,
+    assets: Path | None = None,
+    initialize: bool = False,
+    shard: Callable[[nn.Module], None] | None = None,
 ) -> nn.Module:
     """The model in float32 on the CPU, in training mode, seeded by `spec.seed`; the caller's random state is untouched.
 
     `with_weights`: the run's initial weights, read from the pretrained model if there is one. `assets`: the run's
     assets, for a peer that takes its weights from the run. Large weights may then be zero unless `initialize` is set,
     and no path or hub that the spec names is read. Raises ModelError for a model that can't be built or trained.
+
+    `shard` is applied to the finished module tree, before the assets are loaded into it.
     """
-    if assets is None or with_weights or (initialize and spec.config is not None):
+    if spec.lora is not None and assets is not None:  # the assets and the seed determine all initial weights
+        model = build_skeleton(spec, allocate=True)
+    elif assets is None or with_weights or (initialize and spec.config is not None):
         model = _build_initialized(spec, with_weights=with_weights)
     else:
         model = build_skeleton(spec, allocate=True)
@@ -67,8 +90,13 @@ def build_model(
         if needs_seed and spec.factory is None:  # a run without assets derives its frozen tensors from the seed
             del model
             model = _build_initialized(spec, with_weights=False)
+    if shard is not None:
+        shard(model)
     if assets is not None:
+        load_lora_base(model, spec, assets)
         load_assets(model, assets)
+        if spec.lora is not None:
+            setattr(model, _HAS_BASE, assets)
     return model
 
 
@@ -79,10 +107,14 @@ def build_skeleton(spec: ModelSpec, *, allocate: bool = False) -> nn.Module:
     """
     if spec.factory is not None:
         return _build_initialized(spec, with_weights=False)
+    if spec.lora is not None:
+        importlib.import_module("peft")  # not under the meta device
     if spec.config is None:
         raise ModelError("the run's manifest has neither model.config nor model.factory; found the run again")
     with _seeded(spec.seed):
         model = _from_config(spec.config, _SkipRandomFill() if allocate else torch.device("meta"))
+    with contextlib.nullcontext() if allocate else torch.device("meta"):
+        model = _with_adapters(model, spec)
     for parameter in model.parameters():
         if parameter.is_meta:
             placeholder = torch.zeros((), dtype=parameter.dtype, device="cpu").expand(parameter.shape)
@@ -92,7 +124,17 @@ def build_skeleton(spec: ModelSpec, *, allocate: bool = False) -> nn.Module:
 
 def run_layout(manifest: RunManifest, assets: Path | None = None) -> Layout:
     """Return the run's layout, which does not depend on the assets. Only a factory's weights are allocated."""
-    return layout_from_module(build_skeleton(manifest.model), num_fragments=manifest.sync.num_fragments)
+    return layout_for_run(build_skeleton(manifest.model), manifest)
+
+
+def base_layout(spec: ModelSpec) -> Layout:
+    """Return the shapes of a LoRA run's frozen model, for resource estimates."""
+    return _config_layout(json.dumps(spec.config, sort_keys=True))
+
+
+@lru_cache(maxsize=2)
+def _config_layout(config: str) -> Layout:
+    return layout_from_module(build_skeleton(ModelSpec(config=json.loads(config))), num_fragments=1)
 
 
 def fixed_tensors(model: nn.Module) -> dict[str, Tensor]:
@@ -101,17 +143,71 @@ def fixed_tensors(model: nn.Module) -> dict[str, Tensor]:
     return {name: tensor for name, tensor in (*frozen, *model.named_buffers()) if tensor.layout == torch.strided}
 
 
+def load_lora_base(model: nn.Module, spec: ModelSpec, assets: Path) -> None:
+    """Copy a LoRA run's frozen weights into a peft model, which may be wrapped, sharded or of another dtype.
+
+    Does nothing without LoRA, or if `build_model` has loaded them. Raises ModelError if the model is not the run's.
+    """
+    if spec.lora is None:
+        return
+    check_adapters(model, spec.lora)
+    if any(vars(module).get(_HAS_BASE) == assets for module in model.modules()):
+        return
+    skeleton = build_skeleton(replace(spec, lora=None))
+    frozen = {base_name(name): each for name, each in plain_parameters(model).items() if not is_adapter(name)}
+    _check_base(frozen, skeleton, spec)
+    targets = frozen | {base_name(name): each for name, each in plain_buffers(model).items()}
+    try:
+        for name, tensor in itertools.chain(read_base(skeleton, assets), _read_fixed(assets)):
+            if (target := targets.get(base_name(name))) is not None:
+                _load_tensor(name, target, tensor)
+    except Exception as error:  # another peer chose these files
+        raise ModelError(
+            f"the base weights in {assets} can't be loaded ({one_line(error)}); install the founder's version of "
+            "transformers"
+        ) from error
+
+
+def _check_base(frozen: Mapping[str, Tensor], skeleton: nn.Module, spec: ModelSpec) -> None:
+    expected = dict(skeleton.named_parameters(remove_duplicate=False))
+    present = {id(expected.get(name)) for name in frozen}
+    problems = [f"it lacks {name}" for name, tensor in expected.items() if id(tensor) not in present]
+    for name, tensor in frozen.items():
+        if name not in expected or tensor.shape != expected[name].shape:
+            problems.append(f"the run has no {name} of shape {tuple(tensor.shape)}")
+        elif tensor.is_meta or not tensor.is_floating_point() or tensor.element_size() < 2:
+            problems.append(f"{name} is quantized or on the meta device")
+    if problems:
+        raise ModelError(
+            f"this model's base is not the run's: {problems[0]}; use peer.build_model(), or add the adapters to an "
+            f"unquantized {spec.pretrained!r}"
+        )
+
+
+def _read_fixed(assets: Path) -> Iterator[tuple[str, Tensor]]:
+    if (assets / FIXED_TENSORS).exists():
+        with safe_open(assets / FIXED_TENSORS, "pt") as file:
+            for name in file.offset_keys():
+                yield name, file.get_tensor(name)
+
+
+def _load_tensor(name: str, target: Tensor, tensor: Tensor) -> None:
+    if tensor.shape != target.shape:
+        raise ValueError(f"{name} has shape {tuple(tensor.shape)}")
+    if hasattr(target, "to_local"):
+        from geo_diloco.training.distributed.shards import load_shard_
+
+        load_shard_(target, tensor)
+    else:  # not in place: the target may be an expanded or shared view
+        target.data = tensor.to(target, copy=True)
+
+
 def load_assets(model: Any, assets: Path) -> None:
     """Give the model the run's buffers, frozen parameters and generation config."""
     targets = fixed_tensors(model)
     try:
-        if (assets / FIXED_TENSORS).exists():
-            with safe_open(assets / FIXED_TENSORS, "pt") as file:
-                for name in file.offset_keys():
-                    tensor = file.get_tensor(name)
-                    if tensor.shape != targets[name].shape:
-                        raise ValueError(f"{name} has shape {tuple(tensor.shape)}")
-                    targets[name].data = tensor.to(targets[name], copy=True)
+        for name, tensor in _read_fixed(assets):
+            _load_tensor(name, targets[name], tensor)
         if (assets / GENERATION_CONFIG).exists():
             from transformers import GenerationConfig
 
@@ -160,7 +256,10 @@ class _SkipRandomFill(TorchFunctionMode):
         if getattr(func, "__name__", "") in _RANDOM_FILLS:
             tensor = args[0] if args else kwargs["tensor"]
             if isinstance(tensor, nn.Parameter) and tensor.numel() >= _LARGE_TENSOR:
-                tensor.detach().zero_()
+                if tensor.dtype == torch.float32 and tensor.is_cpu:  # takes no memory until it is written
+                    tensor.data = zero_vector(tensor.numel()).view(tensor.shape)
+                else:
+                    tensor.detach().zero_()
                 return tensor
         return func(*args, **(kwargs or {}))
 
@@ -185,7 +284,14 @@ def _build_initialized(spec: ModelSpec, *, with_weights: bool) -> nn.Module:
         else:
             raise ModelError("the manifest names no model: set one of model.config, model.factory, model.pretrained")
     _check_trainable(model)
-    return _for_training(model, spec)
+    return _for_training(_with_adapters(model, spec), spec)
+
+
+def _with_adapters(model: nn.Module, spec: ModelSpec) -> nn.Module:
+    if spec.lora is None:
+        return model
+    with _seeded(spec.seed):
+        return add_adapters(model, spec.lora)
 
 
 def _for_training(model: nn.Module, spec: ModelSpec) -> nn.Module:

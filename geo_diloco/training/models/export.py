@@ -16,7 +16,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from geo_diloco.errors import ConfigError, LayoutError
-from geo_diloco.manifest import RunManifest
+from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
 from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, set_balancing_loss
 from geo_diloco.training.models.hub import no_progress_bar
@@ -74,13 +74,22 @@ def write_model(
     assets: Path | None = None,
     dtype: str = "float32",
     facts: Mapping[str, object] | None = None,
+    merge: bool = False,
 ) -> None:
-    """Write weights, configs, tokenizer, a README and `geo_diloco.json` with `facts`. Casts the model in place."""
-    _cast_parameters(model, dtype)
+    """Write weights, configs, tokenizer, a README and `geo_diloco.json` with `facts`. Casts the model in place.
+
+    Of a LoRA model it writes the adapter, or with `merge` the base model with the adapter added to its weights.
+    """
+    is_adapter = manifest.model.lora is not None and not merge
+    if manifest.model.lora is not None and merge:
+        model = model.merge_and_unload()
+    _cast_parameters(model, dtype, trainable_only=is_adapter)
     if assets is not None:
         _copy_tokenizer(manifest, assets, folder)
     is_pretrained = callable(getattr(model, "save_pretrained", None))
-    if is_pretrained:
+    if is_adapter:
+        _save_adapter(model, manifest.model, folder)
+    elif is_pretrained:
         _save_pretrained(model, folder, assets)
     else:
         state = {name: value for name, value in model.state_dict().items() if isinstance(value, Tensor)}
@@ -98,16 +107,24 @@ def write_model(
         shutil.copymode(folder / "README.md", path)
 
 
-def _cast_parameters(model: nn.Module, dtype: str) -> None:
+def _cast_parameters(model: nn.Module, dtype: str, *, trainable_only: bool) -> None:
     """Buffers, and modules that transformers always loads in float32, keep their precision."""
     kept = getattr(model, "_keep_in_fp32_modules_strict", None) or ()
     for name, parameter in model.named_parameters():
+        if trainable_only and not parameter.requires_grad:
+            continue
         if dtype == "float32" or not parameter.is_floating_point() or any(part in name for part in kept):
             continue
         cast = parameter.data.to(DTYPES[dtype])
         if cast.isinf().any() and not parameter.isinf().any():
             raise ConfigError(f"--dtype {dtype}: {name} has values beyond its range; use bfloat16 or float32")
         parameter.data = cast
+
+
+def _save_adapter(model: Any, spec: ModelSpec, folder: Path) -> None:
+    config = model.active_peft_config
+    config.base_model_name_or_path, config.revision = spec.pretrained, spec.revision
+    model.save_pretrained(str(folder), save_embedding_layers=False)  # "auto" reads the path or hub that the spec names
 
 
 def _save_pretrained(model: Any, folder: Path, assets: Path | None) -> None:
@@ -131,7 +148,9 @@ def _copy_tokenizer(manifest: RunManifest, assets: Path, folder: Path) -> None:
 
 
 def _model_card(manifest: RunManifest, folder: Path, *, is_pretrained: bool) -> str:
-    if is_pretrained:
+    if (folder / "adapter_config.json").exists():
+        load = 'model = peft.AutoPeftModelForCausalLM.from_pretrained("this folder")'
+    elif is_pretrained:
         load = 'model = transformers.AutoModelForCausalLM.from_pretrained("this folder")'
     else:
         load = (

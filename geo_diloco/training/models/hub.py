@@ -1,4 +1,7 @@
-"""Load a model from the Hugging Face Hub or a `save_pretrained` folder that this machine's own user named."""
+"""Load a model from the Hugging Face Hub or a `save_pretrained` folder that this machine's own user named.
+
+Only `pinned_url` and `cached_file` may be given someone else's manifest.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +66,43 @@ def load_pretrained(spec: ModelSpec) -> nn.Module:
 def generation_config_file(spec: ModelSpec) -> Path | None:
     """Return the pretrained model's generation config, if it has one."""
     return _find_file(spec, "generation_config.json")
+
+
+def weight_files(spec: ModelSpec) -> list[Path]:
+    """Return the safetensors files of a model that `load_pretrained` has loaded."""
+    files = [_find_file(spec, "model.safetensors")]
+    if files[0] is None and (index := _find_file(spec, "model.safetensors.index.json")):
+        names = set(json.loads(index.read_bytes())["weight_map"].values())
+        files = [_find_file(spec, name) for name in sorted(names)]
+    if None in files:
+        raise ModelError(
+            f"model.pretrained = {spec.pretrained!r} lacks model.safetensors or its shards, which model.lora needs; "
+            "write them with `save_pretrained`"
+        )
+    return [path for path in files if path is not None]
+
+
+def pinned_url(spec: ModelSpec, file: str) -> str | None:
+    """Return the URL of a hub model's file, or None for a local model. Raises OSError in offline mode."""
+    from huggingface_hub import constants, hf_hub_url
+
+    if not _is_pinned(spec):
+        return None
+    if constants.HF_HUB_OFFLINE:
+        raise OSError("HF_HUB_OFFLINE is set")
+    return hf_hub_url(str(spec.pretrained), file, revision=spec.revision)
+
+
+def cached_file(spec: ModelSpec, file: str) -> Path | None:
+    """Return a hub model's file if this machine's hub cache has it."""
+    from huggingface_hub import try_to_load_from_cache
+
+    found = _is_pinned(spec) and try_to_load_from_cache(str(spec.pretrained), file, revision=spec.revision)
+    return Path(found) if isinstance(found, str) else None
+
+
+def _is_pinned(spec: ModelSpec) -> bool:
+    return bool(_HUB_NAME.fullmatch(spec.pretrained or "") and re.fullmatch("[0-9a-f]{40}", spec.revision or ""))
 
 
 @contextlib.contextmanager

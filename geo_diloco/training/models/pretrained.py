@@ -6,7 +6,7 @@ import difflib
 import json
 import os
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.numerics.fragments import named_trainable
+from geo_diloco.training.models.base_weights import write_base
 from geo_diloco.training.models.builder import (
     FIXED_TENSORS,
     GENERATION_CONFIG,
@@ -26,6 +27,7 @@ from geo_diloco.training.models.builder import (
     build_skeleton,
     fixed_tensors,
     load_assets,
+    load_lora_base,
     make_config,
     vocabulary_of,
 )
@@ -43,7 +45,7 @@ _UNDECLARED_KEYS = frozenset({"head_dim", "partial_rotary_factor", "tie_word_emb
 
 
 def prepare_model(manifest: RunManifest, assets: Path, note: Note) -> tuple[RunManifest, nn.Module]:
-    """Return the completed manifest and the initial model, and write `assets/model` and `assets/tokenizer`.
+    """Return the completed manifest and the initial model, and write the assets of model and tokenizer.
 
     `note` receives warnings. At most two copies of the model are in memory. Raises ModelError, DataError, OSError.
     """
@@ -54,6 +56,8 @@ def prepare_model(manifest: RunManifest, assets: Path, note: Note) -> tuple[RunM
     if spec.pretrained is not None:
         spec = _with_actual_tying(spec, model)
         _write_generation_config(spec, model, assets / GENERATION_CONFIG)
+    if spec.lora is not None:
+        write_base(spec, assets)
     if spec.factory is None or fixed_tensors(model):
         _write_and_verify(spec, model, assets, note)
     return _fit_fragments(replace(manifest, model=spec), model), model
@@ -175,7 +179,8 @@ def _write_and_verify(spec: ModelSpec, model: nn.Module, assets: Path, note: Not
     for name, parameter in rebuilt.named_parameters():
         if not parameter.requires_grad:  # `from_pretrained` can unfreeze a parameter
             model.get_parameter(name).requires_grad_(False)
-    _write_fixed_tensors(model, rebuilt, assets / FIXED_TENSORS)
+    load_lora_base(rebuilt, received, assets)
+    _write_fixed_tensors(model, rebuilt, assets / FIXED_TENSORS, () if spec.lora else model.state_dict())
     load_assets(rebuilt, assets)
     if spec.factory is not None:
         return
@@ -187,12 +192,12 @@ def _write_and_verify(spec: ModelSpec, model: nn.Module, assets: Path, note: Not
     _compare_logits(model, rebuilt, note)
 
 
-def _write_fixed_tensors(model: nn.Module, rebuilt: nn.Module, path: Path) -> None:
-    """Save frozen parameters, persistent buffers, and other buffers that building the model does not reproduce."""
-    persistent, theirs = model.state_dict().keys(), fixed_tensors(rebuilt)
+def _write_fixed_tensors(model: nn.Module, rebuilt: nn.Module, path: Path, always: Container[str]) -> None:
+    """Save the frozen parameters and buffers that are in `always`, or that building the model does not reproduce."""
+    theirs = fixed_tensors(rebuilt)
     tensors = {}
     for name, tensor in fixed_tensors(model).items():
-        if name in theirs and (name in persistent or not torch.equal(tensor, theirs[name])):
+        if name in theirs and (name in always or not torch.equal(tensor, theirs[name])):
             # safetensors refuses views of shared memory. Each copy replaces the rebuilt tensor, to bound memory.
             tensors[name] = theirs[name].data = tensor.detach().clone(memory_format=torch.contiguous_format)
     if tensors:

@@ -163,7 +163,7 @@ def test_peers_neither_initialise_large_weights_nor_allocate_them_for_a_layout(t
     model: Any = build_model(ModelSpec(config=LLAMA | {"vocab_size": 1 << 14}), assets=tmp_path)
     assert not model.lm_head.weight.any()
     huge = replace(demo_manifest(), model=ModelSpec(config=LLAMA | {"vocab_size": 1 << 40}))
-    assert max(run_layout(huge).num_elements) == 1 << 44
+    assert sum(run_layout(huge).num_elements) > 1 << 44
 
 
 def test_a_peer_does_not_read_the_folder_that_a_manifest_names(tmp_path: Path) -> None:

@@ -1,0 +1,94 @@
+"""Get a LoRA run's base weights from this machine or the hub, so that peers need not send them."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+from geo_diloco.manifest import Asset, RunManifest
+from geo_diloco.node.host.finished import folders_of
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.observability import EventLog, TaskProgress
+from geo_diloco.runtime.storage.assets import AssetStore, ref_of
+from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
+from geo_diloco.runtime.transfer.throttle import Shaper
+from geo_diloco.training.data.sources.stores.client import Client
+from geo_diloco.training.models.base_weights import BASE_PREFIX, base_assets, link_or_copy
+from geo_diloco.training.models.hub import cached_file, one_line, pinned_url
+
+RETRY_DELAYS_S = (0.5, 5.0)
+_READ_BYTES = 1 << 20
+
+
+async def fetch_base(manifest: RunManifest, folder: RunDir, shaper: Shaper, log: EventLog) -> None:
+    """Store the base files that match the manifest's digests. The caller downloads the rest from peers."""
+    store, uses_hub = AssetStore(folder.assets), True
+    for asset in base_assets(manifest):
+        if store.blobs.has(ref_of(asset)):
+            continue
+        draft = store.root / f".{asset.digest}.part"
+        try:
+            is_here = await asyncio.to_thread(_copy_local, manifest, asset, store)
+            if uses_hub and not is_here and (url := pinned_url(manifest.model, asset.name.removeprefix(BASE_PREFIX))):
+                await _download(url, asset, draft, shaper, log)
+                draft.replace(store.root / asset.name)
+                if not await asyncio.to_thread(_accept, asset, store):
+                    raise OSError("its digest is not the run's")
+        except (OSError, ValueError) as error:
+            uses_hub = False
+            text = f"the hub did not provide {asset.name} ({one_line(error)}); downloading the base model from peers"
+            log.note("download", text, level="warning")
+        draft.unlink(missing_ok=True)  # an interrupted process leaves it, and the next one continues it
+
+
+def _copy_local(manifest: RunManifest, asset: Asset, store: AssetStore) -> bool:
+    """Look in the run's other folders and in the hub's cache. A local path in the manifest is never read."""
+    target = store.root / asset.name
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if _accept(asset, store):
+        return True
+    folders = [RunDir(store.root.parent.parent), *folders_of(manifest.run_id())]  # a standby's is inside its learner's
+    cached = cached_file(manifest.model, asset.name.removeprefix(BASE_PREFIX))
+    for source in (*(folder.assets / asset.name for folder in folders), cached):
+        if source is not None and source.is_file() and source.stat().st_size == asset.size:
+            link_or_copy(source, target)
+            if _accept(asset, store):
+                return True
+    return False
+
+
+def _accept(asset: Asset, store: AssetStore) -> bool:
+    """Verify the file under the asset's name, and remove it if it differs."""
+    if missing := store.restore([asset]):
+        (store.root / asset.name).unlink(missing_ok=True)
+    return not missing
+
+
+async def _download(url: str, asset: Asset, draft: Path, shaper: Shaper, log: EventLog) -> None:
+    """Unlike `hf_hub_download`, this can be cancelled, obeys the rate limit and stops at the declared size."""
+    progress = TaskProgress(log, "join", f"downloading {asset.name} from the hub", asset.size)
+    # Unrestricted, because the host is this machine's HF_ENDPOINT and not the manifest's choice. No token is sent.
+    with closing(Client(restricted=False)) as client, draft.open("ab") as file:
+        if asset.size - file.tell() + DISK_RESERVE_BYTES > shutil.disk_usage(draft.parent).free:
+            raise OSError("not enough disk space")
+        failures = 0
+        while file.tell() < asset.size:
+            try:
+                response = await asyncio.to_thread(client.get, url, {"Range": f"bytes={file.tell()}-{asset.size - 1}"})
+                if response.status != 206:  # the server ignores ranges
+                    file.truncate(file.seek(0))
+                while size := min(shaper.portion(_READ_BYTES), asset.size - file.tell()):
+                    if not (data := await asyncio.to_thread(client.read, size)):
+                        raise ConnectionError("the response ended early")
+                    await asyncio.to_thread(file.write, data)
+                    await shaper.take(len(data))
+                    progress.update(file.tell())
+                    if response.status == 206:
+                        failures = 0
+            except ConnectionError:
+                if failures == len(RETRY_DELAYS_S):
+                    raise
+                await asyncio.sleep(RETRY_DELAYS_S[failures])
+                failures += 1

@@ -1,0 +1,93 @@
+"""Store and read the frozen weights of a LoRA run.
+
+They are the pretrained model's safetensors files, unchanged, so one digest verifies a copy from the hub or from a peer.
+"""
+
+from __future__ import annotations
+
+import copy
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import safe_open
+from torch import Tensor
+
+from geo_diloco.manifest import Asset, ModelSpec, RunManifest
+from geo_diloco.training.models.hub import no_progress_bar, weight_files
+
+BASE_PREFIX = "base/"
+
+
+def base_assets(manifest: RunManifest) -> list[Asset]:
+    return [asset for asset in manifest.assets if manifest.model.lora and asset.name.startswith(BASE_PREFIX)]
+
+
+def write_base(spec: ModelSpec, assets: Path) -> None:
+    """Add the pretrained weights to the assets. A local folder is copied, because its owner may overwrite it."""
+    (assets / BASE_PREFIX).mkdir(parents=True, exist_ok=True)
+    for path in weight_files(spec):
+        (shutil.copyfile if spec.revision is None else link_or_copy)(path, assets / BASE_PREFIX / path.name)
+
+
+def link_or_copy(source: Path, target: Path) -> None:
+    target.unlink(missing_ok=True)
+    try:
+        target.hardlink_to(source.resolve())
+    except OSError:  # another file system
+        shutil.copyfile(source, target)
+
+
+def read_base(skeleton: Any, assets: Path) -> Iterator[tuple[str, Tensor]]:
+    """Yield the stored tensors under each of their names in `skeleton`, a model without adapters.
+
+    One tensor is in memory at a time, unless transformers must convert the files, for example to fuse experts.
+    """
+    paths: dict[str, Path] = {}
+    shapes: dict[str, tuple[int, ...]] = {}
+    for path in sorted((assets / BASE_PREFIX).glob("*.safetensors")):
+        with safe_open(path, "pt") as file:
+            for key in file.offset_keys():
+                paths[key], shapes[key] = path, tuple(file.get_slice(key).get_shape())
+    if not paths:
+        raise FileNotFoundError(f"{assets / BASE_PREFIX} holds no weights")
+    state = skeleton.state_dict(keep_vars=True)
+    keys = {
+        id(tensor): key  # a tied weight is stored under one of its names
+        for name, tensor in state.items()
+        for key in (name.removeprefix(f"{skeleton.base_model_prefix}."), name)
+        if shapes.get(key) == tensor.shape
+    }
+    if all(id(tensor) in keys for tensor in state.values()):
+        for name, tensor in state.items():
+            with safe_open(paths[keys[id(tensor)]], "pt") as file:  # closing it releases the pages that were read
+                yield name, file.get_tensor(keys[id(tensor)])
+    else:
+        converted = _convert(skeleton, sorted(set(paths.values())))
+        while converted:
+            yield converted.popitem()
+
+
+def _convert(skeleton: Any, paths: list[Path]) -> dict[str, Tensor]:
+    """Pass tensors to `from_pretrained` instead of the folder, where it would also act on the founder's other files."""
+    stored = {}
+    for path in paths:
+        with safe_open(path, "pt") as file:
+            stored |= {key: file.get_tensor(key) for key in file.offset_keys()}
+    config = copy.deepcopy(skeleton.config)
+    for part in (config, config.get_text_config(decoder=True)):
+        for key in ("quantization_config", "fusion_config", "transformers_weights"):  # these select code or files
+            vars(part).pop(key, None)
+    with no_progress_bar(), torch.random.fork_rng(devices=[]):
+        model = type(skeleton).from_pretrained(
+            None,
+            config=config,
+            state_dict=stored,
+            generation_config=getattr(skeleton, "generation_config", None),
+            dtype=torch.float32,
+            local_files_only=True,
+            trust_remote_code=False,
+        )
+    return dict(model.state_dict())

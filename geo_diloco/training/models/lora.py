@@ -1,0 +1,79 @@
+"""Add LoRA adapters to a model with peft, and check the adapters of a script's own model."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from typing import Any
+
+from torch import nn
+
+from geo_diloco.errors import ModelError
+from geo_diloco.manifest import LoraSpec
+from geo_diloco.numerics.fragments import plain_modules
+from geo_diloco.training.models.hub import one_line
+
+
+def add_adapters(base: nn.Module, lora: LoraSpec) -> nn.Module:
+    """Freeze `base` and return it as a `PeftModel`. Raises ModelError if the targets do not fit it."""
+    from peft import LoraConfig, get_peft_model
+    from transformers.pytorch_utils import Conv1D
+
+    linear = {name.rpartition(".")[2] for name, each in base.named_modules() if isinstance(each, nn.Linear | Conv1D)}
+    # Other options of LoraConfig import modules or are regular expressions, as is a target that is not in a list.
+    config = LoraConfig(
+        task_type="CAUSAL_LM",
+        r=lora.rank,
+        lora_alpha=lora.alpha,  # type: ignore[arg-type]
+        lora_dropout=lora.dropout,
+        target_modules=list(lora.target_modules) or "all-linear",
+        fan_in_fan_out=any(isinstance(each, Conv1D) for each in base.modules()),
+    )
+    try:
+        model: nn.Module = get_peft_model(base, config)
+        _check_targets(model)
+    except Exception as error:  # peft raises several types for layers that it cannot adapt
+        raise ModelError(
+            f"model.lora does not fit this model ({one_line(error)}); set model.lora.target_modules to some of its "
+            f"linear layers: {', '.join(sorted(linear)[:20])}"
+        ) from error
+    return model
+
+
+def base_name(name: str) -> str:
+    """Return the name that a frozen tensor had before peft wrapped the model."""
+    return name.removeprefix("base_model.model.").replace(".base_layer", "")
+
+
+def is_adapter(name: str) -> bool:
+    return ".lora_" in name
+
+
+def check_adapters(model: nn.Module, lora: LoraSpec) -> None:
+    """Raise ModelError if the same adapter weights would compute something else in this model than in the run's."""
+    from peft.tuners.lora import LoraLayer
+
+    layers: dict[str, Any] = {name: each for name, each in plain_modules(model) if isinstance(each, LoraLayer)}
+    problem = "" if layers else "it has no LoRA layers"
+    for name, layer in layers.items():
+        if layer.merged or layer.disable_adapters or layer.active_adapters != ["default"] or layer.lora_variant:
+            problem = f'{name} does not use one plain, unmerged adapter named "default"'
+        elif not math.isclose(scale := layer.scaling.get("default", lora.alpha / lora.rank), lora.alpha / lora.rank):
+            problem = f"{name} scales its adapter by {scale:g}, and the run by {lora.alpha / lora.rank:g}"
+    if problem:
+        raise ModelError(
+            f"this model is not the run's: {problem}; use peer.build_model(), or LoraConfig(r={lora.rank}, "
+            f"lora_alpha={lora.alpha:g}, target_modules={list(lora.target_modules) or 'all-linear'!r})"
+        )
+
+
+def _check_targets(model: Any) -> None:
+    """peft ignores a misspelt target beside a valid one, and merging into a tied weight would change both its uses."""
+    adapted, base = model.targeted_module_names, model.get_base_model()
+    for target in sorted(model.active_peft_config.target_modules):
+        if not any(f".{name}".endswith(f".{target}") for name in adapted):
+            raise ValueError(f"no module is named {target!r}")
+    uses = Counter(id(parameter) for _, parameter in base.named_parameters(remove_duplicate=False))
+    for name in adapted:
+        if any(uses[id(parameter)] > 1 for parameter in base.get_submodule(name).parameters()):
+            raise ValueError(f"{name} shares its weight with another layer")
