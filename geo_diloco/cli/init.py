@@ -36,6 +36,7 @@ def init(
     token_dtype: Annotated[
         Literal["uint16", "uint32"] | None, typer.Option(help="Element type of token files without a header.")
     ] = None,
+    lora: Annotated[bool, typer.Option("--lora", help="Freeze --model and train LoRA adapters.")] = False,
 ) -> None:
     """Write a run manifest: the model, data and settings of a run.
 
@@ -51,7 +52,9 @@ def init(
         raise ConfigError(f"{path}: already exists; choose another name, or replace it with --force")
     if path.exists() and not path.is_file():
         raise ConfigError(f"{path}: is not a regular file; choose another name")
-    model_keys = _given("--model", pretrained=model, from_scratch=from_scratch or None, revision=revision)
+    model_keys = _given(
+        "--model", pretrained=model, from_scratch=from_scratch or None, revision=revision, lora={} if lora else None
+    )
     data_keys = _given("--data", source=data, text_field=text_field, encoding=encoding, token_dtype=token_dtype)
     text, summary = manifest_template(), ""
     if model_keys or data_keys or device:
@@ -115,7 +118,7 @@ def _summary(recipe: Recipe) -> str:
     )
     step = f"{manifest.data.batch_size} x {manifest.data.sequence_length} tokens"
     lines = [
-        f"model: {recipe.parameters:,} parameters",
+        f"model: {recipe.parameters:,} parameters" + (" in LoRA adapters" if manifest.model.lora else ""),
         f"corpus: about {_size(recipe.corpus_bytes)}; the run stops after {manifest.stop.tokens:,} tokens",
         f"step: {step}, for learners on " + ("GPUs" if recipe.on_gpu else "CPUs (--device cuda sizes it for GPUs)"),
         f"\n{'estimates':<10}{'memory':>9}{'disk':>10}{'to join':>10}  bandwidth at one step a second",
@@ -125,6 +128,9 @@ def _summary(recipe: Recipe) -> str:
         ),
         f"\nWith a GPU, {_size(learner.device_bytes)} of a learner's memory are on it. The data cache is extra.",
     ]
+    if manifest.model.lora:
+        origin = "hub" if manifest.model.revision else "run"
+        lines.append(f"Each peer also downloads the base model's files from the {origin}, and keeps them on disk.")
     if manifest.data.serve:
         lines.append(
             "serve = true: learners download the corpus from the run, and so can anyone who can reach it.\n"
