@@ -38,7 +38,7 @@ from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.outer_state import audit_losses
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.training.evaluate import Evaluator, can_measure
-from geo_diloco.training.models.builder import build_model
+from geo_diloco.training.models.builder import base_layout, build_model
 
 NICENESS = 10
 MAPPED_BYTES_MIN = 64 << 20
@@ -95,11 +95,12 @@ class EvaluationHandler:
     def _build(self) -> None:
         ctx = self._ctx
         size = 4 * sum(ctx.layout.num_elements)
-        device = self._device(size)
+        frozen = 4 * sum(base_layout(ctx.manifest.model).num_elements) if ctx.manifest.model.lora else 0
+        device = self._device(size + frozen)
         release_free_memory()
         self._model = build_model(ctx.manifest.model, assets=ctx.run_dir.assets).to(device)
         modules = [each for each in self._model.modules() if not isinstance(each, torch.jit.ScriptModule)]
-        if device.type == "cpu" and size >= MAPPED_BYTES_MIN:
+        if device.type == "cpu" and size + frozen >= MAPPED_BYTES_MIN:
             self._mapped = mapped = MappedWeights(self._model, ctx.layout, ctx.run_dir.root)
             for module in modules:
                 module.register_forward_hook(lambda *_: mapped.release())

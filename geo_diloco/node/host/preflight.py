@@ -14,11 +14,12 @@ from geo_diloco.numerics.fragments import Layout, layout_for_run, layout_from_mo
 from geo_diloco.numerics.parameters import plain_name, unwrap
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.protocol.syncer.inbox import blob_size_max
+from geo_diloco.training.models.base_weights import BASE_PREFIX
 from geo_diloco.training.models.bounds import bounded_skeleton
 from geo_diloco.training.models.builder import FIXED_TENSORS, run_layout
 
 ASSET_BYTES_MAX = {"tokenizer/": 128 << 20, "model/": 16 << 20, "": 512 << 20}
-"""Total size by prefix. Fixed tensors are limited by memory instead."""
+"""Total size by prefix. Fixed tensors and base weights are limited by memory instead."""
 SMALL_DOWNLOAD_BYTES = 1 << 20
 
 
@@ -56,8 +57,9 @@ def check_assets(manifest: RunManifest, config: PeerConfig | None = None) -> Non
     """Raise ResourceError if the run's files, or the model that they belong to, are too large."""
     if config is not None and not config.resource_check:
         return
-    for prefix, limit in (*ASSET_BYTES_MAX.items(), (FIXED_TENSORS, _memory_bytes(config))):
-        assets = [each for each in manifest.assets if (each.name == FIXED_TENSORS) == (prefix == FIXED_TENSORS)]
+    weights = (FIXED_TENSORS, BASE_PREFIX) if manifest.model.lora else (FIXED_TENSORS,)
+    for prefix, limit in (ASSET_BYTES_MAX | dict.fromkeys(weights, _memory_bytes(config))).items():
+        assets = [each for each in manifest.assets if each.name.startswith(weights) == (prefix in weights)]
         if (size := sum(each.size for each in assets if each.name.startswith(prefix))) > limit:
             sizes = f"{size / 1e6:,.0f} MB, and the limit is {limit / 1e6:,.0f} MB"
             raise _refusal(f"the run's assets/{prefix} is too large: it has {sizes}", config)
