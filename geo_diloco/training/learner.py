@@ -15,7 +15,6 @@ import operator
 import time
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
 
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
@@ -23,14 +22,23 @@ from torch.optim.lr_scheduler import LRScheduler
 from geo_diloco.errors import ModelError, UserError
 from geo_diloco.manifest import FragmentId, RunManifest
 from geo_diloco.numerics.fragments import BYTES_PER_ELEMENT, Layout
-from geo_diloco.observability import Level
-from geo_diloco.protocol.events import Event, Paused, StopRequested, Unpaused, WorkDiscarded
+from geo_diloco.protocol.events import Paused, StopRequested, Unpaused, WorkDiscarded
 from geo_diloco.protocol.schedule import lockstep_duties
 from geo_diloco.training.checkpoint import LearnerCheckpoint
+from geo_diloco.training.executor import OrderExecutor, StepCounts
 from geo_diloco.training.lifecycle.control import TrainingControl
 from geo_diloco.training.lifecycle.deadline import plan_leave
-from geo_diloco.training.lifecycle.divergence import DivergenceGuard, is_finite
-from geo_diloco.training.replica import Merge, Replica
+from geo_diloco.training.lifecycle.divergence import DivergenceGuard
+from geo_diloco.training.port import Accept as Accept
+from geo_diloco.training.port import AdoptOrder as AdoptOrder
+from geo_diloco.training.port import CatchUpOrder as CatchUpOrder
+from geo_diloco.training.port import DiscardOrder as DiscardOrder
+from geo_diloco.training.port import FinishOrder as FinishOrder
+from geo_diloco.training.port import NodePort as NodePort
+from geo_diloco.training.port import Order as Order
+from geo_diloco.training.port import ResetOrder as ResetOrder
+from geo_diloco.training.port import SampleOrder as SampleOrder
+from geo_diloco.training.replica import Replica
 from geo_diloco.training.schedule import schedule_factor as schedule_factor
 from geo_diloco.training.state.local import Optimizers, TrainingState
 from geo_diloco.training.state.local import check_given as check_given
@@ -49,119 +57,6 @@ PAUSED_SAVE_S = 600.0
 """Shortest interval of checkpoints during a pause. They let the node delete old updates."""
 RESTORE_RETRY_S = 30.0
 LEAVE_POLL_S = 0.02
-
-
-@dataclass(frozen=True, eq=False, slots=True)
-class SampleOrder:
-    """Copy fragment minus anchor."""
-
-    fragment: int
-    round: int
-
-
-@dataclass(frozen=True, eq=False, slots=True)
-class AdoptOrder:
-    """Take a new version into the model. `theta` is handed over: nobody writes to it any more."""
-
-    fragment: int
-    version: int
-    theta: Tensor
-    d_hat: Tensor | None
-    """This learner's delta as merged (decoded), if it was a participant."""
-    rbar: float
-
-
-@dataclass(frozen=True, eq=False, slots=True)
-class ResetOrder:
-    """Take Theta as it is; what the replica carries is dropped."""
-
-    fragment: int
-    version: int
-    theta: Tensor
-
-
-@dataclass(frozen=True, eq=False, slots=True)
-class DiscardOrder:
-    """Reset a fragment to its anchor, because the syncer rejected its work."""
-
-    fragment: int | None
-    """None after a rollback."""
-
-
-@dataclass(frozen=True, eq=False, slots=True)
-class CatchUpOrder:
-    """Adopt one or more consecutive versions of a fragment. Only the last one's Theta is held."""
-
-    fragment: int
-    theta: Tensor
-    versions: list[tuple[int, Callable[[], Merge | None]]]
-    """Oldest first: each version and a function that loads its merge (None for a reset)."""
-
-
-@dataclass(frozen=True, eq=False, slots=True)
-class FinishOrder:
-    """The run is done, or this peer leaves."""
-
-    reason: str
-
-
-Order = SampleOrder | AdoptOrder | ResetOrder | DiscardOrder | CatchUpOrder | FinishOrder
-Accept = Callable[[Order], bool]
-"""Which orders a learner in lockstep waits for."""
-
-
-class NodePort(Protocol):
-    """What the training thread sees of the rest of the peer. Called from the training thread only."""
-
-    @property
-    def progress(self) -> float:
-        """Share of the run that is done, in [0, 1], as of the newest commit."""
-
-    @property
-    def resume(self) -> tuple[int, int]:
-        """(step, tokens) after which this learner goes on; (0, 0) for a new one."""
-
-    @property
-    def failed(self) -> BaseException | None:
-        """Why the rest of the peer is gone, if it is."""
-
-    @property
-    def is_over(self) -> bool:
-        """Whether the run is finished or this peer is leaving."""
-
-    @property
-    def is_saving(self) -> bool:
-        """Whether a checkpoint is still being written."""
-
-    def estimate_save_s(self, num_bytes: int) -> float | None:
-        """Seconds until a checkpoint of this size would be on disk; None before the first measurement."""
-
-    def wait_released(self, limit_s: float) -> bool:
-        """Wait up to `limit_s` for the node to finish handing in work, and return whether it has."""
-
-    def note(self, topic: str, text: str, level: Level = "info") -> None:
-        """Tell the user."""
-
-    def send(self, event: Event) -> None:
-        """Report an event that carries no tensors."""
-
-    def take_orders(self) -> list[Order]:
-        """What has come in since, oldest first. Does not wait."""
-
-    def wait_over(self, limit_s: float) -> None:
-        """So long, or until it is finished, left or failed: orders that come meanwhile stay where they are."""
-
-    def wait_order(self, accept: Accept) -> Order | None:
-        """The oldest order that is accepted, waiting for it; others stay where they are. None: finished or left."""
-
-    def step_done(self, step: int, tokens: int, step_time_us: int, loss: float | None, cursor: int) -> None: ...
-
-    def sampled(self, order: SampleOrder, delta: Tensor, step: int, tokens: int, cursor: int) -> None: ...
-
-    def adopted(self, fragment: int, version: int, scale_ppm: int, step: int, tokens: int) -> None: ...
-
-    def save(self, save: int, step: int, tokens: int, tensors: dict[str, Tensor], extra: dict[str, Any]) -> None:
-        """The tensors are live: write or copy them before returning."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -184,6 +79,8 @@ class LearnerSetup:
     clock: Callable[[], float] = time.perf_counter
     """Seconds; inner steps and the time between checkpoints are measured by it."""
     control: TrainingControl = field(default_factory=TrainingControl)
+    background: bool | None = None
+    """Whether a worker thread does the host arithmetic outside lockstep. Default: unless it is a small CPU model."""
 
 
 class Learner:
@@ -223,6 +120,9 @@ class Learner:
         self._first_step = self.num_steps
         self._num_saves = 0
         self._guard = DivergenceGuard(self.state.find_nonfinite, setup.manifest)
+        self._executor = OrderExecutor(
+            self.replica, port, setup.manifest.sync, self._counts, self._recover, setup.background
+        )
         if setup.checkpoint is None:
             for fragment, theta in enumerate(setup.theta):
                 self.replica.reset(fragment, theta)
@@ -300,13 +200,15 @@ class Learner:
         self.num_steps += 1
         self.num_tokens += tokens
         step_time_us = round((entered - self._left_at) * 1e6)
-        self._port.step_done(self.num_steps, self.num_tokens, step_time_us, self._loss, self.cursor)
-        if diverged:
+        self._executor.report_step(step_time_us, self._loss)
+        if diverged and not self._executor.finish():
             self._recover("the loss")
         if self._setup.manifest.sync.lockstep:
             yield from self._do_duties()
-        else:
+        elif not self._executor.uses_worker or self._port.is_over:
             self.carry_out_orders()
+        elif not self._executor.is_busy():
+            self._take_orders(background=True)
         self._save_if_due(entered, self._setup.save_every_s)
         self._set_rates()
         self._left_at = self._setup.clock()
@@ -334,12 +236,24 @@ class Learner:
     def carry_out_orders(self) -> None:
         """Do what the node has asked for since. `step` does it; besides, it is for the moment before a last save: a
         learner that comes back to a finished run has versions to take and no step to take them in."""
+        self._take_orders(background=False)
+
+    def _take_orders(self, *, background: bool) -> None:
+        self._executor.finish()
         orders = self._port.take_orders()
         while orders:
-            self._carry_out(orders.pop(0))  # frees each order's tensors before the next
+            order = orders.pop(0)  # frees each order's tensors before the next
+            if background and isinstance(order, SampleOrder | CatchUpOrder):
+                self._executor.start(order)
+            else:
+                self._carry_out(order)
+
+    def _counts(self) -> StepCounts:
+        return StepCounts(self.num_steps, self.num_tokens, self.cursor)
 
     def save(self) -> None:
         """Take a checkpoint of model, optimizer and anchors. Waits if the previous one is still being written."""
+        self._executor.finish()
         if (where := self.state.find_nonfinite()) is not None:
             self._recover(where)
         self._num_saves += 1
@@ -354,6 +268,7 @@ class Learner:
 
     def close(self) -> None:
         """Hand in unmerged work and take the last checkpoint, within any deadline. The peer calls this to leave."""
+        self._executor.close()
         self.carry_out_orders()
         save_s = self._port.estimate_save_s(self._state_bytes())
         plan = plan_leave(self.control.seconds_left(), save_s)
@@ -386,6 +301,7 @@ class Learner:
 
     def _pause(self) -> None:
         control, port = self.control, self._port
+        self._executor.finish()
         port.send(Paused())
         self.save()
         self._saved_at = self._setup.clock()
@@ -444,19 +360,9 @@ class Learner:
 
     def _carry_out(self, order: Order) -> None:
         sync = self._setup.manifest.sync
-        if isinstance(order, SampleOrder):
-            delta = self.replica.sample(order.fragment)
-            if not is_finite(delta):
-                self._recover("the weights")
-                delta.zero_()
-            self._port.sampled(order, delta, self.num_steps, self.num_tokens, self.cursor)
-        elif isinstance(order, CatchUpOrder):
-            merges = (load() for _, load in order.versions)
-            scales = self.replica.adopt_versions(
-                order.fragment, order.theta, merges, kappa=sync.kappa, cap=sync.carry_cap
-            )
-            for (version, _), scale_ppm in zip(order.versions, scales, strict=True):
-                self._port.adopted(order.fragment, version, scale_ppm, self.num_steps, self.num_tokens)
+        self._executor.finish()
+        if isinstance(order, SampleOrder | CatchUpOrder):
+            self._executor.run(order)
         elif isinstance(order, AdoptOrder):
             scale_ppm = self.replica.adopt(
                 order.fragment, order.theta, order.d_hat, kappa=sync.kappa, rbar=order.rbar, cap=sync.carry_cap

@@ -1,9 +1,8 @@
 """The learner's own copy of the model, held against the run's: anchors, deltas and adoptions.
 
 A fragment's **anchor** is the float32 value of Theta at the version last adopted; a **delta** is the fragment as it
-is now minus its anchor. Both are exact copies on the CPU, whatever device and dtype the model has. Everything here
-happens on the training thread between two inner steps, so nothing is locked; formulas are in docs/design/numerics.md
-and `numerics/adopt.py`.
+is now minus its anchor. Both are exact copies on the CPU, whatever device and dtype the model has. Nothing is locked:
+`OrderExecutor` lets one thread at a time use a replica. Formulas are in docs/design/numerics.md.
 
 Anchors are never written to: a new Theta replaces the old one, so a vector may be shared with whoever sent it.
 """
@@ -12,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+import torch
 from torch import Tensor, nn
 
 from geo_diloco.errors import LayoutError
@@ -38,7 +38,8 @@ class Replica:
         self.weights = weights or local_weights(MasterWeights(self.tensors), layout)
         self._anchors: list[Tensor | None] = [None] * layout.num_fragments
         usual_size = 2 * sum(layout.num_elements) // layout.num_fragments
-        self._room = zero_vector(max(size for size in layout.num_elements if size <= usual_size))
+        self.buffer_size = max(size for size in layout.num_elements if size <= usual_size)
+        self._room = zero_vector(self.buffer_size)
         """Reused for adoptions. An outsized fragment, such as an embedding, gets a temporary instead."""
         self.undecided_scale: list[float] = [1.0] * layout.num_fragments
         """Per fragment, the product of s over the adoptions since its undecided sample was taken."""
@@ -67,9 +68,9 @@ class Replica:
         self._anchors = list(anchors)
         self.undecided_scale = list(undecided_scale)
 
-    def sample(self, fragment: int) -> Tensor:
-        """The delta, in a tensor of its own. What is sampled is undecided until merged or refused."""
-        delta = self.weights.read(fragment, minus=self.anchor(fragment))
+    def sample(self, fragment: int, *, copy: Tensor | None = None) -> Tensor:
+        """Return the delta of the weights, or of a `copy` of them. It is undecided until merged or refused."""
+        delta = self._delta(fragment, copy, zero_vector(self.layout.num_elements[fragment]))
         self.undecided_scale[fragment] = 1.0
         return delta
 
@@ -84,16 +85,24 @@ class Replica:
         return self.adopt_versions(fragment, theta, [(d_hat, rbar)], kappa=kappa, cap=cap)[0]
 
     def adopt_versions(
-        self, fragment: int, theta: Tensor, merges: Iterable[Merge | None], *, kappa: float, cap: float
+        self,
+        fragment: int,
+        theta: Tensor,
+        merges: Iterable[Merge | None],
+        *,
+        kappa: float,
+        cap: float,
+        copy: Tensor | None = None,
     ) -> list[int]:
         """Adopt consecutive versions, given only the last one's Theta, and return each one's s. None is a reset.
 
         The carry does not depend on Theta, so this equals one `adopt` per version, up to rounding. A version without
         a delta of this learner only scales the carry and needs no pass over it.
+
+        Given a `copy` of the weights, this leaves the model alone and turns `copy` into the correction to add to it.
         """
         size = self.layout.num_elements[fragment]
-        room = self._room[:size] if size <= len(self._room) else None
-        carry = self.weights.read(fragment, minus=self.anchor(fragment), out=room)
+        carry = self._delta(fragment, copy, self._room[:size] if size <= len(self._room) else zero_vector(size))
         factor, norm = 1.0, None  # the carry so far is `factor * carry`
         undecided = self.undecided_scale[fragment]
         scales = []
@@ -110,13 +119,20 @@ class Replica:
                 scale_ppm = shrink_to_carry_(_scale_(carry, factor), d_hat, kappa=kappa, rbar=merge[1], cap=cap)
                 factor, norm, undecided = (1.0 if scale_ppm else 0.0), None, 1.0
             scales.append(scale_ppm)
-        if factor == 0.0:
+        if copy is not None:
+            torch.sub(_scale_(carry, factor).add_(theta), copy, out=copy)
+        elif factor == 0.0:
             self.weights.write(fragment, theta)
         else:
             self.weights.write(fragment, _scale_(carry, factor), plus=theta)
         self._anchors[fragment] = theta
         self.undecided_scale[fragment] = undecided
         return scales
+
+    def _delta(self, fragment: int, copy: Tensor | None, out: Tensor) -> Tensor:
+        if copy is None:
+            return self.weights.read(fragment, minus=self.anchor(fragment), out=out)
+        return torch.sub(copy, self.anchor(fragment), out=out)
 
 
 def _scale_(vector: Tensor, factor: float) -> Tensor:

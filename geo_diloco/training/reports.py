@@ -32,7 +32,7 @@ class Report:
 
 
 class Reporter:
-    """Turns what a `Learner` says into reports, in order. Called from the training thread only."""
+    """Turns what a `Learner` says into reports, in order."""
 
     is_over = False
     is_saving = False

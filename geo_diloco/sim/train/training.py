@@ -111,6 +111,7 @@ class TrainingLoop(Reporter):
             cursor=self._cursor,
             save_every_s=self._start.save_every_s,
             clock=lambda: self._world.clock.now / 1000,
+            background=False,
         )
         self._learner = Learner(self._model, make_optimizer(self._model, manifest.inner), self, setup)
         if self._start.save_every_s > 0 and checkpoint is None:

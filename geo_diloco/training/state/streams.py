@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, partial
@@ -15,7 +16,40 @@ Wait = Callable[[], object]
 """Blocks until a transfer is done with its host memory. May be called from any thread."""
 
 
-def host_buffer(num_elements: int, device: torch.device) -> Tensor:
+class BufferPool:
+    """Reuses up to `count` transfer buffers of `size` elements. A larger request gets an unpinned temporary."""
+
+    def __init__(self, size: int, count: int, device: torch.device) -> None:
+        self._size, self._count, self._device = size, count, device
+        self._free: deque[tuple[Tensor, Wait | None]] = deque()
+        self._taken: dict[int, Tensor] = {}
+
+    def take(self, num_elements: int) -> Tensor:
+        if num_elements > self._size:
+            return zero_vector(num_elements)
+        # On CUDA the buffer that was just returned may still be uploading, so rotate through all of them.
+        grows = self._device.type == "cuda" and len(self._free) + len(self._taken) < self._count
+        buffer, wait = (
+            (_host_buffer(self._size, self._device), None) if grows or not self._free else self._free.popleft()
+        )
+        if wait is not None:
+            wait()
+        self._taken[buffer.data_ptr()] = buffer
+        return buffer[:num_elements]
+
+    def give_back(self, vector: Tensor, wait: Wait | None = None) -> None:
+        """Return a vector from `take`, with the transfer that still reads it."""
+        if (buffer := self._taken.pop(vector.data_ptr(), None)) is not None:
+            self._free.append((buffer, wait))
+        elif wait is not None:
+            wait()
+
+    def clear(self) -> None:
+        while self._free:
+            self.give_back(*self._free.pop())
+
+
+def _host_buffer(num_elements: int, device: torch.device) -> Tensor:
     """Allocate a float32 vector for transfers with `device`, pinned if possible."""
     if device.type == "cuda":
         with suppress(RuntimeError), torch.cuda.device(device):

@@ -22,7 +22,7 @@ from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.node.roles import outbound
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
-from geo_diloco.training import checkpoint
+from geo_diloco.training import checkpoint, executor
 from geo_diloco.training.learner import CatchUpOrder, Learner, Order
 from tests.unit.training.test_accumulation import DENSE
 
@@ -55,9 +55,12 @@ def train_until(is_done: Callable[[], bool], *learners: Learner) -> None:
             learner.step(100)
 
 
+@pytest.mark.parametrize("background", [False, True])
 def test_a_busy_learner_holds_one_theta_per_fragment_and_its_tokens_add_up(
-    invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, background: bool
 ) -> None:
+    if background:
+        monkeypatch.setattr(executor, "BACKGROUND_ELEMENTS_MIN", 0)
     posted: list[tuple[Mailbox, weakref.ref[torch.Tensor]]] = []
     post = Mailbox.post
 
