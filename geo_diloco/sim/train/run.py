@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from geo_diloco.config import Fault
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ElectionSpec, FragmentId, RunManifest
-from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable, scatter_
+from geo_diloco.numerics.fragments import gather, layout_for_run, named_trainable, scatter_
 from geo_diloco.protocol.effects import Audit
 from geo_diloco.runtime.outer_state import OuterState, audit_losses
 from geo_diloco.sim.clock import EventQueue
@@ -105,7 +105,7 @@ class Simulation:
         alone = ElectionSpec(electors=1)
         self.manifest = replace(self.manifest, founder=peer_named("founder"), election=alone, nonce=f"{self.seed:032x}")
         model = build_model(self.manifest.model, with_weights=True)
-        layout = layout_from_module(model, num_fragments=self.manifest.sync.num_fragments)
+        layout = layout_for_run(model, self.manifest)
         theta_0 = [gather(named_trainable(model), layout, p) for p in range(layout.num_fragments)]
         self._model = model
         self._measured = build_model(self.manifest.model)
