@@ -30,7 +30,7 @@ class BufferPool:
         # On CUDA the buffer that was just returned may still be uploading, so rotate through all of them.
         grows = self._device.type == "cuda" and len(self._free) + len(self._taken) < self._count
         buffer, wait = (
-            (_host_buffer(self._size, self._device), None) if grows or not self._free else self._free.popleft()
+            (host_buffer(self._size, self._device), None) if grows or not self._free else self._free.popleft()
         )
         if wait is not None:
             wait()
@@ -49,7 +49,7 @@ class BufferPool:
             self.give_back(*self._free.pop())
 
 
-def _host_buffer(num_elements: int, device: torch.device) -> Tensor:
+def host_buffer(num_elements: int, device: torch.device) -> Tensor:
     """Allocate a float32 vector for transfers with `device`, pinned if possible."""
     if device.type == "cuda":
         with suppress(RuntimeError), torch.cuda.device(device):

@@ -150,8 +150,8 @@ def test_a_workers_error_is_raised_on_the_training_thread(rig: Rig) -> None:
 
 
 def test_a_burst_of_orders_reuses_two_buffers(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    buffers, allocate = [], streams._host_buffer
-    monkeypatch.setattr(streams, "_host_buffer", lambda *args: buffers.append(allocate(*args)) or buffers[-1])
+    buffers, allocate = [], streams.host_buffer
+    monkeypatch.setattr(streams, "host_buffer", lambda *args: buffers.append(allocate(*args)) or buffers[-1])
     rig.step(*[SampleOrder(number % 2, number) for number in range(9)])
     rig.learner.carry_out_orders()
     assert rig.samples() == [(1, 1, 10)] * 9
