@@ -186,6 +186,11 @@ class Learner:
     def register_state(self, name: str, value: Stateful) -> None:
         """Save `value.state_dict()` with every checkpoint, and load it now if this learner resumed from one."""
         self.state.register_state(name, value)
+        self._report_restore()
+
+    def _report_restore(self) -> None:
+        while self.state.saved.warnings:
+            self.warn("checkpoint", self.state.saved.warnings.pop(0))
 
     def boundary(self, tokens: int, loss: Tensor | float | None) -> Generator[Accept, Order | None, bool]:
         """`step` without the waiting: yields what it waits for and is sent an order of that kind, or None once the run
@@ -261,10 +266,15 @@ class Learner:
         layout, undecided = self.replica.layout, list(self.replica.undecided_scale)
         tensors |= {f"anchor.{p}": self.replica.anchor(p) for p in range(layout.num_fragments)}
         extra |= {"layout": layout.digest, "undecided_scale": undecided, "warm_from": self._warm_from}
-        if missing := extra.get("not_saved"):
-            self._port.note("checkpoint", f"{len(missing)} value(s) will not survive a restart, such as {missing[0]}")
         extra |= {"step": self.num_steps, "tokens": self.num_tokens, "cursor": self.cursor, "save": self._num_saves}
-        self._port.save(self._num_saves, self.num_steps, self.num_tokens, tensors, extra)
+        position, missing = (self._num_saves, self.num_steps, self.num_tokens), extra["not_saved"]
+        if (write_shards := getattr(self.state, "write_shards", None)) is None:
+            self._port.save(*position, tensors, extra)
+        else:
+            extra["shard_bytes"] = self.state.checkpoint_bytes()
+            self._port.save(*position, tensors, extra, lambda draft: missing.extend(write_shards(draft)))
+        if missing:
+            self._port.note("checkpoint", f"{len(missing)} value(s) will not survive a restart, such as {missing[0]}")
 
     def close(self) -> None:
         """Hand in unmerged work and take the last checkpoint, within any deadline. The peer calls this to leave."""
@@ -290,6 +300,7 @@ class Learner:
         if extra.get("layout") != layout.digest:
             raise ModelError("this learner's checkpoint was made with another model than the run's")
         self.state.restore(checkpoint)
+        self._report_restore()
         try:
             anchors = checkpoint.anchors or [checkpoint.tensors[f"anchor.{p}"] for p in range(layout.num_fragments)]
             self.replica.restore(anchors, extra["undecided_scale"])

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from geo_diloco.observability import Level
 from geo_diloco.protocol.events import Event
+from geo_diloco.training.checkpoint import WriteShards
 from geo_diloco.training.replica import Merge
 
 
@@ -122,5 +123,13 @@ class NodePort(Protocol):
 
     def adopted(self, fragment: int, version: int, scale_ppm: int, step: int, tokens: int) -> None: ...
 
-    def save(self, save: int, step: int, tokens: int, tensors: dict[str, Tensor], extra: dict[str, Any]) -> None:
+    def save(
+        self,
+        save: int,
+        step: int,
+        tokens: int,
+        tensors: dict[str, Tensor],
+        extra: dict[str, Any],
+        write_shards: WriteShards | None = None,
+    ) -> None:
         """The tensors are live: write or copy them before returning."""

@@ -15,7 +15,7 @@ from torch import Tensor
 from geo_diloco.manifest import FragmentId, Version
 from geo_diloco.observability import Level
 from geo_diloco.protocol.events import Adopted, Event, SampleTaken, Saved, StepDone
-from geo_diloco.training.checkpoint import copy_state
+from geo_diloco.training.checkpoint import WriteShards, copy_state
 from geo_diloco.training.learner import SampleOrder
 
 
@@ -64,5 +64,14 @@ class Reporter:
         event = Adopted(FragmentId(fragment), Version(version), step, tokens, scale_ppm)
         self._report(Report(event))
 
-    def save(self, save: int, step: int, tokens: int, tensors: dict[str, Tensor], extra: dict[str, Any]) -> None:
+    def save(
+        self,
+        save: int,
+        step: int,
+        tokens: int,
+        tensors: dict[str, Tensor],
+        extra: dict[str, Any],
+        write_shards: WriteShards | None = None,
+    ) -> None:
+        assert write_shards is None, "sharded checkpoints need a disk"
         self._report(Report(Saved(save, step, tokens), tensors=copy_state(tensors), extra=extra))

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from geo_diloco.observability import EventLog, Level
 from geo_diloco.protocol.events import Saved, StepDone
-from geo_diloco.training.checkpoint import begin_save
+from geo_diloco.training.checkpoint import WriteShards, begin_save
 from geo_diloco.training.learner import CatchUpOrder, FinishOrder, Order
 from geo_diloco.training.reports import Report, Reporter
 
@@ -164,13 +164,24 @@ class Mailbox(Reporter):
                     return None
                 self._changed.wait()
 
-    def save(self, save: int, step: int, tokens: int, tensors: dict[str, Tensor], extra: dict[str, Any]) -> None:
+    def save(
+        self,
+        save: int,
+        step: int,
+        tokens: int,
+        tensors: dict[str, Tensor],
+        extra: dict[str, Any],
+        write_shards: WriteShards | None = None,
+    ) -> None:
         with self._changed:
             self._changed.wait_for(lambda: not self.is_saving or self._is_closed)
             if self._is_closed:
                 return
-        self._save_began, self._save_bytes = time.monotonic(), max(1, sum(t.nbytes for t in tensors.values()))
-        report = Report(Saved(save, step, tokens), finish_save=begin_save(self._checkpoints, tensors, extra))
+        num_bytes = sum(tensor.nbytes for tensor in tensors.values()) + extra.get("shard_bytes", 0)
+        self._save_began, self._save_bytes = time.monotonic(), max(1, num_bytes)
+        report = Report(
+            Saved(save, step, tokens), finish_save=begin_save(self._checkpoints, tensors, extra, write_shards)
+        )
         self.is_saving = True
         self._report(report)
         self.last_save = save
