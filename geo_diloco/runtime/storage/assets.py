@@ -47,7 +47,7 @@ class AssetStore:
         """Turn the files that founding wrote into assets."""
         assets = []
         for path in sorted(path for path in self.root.glob("[!.]*/**/*") if path.is_file()):
-            ref = _file_ref(path)
+            ref = file_ref(path)
             _link(path, self.root / _BLOBS / ref.digest)
             assets.append(Asset(name=path.relative_to(self.root).as_posix(), digest=ref.digest, size=ref.size))
         for path in (self.root / _BLOBS).iterdir():
@@ -63,9 +63,9 @@ class AssetStore:
             blob, named = self.root / _BLOBS / asset.digest, self.root / asset.name
             if asset.size == 0:
                 self.blobs.put(b"")
-            if blob.is_file() and _file_ref(blob) == ref_of(asset):
+            if blob.is_file() and file_ref(blob) == ref_of(asset):
                 _link(blob, named)
-            elif named.is_file() and _file_ref(named) == ref_of(asset):
+            elif named.is_file() and file_ref(named) == ref_of(asset):
                 _link(named, blob)
             else:
                 blob.unlink(missing_ok=True)
@@ -73,7 +73,7 @@ class AssetStore:
         return missing
 
 
-def _file_ref(path: Path) -> BlobRef:
+def file_ref(path: Path) -> BlobRef:
     with path.open("rb") as file:
         index = b"".join(piece_digests(piece)[0] for piece in iter(lambda: file.read(PIECE_BYTES), b""))
         return BlobRef(digest_from_index(file.tell(), index), file.tell())
