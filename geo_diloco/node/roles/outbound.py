@@ -70,7 +70,7 @@ class OutboundNode(Node):
 
     # ---- start
 
-    async def start(self, layout: Layout, *, trains: bool) -> InitialState:
+    async def start(self, layout: Layout, *, trains: bool, device: str | None = None) -> InitialState:
         """Restore or download the state, then connect. Raises RefusedError, RunDirError or LayoutError."""
         join, place = self.join, None
         ctx = join.open_node("learner" if trains else "follower", layout, self._config)
@@ -93,7 +93,8 @@ class OutboundNode(Node):
         resumed = None if accounts is None else self._resumed(accounts)  # reads the tape before this process writes
         # If the checkpoint was removed, only a syncer knows which step numbers this peer has used.
         knows_its_steps = saved is not None or not ctx.run_dir.tape.exists()
-        self._build(hello_facts(pace_ms=ctx.config.pace_ms if trains else 0, limits=limits_text(ctx.config)))
+        pace_ms = ctx.config.pace_ms if trains else 0
+        self._build(hello_facts(device=device, pace_ms=pace_ms, limits=limits_text(ctx.config)))
         if self.learner is not None and saved is not None and accounts is not None:
             self.learner.restore(accounts, saved.accounts_json)
         self._load(away_ms=0, resumed=resumed)
