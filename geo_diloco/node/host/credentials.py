@@ -17,6 +17,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 
 CREDENTIAL_FILE = "credential"
+INVITES_FILE = "invites.json"
 LEARNER_INVITE_FILE = "invite-learner.txt"
 LEARNER_INVITE_NAME = "public"
 

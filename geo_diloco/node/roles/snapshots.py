@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 from geo_diloco.errors import BlobError
 from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.observability import EventLog
+from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.events import SnapshotKept
 from geo_diloco.protocol.messages import Snapshot
 from geo_diloco.runtime.driver import Driver, Worker
 from geo_diloco.runtime.storage.snapshots import ChainPosition, SnapshotStore, StoredSnapshot, standing_of
+from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.signed import Signed
 
 AGE_S_MAX = 5.0
@@ -27,6 +29,19 @@ ASKED_S = 10.0
 RETRY_S = 10.0
 REST_FACTOR = 4
 """A snapshot that took over a second is followed by a pause of this many times the excess, to spare the disk."""
+
+
+class PinnedSnapshot:
+    """A durable snapshot and its ledger. The blobs are open files, which stay readable if the store prunes them."""
+
+    def __init__(self, stored: StoredSnapshot, ledger: Ledger, store: BlobStore) -> None:
+        self.stored, self.ledger = stored, ledger
+        with ExitStack() as stack:
+            self.files = {ref: stack.enter_context(store.open(ref)) for ref in dict.fromkeys(stored.blobs)}
+            self._stack = stack.pop_all()
+
+    def close(self) -> None:
+        self._stack.close()
 
 
 class SnapshotKeeper:
@@ -41,6 +56,7 @@ class SnapshotKeeper:
         self._refreshed: asyncio.Event | None = None
         """Of the snapshot being made on request. All who ask share it, and it outlives their requests."""
         self._rest_s = 0.0
+        self._last: tuple[StoredSnapshot, Ledger] | None = None
 
     async def run(self) -> None:
         """One on disk every so many commits; a full disk leaves it out and the one before stays."""
@@ -95,13 +111,35 @@ class SnapshotKeeper:
         position = self._position()
         if position is None or self._driver.core.ledger.seq < position.seq:
             return
+        ledger = self._copy_ledger()
         try:
             kept = await self._store(position)
+            self._last = kept, ledger
             await self._worker.call_writer(self._snapshots.write, kept)
         except (BlobError, OSError) as exc:
             self._log.note(
                 "leave", f"the last snapshot failed, so the next start will take longer: {exc}", level="warning"
             )
+
+    async def pin(self, store: BlobStore) -> PinnedSnapshot | None:
+        """Make a snapshot for a backup; None if it never became durable. Raises BlobError or OSError."""
+        async with self._making:
+            while self._position() is None:
+                await self._driver.wait_until(lambda: self._position() is not None)
+            ledger = self._copy_ledger()
+            kept = await self._make()  # reads the same position before it first yields
+            return None if kept is None else PinnedSnapshot(kept, ledger, store)
+
+    def pin_last(self, store: BlobStore) -> PinnedSnapshot:
+        """Return the snapshot that `save_last` made. Raises BlobError if there is none."""
+        if self._last is None:
+            raise BlobError("no durable snapshot could be made at shutdown")
+        return PinnedSnapshot(*self._last, store)
+
+    def _copy_ledger(self) -> Ledger:
+        ledger = self._driver.core.state_ledger()
+        assert ledger is not None
+        return ledger.copy()
 
     def _position(self) -> ChainPosition | None:
         """Where the outer state stands exactly, if it does."""

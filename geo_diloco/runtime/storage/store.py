@@ -10,7 +10,7 @@ import os
 import re
 import shutil
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -89,6 +89,21 @@ class BlobStore:
                 atomic_write(self._path(ref), data)
             self._discard_partial(ref)
         return ref
+
+    def put_stream(self, ref: BlobRef, chunks: Iterable[bytes]) -> None:
+        """Store a blob without holding it in memory. `chunks` verifies it, and nothing is stored if that raises."""
+        self._take_space(ref.size)
+        draft = draft_path(self._path(ref))
+        with disk_errors():
+            try:
+                with draft.open("wb") as file:
+                    file.writelines(chunks)
+                    file.flush()
+                    os.fsync(file.fileno())
+                draft.replace(self._path(ref))
+            finally:
+                draft.unlink(missing_ok=True)
+            fsync_folder(self._root)
 
     def get(self, ref: BlobRef) -> bytes:
         """The whole blob, verified. A damaged one is dropped, so that it can be fetched again."""

@@ -7,6 +7,7 @@ its holder's peer id. The resulting credential holds no secret and is useless wi
 from __future__ import annotations
 
 import base64
+import hashlib
 import secrets
 import struct
 from dataclasses import dataclass, replace
@@ -112,6 +113,15 @@ class Credential:
 
 def new_token() -> str:
     return secrets.token_urlsafe(24)
+
+
+def derive_token(owner: Identity, scope: str, generation: int) -> str:
+    """Derive a token that only the owner's key can reproduce, so that no backup has to hold it.
+
+    `scope` is the run id. Generation 0 uses the manifest's nonce, because the run id depends on that token.
+    """
+    secret = owner.sign(f"geo-diloco token 1\n{scope}\n{generation}".encode())
+    return to_base64(hashlib.sha256(secret.encode()).digest()[:24])
 
 
 def token_key(token: str) -> str:

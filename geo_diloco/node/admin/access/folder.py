@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -16,7 +15,7 @@ from pydantic import TypeAdapter, ValidationError
 from geo_diloco.errors import InviteError, RunDirError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.admin.owner import owned
-from geo_diloco.node.host.credentials import LEARNER_INVITE_FILE, write_owner_invites
+from geo_diloco.node.host.credentials import INVITES_FILE, LEARNER_INVITE_FILE, write_owner_invites
 from geo_diloco.node.host.rundir import RunDir, disk_failures, read_manifest
 from geo_diloco.protocol.access import AccessPolicy, AccessRole
 from geo_diloco.protocol.ballots import Roster
@@ -25,10 +24,8 @@ from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.storage.chain import read_base, read_entries
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.policy import PolicyStore
-from geo_diloco.runtime.wire.credentials import Grant, to_base64, token_key
+from geo_diloco.runtime.wire.credentials import Grant, derive_token, token_key
 from geo_diloco.runtime.wire.invite import CONTACTS_MAX, Invite
-
-INVITES_FILE = "invites.json"
 
 
 @dataclass(frozen=True)
@@ -88,8 +85,7 @@ class OwnerFolder:
         """Derive rotated tokens from the owner's key, so that an interrupted rotation can't lose one."""
         if generation == 0:
             return self.run.invite.token
-        secret = self.run.identity.sign(f"geo-diloco token 1\n{self.run.run}\n{generation}".encode())
-        return to_base64(hashlib.sha256(secret.encode()).digest()[:24])
+        return derive_token(self.run.identity, self.run.run, generation)
 
     def save(self) -> tuple[str, str]:
         """Write the policy and the files that depend on it. Return the full invite and the learner invite."""

@@ -1,0 +1,266 @@
+"""Rebuild a founder's folder from a backup location and the owner's key."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from geo_diloco.config import PeerConfig, default_root, peer_config_from
+from geo_diloco.errors import BackupError, BlobError, RemoteProtocolError, RunDirError
+from geo_diloco.manifest import PeerId, RunId
+from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder
+from geo_diloco.node.admin.owner import ANSWER_S
+from geo_diloco.node.backup.record import VerifiedBackup, open_document, open_record
+from geo_diloco.node.backup.repository import ASSETS, RECORD, BackupRepository, DocumentKind, lineage_of
+from geo_diloco.node.backup.takeover import RESTORED_FILE
+from geo_diloco.node.host.credentials import INVITES_FILE
+from geo_diloco.node.host.rundir import RunDir, disk_failures, hold
+from geo_diloco.node.host.settings import as_before
+from geo_diloco.node.startup.corpus import served_blobs
+from geo_diloco.observability import TaskProgress, stderr_log
+from geo_diloco.protocol.access import AccessPolicy
+from geo_diloco.protocol.amendments import AmendmentOrder, Changes, newest_number
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.discovery.contacts import Contacts, contacts_from_json
+from geo_diloco.runtime.net.signing import signed_session
+from geo_diloco.runtime.storage.assets import AssetStore, ref_of
+from geo_diloco.runtime.storage.chain import StoredBase, base_path
+from geo_diloco.runtime.storage.disk import DiskError, atomic_write
+from geo_diloco.runtime.storage.policy import POLICY_FILE, PolicyStore
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.wire.authorization import Principal
+from geo_diloco.runtime.wire.credentials import derive_token, token_key
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.signed import seal_amendment, seal_base, seal_snapshot
+from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoredRun:
+    run: RunId
+    run_dir: Path
+    commits: int
+    created_at: int
+    """When the backup was made, in Unix seconds."""
+    finished: bool
+    invites_valid: bool
+    """False if the token could not be recovered and was rotated."""
+
+
+def restore(url: str | Path, key: str | Path, *, run_dir: str | Path | None = None, force: bool = False) -> RestoredRun:
+    """Restore the newest intact backup into a folder that `found` resumes and `export` reads.
+
+    `force` skips the check that the run's peers are gone. Raises BackupError or RunDirError.
+    """
+    config, key = peer_config_from({"backup": url, "run_dir": run_dir}), Path(key).expanduser()
+    if not config.backup:
+        raise BackupError("no backup location is named; give the URL that the run had as --backup")
+    if not key.is_file():
+        raise BackupError(f"{key} is not a file; give --key with the founder's key.pem")
+    with closing(_Restorer(config, key)) as restorer:
+        return restorer.run(force=force)
+
+
+class _Restorer:
+    def __init__(self, config: PeerConfig, key: Path) -> None:
+        self._config, self._key, self._url = config, key, config.backup
+        self._owner = Identity.load_or_create(key, repair="give an intact copy of the founder's key.pem")
+        self._repository = BackupRepository(self._url)
+        self._log = stderr_log(None, level="info")
+
+    def close(self) -> None:
+        self._log.close()
+
+    def run(self, *, force: bool) -> RestoredRun:
+        names = self._repository.backups()
+        backups = self._read_records([name for name, is_complete in names.items() if is_complete])
+        newest = next(iter(backups.values()))
+        run, policy = newest.snapshot.run, self._read_policy(newest)
+        root = self._config.run_dir or default_root(run)
+        if not force and not newest.is_finished:
+            self._check_run_is_gone(newest, policy.current)
+        folder = hold(root)
+        try:
+            with disk_failures(root):
+                self._check_folder(folder)
+                atomic_write(root / RESTORED_FILE, str(max(map(lineage_of, names))).encode())
+                backup = self._download_weights(backups, BlobStore(folder.blobs))
+                self._download_assets(backup, AssetStore(folder.assets))
+                invites_valid = self._write_access(backup, policy, folder)
+                self._write_state(backup, folder)
+        except DiskError as exc:
+            raise RunDirError(f"{exc}; repeat the command to continue") from exc
+        finally:
+            folder.release()
+        return RestoredRun(
+            run=run,
+            run_dir=root,
+            commits=sum(head.version for head in backup.snapshot.heads),
+            created_at=backup.record.created_at,
+            finished=backup.is_finished,
+            invites_valid=invites_valid,
+        )
+
+    def _warn(self, text: str) -> None:
+        self._log.note("restore", text, level="warning")
+
+    def _all_damaged(self) -> BackupError:
+        return BackupError(f"every backup at {self._url} is damaged; try another copy or version of that location")
+
+    def _read_records(self, names: Sequence[str]) -> dict[str, VerifiedBackup]:
+        runs, backups = self._repository.runs(), {}
+        if not runs or not names:
+            raise BackupError(f"{self._url} holds no complete backup; give the URL that the run had as --backup")
+        if len(runs) > 1:
+            raise BackupError(f"{self._url} names {len(runs)} runs; remove the other runs' geo-diloco-run-* files")
+        for name in names:
+            try:
+                backups[name] = open_record(self._repository.location.read(f"{name}/{RECORD}"), runs[0])
+            except (BlobError, RemoteProtocolError) as exc:
+                self._warn(f"skipping the damaged {name}: {exc}")
+        if not backups:
+            raise self._all_damaged()
+        manifest = next(iter(backups.values())).manifest
+        if manifest.founder != self._owner.peer_id:
+            raise BackupError(
+                f"{self._key} is not the owner's key of the run at {self._url} ({manifest.name!r}, {runs[0][:12]}); "
+                "give the key.pem from that run's founder, or this key's own backup location"
+            )
+        return backups
+
+    def _documents(self, kind: DocumentKind) -> Iterator[tuple[bytes, PeerId]]:
+        for name in self._repository.documents(kind):
+            try:
+                yield open_document(self._repository.location.read(name))
+            except BlobError as exc:
+                self._warn(f"skipping the damaged {name}: {exc}; review `geo-diloco access` after starting")
+
+    def _read_policy(self, backup: VerifiedBackup) -> PolicyStore:
+        """Take the newest policy, so that falling back to older weights undoes no revocation."""
+        policy = PolicyStore(backup.manifest)
+        for signed in (backup.record.policy, *(body.decode(errors="replace") for body, _ in self._documents("policy"))):
+            try:
+                policy.offer(signed)
+            except RemoteProtocolError as exc:
+                self._warn(f"skipping an access policy: {exc}")
+        return policy
+
+    def _check_run_is_gone(self, backup: VerifiedBackup, policy: AccessPolicy) -> None:
+        at = backup.base.position
+        known = Contacts(tuple(each.address for each in (at.opened, *at.roster) if each))
+        for body, _ in self._documents("contacts"):
+            with suppress(RemoteProtocolError):
+                known = known.before(contacts_from_json(body))
+        if address := asyncio.run(_live_address(Principal(backup.snapshot.run, self._owner), known, policy)):
+            raise BackupError(
+                f"the run is still alive at {address}, and restoring would discard its newer work; use `geo-diloco "
+                "reform` if it is stuck, or stop that peer, or pass --force"
+            )
+
+    def _check_folder(self, folder: RunDir) -> None:
+        """Allow the rest of an interrupted restore, but overwrite nothing of another peer."""
+        taken = [folder.manifest, folder.identity_key]
+        if not (folder.root / RESTORED_FILE).exists():
+            taken += [folder.chain, folder.vote, folder.blobs, folder.assets, folder.state]
+        if folder.key.exists() and Identity.load_or_create(folder.key).peer_id != self._owner.peer_id:
+            taken.append(folder.key)
+        if path := next(filter(os.path.lexists, taken), None):
+            raise RunDirError(f"{folder.root} already holds {path.name}; restore into a new folder with --run-dir")
+
+    def _download(self, what: str, source: str, refs: Sequence[BlobRef], store: BlobStore) -> Iterator[BlobError]:
+        """Fetch the blobs that the store lacks, and yield an error for each damaged one."""
+        refs = [ref for ref in dict.fromkeys(refs) if not store.has(ref)]
+        if not refs:
+            return
+        size = sum(ref.size for ref in refs)
+        if why := store.why_full(size):
+            raise DiskError(why)
+        progress = TaskProgress(self._log, "restore", f"downloading {what}", size)
+        for ref in refs:
+            try:
+                store.put_stream(ref, self._repository.location.download(source, ref))
+            except DiskError:
+                raise
+            except BlobError as exc:
+                yield exc
+            progress.update(progress.done + ref.size)
+
+    def _download_weights(self, backups: dict[str, VerifiedBackup], store: BlobStore) -> VerifiedBackup:
+        for name, backup in backups.items():
+            refs = (*backup.snapshot.theta, *backup.snapshot.momentum)
+            store.sweep({ref.digest for ref in refs})
+            if (damage := next(self._download("the weights", name, refs, store), None)) is None:
+                return backup
+            self._warn(f"skipping the damaged {name}: {damage}")
+        raise self._all_damaged()
+
+    def _download_assets(self, backup: VerifiedBackup, store: AssetStore) -> None:
+        assets = backup.manifest.assets
+        for damage in self._download("the assets", ASSETS, list(map(ref_of, store.restore(assets))), store.blobs):
+            self._warn(str(damage))
+        for asset in store.restore(assets):
+            raise BackupError(
+                f"{asset.name} is damaged at {self._url}; put a copy at {store.root / asset.name} and try again"
+            )
+        corpus = served_blobs(backup.manifest, store.root, mirror=True)
+        if lost := sum(1 for _ in self._download("the corpus", ASSETS, corpus, store.blobs)):
+            self._warn(f"{lost} chunk(s) of the corpus are damaged; `start` rebuilds them if the source files exist")
+
+    def _write_access(self, backup: VerifiedBackup, store: PolicyStore, folder: RunDir) -> bool:
+        """Write the key, token, policy and list of invites. Return whether existing invites stay valid."""
+        manifest, at, policy = backup.manifest, backup.snapshot, store.current
+        tokens = [derive_token(self._owner, at.run if policy.generation else manifest.nonce, policy.generation)]
+        with suppress(OSError, UnicodeDecodeError):  # an older run's first token is random
+            tokens.append(RunDir(self._key.parent).token.read_text("ascii").strip())
+        token = next((each for each in tokens if token_key(each) == policy.token_key), "")
+        is_lost = not token and (bool(policy.token_key) or manifest.admission == "token")
+        if is_lost:
+            generation = policy.generation + 1
+            token = derive_token(self._owner, at.run, generation)
+            policy = replace(policy, serial=policy.serial + 1, generation=generation, token_key=token_key(token))
+            number, changes = newest_number(at.amended) + 1, Changes(access=policy)
+            order = AmendmentOrder(run=at.run, branch=at.branch, number=number, changes=changes)
+            store.offer(seal_amendment(order, self._owner))
+        invites = next((body for body, signer in self._documents("invites") if signer == manifest.founder), b"")
+        for path, data in (
+            (folder.key, self._key.read_bytes()),
+            (folder.token, token.encode()),
+            (folder.root / POLICY_FILE, store.signed.encode()),
+            (folder.root / INVITES_FILE, invites),
+        ):
+            if data:
+                atomic_write(path, data, mode=0o600)
+        return not is_lost
+
+    def _write_state(self, backup: VerifiedBackup, folder: RunDir) -> None:
+        """Write the files of a compacted folder. The manifest comes last: nothing can start without it."""
+        record, snapshot = backup.record, backup.snapshot
+        folder.state.mkdir(exist_ok=True)
+        signed = seal_snapshot(snapshot, self._owner)
+        atomic_write(folder.state / f"snapshot-{snapshot.seq:012d}.json", signed.to_line().encode())
+        base = StoredBase(backup.base, seal_base(backup.base, self._owner), record.proof)
+        atomic_write(base_path(folder.chain), base.to_bytes())
+        atomic_write(folder.chain, "".join(f"{each.to_line()}\n" for each in record.entries).encode())
+        atomic_write(folder.layout, record.layout.encode())
+        if backup.is_finished:
+            (folder.root / RESTORED_FILE).unlink()
+        else:
+            as_before(folder, self._config)
+        atomic_write(folder.manifest, record.manifest.encode())
+
+
+async def _live_address(owner: Principal, known: Contacts, policy: AccessPolicy) -> str | None:
+    async def accept(peer: LocatedPeer) -> str | None:
+        return None if policy.revokes(PeerId(peer.status.peer)) else address_from_url(peer.url)
+
+    if not known.addresses:
+        return None
+    invite = Invite(run=owner.run, bootstraps=(), contacts=known.addresses[:1])
+    async with signed_session(owner) as session:
+        finder = PeerFinder(session, invite, map(url_from_address, known.addresses), timeout_s=ANSWER_S)
+        return await finder.first(accept)

@@ -1,0 +1,144 @@
+"""Read and write objects below an fsspec URL. All calls block.
+
+Blobs are stored in parts of one request each. This bounds memory and leaves no multipart upload to clean up.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any, BinaryIO
+from urllib.parse import parse_qsl
+
+from geo_diloco.errors import BackupError, BlobError
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.pieces import digest_from_index, piece_digests
+
+PART_BYTES = 8 << 20
+"""Part of the format, and a multiple of the piece size."""
+
+
+class BackupUnavailable(BackupError):
+    """A request failed, which says nothing about the data at the location."""
+
+
+def parts_of(ref: BlobRef) -> dict[str, int]:
+    """Return the names and sizes of a blob's parts, in order."""
+    offsets = range(0, ref.size, PART_BYTES)
+    return {f"{ref.digest}.{number}": min(PART_BYTES, ref.size - at) for number, at in enumerate(offsets)}
+
+
+class BackupLocation:
+    """Raises BackupUnavailable if a request fails, and BlobError for missing or damaged data."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+
+    @cached_property
+    def _target(self) -> tuple[Any, str]:
+        from fsspec.core import url_to_fs
+
+        is_s3 = self.url.startswith("s3://")
+        try:
+            url, options = _s3_options(self.url) if is_s3 else (self.url, {})
+            fs, root = url_to_fs(url, **options)
+        except ImportError as exc:
+            remedy = "run `pip install 'geo-diloco[s3]'`" if is_s3 else str(exc)
+            raise BackupError(f"backup location {self.url} needs another package: {remedy}") from exc
+        except ValueError as exc:
+            raise BackupError(
+                f"backup location {self.url}: {exc}; give a folder or a URL like s3://BUCKET/PATH"
+            ) from exc
+        return fs, root
+
+    @contextmanager
+    def _request(self, action: str, name: str) -> Iterator[tuple[Any, str]]:
+        try:
+            fs, root = self._target
+            fs.invalidate_cache()  # other peers write here too
+            yield fs, posixpath.join(root, name) if name else root
+        except (BackupError, BlobError):
+            raise
+        except Exception as exc:  # fsspec's backends have no common error type
+            raise BackupUnavailable(
+                f"backup location {self.url} can't be {action} ({str(exc) or type(exc).__name__}); check the URL, the "
+                "credentials and the free space"
+            ) from exc
+
+    def sizes(self, folder: str = "") -> dict[str, int]:
+        """List a folder. One that does not exist is empty."""
+        with self._request("listed", folder) as (fs, path), suppress(FileNotFoundError):
+            return {posixpath.basename(each["name"].rstrip("/")): each["size"] for each in fs.ls(path, detail=True)}
+        return {}
+
+    def read(self, name: str) -> bytes:
+        with self._request("read", name) as (fs, path):
+            try:
+                return bytes(fs.cat_file(path))
+            except FileNotFoundError as exc:
+                raise BlobError(f"{name} is missing") from exc
+
+    def write(self, name: str, data: bytes) -> None:
+        with self._request("written", name) as (fs, path):
+            if "local" in fs.protocol:  # fsspec does not sync local files
+                Path(path).parent.mkdir(parents=True, exist_ok=True)
+                atomic_write(Path(path), data)
+                return
+            if "s3" not in fs.protocol:  # there it would create a mistyped bucket
+                fs.makedirs(posixpath.dirname(path), exist_ok=True)
+            fs.pipe_file(path, data)
+
+    def delete(self, name: str) -> None:
+        with self._request("cleaned up", name) as (fs, path), suppress(FileNotFoundError):
+            fs.rm_file(path)
+
+    def delete_folder(self, folder: str, on_part: Callable[[int], None]) -> None:
+        """Delete file by file, because fsspec's recursive `rm` would read brackets in the URL as a pattern."""
+        for name in self.sizes(folder):
+            on_part(0)
+            self.delete(f"{folder}/{name}")
+        with self._request("cleaned up", folder) as (fs, path), suppress(OSError):
+            (fs.rm_file if "s3" in fs.protocol else fs.rmdir)(path)  # some S3 servers keep empty folders
+
+    def upload(self, folder: str, ref: BlobRef, file: BinaryIO, on_part: Callable[[int], None]) -> None:
+        """Copy a blob from a file. The last part is written only if the digest matches."""
+        index: list[bytes] = []
+        parts = parts_of(ref)
+        for number, (name, size) in enumerate(parts.items(), 1):
+            data = file.read(size)
+            index += piece_digests(data)
+            if number == len(parts) and digest_from_index(ref.size, b"".join(index)) != ref.digest:
+                raise BlobError(f"blob {ref.digest[:12]} is damaged on this peer's disk")
+            self.write(f"{folder}/{name}", data)
+            on_part(size)
+
+    def download(self, folder: str, ref: BlobRef) -> Iterator[bytes]:
+        """Yield a blob's parts. The digest is checked after the last one."""
+        index: list[bytes] = []
+        for name in parts_of(ref):
+            data = self.read(f"{folder}/{name}")
+            index += piece_digests(data)
+            yield data
+        if digest_from_index(ref.size, b"".join(index)) != ref.digest:
+            raise BlobError(f"blob {ref.digest[:12]} in {folder} does not match its digest")
+
+
+def _s3_options(url: str) -> tuple[str, dict[str, Any]]:
+    """Accept the endpoint and region in the same form as a corpus URL."""
+    os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")  # instance roles are opt-in
+    url, _, query = url.partition("?")
+    given = dict(parse_qsl(query))
+    # s3fs already tries five times, and each of botocore's own attempts would multiply that.
+    options: dict[str, Any] = {"config_kwargs": {"read_timeout": 120, "retries": {"total_max_attempts": 1}}}
+    if endpoint := given.get("endpoint_override"):
+        options["endpoint_url"] = endpoint if "://" in endpoint else f"{given.get('scheme', 'https')}://{endpoint}"
+    if region := given.get("region"):
+        options["client_kwargs"] = {"region_name": region}
+    if not url.removeprefix("s3://").strip("/"):
+        raise ValueError("no bucket is named")
+    return url, options | {"skip_instance_cache": True}

@@ -1,0 +1,217 @@
+"""Schedule backups while this peer is the syncer: when its term begins, periodically, and at the end."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from functools import partial
+
+from geo_diloco.errors import BackupError, BlobError, GeoDilocoError
+from geo_diloco.manifest import Seq
+from geo_diloco.node.backup.location import BackupUnavailable
+from geo_diloco.node.backup.record import BackupRecord, seal_document
+from geo_diloco.node.backup.repository import BackupRepository, DocumentKind
+from geo_diloco.node.host.credentials import INVITES_FILE
+from geo_diloco.node.roles.base import Node
+from geo_diloco.node.roles.snapshots import PinnedSnapshot
+from geo_diloco.node.startup.corpus import served_blobs
+from geo_diloco.observability import TaskProgress
+from geo_diloco.protocol.chain.base import base_of
+from geo_diloco.runtime.discovery.contacts import Contacts
+from geo_diloco.runtime.storage.assets import ref_of
+from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.wire.signed import Signed, seal_base
+
+POLL_S = 0.5
+RETRY_S = 30.0
+STALL_S = 120.0
+"""At shutdown, the last backup is abandoned after this long without progress."""
+CHECKED_FILE = "backup-location"
+"""The URL that has worked for this folder. An outage there does not prevent a restart."""
+
+
+class BackupScheduler:
+    """Runs on the event loop and uploads on other threads. After `check`, failures are only logged."""
+
+    def __init__(self, node: Node) -> None:
+        self._node, self._ctx, self._url = node, node.ctx, node.ctx.config.backup
+        self._repository = BackupRepository(self._url)
+        self._documents: dict[DocumentKind, bytes] = {}
+        self._saved = ""
+        """The last entry of the newest complete backup."""
+        self._wanted = ""
+        """The last entry of the backup in progress. Changing it cancels that upload."""
+        self._upload: Future[None] | None = None
+        self._progress_at = 0.0
+        self.is_closing = False
+
+    async def check(self) -> None:
+        """Raise BackupError if the location is unusable."""
+        ctx, checked = self._ctx, self._ctx.run_dir.root / CHECKED_FILE
+        try:
+            await asyncio.wrap_future(_in_thread(partial(self._repository.check, ctx.run)))
+        except BackupUnavailable as exc:
+            if not checked.exists() or checked.read_bytes() != self._url.encode():
+                raise
+            ctx.log.note("backup", f"starting anyway: {exc}", level="warning")
+        else:
+            atomic_write(checked, self._url.encode())
+            ctx.log.note("backup", f"while this peer is the syncer, it backs up the run to {self._url}")
+        if ctx.identity.peer_id == ctx.manifest.founder:
+            ctx.log.note("backup", f"keep a copy of {ctx.run_dir.key} elsewhere: restoring needs it")
+
+    async def run(self) -> None:
+        core, every_s = self._node.core, self._ctx.config.backup_every
+        due_at, saved_phase, failures = -math.inf, None, 0
+        while True:
+            await asyncio.sleep(POLL_S)
+            began, phase = time.monotonic(), (core.ledger.branch, core.ledger.term, core.ledger.finished)
+            if not core.serves or core.ledger.head_digest == self._saved or (began < due_at and phase == saved_phase):
+                continue
+            try:
+                if pinned := await self._node.keeper.pin(self._ctx.store):
+                    await asyncio.wrap_future(self._start(pinned))
+                    now, saved_phase, failures = time.monotonic(), phase, 0
+                    due_at = now + max(every_s, now - began)  # leaves a slow link free for half of the time
+            except (GeoDilocoError, OSError) as exc:
+                failures += 1
+                pause_s = max(POLL_S, min(every_s, RETRY_S * failures))
+                self._ctx.log.note("backup", f"failed, retrying in {pause_s:.0f} s: {exc}", level="warning")
+                await asyncio.sleep(pause_s)
+
+    async def sync_documents(self) -> None:
+        """Store revocations, issued invites and addresses as they change, even during a long upload."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            try:
+                if changed := self._changed_documents():
+                    await asyncio.wrap_future(_in_thread(partial(self._write_documents, changed)))
+            except (GeoDilocoError, OSError) as exc:
+                self._ctx.log.note("backup", f"access and address changes are not saved yet: {exc}", level="warning")
+                await asyncio.sleep(RETRY_S)
+
+    async def close(self, *, has_served: bool) -> None:
+        """Write the last backup. Call this after the node's tasks have stopped."""
+        self.is_closing = True
+        try:
+            await self._finish(_in_thread(partial(self._write_documents, self._changed_documents())))
+            head = self._node.core.ledger.head_digest
+            if has_served and self._upload is not None and self._wanted == head:
+                with suppress(GeoDilocoError):
+                    await self._finish(self._upload)
+            if has_served and self._saved != head:
+                await self._finish(self._start(self._node.keeper.pin_last(self._ctx.store)))
+        except (GeoDilocoError, OSError) as exc:
+            self._ctx.log.note("backup", f"the last backup failed, so keep this peer's folder: {exc}", level="warning")
+        finally:
+            self._wanted, self.is_closing = "", False
+
+    async def _finish(self, work: Future[None]) -> None:
+        self._progress_at = time.monotonic()
+        while not work.done():
+            if time.monotonic() - self._progress_at > STALL_S:
+                raise TimeoutError(f"{self._url} accepted nothing for {STALL_S:.0f} s")
+            await asyncio.sleep(0.05)
+        work.result()
+
+    def _changed_documents(self) -> dict[DocumentKind, tuple[int, bytes]]:
+        ctx, node = self._ctx, self._node
+        current: dict[DocumentKind, tuple[int, bytes]] = {}
+        if ctx.policy.signed:
+            current["policy"] = ctx.policy.current.serial, ctx.policy.signed.encode()
+        with suppress(FileNotFoundError):
+            invites = (ctx.run_dir.root / INVITES_FILE).read_bytes()
+            current["invites"] = len(invites), invites  # the list only grows
+        if node.core.serves:
+            addresses = Contacts(node.locator.named()).addresses
+            current["contacts"] = time.time_ns(), Contacts(tuple(sorted(addresses))).to_json()
+        return {kind: each for kind, each in current.items() if each[1] != self._documents.get(kind)}
+
+    def _write_documents(self, documents: dict[DocumentKind, tuple[int, bytes]]) -> None:
+        for kind, (version, body) in documents.items():
+            self._repository.claim(self._ctx.run)
+            self._repository.add_document(kind, version, seal_document(body, self._ctx.identity))
+            self._documents[kind] = body
+
+    def _start(self, pinned: PinnedSnapshot) -> Future[None]:
+        """Read the chain on the event loop, then hand the snapshot to a thread, which closes it."""
+        seq, end = pinned.ledger.seq, self._node.core.ledger.before_the_end
+        try:
+            proof = self._node.compactor.proof.up_to(seq)
+            entries = tuple(map(self._entry, (seq, seq + 1) if end is not None and end.seq == seq else (seq,)))
+        except BaseException:
+            pinned.close()
+            raise
+        self._wanted = self._node.core.ledger.head_digest if len(entries) > 1 else pinned.ledger.head_digest
+        self._upload = _in_thread(partial(self._write, pinned, proof, entries, self._wanted))
+        return self._upload
+
+    def _entry(self, seq: int) -> Signed:
+        digest = self._node.core.election.digest_at(Seq(seq))
+        if digest is None or (signed := self._ctx.chain.signed(digest)) is None:
+            raise BlobError(f"entry {seq} can't be read")
+        return signed
+
+    def _write(self, pinned: PinnedSnapshot, proof: tuple[Signed, ...], entries: tuple[Signed, ...], head: str) -> None:
+        ctx, commits = self._ctx, pinned.ledger.num_commits
+
+        def on_part(size: int) -> None:
+            if self._wanted != head:
+                raise BackupError("the backup was cancelled")
+            self._progress_at = time.monotonic()
+
+        def on_weights(size: int) -> None:
+            on_part(size)
+            progress.update(progress.done + size)
+
+        with closing(pinned):
+            self._repository.claim(ctx.run)
+            self._write_assets(on_part)
+            record = BackupRecord(
+                created_at=int(time.time()),
+                manifest=ctx.manifest.canonical_bytes().decode(),
+                layout=ctx.layout.to_json(),
+                policy=ctx.policy.signed,
+                snapshot=pinned.stored.signed,
+                base=seal_base(base_of(pinned.ledger, staleness_max=ctx.manifest.sync.staleness_max), ctx.identity),
+                proof=proof,
+                entries=entries,
+            )
+            sealed = seal_document(record.model_dump_json().encode(), ctx.identity)
+            progress = TaskProgress(
+                ctx.log, "backup", f"saving commit {commits}", sum(ref.size for ref in pinned.files)
+            )
+            self._repository.add_backup(pinned.stored.snapshot, pinned.files, sealed, on_weights)
+        self._saved = head
+        ctx.log.note("backup", f"saved commit {commits} to {self._url}")
+
+    def _write_assets(self, on_part: Callable[[int], None]) -> None:
+        ctx = self._ctx
+        named = [ref_of(asset) for asset in ctx.manifest.assets]
+        corpus = served_blobs(ctx.manifest, ctx.assets.root, mirror=True)
+        missing = self._repository.add_assets([*named, *corpus], ctx.assets.blobs, on_part)
+        if any(ref in named for ref in missing):
+            raise BlobError(f"a file in {ctx.assets.root} is missing or damaged; copy it from another peer")
+        if missing:
+            text = f"{len(missing)} chunk(s) of the served corpus are neither on this peer nor at {self._url}"
+            ctx.log.note("backup", text, level="warning")
+
+
+def _in_thread(function: Callable[[], None]) -> Future[None]:
+    """Use a daemon thread, because a request that hangs in an executor would keep the process from exiting."""
+    future: Future[None] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as exc:
+            future.set_exception(exc)
+
+    threading.Thread(target=run, name="geo_diloco backup", daemon=True).start()
+    return future
