@@ -43,7 +43,8 @@ def begin_to_listen(command: str) -> None:
 
 def _leave_at_once(number: int, frame: FrameType | None) -> None:
     """There is nothing to leave yet, or nothing any more: no thread, no child, no lock that matters."""
-    os._exit(0)
+    # torchrun stops the other ranks only after a failure; otherwise they would wait for this one.
+    os._exit(128 + number if "TORCHELASTIC_RUN_ID" in os.environ else 0)
 
 
 def _stop_listening() -> None:

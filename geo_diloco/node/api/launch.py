@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from geo_diloco.config import PeerConfig, peer_config_from
-from geo_diloco.errors import UserError
+from geo_diloco.errors import ConfigError, UserError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.founder import Founder, ListeningPeer
 from geo_diloco.node.api.peer import Peer
@@ -22,6 +22,7 @@ from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.startup.found import FounderInfo
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
+from geo_diloco.training.distributed.group import launched_ranks
 
 LONG_S = 0.03
 THOROUGH_EVERY_S = 1800.0
@@ -82,8 +83,23 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
     invite: the invite, a file that holds it, or `env:NAME`; by default it is read from GEO_DILOCO_INVITE.
     settings: fields of PeerConfig, such as `run_dir`, `device`, `dtype`, `threads`, `data_dir`; with `announce` a
     learner brings a standby, a process of its own that can take over the run.
+
+    Under torchrun, call it on every rank: together they are one peer, unless `parallel="off"`.
     """
-    return Peer(_invite(invite), _settings(config, settings))
+    parsed, config = _invite(invite), _settings(config, settings)
+    if config.parallel == "off":
+        return Peer(parsed, config)
+    num_ranks = launched_ranks(any_launcher=config.parallel is not None)
+    if config.parallel is not None and not num_ranks:
+        raise ConfigError(
+            f"--parallel {config.parallel} needs ranks, but torchrun did not start this process; leave it out, or run "
+            f"`torchrun --nproc-per-node N -m geo_diloco join INVITE --parallel {config.parallel}`"
+        )
+    if num_ranks <= 1:
+        return Peer(parsed, config)
+    from geo_diloco.node.api.ranks import DistributedPeer  # FSDP and DTensor are slow to import
+
+    return DistributedPeer(parsed, config)
 
 
 def _invite(invite: str | Path | Invite) -> Invite:
@@ -166,6 +182,6 @@ def _stay(peer: ListeningPeer, signals: StopSignals) -> None:
 
 def run_follower(invite: str | Path | Invite, config: PeerConfig) -> int:
     """The command line's peer that does not train."""
-    with join(invite, config) as peer:
+    with join(invite, config, parallel="off", device="cpu") as peer:
         peer.follow()
     return 0

@@ -7,7 +7,7 @@ exists, the signal raises SystemExit.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import LayoutError, ModelError, UserError
+from geo_diloco.errors import UserError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, Sidecar, learners_own, split_limits
 from geo_diloco.node.api.signals import StopSignals
@@ -24,15 +24,15 @@ from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.handlers.batches import LeasedBatches
 from geo_diloco.node.host.disk import keeps_history
-from geo_diloco.node.host.hardware import pick_device, pick_dtype
-from geo_diloco.node.host.preflight import checked_layout
+from geo_diloco.node.host.hardware import claim_device, device_text, device_warning, pick_dtype
+from geo_diloco.node.host.preflight import checked_layout, learner_layout
 from geo_diloco.node.host.resources import check_limits, check_resources, fit_to_limits
 from geo_diloco.node.host.rundir import RunDir, disk_failure, disk_failures, hold_slot
 from geo_diloco.node.roles.outbound import InitialState, OutboundNode
 from geo_diloco.node.startup.consent import record_learner
 from geo_diloco.node.startup.data import PeerData
 from geo_diloco.node.startup.join import enter
-from geo_diloco.numerics.fragments import Layout, layout_from_module
+from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.protocol.messages import BlobRef
@@ -44,8 +44,10 @@ from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.integrations.dataset import PeerDataset
 from geo_diloco.training.integrations.hooks import LossGetter, StepHooks, TrainingFinished, unwrap_optimizers
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount
-from geo_diloco.training.learner import Learner, LearnerSetup, check_given
-from geo_diloco.training.models.builder import build_model
+from geo_diloco.training.learner import Learner, LearnerSetup
+from geo_diloco.training.lifecycle.memory import local_part
+from geo_diloco.training.models.builder import build_model, load_lora_base
+from geo_diloco.training.state.local import Optimizers, TrainingState, check_given
 
 if TYPE_CHECKING:
     from geo_diloco.training.integrations.trainer import LearnerCallback
@@ -58,13 +60,15 @@ class Peer:
     """Trains in a run or follows it. A context manager, created by `join` and used from the creating thread."""
 
     rank = 0
+    world_size = 1
+    """The number of `torch.distributed` ranks that act as this peer."""
     _hooks: StepHooks | None = None
 
     def __init__(self, invite: Invite, config: PeerConfig) -> None:
         invite.check_role(serves=bool(config.announce))
         self._invite = invite
         self._config = config
-        self.device: torch.device = pick_device(config.device)
+        self.device: torch.device = claim_device(config.device)
         self.dtype: torch.dtype = pick_dtype(config.dtype)
         self._supervisor = PeerSupervisor("learner", self._stop_sidecar)
         self.control = self._supervisor.control
@@ -79,7 +83,15 @@ class Peer:
         self._batches: LeasedBatches | None = None
         self._is_checked = False
         self._node: OutboundNode | None = None
-        self._run_dir: RunDir = hold_slot(invite.run, config.run_dir)
+        self._open()
+
+    def _hold_folder(self) -> RunDir:
+        return hold_slot(self._invite.run, self._config.run_dir)
+
+    def _open(self) -> None:
+        invite, config = self._invite, self._config
+        self._run_dir = self._hold_folder()
+        self._assets = self._run_dir.assets
         self._log = _open_log(self._run_dir, config)
         self._thread = NodeThread("geo_diloco peer")
         self._signals.take_over()
@@ -88,6 +100,7 @@ class Peer:
             self._config, self._signals.has_deadline = config, config.leave_within > 0
             if config.threads > 0:
                 torch.set_num_threads(config.threads)
+            self._check_device()
             own = self._own_config()
             self._supervisor.start(invite.run, self._run_dir, own, self._log, cuda=self.device.type == "cuda")
             with self._signals.raising():
@@ -101,7 +114,7 @@ class Peer:
                 self._downloads.sweep(())
                 self._data = PeerData(join.manifest, self._run_dir, config, self._log, self._fetch_chunk)
         except BaseException:
-            self.close()
+            self._close_node(save=False)
             raise
 
     def __enter__(self) -> Peer:
@@ -155,6 +168,11 @@ class Peer:
     def finished(self) -> bool:
         return self._joined.finished.is_set()
 
+    @property
+    def loss_scale(self) -> float:
+        """Multiply the loss by this before `backward` if a batch of `data` does not divide evenly among the ranks."""
+        return 1.0
+
     def status(self) -> dict[str, Any]:
         """This peer's own view of the run."""
         return self._thread.call(lambda: self._joined.status(), timeout_s=10.0)
@@ -172,27 +190,45 @@ class Peer:
         else:
             self._data.check()
 
-    def build_model(self, *, initialize: bool = True) -> nn.Module:
-        """Build the run's model. `learner` loads its weights; `initialize=False` skips the slow random fill."""
+    def build_model(self, *, initialize: bool = True, shard: Callable[[nn.Module], None] | None = None) -> nn.Module:
+        """Build the run's model. `learner` loads its weights; `initialize=False` skips the slow random fill.
+
+        shard: a function that applies `fully_shard` to the model, before its fixed weights are loaded.
+        """
         if self._layout is None and self._config.resource_check:
             checked_layout(self.manifest, self._config)
-        return build_model(self.manifest.model, assets=self._run_dir.assets, initialize=initialize)
+        return build_model(self.manifest.model, assets=self._assets, initialize=initialize, shard=shard)
 
-    def learner(
-        self, model: nn.Module, optimizer: torch.optim.Optimizer, *, sets_learning_rate: bool = True
-    ) -> Learner:
+    def learner(self, model: nn.Module, optimizer: Optimizers, *, sets_learning_rate: bool = True) -> Learner:
         """Join the run with this model: fetch its state, put Theta (or this peer's own checkpoint) into the model.
 
         Waits until this peer is admitted. Raises LayoutError if the model is not the run's, RefusedError if the run
         does not admit this peer, UserError if the optimizer is not one of this model.
         """
-        node = self._joined
+        return self._start_learner(model, optimizer, self._check_model(model, optimizer), sets_learning_rate)
+
+    def _check_model(self, model: nn.Module, optimizer: Optimizers) -> Layout:
+        manifest = self.manifest
         if self._learner is not None:
             raise UserError("a peer has one learner, and this one's was made already; keep what peer.learner returned")
         check_given(model, optimizer)
-        layout = self._checked_layout(model)
-        self._check_resources(layout, sum(p.nbytes for p in model.parameters() if p.device.type == "cpu"))
-        initial = self._begin(layout)
+        layout = learner_layout(model, manifest, self._layout)
+        load_lora_base(model, manifest.model, self._assets)
+        return layout
+
+    def _start_learner(
+        self,
+        model: nn.Module,
+        optimizer: Optimizers,
+        layout: Layout,
+        sets_learning_rate: bool,
+        state: TrainingState | None = None,
+    ) -> Learner:
+        node = self._joined
+        device = next(model.parameters()).device
+        self._check_device(device)
+        self._check_resources(layout, sum(local_part(p).nbytes for p in model.parameters() if p.device.type == "cpu"))
+        initial = self._begin(layout, device_text(device, self.world_size))
         if self._config.announce and not self.finished:
             with disk_failures(self._run_dir.root):
                 folder = self._run_dir.root / "standby"
@@ -214,7 +250,7 @@ class Peer:
             pace_ms=self._config.pace_ms,
             control=self.control,
         )
-        self._layout, self._learner = layout, Learner(model, optimizer, handler.mailbox, setup)
+        self._layout, self._learner = layout, Learner(model, optimizer, handler.mailbox, setup, state)
         if not self.finished:
             self._log.note("training", self._begin_text(model))
         if initial.checkpoint is None and not self.finished:
@@ -227,7 +263,7 @@ class Peer:
     def attach(
         self,
         model: nn.Module,
-        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+        optimizer: Optimizers,
         *,
         tokens: TokenCount = None,
         loss: LossGetter | None = None,
@@ -281,7 +317,7 @@ class Peer:
         """Have `Learner.step` return True at its next call. From any thread."""
         self.control.leave(reason)
 
-    def _begin(self, layout: Layout) -> InitialState:
+    def _begin(self, layout: Layout, device: str) -> InitialState:
         node = self._joined
         with disk_failures(self._run_dir.root):
             initial = self._thread.wait(node.start(layout, trains=True), check=self._check)
@@ -301,16 +337,9 @@ class Peer:
         on += f", {threads} thread{'' if threads == 1 else 's'}" if device.type == "cpu" else ""
         return f"on {on}; this peer's files: {self._run_dir.root}; Ctrl-C leaves, join again to resume"
 
-    def _checked_layout(self, model: nn.Module) -> Layout:
-        """The given model's layout. If it can't be the run's, name the first difference."""
-        try:
-            layout = layout_from_module(model, num_fragments=self.manifest.sync.num_fragments)
-        except ModelError as exc:
-            raise LayoutError(f"this model is not the run's: {exc}") from exc
-        difference = None if self._layout is None else layout.first_difference(self._layout)
-        if difference is not None:
-            raise LayoutError(f"this model is not the run's (here: this model; there: the run): {difference}")
-        return layout
+    def _check_device(self, used: torch.device | None = None) -> None:
+        if (warning := device_warning(self._config.device, self.device, used)) is not None:
+            self._log.note("device", warning, level="warning")
 
     def _cursor(self) -> int:
         if self._stream is not None:
@@ -397,6 +426,9 @@ class Peer:
 
     def close(self, *, save: bool = False) -> None:
         """Leave. May be called again. `save`: the model is between two inner steps, so a last checkpoint is taken."""
+        self._close_node(save=save)
+
+    def _close_node(self, *, save: bool) -> None:
         if self._is_closed:
             return
         self._is_closed = True

@@ -38,7 +38,7 @@ class StopSignals:
         if threading.current_thread() is not threading.main_thread():
             return
         for number in (signal.SIGINT, signal.SIGTERM):
-            self._before[number] = signal.signal(number, self._on_signal)
+            self._before.setdefault(number, signal.signal(number, self._on_signal))
 
     def give_back(self) -> None:
         for number, handler in self._before.items():

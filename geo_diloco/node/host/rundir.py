@@ -14,7 +14,8 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -330,6 +331,24 @@ def hold(root: Path) -> RunDir:
         with contextlib.suppress(OSError):
             remove_drafts(folder)
     return run_dir
+
+
+def wait_until_free(roots: Iterable[Path], limit_s: float, on_wait: Callable[[], None]) -> None:
+    """Wait up to `limit_s` for other processes to release these folders. `hold` reports any remaining problem."""
+    deadline = time.monotonic() + limit_s
+    for root in roots:
+        while _is_held(root) and time.monotonic() < deadline:
+            on_wait()
+            time.sleep(0.2)
+
+
+def _is_held(root: Path) -> bool:
+    try:
+        with (root / "lock").open("r+b") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as exc:
+        return exc.errno == errno.EWOULDBLOCK
+    return False
 
 
 def check_is_members(folder: RunDir, run: RunId) -> None:

@@ -21,30 +21,39 @@ TIMEOUT = timedelta(hours=1)
 LEADER_TIMEOUT = timedelta(days=3650)
 """Rank 0 may wait for admission or stay paused for any length of time."""
 POLL_S = 0.1
+NOTE_AFTER_S = 30.0
 
 
 class RankGroup:
     """All ranks of the default process group. The constructor and the methods are collective calls."""
 
-    def __init__(self) -> None:
+    def __init__(self, job_store: dist.Store, store: dist.Store) -> None:
+        self.job_store = job_store
+        """Survives torchrun's restarts."""
+        self.store = store
+        """Empty at every start."""
         self.rank: int = dist.get_rank()
         self.size: int = dist.get_world_size()
         self.local_rank = int(os.environ.get("LOCAL_RANK", self.rank))
+        self.local_size = int(os.environ.get("LOCAL_WORLD_SIZE", self.size))
         self.is_leader = self.rank == 0
         self.process_group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=TIMEOUT)
         """For CPU tensors, on the training thread."""
         self._waiting: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=LEADER_TIMEOUT)
 
     @classmethod
-    def connect(cls, device: torch.device | None = None) -> RankGroup:
+    def connect(cls, device: torch.device | None = None, note: Callable[[str], None] = lambda text: None) -> RankGroup:
         """Return a new group. If there is no default process group, create it from torchrun's environment."""
-        is_cuda = device is not None and device.type == "cuda"
         with rank_failures():
-            if not dist.is_initialized():
-                store, rank, size = next(dist.rendezvous("env://"))
-                backend = "cpu:gloo,cuda:nccl" if is_cuda else "gloo"
-                dist.init_process_group(backend, store=fresh_store(store, rank, size), rank=rank, world_size=size)
-            return cls()
+            if (world := dist.group.WORLD) is not None:
+                job_store, rank, size = world.get_group_store(), world.rank(), world.size()
+            else:
+                job_store, rank, size = next(dist.rendezvous("env://"))
+            store = fresh_store(job_store, rank, size, note)
+            if world is None:
+                backend = "cpu:gloo,cuda:nccl" if device is not None and device.type == "cuda" else "gloo"
+                dist.init_process_group(backend, store=store, rank=rank, world_size=size)
+            return cls(job_store, store)
 
     def broadcast(self, value: T | None = None) -> T:
         """Return rank 0's value, however long rank 0 takes. Signal handlers run during the wait."""
@@ -69,18 +78,32 @@ class RankGroup:
         self.all_gather(None)
 
 
-def fresh_store(store: dist.Store, rank: int, size: int, on_wait: Callable[[], None] = lambda: None) -> dist.Store:
+def launched_ranks(*, any_launcher: bool = False) -> int:
+    """Return the size of the default process group, or of the one that torchrun has prepared, or 0."""
+    if not dist.is_available():
+        return 0
+    if dist.is_initialized():
+        return dist.get_world_size()
+    is_prepared = "MASTER_ADDR" in os.environ and all(
+        os.environ.get(name, "").isdecimal() for name in ("RANK", "WORLD_SIZE", "MASTER_PORT")
+    )
+    return int(os.environ["WORLD_SIZE"]) if is_prepared and (any_launcher or dist.is_torchelastic_launched()) else 0
+
+
+def fresh_store(store: dist.Store, rank: int, size: int, note: Callable[[str], None]) -> dist.Store:
     """Agree on an unused key prefix, and return once all ranks have it. Collective.
 
     torchrun keeps its store across restarts, so new ranks would read the addresses of dead ones. Its restart count is
     no usable prefix, because each node counts for itself. Instead every rank draws a ticket that rank 0 answers.
     """
-    deadline = time.monotonic() + TIMEOUT.total_seconds()
+    began = time.monotonic()
+    advice = 'call geo_diloco.join on every rank, or pass parallel="off" to join with one process'
 
     def wait() -> None:
-        if time.monotonic() > deadline:
-            raise RankError(f"not all {size} ranks have started; call geo_diloco.join on every rank")
-        on_wait()
+        if time.monotonic() - began > TIMEOUT.total_seconds():
+            raise RankError(f"not all {size} ranks have joined; {advice}")
+        if time.monotonic() - began > NOTE_AFTER_S:
+            note(f"waiting for all {size} ranks; {advice}")
         time.sleep(POLL_S)
 
     store = dist.PrefixStore("geo_diloco", store)

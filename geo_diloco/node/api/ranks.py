@@ -1,0 +1,230 @@
+"""The `Peer` that `geo_diloco.join` returns on every rank under torchrun."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Iterator
+from itertools import islice
+from pathlib import Path
+from types import TracebackType
+from typing import Any, TypeVar
+
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from geo_diloco.config import PeerConfig, default_root
+from geo_diloco.errors import ConfigError, UserError
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.api.peer import Peer
+from geo_diloco.node.control.limits import UsageLimits
+from geo_diloco.node.control.relay import RankRelay
+from geo_diloco.node.control.volunteer import lower_priority
+from geo_diloco.node.host.rundir import RunDir, hold_slot, wait_until_free
+from geo_diloco.numerics.fragments import Layout
+from geo_diloco.observability import stderr_log
+from geo_diloco.training.distributed.calls import RankCalls
+from geo_diloco.training.distributed.files import RankFiles
+from geo_diloco.training.distributed.gradients import GradientAverager
+from geo_diloco.training.distributed.group import RankGroup, is_connection_error, rank_failures
+from geo_diloco.training.distributed.learner import DistributedLearner
+from geo_diloco.training.distributed.shards import reshard
+from geo_diloco.training.distributed.state import DistributedState
+from geo_diloco.training.learner import Learner
+from geo_diloco.training.state.local import Optimizers
+
+T = TypeVar("T")
+FOLDER_WAIT_S = 120.0
+"""How long a killed rank's standby or data workers may take to release the run folder."""
+
+
+class DistributedPeer(Peer):
+    """One peer on several ranks, of which rank 0 runs the node.
+
+    `prepare`, `learner`, `follow`, each batch of `data` and leaving with a checkpoint are collective calls.
+    """
+
+    def _open(self) -> None:
+        self._files: RankFiles | None = None
+        self._averager: GradientAverager | None = None
+        self._is_finished = self._has_left = False
+        self._console = stderr_log(None, level=self._config.log_level)
+        group = self._group = RankGroup.connect(self.device, lambda text: self._console.note("ranks", text))
+        self.rank, self.world_size = group.rank, group.size
+        self._calls = RankCalls(group)
+        self._relay = RankRelay(group, self._supervisor, self.status)
+        try:
+            self._signals.take_over()
+            self._manifest, root, config = self._call("geo_diloco.join", self._open_node, lambda: self._invite.run)
+            if not group.is_leader:
+                self._run_dir = RunDir((self._config.run_dir or self._default_folder(root)).absolute())
+                self._apply_settings(config)
+            self._files = RankFiles(self._calls, root, self._run_dir.root)
+            with rank_failures():
+                self._assets = self._files.distribute(RunDir(root).assets, "assets")
+            if group.is_leader:
+                self._note_arrangement(self._files)
+        except BaseException:
+            self.close()
+            raise
+
+    def __enter__(self) -> Peer:
+        return self  # a signal must not raise on one rank alone
+
+    def __exit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
+    ) -> bool | None:
+        is_handled = super().__exit__(kind, value, trace)
+        if value is not None and is_connection_error(value):
+            with rank_failures():
+                raise value
+        return is_handled
+
+    @property
+    def manifest(self) -> RunManifest:
+        return self._manifest
+
+    @property
+    def finished(self) -> bool:
+        """As of the last collective call, so that all ranks agree."""
+        return super().finished if self._calls.is_leading else self._is_finished
+
+    @property
+    def loss_scale(self) -> float:
+        rows = self._batches_per_step * self.manifest.data.batch_size
+        return len(range(self.rank, rows, self.world_size)) * self.world_size / rows
+
+    def status(self) -> dict[str, Any]:
+        self._check_open()
+        return super().status() if self._group.is_leader else self._relay.fetch_status()
+
+    def prepare(self) -> None:
+        def prepare(_: object) -> tuple[Layout, int]:
+            Peer.prepare(self)
+            return self.layout, self._config.micro_batch
+
+        self._layout, micro_batch = self._call("peer.prepare", prepare)
+        self._config = self._config.model_copy(update={"micro_batch": micro_batch})
+
+    def learner(self, model: nn.Module, optimizer: Optimizers, *, sets_learning_rate: bool = True) -> Learner:
+        def check() -> Layout:
+            if isinstance(model, nn.Module):
+                reshard(model)
+            return self._check_model(model, optimizer)
+
+        def start(_: object) -> None:
+            self._start_learner(model, optimizer, layout, sets_learning_rate, state)
+
+        layout = self._call("peer.learner", lambda layouts: layouts[0], check)
+        self._calls.gather("peer.learner", lambda: len(layout.bind(model)))
+        assert self._files is not None
+        self._averager = GradientAverager(model, optimizer, self._group, lambda text: learner.warn("ranks", text))
+        try:
+            state = DistributedState(model, optimizer, layout, self._calls, self._files)
+            self._call("peer.learner", start)
+        except BaseException:
+            self._averager.close()
+            raise
+        learner: Learner = DistributedLearner(self._learner, state, self.control, self._call)
+        self._layout, self._learner = layout, learner
+        return learner
+
+    def _rank_batches(self) -> Iterator[Tensor]:
+        """This rank's rows of each batch."""
+        batches = self._whole_batches()
+
+        def read(_: object) -> NDArray[Any] | None:
+            parts = list(islice(batches, self._batches_per_step))
+            return torch.cat(parts).numpy() if len(parts) == self._batches_per_step else None
+
+        while (batch := self._call("peer.data", read)) is not None:
+            yield torch.from_numpy(batch).tensor_split(self.world_size)[self.rank]
+
+    def follow(self) -> None:
+        self._call("peer.follow", lambda _: Peer.follow(self))
+
+    def close(self, *, save: bool = False) -> None:
+        """Without `save` this is no collective call, so a rank that failed alone can exit."""
+        if self._has_left:
+            return
+        try:
+            if save:
+                self._signals.is_saving = True
+                self._call("peer.close", lambda _: self._close_node(save=True))
+        finally:
+            self._has_left = True
+            if self._learner is not None:
+                self._learner.finished = True
+            for part in (self._relay, self._averager, self._files):
+                if part is not None:
+                    part.close()
+            if self._node is not None:
+                self._close_node(save=False)
+            self._signals.give_back()
+
+    @property
+    def _batches_per_step(self) -> int:
+        return math.ceil(self.world_size / self.manifest.data.batch_size)
+
+    def _call(self, name: str, function: Callable[[list[Any]], T], argument: Callable[[], object] = lambda: None) -> T:
+        """Implements `LeaderCall`."""
+        self._check_open()
+        reports = self._calls.gather(name, lambda: (self._relay.send(), argument()))
+
+        def lead() -> tuple[T, bool]:
+            self._relay.receive(max(change for change, _ in reports))
+            result = function([value for _, value in reports])
+            return result, self._node is not None and self._node.finished.is_set()
+
+        result, self._is_finished = self._calls.lead(lead)
+        return result
+
+    def _check_open(self) -> None:
+        if self._has_left:
+            raise UserError("this peer has left the run; join it again for another one")
+
+    def _open_node(self, runs: list[str]) -> tuple[RunManifest, Path, PeerConfig]:
+        if len(set(runs)) > 1:
+            raise ConfigError('the ranks have invites to different runs; give all the same one, or pass parallel="off"')
+        if self._config.when_idle:
+            raise ConfigError("--when-idle would take the other ranks for other programs; leave it out under torchrun")
+        self._config = self._config.model_copy(update={"when_idle": False})  # overrides --volunteer
+        super()._open()
+        return super().manifest, self._run_dir.root, self._config
+
+    def _hold_folder(self) -> RunDir:
+        """After a restart, take the same slot as before, even if an earlier one has become free."""
+        store, key = self._group.job_store, f"geo_diloco/folder/{self._invite.run}"
+        folder = self._config.run_dir or (Path(os.fsdecode(store.get(key))) if store.check([key]) else None)
+
+        def on_wait() -> None:
+            self._console.note("ranks", f"waiting for another process to release {folder}")
+            self._check()
+
+        if folder is not None:
+            wait_until_free([folder, folder / "standby"], FOLDER_WAIT_S, on_wait)
+        run_dir = hold_slot(self._invite.run, folder and folder.absolute())
+        store.set(key, os.fsencode(run_dir.root))  # type: ignore[arg-type]
+        return run_dir
+
+    def _default_folder(self, root: Path) -> Path:
+        return root if os.access(root, os.W_OK) else default_root(self._invite.run)
+
+    def _apply_settings(self, config: PeerConfig) -> None:
+        """Take rank 0's settings, which include the choices of `--volunteer`."""
+        self._config = config.model_copy(update={"run_dir": self._config.run_dir, "device": self._config.device})
+        self._signals.has_deadline = config.leave_within > 0
+        self.control.over_memory = UsageLimits(config, self._run_dir).over_memory
+        if config.threads > 0:
+            torch.set_num_threads(config.threads)
+        if config.volunteer:
+            lower_priority()
+
+    def _note_arrangement(self, files: RankFiles) -> None:
+        text = f"{self.world_size} ranks train as one learner"
+        if self._batches_per_step > 1:
+            text += f"; each step takes {self._batches_per_step} batches, so that every rank has a row"
+        if files.remote_ranks:
+            text += f"; checkpoints of {len(files.remote_ranks)} rank(s) without this folder pass through rank 0"
+        self._log.note("ranks", text)

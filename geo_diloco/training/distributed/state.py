@@ -1,0 +1,113 @@
+"""The `TrainingState` of a learner with several ranks."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from geo_diloco.errors import RunDirError
+from geo_diloco.numerics.fragments import Layout
+from geo_diloco.training.checkpoint import LearnerCheckpoint, open_checkpoint
+from geo_diloco.training.distributed.calls import RankCalls, mark_shared
+from geo_diloco.training.distributed.checkpoint import write_shards
+from geo_diloco.training.distributed.files import RankFiles
+from geo_diloco.training.distributed.shards import reshard
+from geo_diloco.training.distributed.weights import DistributedWeights
+from geo_diloco.training.state.local import Optimizers, TrainingState
+from geo_diloco.training.state.masters import MasterWeights
+from geo_diloco.training.state.streams import Wait
+
+
+class DistributedState(TrainingState):
+    """Created on every rank. Rank 0's `Learner` calls it, and each call acts on all ranks."""
+
+    def __init__(
+        self, model: nn.Module, optimizers: Optimizers, layout: Layout, calls: RankCalls, files: RankFiles
+    ) -> None:
+        super().__init__(model, optimizers, layout, weights=partial(_OrderedWeights, calls, model))
+        self._calls, self._files = calls, files
+        self.saved.set_rank(calls.group.rank, calls.group.size)
+        self.write_shards = partial(calls.order, "write_shards")
+        calls.operations.update(
+            local=self._run_local,
+            set_rate_factor=super().set_rate_factor,
+            write_shards=self._write_shards,
+            restore=self._restore,
+        )
+
+    def find_nonfinite(self) -> str | None:
+        return next(filter(None, self._on_all_ranks("find_nonfinite")), None)
+
+    def reset(self) -> None:
+        self._on_all_ranks("reset")
+
+    def start_schedule(self, factor: float) -> None:
+        self._on_all_ranks("start_schedule", factor)
+
+    def set_rate_factor(self, factor: float) -> None:
+        self._calls.order("set_rate_factor", factor)
+
+    def offload_bytes(self) -> int:
+        """Count the ranks that share rank 0's host memory."""
+        return sum(self._on_all_ranks("offload_bytes")[: self._calls.group.local_size])
+
+    def offload(self) -> bool:
+        return all(self._on_all_ranks("offload"))
+
+    def reload(self) -> bool:
+        return all(self._on_all_ranks("reload"))
+
+    def restore(self, checkpoint: LearnerCheckpoint) -> None:
+        self._calls.order("restore", checkpoint.path)
+
+    def _on_all_ranks(self, method: str, *arguments: object) -> list[Any]:
+        return list(self._calls.order("local", method, *arguments))
+
+    def _run_local(self, method: str, *arguments: object) -> list[Any]:
+        reshard(self.model)
+        return self._calls.gather(method, partial(getattr(TrainingState, method), self, *arguments))
+
+    def _write_shards(self, draft: Path) -> list[str]:
+        self.masters.refresh()
+        return self._files.collect(draft, self._write_own_shards)
+
+    def _write_own_shards(self, folder: Path) -> list[str]:
+        try:
+            return write_shards(self.saved, folder, self._calls.group.process_group)
+        except RunDirError as error:
+            mark_shared(error)
+            raise
+
+    def _restore(self, path: Path) -> None:
+        own = self._files.distribute(path, "checkpoint")
+        self._calls.gather("restore", lambda: TrainingState.restore(self, open_checkpoint(own)))
+        self._files.remove_copy("checkpoint")
+
+
+class _OrderedWeights:
+    """`Weights` for rank 0. The other ranks join each call without vectors."""
+
+    def __init__(self, calls: RankCalls, model: nn.Module, masters: MasterWeights, layout: Layout) -> None:
+        self._calls = calls
+        weights = self._weights = DistributedWeights(model, calls.group, masters, layout)
+        self.device = weights.device
+        calls.operations.update(read=weights.read, start_read=weights.start_read, write=weights.write, add=weights.add)
+
+    def read(self, fragment: int, *, minus: Tensor | None = None, out: Tensor | None = None) -> Tensor:
+        with self._calls.ordering("read", fragment):
+            return self._weights.read(fragment, minus=minus, out=out)
+
+    def start_read(self, fragment: int, out: Tensor) -> Wait:
+        with self._calls.ordering("start_read", fragment):
+            return self._weights.start_read(fragment, out)
+
+    def write(self, fragment: int, vector: Tensor, *, plus: Tensor | None = None) -> None:
+        with self._calls.ordering("write", fragment):
+            self._weights.write(fragment, vector, plus=plus)
+
+    def add(self, fragment: int, vector: Tensor) -> Wait:
+        with self._calls.ordering("add", fragment):
+            return self._weights.add(fragment, vector)
