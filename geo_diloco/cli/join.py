@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from geo_diloco.cli import options
 from geo_diloco.cli.options import peer_config
-from geo_diloco.errors import ConfigError
+from geo_diloco.errors import ConfigError, GeoDilocoError
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 
 if TYPE_CHECKING:
@@ -142,15 +143,33 @@ def join(
         raise ConfigError(f"--pace {pace}: only a peer that trains has inner steps; leave out --no-train")
     if no_train and (hours or when_idle or pause_on_battery):
         raise ConfigError("--hours, --when-idle and --pause-on-battery pause training; leave them out with --no-train")
+    if no_train and parallel not in (None, "off"):
+        raise ConfigError(f"--parallel {parallel} applies only to training; leave it out with --no-train")
     _greet(parsed, settings)
     if no_train:
         raise typer.Exit(_stay(parsed, settings))
+    _train(parsed, settings)
+
+
+def _train(invite: Invite, settings: PeerConfig) -> None:
+    """Run the built-in loop. An error of all ranks is reported only by the first rank of each node."""
     from geo_diloco.node import join as join_run
+    from geo_diloco.training.distributed.calls import is_shared
+    from geo_diloco.training.distributed.group import launched_ranks
     from geo_diloco.training.loop import train
 
-    with join_run(parsed, settings) as peer:
-        peer.prepare()
-        train(peer)
+    reports = os.environ.get("LOCAL_RANK", "0") == "0"
+    if settings.parallel is None and launched_ranks() > 1:
+        settings = settings.model_copy(update={"parallel": "off"})
+        if reports:
+            typer.echo("warning: each rank joins as a separate learner; --parallel ddp or fsdp makes one", err=True)
+    try:
+        with join_run(invite, settings) as peer:
+            peer.prepare()
+            train(peer)
+    except GeoDilocoError as error:
+        if reports or not is_shared(error):  # the others exit with 0, or torchrun would cut the report short
+            raise
 
 
 def _greet(invite: Invite, settings: PeerConfig) -> None:
