@@ -320,7 +320,7 @@ class Peer:
     def _begin(self, layout: Layout, device: str) -> InitialState:
         node = self._joined
         with disk_failures(self._run_dir.root):
-            initial = self._thread.wait(node.start(layout, trains=True), check=self._check)
+            initial = self._thread.wait(node.start(layout, trains=True, device=device), check=self._check)
         handler = node.learner
         assert handler is not None
         self._thread.wait(handler.started.wait(), check=self._check)

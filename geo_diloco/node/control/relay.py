@@ -38,16 +38,17 @@ class RankRelay:
 
     def send(self) -> int:
         """Publish this rank's requests. Returns the number of its latest change, for `receive`."""
-        with self._lock, rank_failures():
+        with self._lock, suppress(dist.DistError):  # without the store, rank 0 leaves anyway
             requests = self._supervisor.control.leave_reason, self._supervisor.control.pause_reasons
             if not self._group.is_leader and requests != self._sent:
+                self._sent = requests
                 self._store.set(f"requests/{self._group.rank}", json.dumps(requests))
-                self._sent, self._num_changes = requests, self._store.add("changes", 1)
-            return self._num_changes
+                self._num_changes = self._store.add("changes", 1)
+        return self._num_changes
 
     def receive(self, num_changes: int) -> None:
         """On rank 0, apply the other ranks' requests unless that change has been seen."""
-        with self._lock, rank_failures():
+        with self._lock, suppress(dist.DistError):
             if num_changes <= self._num_changes:
                 return
             self._num_changes = num_changes
@@ -89,7 +90,7 @@ class RankRelay:
                     self._answer_status()
                 else:
                     self.send()
-        except (RuntimeError, GeoDilocoError):
+        except RuntimeError:
             if self._group.is_leader:
                 self._supervisor.leave("torchrun's store is unreachable")
 
