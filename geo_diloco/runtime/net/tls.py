@@ -13,11 +13,13 @@ from contextlib import suppress
 from typing import Any, cast
 
 from geo_diloco.manifest import PeerId
-from geo_diloco.runtime.net.limits import Handlers
+from geo_diloco.runtime.net.limits import Handlers, RequestQueue
 from geo_diloco.runtime.wire.identity import Identity, peer_from_certificate
 
 HANDSHAKE_S = 20.0
 """Time for a client to send its first byte and, with TLS, to complete the handshake."""
+HANDSHAKES_AT_ONCE = 4
+"""Per event loop iteration. Each takes milliseconds, and all learners connect when a round opens."""
 RECORD_BYTES = 4 << 10
 """A receiver sees progress only in whole records. At 16 KiB, the maximum, a slow stream would appear stalled."""
 _FEED_BYTES = 16 << 10
@@ -180,6 +182,7 @@ class TlsAcceptor:
         self._handlers = handlers
         self._context = identity.tls_context()
         self._pending: set[_PendingConnection] = set()
+        self._turns = RequestQueue(HANDSHAKES_AT_ONCE)
 
     @property
     def connections(self) -> list[Any]:
@@ -187,7 +190,7 @@ class TlsAcceptor:
         return [*self._handlers.connections, *self._pending]
 
     def __call__(self) -> asyncio.Protocol:
-        return _PendingConnection(self._handlers, self._context, self._pending)
+        return _PendingConnection(self._handlers, self._context, self._pending, self._turns)
 
     def close(self) -> None:
         """Drop the connections that the HTTP server does not know yet."""
@@ -199,9 +202,14 @@ class _PendingConnection(asyncio.Protocol):
     """Holds an accepted connection until it is known to be plain or its handshake is complete."""
 
     def __init__(
-        self, make_handler: Callable[[], asyncio.Protocol], context: ssl.SSLContext, pending: set[_PendingConnection]
+        self,
+        make_handler: Callable[[], asyncio.Protocol],
+        context: ssl.SSLContext,
+        pending: set[_PendingConnection],
+        turns: RequestQueue,
     ) -> None:
         self._make_handler, self._context, self._pending = make_handler, context, pending
+        self._turns = turns
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         if isinstance(transport, TlsTransport):
@@ -213,9 +221,16 @@ class _PendingConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if data.startswith(_HANDSHAKE_RECORD):
-            TlsTransport(self.transport, self._context, self).data_received(data)
+            self.transport.pause_reading()
+            self._handshake = asyncio.create_task(self._start_tls(data))
         else:
             self._hand_over(self.transport).data_received(data)
+
+    async def _start_tls(self, hello: bytes) -> None:
+        await self._turns.take()
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
+            TlsTransport(self.transport, self._context, self).data_received(hello)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._release()

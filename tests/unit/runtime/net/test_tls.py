@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -34,6 +35,7 @@ from geo_diloco.runtime.wire.urls import (
     url_from_host,
 )
 from tests.support.net.nginx import nginx
+from tests.unit.runtime.net.test_turns import Rounds
 from tests.unit.runtime.samples import RUN, Served, bytes_of, served
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -192,3 +194,21 @@ def test_a_malformed_https_address_is_refused(text: str) -> None:
     assert not is_address(text)
     with pytest.raises(ConfigError, match="announce"):
         http_address(peer_config_from({"announce": text}), 31340)
+
+
+def test_a_burst_of_handshakes_is_spread_over_loop_iterations(tmp_path, monkeypatch):
+    async def scenario(it, port):
+        rounds, started = Rounds(), Counter()
+
+        class Counted(tls.TlsTransport):
+            def __init__(self, *args):
+                started[rounds.number] += 1
+                super().__init__(*args)
+
+        monkeypatch.setattr(tls, "TlsTransport", Counted)
+        await asyncio.gather(*(fetch_status(it.session, it.url) for _ in range(20)))
+        rounds.end()
+        assert started.total() == 20
+        assert max(started.values()) <= tls.HANDSHAKES_AT_ONCE
+
+    with_server(tmp_path, scenario)
