@@ -109,7 +109,9 @@ class BlobRoutes:
         ref, store = self._readable(request)
         with _not_taken():
             status = await asyncio.to_thread(store.status, ref)
-        return web.Response(headers=headers_from_status(ref, status))
+        # The length that GET would send. Without one, the client does not reuse the connection.
+        length = {"Content-Length": str(num_pieces(ref.size) * PIECE_DIGEST_BYTES)}
+        return web.Response(headers=headers_from_status(ref, status) | length)
 
     async def _index(self, request: web.Request) -> web.StreamResponse:
         ref, store = self._readable(request)

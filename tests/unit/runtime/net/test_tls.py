@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -210,5 +211,19 @@ def test_a_burst_of_handshakes_is_spread_over_loop_iterations(tmp_path, monkeypa
         rounds.end()
         assert started.total() == 20
         assert max(started.values()) <= tls.HANDSHAKES_AT_ONCE
+
+    with_server(tmp_path, scenario)
+
+
+def test_blob_status_requests_share_one_handshake(tmp_path, monkeypatch):
+    ref = BlobStore(tmp_path / "server").put(b"held")
+    handshake = Mock(wraps=tls.TlsTransport.__init__)
+    monkeypatch.setattr(tls.TlsTransport, "__init__", lambda *args, **named: handshake(*args, **named))
+
+    async def scenario(it, port):
+        for _ in range(3):
+            async with it.session.head(f"{it.url}/v1/blobs/{ref.digest}") as response:
+                assert response.status == 200
+        assert handshake.call_count == 2  # one at each end
 
     with_server(tmp_path, scenario)
