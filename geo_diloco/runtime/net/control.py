@@ -191,7 +191,11 @@ class ControlLink:
     async def receive(self) -> Envelope | Signed | None:
         """The next one; None once the connection is over."""
         while True:
-            message = await self._socket.receive()
+            try:
+                message = await self._socket.receive()
+            except ConnectionError:  # aiohttp answered a queued ping after the connection was lost
+                self.close(_LOST)
+                return None
             if message.type is WSMsgType.TEXT or (message.type is WSMsgType.BINARY and self._peer is not None):
                 await self._take_turn()
                 self._counters.control_in += len(message.data)

@@ -602,3 +602,17 @@ def test_a_disconnect_during_the_handshake_logs_nothing(
     monkeypatch.setattr(web.WebSocketResponse, "prepare", after_disconnect)
     with_server(tmp_path, talk)
     assert not caplog.records
+
+
+def test_a_ping_queued_on_a_lost_connection_ends_the_link(tmp_path):
+    async def talk(it):
+        async with connect_control(it.session, it.url, ME, RUN) as link:
+            link.send(sealed(link, hello()))
+            await it.port.wait_until(lambda: len(it.port.heard) == 1)
+            await it.port.links[0]._socket.ping()
+            await asyncio.sleep(0.1)
+            link._socket._writer.transport.abort()
+            assert await link.receive() is None
+            assert link.close_reason == "connection lost"
+
+    with_server(tmp_path, talk)
