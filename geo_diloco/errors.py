@@ -9,6 +9,7 @@
     │   │   └── ConsentError       GD-108  data that the user has not allowed a manifest to read
     │   ├── ModelError             GD-105  a model that can't be built or has no trainable parameters
     │   ├── RunDirError            GD-106  a run directory that is missing, in use or damaged
+    │   ├── BackupError            GD-109  a backup location that can't be used or restored from
     │   └── ResourceError          GD-107  too little memory or disk for the run
     ├── DirectoryError             GD-201  the DHT can't be started or reached (exit 3)
     ├── RefusedError               GD-202  the run refused this peer, by name of the difference (exit 4)
@@ -108,6 +109,12 @@ class ConsentError(DataError):
     """Data that a manifest names and that this machine's user has not allowed it to read."""
 
     code = "GD-108"
+
+
+class BackupError(UserError):
+    """A backup location that can't be used or restored from."""
+
+    code = "GD-109"
 
 
 class DirectoryError(GeoDilocoError):

@@ -32,6 +32,7 @@ _COMMANDS = {
     "handover": "admin:handover",
     "amend": "admin:amend",
     "reform": "admin:reform",
+    "restore": "start:restore",
     "invite": "access.commands:invite",
     "revoke": "access.commands:revoke",
     "pardon": "access.commands:pardon",

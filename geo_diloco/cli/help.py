@@ -15,7 +15,7 @@ SECTIONS = {
     "": {
         "Everyday commands": "demo init start join status export",
         "Control a peer on this machine": "pause resume leave",
-        "Manage a run": "amend handover snapshots rollback reform bootstrap",
+        "Manage a run": "amend handover snapshots rollback reform restore bootstrap",
         "Decide who takes part": "invite revoke pardon rotate-token access",
         "Simulate, measure and verify": "simulate bench replay",
     },
@@ -23,6 +23,7 @@ SECTIONS = {
     "start": {
         "Network": _NETWORK,
         "Bandwidth": _BANDWIDTH,
+        "Backups": "--backup --backup-every",
         "Sharing this machine": "--max-memory --max-disk --leave-within",
         "Advanced": "--keep-contributions --keep-history --resource-check --log-level",
     },
@@ -33,6 +34,7 @@ SECTIONS = {
         "Data": "--data-dir --data-cache --allow-private-urls",
         "Network": f"{_NETWORK} --contact",
         "Bandwidth": _BANDWIDTH,
+        "Backups": "--backup --backup-every",
         "Advanced": "--elector --save-every-s --keep-contributions --keep-history --pace --log-level",
     },
     "bench": {

@@ -118,6 +118,8 @@ def join(
     bootstraps: options.Bootstraps = None,
     contacts: options.Contacts = None,
     keep_contributions: options.KeepContributions = None,
+    backup: options.Backup = None,
+    backup_every: options.BackupEvery = None,
     keep_history: options.KeepHistory = None,
     max_up: options.MaxUp = None,
     max_down: options.MaxDown = None,
@@ -139,6 +141,8 @@ def join(
     parsed.check_role(trains=not no_train, serves=bool(settings.announce))
     if keep_contributions and not settings.announce:
         raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce HOST:PORT")
+    if backup and settings.backup and not settings.announce:
+        raise ConfigError("--backup: only applies to a peer that can be syncer; give --announce HOST:PORT")
     if pace and no_train:
         raise ConfigError(f"--pace {pace}: only a peer that trains has inner steps; leave out --no-train")
     if no_train and (hours or when_idle or pause_on_battery):

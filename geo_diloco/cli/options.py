@@ -130,6 +130,13 @@ Mirror = Annotated[
         help="Serve updates and snapshots to others, if they can reach this machine. [default: mirror]",
     ),
 ]
+Backup = Annotated[
+    str | None,
+    typer.Option(
+        metavar="URL", help="While syncer, back up the run to a folder or fsspec URL, such as s3://BUCKET/PATH."
+    ),
+]
+BackupEvery = Annotated[str | None, typer.Option(help="Time between backups. [default: 10m]")]
 Congestion = Annotated[
     str | None,
     typer.Option(help="TCP congestion control: auto, bbr, cubic or system. [default: auto: BBR if the kernel has it]"),

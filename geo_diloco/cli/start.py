@@ -1,6 +1,7 @@
 """`geo-diloco start`: founds a run from a manifest, or resumes one from its folder in the next term.
 
-The process is the run's syncer and does not train; learners join with the invite that it prints.
+The process is the run's syncer and does not train; learners join with the invite that it prints. `restore` rebuilds
+a lost folder from a backup.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import shlex
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -39,6 +41,8 @@ def start(
     resource_check: options.ResourceCheck = None,
     threads: options.Threads = None,
     keep_contributions: options.KeepContributions = None,
+    backup: options.Backup = None,
+    backup_every: options.BackupEvery = None,
     keep_history: options.KeepHistory = None,
     max_memory: options.MaxMemory = None,
     max_disk: options.MaxDisk = None,
@@ -73,6 +77,37 @@ def start(
     show = _print_json if as_json else _print_text
     raise typer.Exit(
         run_founder(source, settings, on_ready=lambda info: show(_as_files(info) if hide_invite else info))
+    )
+
+
+def restore(
+    url: Annotated[str, typer.Argument(help="The location that the run had as --backup.")],
+    key: Annotated[Path, typer.Option(help="The owner's key.pem.")],
+    run_dir: options.RunDir = None,
+    force: Annotated[bool, typer.Option("--force", help="Restore even if a peer of the run still answers.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
+) -> None:
+    """Rebuild a run's folder from its backup.
+
+    Use this when the founder and all standbys are gone, then resume with `start`.
+    """
+    from geo_diloco.node import restore as restore_run
+
+    result = restore_run(url, key, run_dir=run_dir, force=force)
+    if as_json:
+        say(json.dumps(dataclasses.asdict(result), default=str))
+        return
+    folder, when = shlex.quote(str(result.run_dir)), time.strftime("%F %R %Z", time.localtime(result.created_at))
+    say(f"restored run {result.run} at commit {result.commits}, saved {when}")
+    if result.finished:
+        say(f"the run is finished; export the model with\n  geo-diloco export {folder} --to my-model")
+        return
+    if result.invites_valid:
+        say("old invites stay valid; if the address changes, peers join again with --contact HOST:PORT")
+    else:
+        say("the run's token could not be recovered and was replaced: every peer needs a new invite")
+    say(
+        f"resume with this command, plus this machine's --host, --announce and --bootstrap\n  geo-diloco start {folder}"
     )
 
 

@@ -139,6 +139,10 @@ class PeerConfig(BaseModel):
     """While syncer: keep the contributions of its commits, so that a replay can redo the merges."""
     keep_history: bool = False
     """Never compact the chain or delete old tapes."""
+    backup: Annotated[str, Field(description="a folder or an fsspec URL such as s3://BUCKET/PATH, or none")] = ""
+    """While syncer: write backups to this location."""
+    backup_every: _Duration = 600.0
+    """Seconds between backups; written as `10m`."""
     max_memory: _Limit = 0
     """Bytes of main memory that this peer may use; written as `8GB`. 0 is no limit."""
     max_disk: _Limit = 0
@@ -175,6 +179,33 @@ class PeerConfig(BaseModel):
         if str(expanded).startswith("~"):
             raise ValueError("nobody's home")
         return expanded
+
+    @field_validator("backup", mode="before")
+    @classmethod
+    def _normalize_backup(cls, value: object) -> object:
+        """The location is logged and kept for restarts, so it must hold no secret and no relative path."""
+        if not isinstance(value, str | Path):
+            return value
+        url = str(value).strip()
+        if url in ("", NO_LIMIT):
+            return ""
+        if url.startswith("file://") or not re.match(r"[\w+-]+:[:/]", url):
+            return os.path.abspath(os.path.expanduser(url.removeprefix("file://")))
+        if re.search(r"://[^/@]*:[^@]*@|[?&](?!(endpoint_override|region|scheme)=)[^=]*=", url):
+            raise ConfigError(  # a ValueError would be reported with the value
+                "backup: the URL may hold no password, and no options but endpoint_override, region and scheme; "
+                "put credentials in the environment or in fsspec's configuration"
+            )
+        if "://" not in url:
+            raise ValueError("a mistyped URL")
+        return url
+
+    @field_validator("backup_every", mode="after")
+    @classmethod
+    def _check_backup_interval(cls, seconds: float) -> float:
+        if not seconds:
+            raise ValueError("no interval")
+        return seconds
 
     @field_validator("hours", mode="after")
     @classmethod

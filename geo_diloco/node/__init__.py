@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from geo_diloco.node.admin.handover import hand_over
     from geo_diloco.node.admin.reform import reform
     from geo_diloco.node.admin.replay import replay
+    from geo_diloco.node.admin.restore import restore
     from geo_diloco.node.admin.rollback import list_snapshots, rollback
     from geo_diloco.node.admin.status import fetch_status, folder_status
     from geo_diloco.node.api.founder import Founder
@@ -38,6 +39,7 @@ __all__ = [
     "list_snapshots",
     "reform",
     "replay",
+    "restore",
     "rollback",
     "run_follower",
     "run_founder",
@@ -58,6 +60,7 @@ _HOMES = {
     "list_snapshots": "admin.rollback",
     "reform": "admin.reform",
     "replay": "admin.replay",
+    "restore": "admin.restore",
     "rollback": "admin.rollback",
     "run_follower": "api.launch",
     "run_founder": "api.launch",

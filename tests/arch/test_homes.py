@@ -17,7 +17,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "blake3": ("bench/", "node/", "numerics/", "runtime/", "training/"),
     "cryptography": ("runtime/wire/credentials.py", "runtime/wire/identity.py"),
     "datasets": ("training/data/",),
-    "fsspec": ("training/data/",),
+    "fsspec": ("node/backup/location.py", "training/data/"),
     "hivemind": ("runtime/discovery/dht.py", "bench/cases/hivemind_codecs.py"),
     "huggingface_hub": ("training/",),
     "matplotlib": ("cli/simulate/goodput_plot.py", "cli/simulate/train_plot.py"),

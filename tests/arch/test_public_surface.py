@@ -29,6 +29,7 @@ PUBLIC_NAMES = [
 ]
 
 PEER_FLAGS = [
+    *("--backup", "--backup-every"),
     *("--announce", "--bootstrap", "--config", "--dht-host", "--dht-port", "--host", "--log-level", "--port"),
     *("--congestion", "--max-down", "--max-up", "--mirror", "--quota"),
     *("--keep-history", "--leave-within", "--max-disk", "--max-memory", "--port-mapping"),
@@ -98,6 +99,7 @@ COMMANDS: dict[str, list[str]] = {
     "export": ["--contact", "--dtype", "--snapshot", "--to"],
     "snapshots": ["--json"],
     "rollback": ["--key", "--snapshot", "--yes"],
+    "restore": ["--force", "--json", "--key", "--run-dir"],
     "replay": ["--json"],
     "bench": [],
     "simulate": [],

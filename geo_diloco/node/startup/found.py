@@ -47,7 +47,7 @@ from geo_diloco.runtime.storage.chain import ChainCopy, base_path
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from
 from geo_diloco.runtime.storage.store import ChainStore
-from geo_diloco.runtime.wire.credentials import new_token, token_key
+from geo_diloco.runtime.wire.credentials import derive_token, token_key
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, CONTACTS_MAX, Invite
 from geo_diloco.runtime.wire.signed import Signed
@@ -148,9 +148,9 @@ def _complete_manifest(
         layout = layout_for_run(model, manifest)
         check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=4 * sum(layout.num_elements))
         manifest = prepare_corpus(manifest, store, config.data_dir, log)
-    founder = Identity.load_or_create(run_dir.key).peer_id
-    manifest = replace(manifest, assets=store.register(), founder=founder, nonce=secrets.token_hex(16))
-    token = new_token()
+    owner = Identity.load_or_create(run_dir.key)
+    manifest = replace(manifest, assets=store.register(), founder=owner.peer_id, nonce=secrets.token_hex(16))
+    token = derive_token(owner, manifest.nonce, 0)
     atomic_write(run_dir.token, token.encode(), mode=0o600)
     manifest = replace(manifest, tls=True, token_key=token_key(token))
     return manifest_from_bytes(manifest.canonical_bytes()), model, layout  # as every other peer will read it

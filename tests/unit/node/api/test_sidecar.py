@@ -68,6 +68,8 @@ def test_every_setting_that_is_not_about_training_gets_there(name: str) -> None:
         "max_down": "1.2MB/s",
         "quota": "50GB/day",
         "mirror": False,
+        "backup": "s3://bucket/run",
+        "backup_every": "1h",
         "congestion": "cubic",
         "log_level": "debug",
         "allow_private_urls": True,
