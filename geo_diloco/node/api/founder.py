@@ -13,10 +13,12 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.backup.repository import BackupRepository
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.rundir import disk_failures
 from geo_diloco.node.host.settings import as_before
+from geo_diloco.node.roles.backups import BackupScheduler
 from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
 from geo_diloco.runtime.discovery.dht import load_library
@@ -88,7 +90,7 @@ class ListeningPeer:
         try:
             node = getattr(self, "_node", None)
             if node is not None:
-                self._thread.wait(node.leave(), check=_stall_check(node.ctx))
+                self._thread.wait(node.leave(), check=_stall_check(node.ctx, node.backups))
         finally:
             self._thread.stop()
             self._release_folder()
@@ -113,6 +115,8 @@ class Founder(ListeningPeer):
         """`check` is called while starting, which may wait for bootstraps for ever; what it raises ends the start.
         `preparing` is entered while the model is built, when nothing has to be undone yet."""
         with preparing():
+            if config.backup and not (isinstance(source, Path) and source.is_dir()):
+                BackupRepository(config.backup).check(None)  # before the model is loaded and the corpus indexed
             load_library()
             self._ctx = prepare_founder(source, config, quiet=quiet)
         super().__init__(NodeThread("geo_diloco founder"))
@@ -141,14 +145,15 @@ class Founder(ListeningPeer):
         self._ctx.run_dir.release()
 
 
-def _stall_check(ctx: NodeContext) -> Callable[[], None]:
+def _stall_check(ctx: NodeContext, backups: BackupScheduler | None = None) -> Callable[[], None]:
     """Return a function that raises SlowError once the last snapshot has stopped making progress."""
     limit_s = LEAVE_S + 4 * max(ctx.layout.num_elements) / SLOW_DISK_BYTES_PER_S
     seen, since = ctx.snapshots.num_stored, time.monotonic()
 
     def check() -> None:
         nonlocal seen, since
-        if ctx.snapshots.num_stored != seen:
+        is_backing_up = backups is not None and backups.is_closing  # which has its own limit
+        if ctx.snapshots.num_stored != seen or is_backing_up:
             seen, since = ctx.snapshots.num_stored, time.monotonic()
         elif time.monotonic() - since > limit_s:
             raise SlowError(

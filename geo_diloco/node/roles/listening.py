@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
+from geo_diloco.node.backup.takeover import RESTORED_FILE, pending_reform
 from geo_diloco.node.handlers.dialback import DialBackHandler
 from geo_diloco.node.handlers.evaluation import EvaluationHandler
 from geo_diloco.node.handlers.reconnect import Place
@@ -23,6 +24,7 @@ from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.hardware import hello_facts
 from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.node.host.settings import address_warning, bulk_of, directory_addresses, read_ports, write_ports
+from geo_diloco.node.roles.backups import BackupScheduler
 from geo_diloco.node.roles.base import Node
 from geo_diloco.node.roles.endpoints import Endpoints
 from geo_diloco.node.roles.proof import ProofCache
@@ -58,7 +60,8 @@ class ListeningNode(Node):
         self._endpoints = Endpoints(self)
         data = PeerData(ctx.manifest, ctx.run_dir, ctx.config, ctx.log, ctx.assets.blobs.get)
         self._evaluation = EvaluationHandler(ctx, data.heldout)
-        self._is_drained = False
+        self._is_drained = self._has_served = self._has_started = False
+        self.backups = BackupScheduler(self) if ctx.config.backup else None
 
     def status(self) -> dict[str, Any]:
         """As `GET /v1/status`."""
@@ -69,6 +72,8 @@ class ListeningNode(Node):
     async def start(self) -> FounderInfo:
         ctx, config = self.ctx, self.ctx.config
         sign_requests(self.bulk.session, ctx.access.own)
+        if self.backups is not None:
+            await self.backups.check()
         await self._evaluation.prepare()
         earlier = read_ports(ctx.run_dir)
         port = await self._endpoints.listen(config.port or earlier.http)
@@ -93,6 +98,11 @@ class ListeningNode(Node):
         await self._wait_open()
         if ctx.loaded is None:
             await self._save_initial_state()
+        (ctx.run_dir.root / RESTORED_FILE).unlink(missing_ok=True)
+        if self.backups is not None:
+            self._spawn(self.backups.run(), name="backups")
+            self._spawn(self.backups.sync_documents(), name="backup documents")
+        self._has_started = True
         self._spawn(self.progress.run(), name="progress")
         info = info_of(ctx, maddrs=self._directory.visible_maddrs, http=self._endpoints.address)
         return replace(info, **self._who_serves())
@@ -173,6 +183,8 @@ class ListeningNode(Node):
             return
         ctx.store.sweep(self._blobs_in_use())
         self._load(away_ms=_ms_since(ctx.run_dir.chain))
+        if reform := pending_reform(ctx, self.core.election, self.driver.now()):
+            self.follower.take_entry(reform)
 
     async def _wait_open(self) -> None:
         """Until the run can be joined, where that depends on nobody else."""
@@ -225,19 +237,21 @@ class ListeningNode(Node):
     async def _drain(self) -> None:
         """Commit the merge in progress and hand over."""
         if self.driver.failure is None:
-            has_served = self.core.serves
+            self._has_served = self.core.serves
             self.driver.feed(StopRequested("closed by its owner"))
             await self._wait_ready_to_leave("a merge was not finished in time")
-            self.ctx.log.note("leave", self._parting_text(has_served=has_served))
+            self.ctx.log.note("leave", self._parting_text(has_served=self._has_served))
             self._is_drained = True
 
     async def _close(self, *concurrently: Coroutine[Any, Any, None]) -> None:
-        """Save a last snapshot while the connections close, then write the summary."""
+        """Save a last snapshot while the connections close, then write the summary and the last backup."""
         if self._is_drained and self._endpoints.has_begun:
             concurrently += (self.keeper.save_last(),)
         await super()._close(*concurrently)
         if self._endpoints.has_begun:
             await self.ctx.worker.call(self._write_summary, self.status())
+        if self.backups is not None and self._has_started:
+            await self.backups.close(has_served=self._has_served)
 
     async def _stop_tasks(self) -> None:
         await self._endpoints.stop()

@@ -111,10 +111,6 @@ class Credential:
             raise RemoteProtocolError("malformed credential") from exc
 
 
-def new_token() -> str:
-    return secrets.token_urlsafe(24)
-
-
 def derive_token(owner: Identity, scope: str, generation: int) -> str:
     """Derive a token that only the owner's key can reproduce, so that no backup has to hold it.
 
