@@ -28,11 +28,14 @@ def export(
     snapshot: Annotated[
         str | None, typer.Option(metavar="best|N", help="A snapshot from `snapshots`. [default: the newest model]")
     ] = None,
+    merge: Annotated[
+        bool, typer.Option("--merge", help="LoRA runs: write a full model instead of the adapter.")
+    ] = False,
 ) -> None:
     """Write the merged model and its tokenizer as a folder for AutoModelForCausalLM.from_pretrained."""
     from geo_diloco.node import export as export_run
 
-    flags: dict[str, Any] = {"dtype": dtype, "contacts": contacts, "snapshot": snapshot}
+    flags: dict[str, Any] = {"dtype": dtype, "contacts": contacts, "snapshot": snapshot, "merge": merge or None}
     given = {name: value for name, value in flags.items() if value is not None}
     options.answer(f"wrote {export_run(run_dir, to, **given)}")
 

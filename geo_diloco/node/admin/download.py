@@ -17,19 +17,22 @@ from geo_diloco.node.admin.weights import Chain, StoredWeights, check_layout, fr
 from geo_diloco.node.host.memory import available_memory
 from geo_diloco.node.host.preflight import check_assets, check_update, checked_layout
 from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.startup.base_model import fetch_base
 from geo_diloco.node.startup.download import SnapshotDownload
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Finished, Snapshot
 from geo_diloco.runtime.net.client import Session, fetch_entries, fetch_snapshot, fetch_status
 from geo_diloco.runtime.net.signing import sign_requests
+from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import make_bulk
+from geo_diloco.runtime.transfer.context import TransferContext, make_bulk
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority, check_entry, check_snapshot
 from geo_diloco.runtime.wire.signed import open_entry, open_snapshot
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
+from geo_diloco.training.models.base_weights import base_assets
 
 SEARCH_S = 45.0
 """Long enough for a failover with the default lease."""
@@ -47,12 +50,15 @@ class _Syncer:
     authority: Authority
 
 
-def model_assets(manifest: RunManifest) -> list[Asset]:
-    return [asset for asset in manifest.assets if asset.name.startswith(("model/", "tokenizer/"))]
+def model_assets(manifest: RunManifest, *, with_base: bool = False) -> list[Asset]:
+    own = [asset for asset in manifest.assets if asset.name.startswith(("model/", "tokenizer/"))]
+    return own + base_assets(manifest) if with_base else own
 
 
-async def download(invite: Invite, contacts: Sequence[str], folder: RunDir, log: EventLog) -> StoredWeights:
-    """Put the manifest, the model's assets and the newest durable weights into `folder`.
+async def download(
+    invite: Invite, contacts: Sequence[str], folder: RunDir, log: EventLog, *, merge: bool = False
+) -> StoredWeights:
+    """Put the manifest, the model's assets and the newest durable weights into `folder`; with `merge`, a LoRA base too.
 
     Raises DirectoryError if nobody serves the run, TransferError if the download keeps failing.
     """
@@ -64,8 +70,10 @@ async def download(invite: Invite, contacts: Sequence[str], folder: RunDir, log:
             async with signer.until_refused(map(url_from_address, (*contacts, *invite.contacts))):
                 syncer = await _find_syncer(bulk.session, invite, contacts)
             assets = {each.name: BlobRef(Digest(each.digest), each.size) for each in model_assets(syncer.manifest)}
-            await asyncio.to_thread(_check_fits, syncer, folder)
+            await asyncio.to_thread(_check_fits, syncer, folder, merge=merge)
             try:
+                if merge:
+                    await _download_base(bulk, syncer, folder, log)
                 snapshot, tail = await _newest_state(bulk.session, syncer, log)
                 blobs = [*snapshot.theta, *assets.values(), *(e.update for _, e in tail if isinstance(e, Commit))]
                 store.sweep({store.put(b"").digest, *(blob.digest for blob in blobs)})  # an empty file is not fetched
@@ -82,6 +90,14 @@ async def download(invite: Invite, contacts: Sequence[str], folder: RunDir, log:
         raise TransferError(f"{problem}; try again, or export a peer's folder")
     finally:
         await bulk.close()
+
+
+async def _download_base(bulk: TransferContext, syncer: _Syncer, folder: RunDir, log: EventLog) -> None:
+    await fetch_base(syncer.manifest, folder, bulk.lanes.down, log)
+    store = AssetStore(folder.assets)
+    if missing := [asset for asset in base_assets(syncer.manifest) if not store.blobs.has(ref_of(asset))]:
+        await SnapshotDownload(bulk, store.blobs, syncer=syncer.url, others=(), log=log).fetch([*map(ref_of, missing)])
+        await asyncio.to_thread(store.restore, missing)
 
 
 async def _find_syncer(session: Session, invite: Invite, contacts: Sequence[str]) -> _Syncer:
@@ -113,9 +129,11 @@ async def _find_syncer(session: Session, invite: Invite, contacts: Sequence[str]
     )
 
 
-def _check_fits(syncer: _Syncer, folder: RunDir) -> None:
+def _check_fits(syncer: _Syncer, folder: RunDir, *, merge: bool) -> None:
     found = syncer.authority.found
     size = 4 * sum(found.num_elements) + sum(asset.size for asset in model_assets(syncer.manifest))
+    if merge:  # usually stored in 16 bits, and merged in 32
+        size += 2 * sum(asset.size for asset in base_assets(syncer.manifest))
     disk = shutil.disk_usage(folder.root).free + folder.num_bytes()
     for needed, free, what in ((size, available_memory(), "memory"), (2 * size, disk, "disk space at --to")):
         if needed > free:

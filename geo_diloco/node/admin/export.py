@@ -29,10 +29,10 @@ from geo_diloco.node.host.finished import folders_of, left_at_the_end
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.observability import EventLog, stderr_log
-from geo_diloco.runtime.storage.store import blob_ref
+from geo_diloco.runtime.storage.assets import file_ref
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
-from geo_diloco.training.models.builder import build_model
+from geo_diloco.training.models.builder import build_model, build_skeleton
 from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
 from geo_diloco.training.models.tokenizer_files import open_tokenizer
 
@@ -47,6 +47,7 @@ def export(
     dtype: str = "float32",
     contacts: Sequence[str] = (),
     snapshot: str | int | None = None,
+    merge: bool = False,
 ) -> Path:
     """Write a run's merged model as a `save_pretrained` folder, and return `to`.
 
@@ -55,6 +56,7 @@ def export(
     RunDirError if the folder holds no model, DirectoryError if nobody serves the invite's run.
 
     `snapshot` selects "best" or a number from `list_snapshots` instead of the newest model, and needs a folder.
+    A LoRA run exports its adapter, or with `merge` the base model with the adapter added to its weights.
     """
     if dtype not in DTYPES:
         raise ConfigError(f"--dtype {dtype}: allowed are {', '.join(DTYPES)}")
@@ -64,17 +66,17 @@ def export(
         if snapshot is not None:
             if isinstance(source, Invite):
                 raise ConfigError("--snapshot reads a local folder; give that of a founder or standby, not an invite")
-            model, weights = _load_newest(lambda: [from_archive(RunDir(source), snapshot)])
+            model, weights = _load_newest(lambda: [from_archive(RunDir(source), snapshot)], merge=merge)
         elif isinstance(source, Invite):
-            candidates = _of_invite(source, contacts, scratch, log)
-            model, weights = _load_newest(lambda: candidates)
+            candidates = _of_invite(source, contacts, scratch, log, merge=merge)
+            model, weights = _load_newest(lambda: candidates, merge=merge)
         else:
-            model, weights = _load_newest(lambda: _of_folder(source))
+            model, weights = _load_newest(lambda: _of_folder(source), merge=merge)
         manifest = read_manifest(weights.folder)
         if not model_assets(manifest):
             _add_local_files(manifest, weights.folder, draft, log)
         facts = {"commit": weights.commit, "final": weights.is_final}
-        write_model(model, manifest, draft, assets=weights.folder.assets, dtype=dtype, facts=facts)
+        write_model(model, manifest, draft, assets=weights.folder.assets, dtype=dtype, facts=facts, merge=merge)
     if snapshot is None:
         _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
     else:
@@ -118,12 +120,14 @@ def _of_this_machine(invite: Invite) -> list[StoredWeights]:
     return found
 
 
-def _of_invite(invite: Invite, contacts: Sequence[str], scratch: RunDir, log: EventLog) -> list[StoredWeights]:
+def _of_invite(
+    invite: Invite, contacts: Sequence[str], scratch: RunDir, log: EventLog, *, merge: bool
+) -> list[StoredWeights]:
     local = _of_this_machine(invite) if any(map(left_at_the_end, folders_of(invite.run))) else []
     if any(each.is_final for each in local):
         return local
     try:
-        return [asyncio.run(download(invite, contacts, scratch, log))]
+        return [asyncio.run(download(invite, contacts, scratch, log, merge=merge))]
     except DirectoryError as error:
         local = local or _of_this_machine(invite)
         if any(each.run_is_finished for each in local):
@@ -138,7 +142,7 @@ def _rank(weights: StoredWeights) -> tuple[bool, int, bool, int]:
     return weights.is_final, weights.commit, weights.read is not None, -len(weights.updates)
 
 
-def _load_newest(find: Callable[[], list[StoredWeights]]) -> tuple[nn.Module, StoredWeights]:
+def _load_newest(find: Callable[[], list[StoredWeights]], *, merge: bool) -> tuple[nn.Module, StoredWeights]:
     """Load the best candidate that is intact. An older commit is accepted only in the last attempt."""
     problems = []
     for attempt in range(1, READ_ATTEMPTS + 1):
@@ -146,19 +150,22 @@ def _load_newest(find: Callable[[], list[StoredWeights]]) -> tuple[nn.Module, St
         for weights in ranked:
             if weights.commit == ranked[0].commit or (attempt == READ_ATTEMPTS and weights.commit > 0):
                 try:
-                    return _load(weights), weights
+                    return _load(weights, merge=merge), weights
                 except (BlobError, DigestMismatch, FrameError, OSError) as error:
                     problems.append(f"{weights.folder.root}: {error}")
     raise RunDirError(f"{problems[0]}; export from the run's invite or another peer's folder")
 
 
-def _load(weights: StoredWeights) -> nn.Module:
+def _load(weights: StoredWeights, *, merge: bool) -> nn.Module:
     folder, manifest = weights.folder, read_manifest(weights.folder)
-    for asset in model_assets(manifest):
-        if blob_ref((folder.assets / asset.name).read_bytes()).digest != asset.digest:
+    for asset in model_assets(manifest, with_base=merge):
+        if file_ref(folder.assets / asset.name).digest != asset.digest:
             raise BlobError(f"assets/{asset.name} is damaged")
-    with_weights = weights.read is None or _may_read(manifest.model.pretrained, manifest, folder)
-    model = build_model(manifest.model, with_weights=with_weights, assets=folder.assets)
+    if manifest.model.lora is not None and not merge:
+        model = build_skeleton(manifest.model, allocate=True)
+    else:
+        with_weights = weights.read is None or _may_read(manifest.model.pretrained, manifest, folder)
+        model = build_model(manifest.model, with_weights=with_weights, assets=folder.assets)
     weights.load_into(model)
     return model
 
