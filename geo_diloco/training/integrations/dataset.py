@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
+import torch.distributed as dist
 from torch import Tensor
 from torch.utils.data import IterableDataset, get_worker_info
 
 from geo_diloco.errors import UserError
+from geo_diloco.training.integrations.hooks import TrainingFinished
 
 _NO_WORKERS = (
     "peer.dataset() cannot be read in a worker process, because the peer tracks the position in the data; set "
@@ -25,6 +27,7 @@ class PeerDataset(IterableDataset[dict[str, Tensor]]):
     def __init__(self, batches: Callable[[], Iterator[Tensor]] | None) -> None:
         self._batches = batches
         self._rows: Iterator[Tensor] = iter(())
+        self._last: Tensor | None = None
 
     def __iter__(self) -> Iterator[dict[str, Tensor]]:
         if get_worker_info() is not None:
@@ -34,13 +37,21 @@ class PeerDataset(IterableDataset[dict[str, Tensor]]):
                 "only rank 0 can read peer.dataset(); let Accelerate dispatch its batches (dispatch_batches=True, "
                 "the default), or iterate over peer.data() on every rank"
             )
-        batches = self._batches()
-        while True:
-            for row in self._rows:
-                yield {"input_ids": row, "labels": row}
-            if (batch := next(batches, None)) is None:
-                return
-            self._rows = iter(batch)
+        is_empty = True
+        for row in self._read_rows(self._batches()):
+            is_empty, self._last = False, row
+            yield {"input_ids": row, "labels": row}
+        if is_empty:  # the peer is leaving, and Accelerate fails on an epoch without data
+            if not dist.is_initialized() or dist.get_world_size() == 1:
+                raise TrainingFinished
+            while self._last is not None:  # rank 0 cannot raise alone; all ranks stop within one step
+                yield {"input_ids": self._last, "labels": self._last}
+
+    def _read_rows(self, batches: Iterator[Tensor]) -> Iterator[Tensor]:
+        yield from self._rows
+        for batch in batches:
+            self._rows = iter(batch.unbind())
+            yield from self._rows
 
     def __reduce__(self) -> NoReturn:
         raise UserError(_NO_WORKERS)

@@ -149,6 +149,8 @@ def test_the_dataset_continues_inside_a_batch() -> None:
     dataset = PeerDataset(lambda: batches)
     rows = [next(iter(dataset)), *dataset]
     assert torch.cat([row["input_ids"] for row in rows]).tolist() == list(range(20))
+    with pytest.raises(TrainingFinished):
+        list(dataset)
 
 
 @pytest.mark.filterwarnings("ignore")
