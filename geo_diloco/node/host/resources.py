@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import math
+import os
+import re
 import shutil
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,8 +20,10 @@ from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.host.hardware import pick_device
 from geo_diloco.node.host.memory import available_memory
-from geo_diloco.numerics.fragments import Layout
+from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
+from geo_diloco.training.distributed.group import launched_ranks
+from geo_diloco.training.models.builder import base_layout
 
 __all__ = [
     "ResourceEstimate",
@@ -40,7 +46,7 @@ _STATE_DISK_BYTES = {"learner": 3 * 16 + 4, "follower": 4 * 4, "syncer": 4 * 8 +
 
 @dataclass(frozen=True)
 class ResourceEstimate:
-    """Estimated peak use of one process."""
+    """Estimated peak use of one process; under torchrun, of rank 0."""
 
     memory_bytes: int
     disk_bytes: int
@@ -52,10 +58,10 @@ def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConf
     """Estimate a role's needs on the CPU. A founder and a standby have the role "syncer"."""
     count, largest, sync = sum(layout.num_elements), max(layout.num_elements), manifest.sync
     frames = int(count * CODECS[manifest.codec_down.name].bits / 8)
-    frozen = sum(asset.size for asset in manifest.assets if asset.name.startswith("model/"))
+    frozen = _frozen_bytes(manifest)
     host, device = 4 * count + 8 * largest, 0
-    if role == "learner":  # weights, gradients and two AdamW moments
-        device = 16 * count + frozen + _activation_bytes(manifest, layout, config or PeerConfig())
+    if role == "learner":
+        device = _device_bytes(manifest, layout, config or PeerConfig())
         host += 12 * largest  # fragments being sampled and adopted
         host += 16 * manifest.data.batch_size * manifest.data.sequence_length  # token ids, whatever the micro-batch
     elif role == "syncer":  # momentum, residual, recent updates and the evaluator's working set
@@ -67,16 +73,61 @@ def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConf
     return ResourceEstimate(LIBRARY_BYTES + host + device, disk + sum(asset.size for asset in manifest.assets), device)
 
 
+def _num_ranks(config: PeerConfig) -> int:
+    return 1 if config.parallel == "off" else max(1, launched_ranks(any_launcher=config.parallel is not None))
+
+
+def _num_local_ranks(config: PeerConfig) -> int:
+    value = os.environ.get("LOCAL_WORLD_SIZE", "")
+    return min(int(value) or 1, _num_ranks(config)) if value.isdecimal() else 1
+
+
+def _num_shards(config: PeerConfig) -> int:
+    """A script sets no `parallel` and may shard its model, so it gets the lower estimate."""
+    return 1 if config.parallel == "ddp" else _num_ranks(config)
+
+
+def _micro_batch(manifest: RunManifest, config: PeerConfig) -> int:
+    share = -(-manifest.data.batch_size // _num_ranks(config))
+    return min(config.micro_batch or share, share)
+
+
+def _model_tensors(manifest: RunManifest, layout: Layout) -> list[TensorSpec]:
+    return list((base_layout(manifest.model) if manifest.model.lora else layout).parameters.values())
+
+
+def _frozen_bytes(manifest: RunManifest) -> int:
+    base = 4 * sum(base_layout(manifest.model).num_elements) if manifest.model.lora else 0
+    return base + sum(asset.size for asset in manifest.assets if asset.name.startswith("model/"))
+
+
+def _device_bytes(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:
+    """One rank's weights, gradients, two AdamW moments and activations."""
+    shards = _num_shards(config)
+    total = (16 * sum(layout.num_elements) + _frozen_bytes(manifest)) // shards
+    if shards > 1:  # FSDP gathers the parameters outside the blocks and two blocks, each with its gradient
+        sizes: Counter[str] = Counter()
+        for spec in _model_tensors(manifest, layout):
+            block = re.match(r"(.*?\.)??\d+\.", spec.name)
+            sizes[block[0] if block else ""] += math.prod(spec.shape)
+        total += 8 * (sizes.pop("", 0) + sum(size for _, size in sizes.most_common(2)))
+    elif _num_ranks(config) > 1:  # DDP's gradient buckets
+        total += 4 * sum(layout.num_elements)
+    return total + _activation_bytes(manifest, layout, config)
+
+
 def _evaluation_bytes(manifest: RunManifest, layout: Layout) -> int:
     """Three activations of the widest layer for one sequence. The evaluator slices the logits."""
-    widths = [max(spec.shape) for spec in layout.tensors if not spec.embedding and len(spec.shape) >= 2]
+    widths = [
+        max(spec.shape) for spec in _model_tensors(manifest, layout) if not spec.embedding and len(spec.shape) >= 2
+    ]
     return 0 if manifest.model.config is None else 12 * manifest.data.sequence_length * max(widths, default=0)
 
 
 def _activation_bytes(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:
     """Activations and logits of one forward and backward pass. Unknown, and so 0, for a factory's model."""
     model = manifest.model.config
-    embeddings = [spec.shape for spec in layout.tensors if spec.embedding and len(spec.shape) == 2]
+    embeddings = [spec.shape for spec in _model_tensors(manifest, layout) if spec.embedding and len(spec.shape) == 2]
     if model is None or not embeddings:
         return 0
 
@@ -85,28 +136,29 @@ def _activation_bytes(manifest: RunManifest, layout: Layout, config: PeerConfig)
 
     vocabulary, width = max(embeddings)
     # Per token, autograd saves about 1.2 times the inputs and outputs of each matrix that the token passes through.
-    matrices = [spec.shape for spec in layout.tensors if not spec.embedding and len(spec.shape) >= 2]
+    matrices = [spec.shape for spec in _model_tensors(manifest, layout) if not spec.embedding and len(spec.shape) >= 2]
     experts = setting("num_experts_per_tok")
     saved = 1.2 * sum(sum(shape[-2:]) * (experts if len(shape) == 3 else 1) for shape in matrices)
     if config.activation_checkpointing:
         layers = setting("num_hidden_layers", "n_layer", "n_layers", "num_layers")
         saved = saved / layers + layers * width
     logits = 12 * vocabulary  # log-probabilities and two gradients, in float32
-    sequences = min(config.micro_batch or manifest.data.batch_size, manifest.data.batch_size)
+    sequences = _micro_batch(manifest, config)
     return int(sequences * manifest.data.sequence_length * (saved * (4 if config.dtype == "float32" else 3) + logits))
 
 
 def _main_memory_bytes(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig) -> int:
     needs = estimate(manifest, layout, role, config)
     if role == "learner" and pick_device(config.device).type == "cuda":
-        return needs.memory_bytes - needs.device_bytes + 12 * sum(layout.num_elements)  # offloaded during a pause
+        offloaded = (12 * sum(layout.num_elements) + _frozen_bytes(manifest)) // _num_shards(config)  # during a pause
+        return needs.memory_bytes - needs.device_bytes + offloaded
     return needs.memory_bytes
 
 
 def fit_to_limits(manifest: RunManifest, layout: Layout, config: PeerConfig) -> dict[str, int]:
     """Return the learner's settings that must shrink to fit `max_memory` and `max_disk`, with their new values."""
     changes: dict[str, int] = {}
-    size = min(config.micro_batch or manifest.data.batch_size, manifest.data.batch_size)
+    size = _micro_batch(manifest, config)
     while config.max_memory and size > 1:
         if _main_memory_bytes(manifest, layout, "learner", config.model_copy(update=changes)) <= config.max_memory:
             break
@@ -156,12 +208,19 @@ def check_resources(
     saving = needs.memory_bytes - estimate(manifest, layout, role, frugal).memory_bytes
     advice = f"pass --micro-batch 1 --activation-checkpointing to save {saving / 1e9:,.2f} GB" if saving > 0 else remedy
     available = available_memory() + LIBRARY_BYTES  # the libraries are loaded already
+    other_ranks = _num_local_ranks(config) - 1 if role == "learner" else 0
+    memory = needs.memory_bytes + other_ranks * 4 * max(layout.num_elements) // _num_shards(config)
+    what = f"memory for {other_ranks + 1} ranks" if other_ranks else "memory"
+    if role == "learner" and _num_shards(config) < _num_ranks(config):
+        advice = f"use --parallel fsdp, {advice}"
     if role == "learner" and (device := pick_device(config.device)).type == "cuda":
         free = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
         require(needs.device_bytes, free, f"memory on {device}", advice)
-        require(needs.memory_bytes - needs.device_bytes, available, "memory", remedy)
+        require(memory - needs.device_bytes, available, what, remedy)
     else:
-        require(needs.memory_bytes, available + allocated_bytes, "memory", advice)
+        require(
+            memory + other_ranks * needs.device_bytes, available + (other_ranks + 1) * allocated_bytes, what, advice
+        )
     require(needs.disk_bytes, disk_space(folder), f"disk space in {folder}", "free some or choose another --run-dir")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -81,8 +82,11 @@ class ParallelPasses:
         self._over_memory = False
         self._group = dist.new_group(backend="gloo", timeout=TIMEOUT)  # does not wait for the accelerator
         self._loss: nn.Module = _Loss(learner.model, loss)
-        if not isinstance(learner.model, FSDPModule):
-            # The learner has given all ranks the same weights already.
+        self._used: dict[Tensor, bool] = {}
+        """For each sharded parameter, whether this rank has computed a gradient for it in this batch."""
+        if isinstance(learner.model, FSDPModule):
+            self._track_gradients(learner.model)
+        else:  # the learner has given all ranks the same weights already
             self._loss = DistributedDataParallel(
                 self._loss, init_sync=False, find_unused_parameters=True, gradient_as_bucket_view=True
             )
@@ -93,7 +97,9 @@ class ParallelPasses:
             sizes, over_memory = self._gather(len(batch), self._over_memory)
             if any(over_memory):
                 self._use_less_memory(max(sizes))
+            self._used = dict.fromkeys(self._used, False)
             if (loss := self._accumulate(batch, sizes)) is not None:
+                self._drop_unused_gradients()
                 return loss
             self._learner.model.zero_grad(set_to_none=True)
         return None
@@ -116,6 +122,28 @@ class ParallelPasses:
                 (loss * (len(sizes) / sum(sizes))).backward()  # both wrappers divide by the number of ranks
             losses.append(loss.detach())
         return torch.stack(losses).sum() / len(batch)
+
+    def _track_gradients(self, model: nn.Module) -> None:
+        """Hook the gathered parameters, which FSDP creates once and uses in every pass."""
+        for module in model.modules():
+            if isinstance(module, FSDPModule):
+                shards = list(module.parameters())
+                module.unshard()
+                for shard, gathered in zip(shards, module.parameters(), strict=True):
+                    if gathered is not shard and shard.requires_grad:
+                        self._used[shard] = False
+                        gathered.register_post_accumulate_grad_hook(partial(self._mark_used, shard))  # type: ignore[no-untyped-call]
+                module.reshard()
+
+    def _mark_used(self, shard: Tensor, _: Tensor) -> None:
+        self._used[shard] = True
+
+    def _drop_unused_gradients(self) -> None:
+        """FSDP gives a zero gradient to a parameter that no rank used, and AdamW would still move it."""
+        if self._used:
+            for shard, by_rank in zip(self._used, self._gather(*self._used.values()), strict=True):
+                if not any(by_rank):
+                    shard.grad = None
 
     def _is_interrupted(self) -> bool:
         return self._learner.should_stop() or any(self._gather(len(self._learner.control.pause_reasons))[0])

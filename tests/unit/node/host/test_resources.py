@@ -68,3 +68,21 @@ def test_a_peers_own_files_count_as_available_disk(tmp_path: Path, monkeypatch: 
         check_resources(MANIFEST, LAYOUT, "follower", PeerConfig(), tmp_path)
     (tmp_path / "blob").write_bytes(bytes(10))
     check_resources(MANIFEST, LAYOUT, "follower", PeerConfig(), tmp_path)
+
+
+def test_local_ranks_add_up_and_fsdp_divides_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    layout = Layout(tuple(TensorSpec(f"layers.{i}.w", (10_000,), "float32", i, 0, 10_000, False) for i in range(100)))
+    ddp, fsdp, off = (PeerConfig(device="cpu", parallel=mode) for mode in ("ddp", "fsdp", "off"))
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setenv("MASTER_PORT", "0")
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "8")
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
+    monkeypatch.setattr(resources, "available_memory", lambda: 30_000_000)
+    assert estimate(MANIFEST, layout, "learner", fsdp).device_bytes == 2_000_000 + 2 * 80_000
+    check_resources(MANIFEST, layout, "learner", fsdp, tmp_path)
+    check_resources(MANIFEST, layout, "learner", off, tmp_path)
+    with pytest.raises(ResourceError, match=r"memory for 4 ranks.*--parallel fsdp"):
+        check_resources(MANIFEST, layout, "learner", ddp, tmp_path)
+    whole, part = (estimate(MANIFEST, LAYOUT, "learner", config).device_bytes - 16_000_000 for config in (off, ddp))
+    assert whole == 8 * (part - 4_000_000)

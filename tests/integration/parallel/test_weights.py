@@ -1,0 +1,64 @@
+"""Fragments of a distributed model have the same bits as those of a plain one."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import os
+
+import pytest
+import torch
+
+from geo_diloco.numerics.fragments import layout_from_module
+from geo_diloco.training.distributed.group import RankGroup
+from geo_diloco.training.distributed.weights import DistributedWeights
+from geo_diloco.training.state.masters import MasterWeights
+from geo_diloco.training.state.weights import local_weights
+from tests.integration.parallel.models import awkward, wrap
+from tests.support.torchrun import run_ranks
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+
+def check_weights(group: RankGroup, mode: str, dtype: torch.dtype, fragments: int, device: str = "cpu") -> None:
+    torch.manual_seed(0)
+    plain = awkward().to(device, dtype)
+    model = wrap(copy.deepcopy(plain), mode, device)
+    layout = layout_from_module(plain, num_fragments=fragments, split_above=700)
+    assert any(spec.rows for spec in layout.tensors)
+    expected = local_weights(MasterWeights(layout.bind(plain)), layout)
+    actual = DistributedWeights(model, group, MasterWeights(layout.bind(model)), layout)
+    batch = torch.randint(257, (2, 6), device=device)
+    for fragment, size in enumerate(layout.num_elements):
+        a, b, early = torch.randn(3, size)
+        own_a, own_b, out = (a, b, early) if group.is_leader else (None, None, None)
+        actual.write(fragment, own_a, plus=own_b)
+        wait = actual.start_read(fragment, out)
+        actual.add(fragment, own_b)()
+        wait()
+        delta = actual.read(fragment, minus=own_a)
+        if group.is_leader:
+            assert torch.equal(early, a + b) and torch.equal(delta, a + b + b - a), (mode, dtype, fragment)
+        expected.write(fragment, a + b + b)
+        with torch.no_grad():  # leaves FSDP's root unsharded for the next write
+            assert torch.equal(model(batch), plain(batch)), (mode, dtype, fragment)
+
+
+def check_all(device: str) -> None:
+    if device == "cuda":
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    group = RankGroup.connect(torch.device(device))
+    modes = ("ddp", "fsdp+checkpoint", "hsdp", "columns", "partial")
+    for mode, dtype, fragments in itertools.product(modes, (torch.float32, torch.bfloat16), (2, 13)):
+        check_weights(group, mode, dtype, fragments, device)
+    group.barrier()
+    torch.distributed.destroy_process_group()
+
+
+def test_four_ranks_read_and_write_every_placement() -> None:
+    run_ranks(check_all, "cpu", ranks=4)
+
+
+@pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two CUDA devices")
+def test_two_gpus_read_and_write_every_placement() -> None:
+    run_ranks(check_all, "cuda")
