@@ -112,7 +112,11 @@ class ParallelPasses:
         count = -(-max(sizes) // (self._micro_batch or max(sizes)))
         losses = []
         for index, part in enumerate(batch.tensor_split(count)):
-            if index and self._is_interrupted():
+            if index and self._learner.should_stop():
+                return None
+            if index and any(self._gather(len(self._learner.control.pause_reasons))[0]):
+                if isinstance(self._loss, DistributedDataParallel):
+                    self._loss(batch[:1]).backward()  # only a reduction clears DDP's record of the used parameters
                 return None
             # FSDP reduces after every pass: deferring that would keep the full gradient on each rank.
             module, is_last = self._loss, index == count - 1
@@ -144,9 +148,6 @@ class ParallelPasses:
             for shard, by_rank in zip(self._used, self._gather(*self._used.values()), strict=True):
                 if not any(by_rank):
                     shard.grad = None
-
-    def _is_interrupted(self) -> bool:
-        return self._learner.should_stop() or any(self._gather(len(self._learner.control.pause_reasons))[0])
 
     def _use_less_memory(self, batch_size: int) -> None:
         size = min(self._micro_batch or batch_size, batch_size)

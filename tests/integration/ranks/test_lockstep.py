@@ -32,7 +32,7 @@ from geo_diloco.manifest import (
 from geo_diloco.node import export
 from geo_diloco.training.distributed.group import RankGroup
 from geo_diloco.training.loop import inner_step, make_optimizer, train
-from tests.integration.parallel.models import wrap
+from tests.integration.ranks.models import wrap
 from tests.support.model_folders import LLAMA, tiny_model
 from tests.support.torchrun import run_ranks
 from tests.support.waiting import LIMIT_S, wait_until
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.integration
 
 MANIFEST = RunManifest(
     name="parallel",
-    model=ModelSpec(factory="tests.integration.parallel.models:awkward", factory_arguments={"experts": 4}),
+    model=ModelSpec(factory="tests.integration.ranks.models:awkward", factory_arguments={"experts": 4}),
     data=DataSpec(sequence_length=16, batch_size=5),
     inner=InnerSpec(learning_rate=1e-3, schedule="constant", warmup_steps=2, gradient_clip=0.5),
     sync=SyncSpec(
@@ -105,11 +105,13 @@ def disturbed(peer: Any) -> None:
         activities.append(peer.control.activity)
         peer.control.resume()
 
-    def on_forward(_: object, inputs: tuple[Tensor]) -> None:
+    def on_forward(_: object, inputs: tuple[Tensor]) -> Tensor:
         sizes.append(len(inputs[0]))
         if len(sizes) == 3 and peer.rank == 0:
             peer.control.pause("test")
             threading.Thread(target=resume).start()
+            return torch.arange(4)[:, None].expand(4, 16)  # the abandoned pass uses every expert, unlike its retry
+        return inputs[0]
 
     def build_model(**options: Any) -> Any:
         model = build(**options)
@@ -120,7 +122,7 @@ def disturbed(peer: Any) -> None:
     peer.control.over_memory = lambda: peer.rank == 1 and len(sizes) == 6
     train(peer)
     if peer.rank == 0:
-        assert activities == ["paused"] and sizes[:10] == [2, 1, 2, 2, 1, 2, 1, 1, 1, 1], sizes
+        assert activities == ["paused"] and sizes[:3] == [2, 1, 2] and set(sizes[8:]) == {1}, sizes
 
 
 def out_of_memory(peer: Any) -> None:

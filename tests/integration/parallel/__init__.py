@@ -1,1 +1,0 @@
-"""Learners with several ranks."""
