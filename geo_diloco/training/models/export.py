@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from geo_diloco.errors import ConfigError, LayoutError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
+from geo_diloco.numerics.parameters import plain_name
 from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, set_balancing_loss
 from geo_diloco.training.models.hub import no_progress_bar
 
@@ -33,7 +34,7 @@ def export_model(
     with staged_folder(to_dir) as draft:
         model = build_model(manifest.model, with_weights=True)
         tensors = named_trainable(model)
-        if set(tensors) != {part.name for part in layout.tensors}:
+        if set(tensors) != set(map(plain_name, layout.parameters)):
             raise LayoutError("the manifest builds another model than the one that was trained")
         for fragment in range(layout.num_fragments):
             scatter_(theta[fragment], tensors, layout, fragment)
