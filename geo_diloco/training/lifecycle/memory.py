@@ -38,6 +38,10 @@ def training_tensors(
 ) -> list[list[Tensor]]:
     """Return parameters, gradients, buffers and optimizer state, with tied tensors grouped together."""
     parameters = list(model.parameters())
+    if torch.distributed.is_available() and torch.distributed.is_initialized():
+        # Moving a parameter replaces the autograd node that holds DDP's hook, and trainers hide their DDP wrapper.
+        parameters = [parameter for parameter in parameters if not parameter.requires_grad]
+        masters = {name: tensor for name, tensor in (masters or {}).items() if not isinstance(tensor, nn.Parameter)}
     states = [optimizer.state for optimizer in optimizers]
     groups: dict[object, list[Tensor]] = {}
     for tensor in tensors_in([parameters, [p.grad for p in parameters], list(model.buffers()), states, masters]):

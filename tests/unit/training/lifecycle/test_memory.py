@@ -107,3 +107,12 @@ def test_tied_tensors_move_together() -> None:
     model(torch.ones(2)).sum().backward()
     optimizer.step()
     assert [len(tied) for tied in training_tensors(model, optimizer)] == [2, 1, 1, 1, 1]
+
+
+def test_parameters_that_ddp_may_have_hooked_are_not_offloaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    model = nn.Linear(2, 2)
+    model.bias.requires_grad_(False)
+    optimizer = torch.optim.Adagrad([model.weight])
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    moved = {tied[0] for tied in training_tensors(model, optimizer, masters={"weight": model.weight})}
+    assert moved == {model.bias, *optimizer.state[model.weight].values()}
