@@ -45,8 +45,6 @@ class SavedState:
     def capture_rank(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return this rank's live tensors (not copies) and JSON data."""
         collector = StateCollector(is_distributed=self._world_size > 1)
-        if self._world_size > 1:
-            self._masters.refresh()
         collector.tensors |= {f"model.{name}": tensor for name, tensor in self._masters.tensors.items()}
         for name, buffer in self._buffers().items():
             if self._rank == 0 or is_dtensor(buffer):  # as in DDP, rank 0's buffers count
