@@ -123,7 +123,7 @@ def _from_checkpoint(folder: RunDir, chain: Chain) -> Iterator[StoredWeights]:
         saved = load_learner(folder.checkpoint)
         if saved is None:
             return
-        fields = {key: value for key, value in json.loads(saved.accounts_json).items() if key != "peer"}
+        fields = {key: value for key, value in json.loads(saved.accounts_json).items() if key not in ("peer", "merged")}
         accounts = from_json(fields, where="accounts.json")
     except (RunDirError, TapeError, ValueError):
         return  # the snapshot that it joined with may still lead to the newest commit
