@@ -65,7 +65,7 @@ def test_example(name: str, repository: Path, founder: Founder, capsys: pytest.C
     ],
 )
 def test_example_on_two_ranks(name: str, tokens_per_step: int, repository: Path, founder: Founder) -> None:
-    with Torchrun(repository / "examples" / name, founder.invite, env={"GEO_DILOCO_DEVICE": "cpu"}) as job:
+    with Torchrun(repository / "examples" / name, founder.invite, env={"CUDA_VISIBLE_DEVICES": ""}) as job:
         assert job.wait() == 0
         check_example(founder, job.output, tokens_per_step)
 
