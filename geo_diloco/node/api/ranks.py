@@ -21,7 +21,7 @@ from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.control.limits import UsageLimits
 from geo_diloco.node.control.relay import RankRelay
 from geo_diloco.node.control.volunteer import lower_priority
-from geo_diloco.node.host.rundir import RunDir, hold_slot, wait_until_free
+from geo_diloco.node.host.rundir import RunDir, check_is_members, hold_slot, wait_until_free
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import stderr_log
 from geo_diloco.training.distributed.calls import RankCalls
@@ -56,6 +56,7 @@ class DistributedPeer(Peer):
         self._relay = RankRelay(group, self._supervisor, self.status)
         try:
             self._signals.take_over()
+            group.forget_addresses()
             self._manifest, root, config = self._call("geo_diloco.join", self._open_node, lambda: self._invite.run)
             if not group.is_leader:
                 self._run_dir = RunDir((self._config.run_dir or self._default_folder(root)).absolute())
@@ -122,6 +123,7 @@ class DistributedPeer(Peer):
         self._averager = GradientAverager(model, optimizer, self._group, lambda text: learner.warn("ranks", text))
         try:
             state = DistributedState(model, optimizer, layout, self._calls, self._files)
+            self._group.forget_addresses()
             self._call("peer.learner", start)
         except BaseException:
             self._averager.close()
@@ -203,6 +205,7 @@ class DistributedPeer(Peer):
             self._check()
 
         if folder is not None:
+            check_is_members(RunDir(folder), self._invite.run)
             wait_until_free([folder, folder / "standby"], FOLDER_WAIT_S, on_wait)
         run_dir = hold_slot(self._invite.run, folder and folder.absolute())
         store.set(key, os.fsencode(run_dir.root))  # type: ignore[arg-type]

@@ -77,6 +77,23 @@ class RankGroup:
     def barrier(self) -> None:
         self.all_gather(None)
 
+    def forget_addresses(self) -> None:
+        """Delete the addresses that connected gloo groups have left in torchrun's store.
+
+        A script's own `init_process_group` reuses their keys after a restart, and would dial the dead ranks.
+        """
+        store = self.job_store
+        while isinstance(store, dist.PrefixStore):
+            store = store.underlying_store
+        self.barrier()
+        is_lazy = "TORCH_GLOO_LAZY_INIT" in os.environ
+        if self.is_leader and dist.is_torchelastic_launched() and not is_lazy and hasattr(store, "list_keys"):
+            with rank_failures():
+                for key in store.list_keys():
+                    if key.startswith("default_pg/") and "/cpu/" in key and "geo_diloco" not in key:
+                        store.delete_key(key)
+        self.barrier()
+
 
 def launched_ranks(*, any_launcher: bool = False) -> int:
     """Return the size of the default process group, or of the one that torchrun has prepared, or 0."""

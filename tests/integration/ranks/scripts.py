@@ -14,6 +14,7 @@ from torch import nn
 
 import geo_diloco
 from geo_diloco.errors import LayoutError, RankError, RunDirError, UserError
+from geo_diloco.training import executor
 from geo_diloco.training.distributed import files
 from tests.support.tiny_language import TinyLanguage
 from tests.support.waiting import wait_until
@@ -54,6 +55,7 @@ def step(peer: geo_diloco.Peer, learner: geo_diloco.Learner) -> bool:
 
 def train_and_resume() -> None:
     files.CHUNK_BYTES = 1000
+    executor.BACKGROUND_ELEMENTS_MIN = 0
     settings = {"run_dir": f"node-{os.environ['RANK']}", "pace_ms": 20}
     with pytest.raises(RunDirError, match="founder's folder"):
         geo_diloco.join(run_dir="founder")
@@ -110,11 +112,20 @@ def _signal_while_paused(peer: geo_diloco.Peer, learner: geo_diloco.Learner) -> 
     assert step(peer, learner)
 
 
-def one_row_batches() -> None:
+def one_row_batches_under_accelerate() -> None:
+    from accelerate import PartialState
+
+    state = PartialState(cpu=True)
     with geo_diloco.join() as peer:
+        assert (peer.rank, peer.world_size) == (state.process_index, 2)
         learner = start(peer)
         step(peer, learner)
         assert (learner.num_tokens, peer.loss_scale) == (2 * 16, 1)
+        peer._group.process_group.set_timeout(timedelta(seconds=5))
+        if peer.rank == 0:
+            peer.control.pause("longer than the timeout")
+            threading.Timer(7, peer.control.resume).start()
+        assert not learner.wait_if_paused()
 
 
 def fail_on_each_rank_in_turn() -> None:

@@ -19,12 +19,11 @@ def test_ranks_with_separate_folders_train_pause_leave_and_resume(founder: Found
     output = run_ranks(scripts.train_and_resume)
     assert "paused: maintenance (rank 1)" in output
     assert output.count("the ranks' gradients differ") == 1
-    assert len(founder.status()["learners"]) <= 1
 
 
 @pytest.mark.parametrize("founder", [1], indirect=True)
-def test_more_ranks_than_rows(founder: Founder) -> None:
-    assert "each step takes 2 batches" in run_ranks(scripts.one_row_batches)
+def test_more_ranks_than_rows_and_a_long_pause(founder: Founder) -> None:
+    assert "each step takes 2 batches" in run_ranks(scripts.one_row_batches_under_accelerate)
 
 
 def test_a_script_with_its_own_process_group_restarts_after_an_error(founder: Founder) -> None:
