@@ -22,9 +22,12 @@ import geo_diloco
 def main(invite: str) -> None:
     with geo_diloco.join(invite) as peer:  # also creates the default process group
         mesh = init_device_mesh(peer.device.type, (peer.world_size,))
-        model = peer.build_model(initialize=False)
-        for module in (*model.model.layers, model):
-            fully_shard(module, mesh=mesh)  # moves one module at a time to the device
+
+        def shard(model: torch.nn.Module) -> None:
+            for module in (*model.model.layers, model):
+                fully_shard(module, mesh=mesh)  # moves one module at a time to the device
+
+        model = peer.build_model(initialize=False, shard=shard)
         rate = peer.manifest.inner.learning_rate
         optimizers = [
             torch.optim.AdamW([p for p in model.parameters() if p.dim() >= 2], lr=rate, weight_decay=0.1),
