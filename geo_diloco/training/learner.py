@@ -132,6 +132,8 @@ class Learner:
         if setup.sets_learning_rate:
             self.state.start_schedule(self._rate_factor())
         self._left_at = setup.clock()
+        self._orders_s = 0.0
+        """Time of the last boundary without its checkpoint. Unless steps include it, rounds come too often."""
         self._saved_at = self._left_at
         self._save_rest_s = 0.0
         """From the last checkpoint to the next, by what the last one cost."""
@@ -204,7 +206,7 @@ class Learner:
         diverged = self._read_loss(loss)
         self.num_steps += 1
         self.num_tokens += tokens
-        step_time_us = round((entered - self._left_at) * 1e6)
+        step_time_us = round((entered - self._left_at + self._orders_s) * 1e6)
         self._executor.report_step(step_time_us, self._loss)
         if diverged and not self._executor.finish():
             self._recover("the loss")
@@ -214,6 +216,8 @@ class Learner:
             self.carry_out_orders()
         elif not self._executor.is_busy():
             self._take_orders(background=True)
+        if not self._setup.manifest.sync.lockstep:
+            self._orders_s = self._setup.clock() - entered
         self._save_if_due(entered, self._setup.save_every_s)
         self._set_rates()
         self._left_at = self._setup.clock()

@@ -445,3 +445,19 @@ def test_without_a_pace_nobody_waits() -> None:
     learner, _, _ = make_learner(port, clock=lambda: 100.0)
     learner.step(tokens=1)
     assert port.paced == []
+
+
+def test_step_time_includes_the_previous_boundary():
+    now, port, reported = [100.0], ScriptedPort(), []
+
+    def take_orders():
+        now[0] += 0.25
+        return []
+
+    port.take_orders = take_orders
+    port.step_done = lambda step, tokens, step_time_us, loss, cursor: reported.append(step_time_us)
+    learner, _, _ = make_learner(port, clock=lambda: now[0])
+    for _ in range(2):
+        now[0] += 0.5
+        learner.step(tokens=1)
+    assert reported == [500_000, 750_000]
