@@ -51,7 +51,7 @@ def _parameter_uses(module: nn.Module) -> Counter[int]:
 def _blocks(module: nn.Module) -> Iterator[nn.Module]:
     """Yield the items of the outermost module lists, which all ranks must call in the same order."""
     for name, child in module.named_children():
-        if "expert" in name or getattr(child, "layerdrop", 0):  # each rank calls different ones
+        if "expert" in name or getattr(child, "layerdrop", False):  # each rank calls different ones
             continue
         if isinstance(module, nn.ModuleList | nn.Sequential) and type(child).forward is not nn.Module.forward:
             yield child

@@ -49,9 +49,9 @@ class StepHooks:
         self._handles = meter.watch(learner.model)
         if self._handles:
             # Prepended, so that FSDP2 has not gathered any parameters when the hook raises.
-            self._handles.append(learner.model.register_forward_pre_hook(eager(self._before_forward), prepend=True))
-        self._handles += [each.register_step_pre_hook(eager(self._before_step)) for each in optimizers]
-        self._handles.append(optimizers[-1].register_step_post_hook(eager(self._after_step)))
+            self._handles.append(learner.model.register_forward_pre_hook(eager(self._before_forward), prepend=True))  # type: ignore[no-untyped-call]
+        self._handles += [each.register_step_pre_hook(eager(self._before_step)) for each in optimizers]  # type: ignore[no-untyped-call]
+        self._handles.append(optimizers[-1].register_step_post_hook(eager(self._after_step)))  # type: ignore[no-untyped-call]
 
     def limit(self, batches: Iterator[Tensor]) -> Iterator[Tensor]:
         """Yield batches until training is over. Iterating again raises, which ends an outer loop over epochs."""

@@ -30,7 +30,7 @@ class StepMeter:
         """Start measuring. With an explicit token count the model gets no hook."""
         if self._given is not None:
             return []
-        return [model.register_forward_hook(torch.compiler.disable(self._after_forward), with_kwargs=True)]
+        return [model.register_forward_hook(torch.compiler.disable(self._after_forward), with_kwargs=True)]  # type: ignore[no-untyped-call]
 
     def take(self) -> tuple[int, Tensor | float | None]:
         """Return the tokens and mean loss since the previous call."""

@@ -15,7 +15,7 @@ from geo_diloco.training.integrations.meter import StepMeter, TokenCount
 from geo_diloco.training.learner import Learner
 
 
-class LearnerCallback(TrainerCallback):
+class LearnerCallback(TrainerCallback):  # type: ignore[misc]
     """Creates the learner when training begins, reports every step, and stops the trainer when the run ends."""
 
     def __init__(self, make_learner: Callable[..., Learner], tokens: TokenCount = None) -> None:

@@ -105,11 +105,11 @@ def _upload_and_add(tensor: Tensor, host: Tensor) -> torch.cuda.Event:
 
 @cache
 def _side_stream(device: torch.device) -> torch.cuda.Stream:
-    return torch.cuda.Stream(device)
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
 
 def _record(stream: torch.cuda.Stream) -> torch.cuda.Event:
-    event = torch.cuda.Event(blocking=True)  # a waiting thread sleeps instead of spinning
+    event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]  # a waiting thread sleeps instead of spinning
     event.record(stream)
     return event
 
