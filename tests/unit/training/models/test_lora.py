@@ -12,7 +12,8 @@ from transformers import AutoModelForCausalLM
 
 from geo_diloco.config import manifest_from_toml
 from geo_diloco.errors import ManifestError, ModelError, ResourceError
-from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest
+from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest, SyncSpec
+from geo_diloco.node.host.resources import LIBRARY_BYTES, estimate
 from geo_diloco.numerics.fragments import layout_for_run, named_trainable
 from geo_diloco.training.loop import enable_activation_checkpointing, training_loss
 from geo_diloco.training.models.bounds import bounded_skeleton
@@ -121,6 +122,17 @@ def test_adapters_count_towards_the_size_limit():
     bounded_skeleton(ModelSpec(config=LLAMA, lora=LoraSpec(rank=2)), 500_000)
     with pytest.raises(ResourceError):
         bounded_skeleton(ModelSpec(config=LLAMA, lora=LoraSpec(rank=1024)), 500_000)
+
+
+def test_estimates_count_the_base_without_optimizer_state():
+    config = LLAMA | {"hidden_size": 4096, "intermediate_size": 4096}
+    full, lora = (
+        RunManifest(model=ModelSpec(config=config, lora=each), sync=SyncSpec(num_fragments=2))
+        for each in (None, LoraSpec())
+    )
+    base_bytes = 4 * sum(run_layout(full).num_elements)
+    for role in ("learner", "syncer"):
+        assert base_bytes < estimate(lora, run_layout(lora), role).memory_bytes - LIBRARY_BYTES < 2 * base_bytes
 
 
 def test_the_recipe_keeps_the_step_size_and_raises_the_rate(tmp_path):
