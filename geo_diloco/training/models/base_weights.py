@@ -72,7 +72,7 @@ def read_base(skeleton: Any, assets: Path) -> Iterator[tuple[str, Tensor]]:
 
 def _convert(skeleton: Any, paths: list[Path]) -> dict[str, Tensor]:
     """Pass tensors to `from_pretrained` instead of the folder, where it would also act on the founder's other files."""
-    stored = {}
+    stored: dict[str, Tensor] = {}
     for path in paths:
         with safe_open(path, "pt") as file:
             stored |= {key: file.get_tensor(key) for key in file.offset_keys()}

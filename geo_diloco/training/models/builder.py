@@ -30,6 +30,7 @@ from torch.overrides import TorchFunctionMode
 
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest, keys_naming_code
+from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import (
     Layout,
     layout_for_run,
@@ -37,7 +38,6 @@ from geo_diloco.numerics.fragments import (
     named_trainable,
     plain_buffers,
     plain_parameters,
-    zero_vector,
 )
 from geo_diloco.training.models.base_weights import read_base
 from geo_diloco.training.models.hub import load_pretrained, one_line

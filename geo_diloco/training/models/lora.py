@@ -24,7 +24,7 @@ def add_adapters(base: nn.Module, lora: LoraSpec) -> nn.Module:
     config = LoraConfig(
         task_type="CAUSAL_LM",
         r=lora.rank,
-        lora_alpha=lora.alpha,  # type: ignore[arg-type]
+        lora_alpha=lora.alpha,
         lora_dropout=lora.dropout,
         target_modules=list(lora.target_modules) or "all-linear",
         fan_in_fan_out=any(isinstance(each, Conv1D) for each in base.modules()),
