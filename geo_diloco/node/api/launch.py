@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import hashlib
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -16,12 +17,14 @@ from geo_diloco.errors import ConfigError, UserError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.founder import Founder, ListeningPeer
 from geo_diloco.node.api.peer import Peer
+from geo_diloco.node.api.separate import SeparatePeer
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.startup.found import FounderInfo
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
+from geo_diloco.training.distributed.agreement import RankAgreement
 from geo_diloco.training.distributed.group import launched_ranks
 
 LONG_S = 0.03
@@ -64,6 +67,7 @@ class CollectorPolicy:
 LINGER_S = 60.0
 """How long a syncer whose run is finished stays after its last peer has left, and a standby after the end."""
 LOOK_S = 0.1
+_agreement = RankAgreement()
 
 
 def found(manifest: RunManifest | Path | str, config: PeerConfig | None = None, **settings: Any) -> Founder:
@@ -84,11 +88,14 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
     settings: fields of PeerConfig, such as `run_dir`, `device`, `dtype`, `threads`, `data_dir`; with `announce` a
     learner brings a standby, a process of its own that can take over the run.
 
-    Under torchrun, call it on every rank: together they are one peer, unless `parallel="off"`.
+    Under torchrun the ranks are one peer if all call it within a minute, with the same invite and one `run_dir` per
+    node. Otherwise each is a separate peer. Set `parallel` to choose explicitly.
     """
     parsed, config = _invite(invite), _settings(config, settings)
+    if settings.get("backup") and config.backup and not config.announce:
+        raise ConfigError('backup: only applies to a peer that can be syncer; give announce="HOST:PORT"')
     if config.parallel == "off":
-        return Peer(parsed, config)
+        return SeparatePeer(parsed, config, 'parallel="off"') if launched_ranks() > 1 else Peer(parsed, config)
     num_ranks = launched_ranks(any_launcher=config.parallel is not None)
     if config.parallel is not None and not num_ranks:
         raise ConfigError(
@@ -97,6 +104,10 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
         )
     if num_ranks <= 1:
         return Peer(parsed, config)
+    if config.parallel is None:
+        digest = hashlib.sha256(repr((parsed.run, parsed.token, parsed.secret)).encode()).hexdigest()
+        if (reason := _agreement.reason_to_separate(digest, config.run_dir)) is not None:
+            return SeparatePeer(parsed, config, reason)
     from geo_diloco.node.api.ranks import DistributedPeer  # FSDP and DTensor are slow to import
 
     return DistributedPeer(parsed, config)

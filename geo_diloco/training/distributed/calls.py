@@ -42,7 +42,8 @@ class RankCalls:
         for rank, (called, _, failure) in enumerate(outcomes):
             if called != outcomes[0][0]:
                 text = f"rank 0 called {outcomes[0][0]} while rank {rank} called {called}"
-                failure = RankError(f"{text}; make the same calls in the same order on every rank")
+                advice = 'make the same calls in the same order on every rank, or join separately with parallel="off"'
+                failure = RankError(f"{text}; {advice}")
             if failure is not None:
                 raise mark_shared(error or failure)
         return [cast(T, value) for _, value, _ in outcomes]

@@ -45,12 +45,9 @@ class RankGroup:
     def connect(cls, device: torch.device | None = None, note: Callable[[str], None] = lambda text: None) -> RankGroup:
         """Return a new group. If there is no default process group, create it from torchrun's environment."""
         with rank_failures():
-            if (world := dist.group.WORLD) is not None:
-                job_store, rank, size = world.get_group_store(), world.rank(), world.size()
-            else:
-                job_store, rank, size = next(dist.rendezvous("env://"))
+            job_store, rank, size = open_job_store()
             store = fresh_store(job_store, rank, size, note)
-            if world is None:
+            if not dist.is_initialized():
                 backend = "cpu:gloo,cuda:nccl" if device is not None and device.type == "cuda" else "gloo"
                 dist.init_process_group(backend, store=store, rank=rank, world_size=size)
             return cls(job_store, store)
@@ -105,6 +102,14 @@ def launched_ranks(*, any_launcher: bool = False) -> int:
         os.environ.get(name, "").isdecimal() for name in ("RANK", "WORLD_SIZE", "MASTER_PORT")
     )
     return int(os.environ["WORLD_SIZE"]) if is_prepared and (any_launcher or dist.is_torchelastic_launched()) else 0
+
+
+def open_job_store(timeout: timedelta = timedelta(minutes=30)) -> tuple[dist.Store, int, int]:
+    """Return the store, rank and size of the default process group, or else of the launcher."""
+    if (world := dist.group.WORLD) is not None:
+        return world.get_group_store(), world.rank(), world.size()
+    store, rank, size = next(dist.rendezvous("env://", timeout=timeout))
+    return store, rank, size
 
 
 def fresh_store(store: dist.Store, rank: int, size: int, note: Callable[[str], None]) -> dist.Store:

@@ -56,7 +56,7 @@ def step(peer: geo_diloco.Peer, learner: geo_diloco.Learner) -> bool:
 def train_and_resume() -> None:
     files.CHUNK_BYTES = 1000
     executor.BACKGROUND_ELEMENTS_MIN = 0
-    settings = {"run_dir": f"node-{os.environ['RANK']}", "pace_ms": 20}
+    settings = {"run_dir": f"node-{os.environ['RANK']}", "pace_ms": 20, "parallel": "ddp"}
     with pytest.raises(RunDirError, match="founder's folder"):
         geo_diloco.join(run_dir="founder")
     with geo_diloco.join(**settings) as peer:

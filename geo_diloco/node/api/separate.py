@@ -1,0 +1,101 @@
+"""The `Peer` of a rank that joins without the other ranks of its job."""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections.abc import Iterable
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import UserError
+from geo_diloco.node.api.peer import Peer
+from geo_diloco.node.host.gpus import usable_gpus
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.training.integrations.hooks import unwrap_optimizers
+from geo_diloco.training.integrations.meter import TokenCount
+from geo_diloco.training.learner import Learner
+from geo_diloco.training.state.local import Optimizers, check_given
+
+if TYPE_CHECKING:
+    from geo_diloco.training.integrations.trainer import LearnerCallback
+
+
+class SeparatePeer(Peer):
+    """Refuses a model that spans ranks, because the run's updates would reach only this rank's copy."""
+
+    def __init__(self, invite: Invite, config: PeerConfig, reason: str) -> None:
+        self._reason, self._is_fallback = reason, config.parallel is None
+        self._has_trainer = False
+        super().__init__(invite, config.model_copy(update={"parallel": "off", "device": _device(config.device)}))
+
+    def _open(self) -> None:
+        super()._open()
+        if self._is_fallback:
+            advice = 'pass parallel="off" to join if that is intended, or "ddp" or "fsdp" to make all ranks one peer'
+            self._log.note("ranks", f"this rank is a separate peer, because {self._reason}; {advice}", level="warning")
+
+    def learner(self, model: nn.Module, optimizer: Optimizers, *, sets_learning_rate: bool = True) -> Learner:
+        check_given(model, optimizer)
+        if _spans_ranks(model):
+            raise self._refusal()
+        learner = super().learner(model, optimizer, sets_learning_rate=sets_learning_rate)
+        check_once = cache(lambda: self._check_wrappers(model))
+        for each in unwrap_optimizers(optimizer):
+            each.register_step_pre_hook(lambda *_: check_once())
+        return learner
+
+    def trainer_callback(self, *, tokens: TokenCount = None) -> LearnerCallback:
+        self._has_trainer = True
+        return super().trainer_callback(tokens=tokens)
+
+    def _check_wrappers(self, model: nn.Module) -> None:
+        """Before the first optimizer step, look for wrappers that were added later or hidden, as Trainer does."""
+        if self._is_closed or not dist.is_initialized():
+            return
+        if _spans_ranks(model):
+            raise self._refusal()
+        own = set(model.parameters())
+        if all(own.isdisjoint(wrapper.parameters()) for wrapper in _ddp_wrappers(gc.get_objects())):
+            return
+        # A loop that joins on rank 0 alone may pass `ddp.module` and broadcast the weights itself.
+        if self._has_trainer or (self._is_fallback and (dist.get_rank() != 0 or self._hooks is not None)):
+            raise self._refusal()
+        text = "the run updates only this rank's copy of a DDP model; broadcast its weights after every learner.step"
+        self._log.note("ranks", text, level="warning")
+
+    def _refusal(self) -> UserError:
+        return UserError(
+            f"the model is replicated or sharded across ranks, but this rank is a separate peer ({self._reason}), so "
+            'their weights would diverge; call join on every rank with the same invite and parallel="ddp" or "fsdp"'
+        )
+
+
+def _device(wanted: str) -> str:
+    """Separate peers run no collectives, so they may share a GPU or use MPS."""
+    if wanted not in ("auto", "cuda"):
+        return wanted
+    gpus, rank = usable_gpus(), os.environ.get("LOCAL_RANK", "")
+    if gpus and rank.isdecimal() and int(rank) not in gpus:
+        return f"cuda:{gpus[int(rank) % len(gpus)]}"
+    return "mps" if wanted == "auto" and not gpus and torch.backends.mps.is_available() else wanted
+
+
+def _spans_ranks(model: nn.Module) -> bool:
+    # FSDP modules hold plain parameters between their forward and backward passes.
+    return (
+        bool(_ddp_wrappers(model.modules()))
+        or any(hasattr(p, "device_mesh") and p.device_mesh.size() > 1 for p in model.parameters())
+        or any(getattr(module, "_is_fsdp_managed_module", False) for module in model.modules())
+    )
+
+
+def _ddp_wrappers(objects: Iterable[Any]) -> list[nn.Module]:
+    """Return the wrappers of more than one rank. `isinstance` would run the code of proxy objects."""
+    wrappers = [each for each in objects if issubclass(type(each), nn.parallel.DistributedDataParallel)]
+    return [each for each in wrappers if hasattr(each, "process_group") and each.process_group.size() > 1]
