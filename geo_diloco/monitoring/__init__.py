@@ -1,0 +1,1 @@
+"""Views of a run's status: health, metrics, TensorBoard logs and the dashboard."""
