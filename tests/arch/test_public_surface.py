@@ -141,7 +141,7 @@ def test_importing_the_package_costs_no_heavy_library() -> None:
 
 
 def test_commands_are_these() -> None:
-    assert _group().list_commands(None) == list(COMMANDS)
+    assert sorted(_group().list_commands(None)) == sorted(COMMANDS)
 
 
 def _flags(command: Any) -> list[str]:

@@ -211,7 +211,7 @@ def _in_thread(function: Callable[[], None]) -> Future[None]:
         try:
             function()
             future.set_result(None)
-        except BaseException as exc:
+        except Exception as exc:
             future.set_exception(exc)
 
     threading.Thread(target=run, name="geo_diloco backup", daemon=True).start()
