@@ -50,6 +50,7 @@ class Cadence:
         self._new: set[PeerId] = set()
         self._num_changes = 0
         self._rate_change = 0
+        self._is_stale = False
         self.total_rate = 0
         self.step_us: int | None = None
         self.reference: Pace | None = None
@@ -65,13 +66,17 @@ class Cadence:
 
         A demoted learner has at most the median's vote, and so has a new one unless all are new.
         """
-        old = self._paces.pop(peer, None)
+        old = self._paces.get(peer)
         if old is None and pace is None:
             return
-        before, after = (0 if each is None else self.rate(each) for each in (old, pace))
-        self.total_rate += after - before
         self._num_changes += 1
         is_same = (is_demoted, is_new) == (peer in self._demoted, peer in self._new)
+        if is_same and old == pace:  # every learner is looked at again when one falls silent
+            return
+        self._is_stale = True
+        self._paces.pop(peer, None)
+        before, after = (0 if each is None else self.rate(each) for each in (old, pace))
+        self.total_rate += after - before
         self._rate_change += abs(after - before) if is_same else max(before, after)
         self._new.discard(peer)
         self._demoted.discard(peer)
@@ -88,6 +93,9 @@ class Cadence:
         if is_current and REFRESH_DIVISOR * self._rate_change < self.total_rate:
             return
         self._num_changes = self._rate_change = 0
+        if not self._is_stale:
+            return
+        self._is_stale = False
         if not self._paces:
             self.step_us = self.reference = None
             return
