@@ -23,6 +23,7 @@ SECTIONS = {
     "start": {
         "Network": _NETWORK,
         "Bandwidth": _BANDWIDTH,
+        "Monitoring": "--metrics",
         "Backups": "--backup --backup-every",
         "Sharing this machine": "--max-memory --max-disk --leave-within",
         "Advanced": "--keep-contributions --keep-history --resource-check --log-level",
@@ -34,6 +35,7 @@ SECTIONS = {
         "Data": "--data-dir --data-cache --allow-private-urls",
         "Network": f"{_NETWORK} --contact",
         "Bandwidth": _BANDWIDTH,
+        "Monitoring": "--metrics",
         "Backups": "--backup --backup-every",
         "Advanced": "--elector --save-every-s --keep-contributions --keep-history --pace --log-level",
     },

@@ -126,6 +126,7 @@ def join(
     quota: options.Quota = None,
     mirror: options.Mirror = None,
     congestion: options.Congestion = None,
+    metrics: options.Metrics = None,
     log_level: options.LogLevel = None,
     config: options.ConfigFile = None,
 ) -> None:

@@ -141,6 +141,13 @@ Congestion = Annotated[
     str | None,
     typer.Option(help="TCP congestion control: auto, bbr, cubic or system. [default: auto: BBR if the kernel has it]"),
 ]
+Metrics = Annotated[
+    str | None,
+    typer.Option(
+        metavar="[HOST:]PORT",
+        help="Serve Prometheus metrics here, such as 31350; on loopback unless HOST is given. [default: none]",
+    ),
+]
 LogLevel = Annotated[str | None, typer.Option(help="Verbosity: debug, info, warning or error. [default: info]")]
 
 

@@ -52,6 +52,7 @@ def start(
     quota: options.Quota = None,
     mirror: options.Mirror = None,
     congestion: options.Congestion = None,
+    metrics: options.Metrics = None,
     log_level: options.LogLevel = None,
     config: options.ConfigFile = None,
     hide_invite: Annotated[

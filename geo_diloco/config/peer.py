@@ -17,6 +17,7 @@ from platformdirs import user_state_path
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, field_validator
 
 from geo_diloco.config.hours import HOURS_FORM, Hours
+from geo_diloco.config.listen import LISTEN_FORM, split_listen
 from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, bytes_per_s, num_bytes, num_seconds
 from geo_diloco.config.validation import read_toml, sentence
 from geo_diloco.errors import ConfigError
@@ -168,6 +169,8 @@ class PeerConfig(BaseModel):
     """Serve updates and snapshots to others, if they can reach this machine."""
     congestion: Literal["auto", "bbr", "cubic", "system"] = "auto"
     """Congestion control of this machine's connections; `auto` is BBR where the kernel offers it."""
+    metrics: Annotated[str, Field(description=f"{LISTEN_FORM}, or {NO_LIMIT}")] = ""
+    """Serve Prometheus metrics at `[HOST:]PORT`. The host defaults to loopback."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
 
     @field_validator("run_dir", "data_dir", mode="after")
@@ -206,6 +209,14 @@ class PeerConfig(BaseModel):
         if not seconds:
             raise ValueError("no interval")
         return seconds
+
+    @field_validator("metrics", mode="before")
+    @classmethod
+    def _check_metrics_address(cls, value: object) -> str:
+        if value in ("", NO_LIMIT):
+            return ""
+        split_listen(str(value))
+        return str(value)
 
     @field_validator("hours", mode="after")
     @classmethod

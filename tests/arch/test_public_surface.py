@@ -29,7 +29,7 @@ PUBLIC_NAMES = [
 ]
 
 PEER_FLAGS = [
-    *("--backup", "--backup-every"),
+    *("--backup", "--backup-every", "--metrics"),
     *("--announce", "--bootstrap", "--config", "--dht-host", "--dht-port", "--host", "--log-level", "--port"),
     *("--congestion", "--max-down", "--max-up", "--mirror", "--quota"),
     *("--keep-history", "--leave-within", "--max-disk", "--max-memory", "--port-mapping"),

@@ -15,6 +15,7 @@ import threading
 from pathlib import Path
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.config.listen import offset_port
 from geo_diloco.config.peer import ENVIRONMENT_PREFIX, LIMIT_MIN
 from geo_diloco.config.quantities import RATE_MIN
 from geo_diloco.observability import LOG_SEGMENT_BYTES, EventLog
@@ -39,6 +40,7 @@ LEARNERS_ALONE = {
     "when_idle",
     "pause_on_battery",
     "volunteer",
+    "metrics",  # the standby takes the next port
 }
 """About training. All else that was said is the standby's too: what comes to the settings one day must not be lost."""
 SETTINGS_OF_BOTH = {
@@ -107,6 +109,7 @@ class Sidecar:
         self._log = log
         self._may_end = False
         command = [sys.executable, "-m", "geo_diloco", "join", "--no-train"]
+        command += ["--metrics", offset_port(config.metrics, 1) or "none"]
         folder.mkdir(parents=True, exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
         above = [sys.executable, "-I", "-S", str(Path(watchdog.__file__)), str(os.getpid()), "", str(TERM_S)]
