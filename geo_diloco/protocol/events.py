@@ -97,6 +97,14 @@ class Totals(NamedTuple):
     progress: float
 
 
+class Contributor(NamedTuple):
+    """A learner's merged work over the whole run. Tokens are averaged over fragments, like the run's total."""
+
+    peer: PeerId
+    tokens: int
+    rounds: int
+
+
 class HeldoutLoss(NamedTuple):
     seq: Seq
     loss: float
@@ -119,6 +127,7 @@ class ChainBase:
     leases: tuple[Lease, ...]
     heldout: tuple[HeldoutLoss, ...]
     totals: tuple[Totals, ...]
+    contributors: tuple[Contributor, ...] = field(default=(), metadata=OPTIONAL, repr=False)
     standings: tuple[Standing, ...] = field(default=(), metadata=OPTIONAL, repr=False)
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from geo_diloco.manifest import BranchId, FragmentId, PeerId, RunRules, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended
 from geo_diloco.protocol.ballots import Elector, Head, Rank
+from geo_diloco.protocol.events import Contributor, Totals
 
 ElectionRole = Literal["peer", "candidate", "syncer"]
 
@@ -126,6 +127,8 @@ class Waiting:
     reason: str
     due_ms: int | None = None
     """Until its next round is opened, where it waits for nothing else."""
+    open_ms: int | None = field(default=None, compare=False)
+    """The age of its round, if one is open."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -162,6 +165,11 @@ class PeerStatus:
     """What is in force beside the manifest."""
     heldout: tuple[tuple[Seq, float], ...]
     versions: tuple[Version, ...]
+    totals: tuple[Totals, ...] = ()
+    contributors: tuple[Contributor, ...] = ()
+    timeline: tuple[RoundStatus, ...] = ()
+    deadline_ms: int | None = None
+    """On the syncer: the time left under the stop rule's minutes, once they have begun."""
     learners: tuple[LearnerStatus, ...] = ()
     standings: tuple[StandingStatus, ...] = ()
     rounds: tuple[RoundStatus, ...] = ()

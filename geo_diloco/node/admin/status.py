@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -36,13 +37,43 @@ NOWHERE = "/ip4/127.0.0.1/tcp/1/p2p/none"
 """Stands in an invite for bootstraps that are not known."""
 
 
+@dataclass(frozen=True)
+class StatusTarget:
+    """Where to ask for a run's status, and with which rights."""
+
+    invite: Invite
+    known: Contacts
+    folders: tuple[RunDir, ...] = ()
+
+    @classmethod
+    def of(cls, place: Path | Invite, contacts: Sequence[str]) -> StatusTarget:
+        """Raises RunDirError if a path is not a peer's folder."""
+        if isinstance(place, Invite):
+            return cls(place, known_contacts(place.run, checked_contacts(contacts)))
+        folder = RunDir(place)
+        if not place.is_dir():
+            raise RunDirError(f"{place}: no such folder")
+        run = read_manifest(folder).run_id()
+        kept = Contacts()
+        with suppress(OSError, RemoteProtocolError):
+            kept = read_contacts(folder.contacts)
+        known = Contacts(tuple(checked_contacts(contacts))).before(kept).before(known_contacts(run, ()))
+        return cls(_invite_of(folder, run, known), known, (folder,))
+
+    def principal(self) -> Principal:
+        return folder_principal(self.folders[0], self.invite.run) if self.folders else Principal.of_invite(self.invite)
+
+    def urls(self) -> list[str]:
+        return [*(read_ports(each).url for each in self.folders), *likely_urls(self.invite, self.known)]
+
+
 def fetch_status(invite: str | Path | Invite = FROM_ENVIRONMENT, contacts: Sequence[str] = ()) -> dict[str, Any]:
     """Return the run's status. `contacts` (`HOST:PORT` of peers) help if no bootstrap answers.
 
     Raises DirectoryError if no peer answers in time.
     """
     parsed = Invite.parse(invite_text(invite)) if isinstance(invite, str | Path) else invite
-    return asyncio.run(_fetch(parsed, known_contacts(parsed.run, checked_contacts(contacts))))
+    return asyncio.run(_fetch(StatusTarget.of(parsed, contacts)))
 
 
 def folder_status(root: Path, contacts: Sequence[str] = ()) -> dict[str, Any]:
@@ -50,15 +81,7 @@ def folder_status(root: Path, contacts: Sequence[str] = ()) -> dict[str, Any]:
 
     Raises RunDirError if it is not a peer's folder, DirectoryError if no peer answers in time.
     """
-    folder = RunDir(root)
-    if not root.is_dir():
-        raise RunDirError(f"{root}: no such folder")
-    run = read_manifest(folder).run_id()
-    kept = Contacts()
-    with suppress(OSError, RemoteProtocolError):
-        kept = read_contacts(folder.contacts)
-    known = Contacts(tuple(checked_contacts(contacts))).before(kept).before(known_contacts(run, ()))
-    return asyncio.run(_fetch(_invite_of(folder, run, known), known, folders=(folder,)))
+    return asyncio.run(_fetch(StatusTarget.of(root, contacts)))
 
 
 def _invite_of(folder: RunDir, run: RunId, known: Contacts) -> Invite:
@@ -73,11 +96,10 @@ def _invite_of(folder: RunDir, run: RunId, known: Contacts) -> Invite:
         raise RunDirError(f"{folder.contacts} is damaged: {exc}; ask with the run's invite") from exc
 
 
-async def _fetch(invite: Invite, known: Contacts, *, folders: Sequence[RunDir] = ()) -> dict[str, Any]:
+async def _fetch(target: StatusTarget) -> dict[str, Any]:
     """Try known addresses, then `folders` (by default the run's folders in the state directory), then the DHT."""
-    principal = folder_principal(folders[0], invite.run) if folders else Principal.of_invite(invite)
-    urls = [*(read_ports(each).url for each in folders), *likely_urls(invite, known)]
-    async with signed_session(principal, urls) as session:
+    invite, known, folders, urls = target.invite, target.known, target.folders, target.urls()
+    async with signed_session(target.principal(), urls) as session:
         finder, standbys = PeerFinder(session, invite, urls, timeout_s=LIMIT_S), list[dict[str, Any]]()
         with suppress(TimeoutError):
             async with asyncio.timeout(LIKELY_S):

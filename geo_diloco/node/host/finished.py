@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
-from geo_diloco.manifest import RunId
+from geo_diloco.manifest import Digest, RunId
 from geo_diloco.node.host.rundir import RunDir, read_manifest
-from geo_diloco.protocol.messages import Commit, Finished, Found, Record
+from geo_diloco.protocol.amendments import rules_at
+from geo_diloco.protocol.chain.base import ledger_from
+from geo_diloco.protocol.chain.ledger import SERIES_MAX, Ledger
+from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS, loss_curve, round_of
+from geo_diloco.protocol.events import Totals
+from geo_diloco.protocol.messages import Commit, Entry, Finished, Found, Record
 from geo_diloco.runtime.storage.chain import counting_chain, read_base, read_log
-from geo_diloco.runtime.wire.status import LossRow, RunStatus
+from geo_diloco.runtime.wire.status import RunStatus, TimedRoundInfo, schedule_info, top_contributors
 
 
 def folders_of(run: RunId) -> list[RunDir]:
@@ -54,17 +60,15 @@ def _of_folder(run: RunId, folder: RunDir) -> RunStatus | None:
     if not folder.chain.exists():
         return None
     manifest = read_manifest(folder)
-    entries = [entry for _, entry in counting_chain(read_log(folder.chain))]
-    finished = next((each for each in reversed(entries) if isinstance(each, Finished)), None)
+    chain = counting_chain(read_log(folder.chain))
+    finished = next((each for _, each in reversed(chain) if isinstance(each, Finished)), None)
     if manifest.run_id() != run or finished is None:
         return None
-    heldout: list[LossRow] = []
-    commits = 0 if isinstance(entries[0], Found) else None
-    if stored := read_base(folder.chain, run):
-        entries = [each for each in entries if each.header.seq > stored.seq]
-        heldout = [(seq, loss, 0.0) for seq, loss in stored.base.heldout]
-        commits = sum(head.version for head in stored.base.position.heads)
-    heldout += [(each.measured_seq, each.heldout_loss, 0.0) for each in entries if isinstance(each, Record)]
+    whole, last = _whole_ledger(run, folder, chain), _last_status(folder)
+    ledger = whole or _partial_ledger([entry for _, entry in chain])
+    measured = max((seq for seq, _ in ledger.heldout), default=-1)
+    heldout = [*ledger.heldout, *((seq, loss) for seq, loss, _ in last.heldout if last.finished and seq > measured)]
+    ages = {each.seq: each.age_s for each in last.timeline}
     return RunStatus(
         run=run,
         name=manifest.name,
@@ -73,23 +77,56 @@ def _of_folder(run: RunId, folder: RunDir) -> RunStatus | None:
         seq=finished.header.seq,
         finished=True,
         finish_reason=finished.reason,
-        heldout=heldout,
+        heldout=[(seq, loss, 0.0) for seq, loss in heldout],
+        curve=loss_curve(heldout, ledger.totals) if whole or ledger.totals else [],
+        throughput=last.throughput,
+        timeline=[TimedRoundInfo(**asdict(each), age_s=ages.get(each.seq)) for each in ledger.timeline],
+        contributors=top_contributors(ledger.contributors.values(), {each.peer: each.host for each in last.learners}),
+        schedule=schedule_info(rules_at(manifest.rules(), whole.amended)) if whole else last.schedule,
         tokens_total=finished.tokens_total,
-        commits=None if commits is None else commits + sum(isinstance(each, Commit) for each in entries),
+        commits=whole.num_commits if whole else None,
         progress=1.0,
         served_by=None,
         learners=[],
         rounds=[],
         waiting=[],
         from_folder=str(folder.root),
-        end_is_durable=left_at_the_end(folder),
+        end_is_durable=last.finished,
         holds_model=folder.key.exists() or folder.state.is_dir(),
     )
 
 
+def _whole_ledger(run: RunId, folder: RunDir, chain: Sequence[tuple[Digest, Entry]]) -> Ledger | None:
+    """Replay the chain, or return None if the folder has neither its start nor a base."""
+    stored = read_base(folder.chain, run)
+    if stored is None and not isinstance(chain[0][1], Found):
+        return None
+    ledger = Ledger() if stored is None else ledger_from(stored.base, gain_max=0.0, only=None)
+    for digest, entry in chain:
+        if entry.header.seq > ledger.seq:
+            ledger.apply(entry, digest)
+    return ledger
+
+
+def _partial_ledger(entries: Sequence[Entry]) -> Ledger:
+    """Collect the series from the end of a chain, which is all that a learner stores."""
+    commits = [each for each in entries if isinstance(each, Commit)]
+    first = sum({each.fragment: each.version for each in commits}.values()) - len(commits) + 1
+    return Ledger(
+        heldout=[(each.measured_seq, each.heldout_loss) for each in entries if isinstance(each, Record)][-SERIES_MAX:],
+        totals=[Totals(each.header.seq, n, each.tokens_total, each.progress) for n, each in enumerate(commits, first)],
+        timeline=tuple(map(round_of, commits[-TIMELINE_ROUNDS:])),
+    )
+
+
+def _last_status(folder: RunDir) -> RunStatus:
+    """Read the status that the peer wrote when it left. It has what the chain lacks: times and host names."""
+    with suppress(OSError, ValueError, RecursionError):
+        if isinstance(summary := json.loads(folder.summary.read_bytes()), dict):
+            return RunStatus.parse(summary)
+    return RunStatus()
+
+
 def left_at_the_end(folder: RunDir) -> bool:
-    """By the last word of that peer's process."""
-    try:
-        return json.loads(folder.summary.read_bytes()).get("finished") is True
-    except (OSError, ValueError, AttributeError, RecursionError):
-        return False
+    """Whether the run had finished when the folder's peer last left."""
+    return _last_status(folder).finished

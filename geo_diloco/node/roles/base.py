@@ -27,6 +27,7 @@ from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.disk import history_budget, keeps_history
 from geo_diloco.node.host.hardware import machine_name
 from geo_diloco.node.host.rundir import disk_failure
+from geo_diloco.node.roles.activity import ActivityMeter
 from geo_diloco.node.roles.compaction import Compactor
 from geo_diloco.node.roles.locator import PeerLocator
 from geo_diloco.node.roles.progress import ProgressLogger
@@ -149,6 +150,7 @@ class Node(ABC):
             is_connected=lambda: self.reconnector.connection != 0,
             why_full=ctx.store.why_full,
         )
+        self.meter = ActivityMeter(driver.now() / 1000)
         self.keeper = SnapshotKeeper(driver, ctx.worker, ctx.snapshots, log=ctx.log)
         self.compactor = Compactor(ctx, driver)
         ctx.store.on_damaged = self._blob_damaged
@@ -187,6 +189,7 @@ class Node(ABC):
         if first is not None:
             self.reconnector.begin_at(first)
         self._spawn(self._seek(), name="seek")
+        self._spawn(self.meter.run(self.driver), name="activity")
         self._spawn(self.ctx.disk.run(), name="disk")
         self._spawn(self.ctx.access.watch_own(self.ctx.needed_role), name="own rights")
         if self.ctx.may_serve:
@@ -230,6 +233,7 @@ class Node(ABC):
         elif isinstance(message, RoundOpen):
             self.locator.report_interval_s = max(1.0, message.progress_ms / 1000)
         elif isinstance(message, Welcome):
+            self.meter.backlog_seq = message.head_seq
             opened = self.core.election.opened
             if opened is not None and opened.syncer == peer:
                 self.reconnector.welcomed_by(peer)

@@ -37,6 +37,7 @@ from geo_diloco.protocol.events import Resumed, SnapshotLoaded, StartRequested, 
 from geo_diloco.protocol.messages import Snapshot
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import loaded_from, snapshots_in
+from geo_diloco.runtime.wire.status import RunStatus, schedule_info
 from geo_diloco.tape import from_json, tokens_lost_after
 from geo_diloco.training.checkpoint import LearnerCheckpoint, load_learner
 from geo_diloco.training.lifecycle.control import TrainingControl, WorkDone
@@ -242,25 +243,30 @@ class OutboundNode(Node):
         facts |= {"pace_ms": self._config.pace_ms} if self._config.pace_ms else {}
         facts |= join.bulk.lanes.status() | directory_status(join.directory)
         if not self._is_built:
-            return facts
+            return RunStatus(**facts).to_json()
         status = self.core.status(self.driver.now())
         if status.training is not None:
             mine = status.training
             facts |= {"step": mine.step, "tokens": mine.tokens, "loss": mine.loss}
             facts |= {"state": self.control.state, "pause_reasons": list(self.control.pause_reasons)}
             facts |= {"tokens_merged": self.control.work.tokens_merged, "share": self.control.work.share}
-        return facts | {
-            "role": status.role,
-            "term": status.term,
-            "seq": status.seq,
-            "finished": status.finished is not None,
-            "tokens_total": status.tokens_total,
-            "commits": status.num_commits,
-            "progress": status.progress,
-            "rounds": self.progress.num_rounds,
-            "versions": list(status.versions),
-            "uplink": status.uplink,
-        }
+        return RunStatus(
+            role=status.role,
+            term=status.term,
+            seq=status.seq,
+            finished=status.finished is not None,
+            finish_reason=status.finished,
+            tokens_total=status.tokens_total,
+            commits=status.num_commits,
+            progress=status.progress,
+            rounds_joined=self.progress.num_rounds,
+            versions=list(status.versions),
+            uplink=status.uplink,
+            heldout=[(seq, loss, 0.0) for seq, loss in status.heldout[-1:]],
+            activity=self.meter.activity(self.driver.now() / 1000),
+            schedule=schedule_info(status.rules),
+            **facts,
+        ).to_json()
 
 
 def _sweep(ctx: NodeContext, accounts: PersistAccounts | None, kept: Sequence[Snapshot]) -> None:

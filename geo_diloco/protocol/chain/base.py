@@ -35,6 +35,7 @@ def base_of(ledger: Ledger, *, staleness_max: int) -> ChainBase:
         leases=tuple(Lease(holder, ledger.leases.held_by(holder)) for holder in ledger.leases.by_holder),
         heldout=tuple(HeldoutLoss(*row) for row in ledger.heldout),
         totals=tuple(ledger.totals),
+        contributors=tuple(ledger.contributors.values()),
         standings=tuple(ledger.standings),
     )
 
@@ -68,6 +69,7 @@ def ledger_from(base: ChainBase, *, gain_max: float, only: PeerId | None) -> Led
     if only is None:
         ledger.leases.frontier = base.lease_frontier
         ledger.leases.apply(base.leases)
+        ledger.contributors = {each.peer: each for each in base.contributors}
         ledger.standings = StandingTable(base.standings)
     return ledger
 

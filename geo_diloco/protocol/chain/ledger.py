@@ -17,8 +17,9 @@ from geo_diloco.protocol.amendments import Amended, newest_number, policy_of, wi
 from geo_diloco.protocol.ballots import Amends, Elector, EntryFacts, Opened
 from geo_diloco.protocol.chain.momentum import mu_max
 from geo_diloco.protocol.chain.plausibility import LENGTHS_KEPT
+from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS, round_of
 from geo_diloco.protocol.chain.standings import StandingTable
-from geo_diloco.protocol.events import SnapshotLoaded, Totals
+from geo_diloco.protocol.events import Contributor, SnapshotLoaded, Totals
 from geo_diloco.protocol.messages import (
     Amendment,
     Commit,
@@ -35,6 +36,7 @@ from geo_diloco.protocol.messages import (
     RosterChange,
 )
 from geo_diloco.protocol.shares.table import LeaseTable
+from geo_diloco.protocol.status import RoundStatus
 
 BASES_KEPT = 64
 """Versions of a fragment whose bases are remembered; S_max may not be larger."""
@@ -42,6 +44,7 @@ BASES_KEPT = 64
 MERGED_ROWS_MAX = 32_768
 """Pairs of learner and fragment whose last merged step is remembered, unless MERGED_PEERS_MIN needs more."""
 MERGED_PEERS_MIN = 2048
+CONTRIBUTORS_MAX = 2048
 SERIES_MAX = 2048
 """Rows of held-out losses, and of totals."""
 
@@ -90,6 +93,9 @@ class Ledger:
     heldout: list[tuple[Seq, float]] = field(default_factory=list)
     totals: list[Totals] = field(default_factory=list)
     """After each commit; thinned like `heldout`."""
+    contributors: dict[PeerId, Contributor] = field(default_factory=dict, compare=False)
+    """Least recently merged first; kept like `leases`. For status reports only, as is `timeline`."""
+    timeline: tuple[RoundStatus, ...] = field(default=(), compare=False)
     amended: tuple[Amended, ...] = ()
     """What is in force beside the manifest (`amendments.rules_at`)."""
     finished: str | None = None
@@ -143,6 +149,7 @@ class Ledger:
             lengths={fragment: deque(lengths, maxlen=LENGTHS_KEPT) for fragment, lengths in self.lengths.items()},
             heldout=list(self.heldout),
             totals=list(self.totals),
+            contributors=dict(self.contributors),
             leases=self.leases.copy(),
             standings=StandingTable(self.standings),
         )
@@ -260,6 +267,17 @@ class Ledger:
             del self.merged_until[next(iter(self.merged_until))]
         self.progress = entry.progress
         _append_thinned(self.totals, Totals(self.seq, self.num_commits, entry.tokens_total, entry.progress))
+        self.timeline = (*self.timeline[1 - TIMELINE_ROUNDS :], round_of(entry))
+        if self.only is None:
+            self._credit(entry)
+
+    def _credit(self, entry: Commit) -> None:
+        size, total = self.num_elements[entry.fragment], max(1, sum(self.num_elements))
+        for each in entry.participants:
+            peer, tokens, rounds = self.contributors.pop(each.peer, (each.peer, 0, 0))
+            self.contributors[peer] = Contributor(peer, tokens + each.tokens_unmerged * size // total, rounds + 1)
+        while len(self.contributors) > CONTRIBUTORS_MAX:
+            del self.contributors[next(iter(self.contributors))]
 
     def _remember_base(self, fragment: FragmentId, digest: Digest, version: Version) -> None:
         bases = self.bases[fragment]

@@ -499,6 +499,11 @@ class SyncerMachine:
         uploading = self._holdings.uploading(peer)
         return "training" if uploading is None else f"training, uploading fragment {uploading}"
 
+    def deadline_ms(self, now: MonoMs) -> int | None:
+        if self._stop.reason is not None:
+            return 0
+        return None if self._stop.deadline is None else max(0, self._stop.deadline - now)
+
     def round_status(self) -> tuple[RoundStatus, ...]:
         return self._rounds.remembered()
 
@@ -510,6 +515,7 @@ class SyncerMachine:
 
     def _waiting(self, fragment: FragmentId, now: MonoMs) -> Waiting:
         round_ = self._rounds.get(fragment)
+        open_ms = None if round_ is None else now - round_.opened_at
         if round_ is not None and round_.closing is not None:
             reason = self._sealing.held_up or "merging"
         elif self._draining or not self._serving:
@@ -522,9 +528,9 @@ class SyncerMachine:
             waiting, live = self._rounds.waiting(fragment, now), self._membership.live_peers()
             suspects = 0 if round_ is None else sum(map(self._standings.is_suspect, live))
             if not suspects or len(live) - suspects >= self._sync.quorum:
-                return waiting
+                return replace(waiting, open_ms=open_ms)
             reason = f"{waiting.reason}; the work of {suspects} was rejected"
-        return Waiting(fragment=fragment, reason=reason)
+        return Waiting(fragment=fragment, reason=reason, open_ms=open_ms)
 
     def check_invariants(self) -> None:
         self._rounds.check_invariants()

@@ -7,20 +7,24 @@ unsigned, so check values before acting on them and remove control characters be
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict
 from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, Strict, ValidationError
 
 from geo_diloco.errors import RemoteProtocolError
+from geo_diloco.manifest import RunRules
 from geo_diloco.observability import Counters
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.amendments import AMENDABLE, SECTIONS, amended_at
+from geo_diloco.protocol.chain.series import loss_curve
+from geo_diloco.protocol.events import Contributor
 from geo_diloco.protocol.learner.uplink import codec_text
 from geo_diloco.protocol.status import ElectionStatus, LearnerStatus, PeerStatus, SeatStatus
 
 ROUNDS_SHOWN = 12
+CONTRIBUTORS_SHOWN = 1024
 _AS_LIST = PlainSerializer(list, return_type=list)
 RankRow = Annotated[tuple[int, int, int], Strict(False), _AS_LIST]
 """Lineage, term, seq."""
@@ -28,6 +32,10 @@ HeadRow = Annotated[tuple[int, int, int, str], Strict(False), _AS_LIST]
 """Lineage, term, seq, digest."""
 LossRow = Annotated[tuple[int, float, float], Strict(False), _AS_LIST]
 """Seq, held-out loss in nats per token, seconds since the run opened."""
+CurveRow = Annotated[tuple[int, int, int, float], Strict(False), _AS_LIST]
+"""Seq, commits, merged tokens, held-out loss."""
+RateRow = Annotated[tuple[float, float], Strict(False), _AS_LIST]
+"""Age in seconds, merged tokens per second since the previous row."""
 
 
 class _StatusModel(BaseModel):
@@ -61,6 +69,44 @@ class LearnerInfo(_StatusModel):
     step_time_ms: float = 0.0
     doing: str = ""
     uplink: str = ""
+    upload_bytes_per_s: int = 0  # 0 until measured
+    tokens_merged: int = 0  # over the whole run, like `rounds`
+    rounds: int = 0
+
+
+class ContributorInfo(_StatusModel):
+    peer: str = ""
+    host: str = ""  # empty if unknown
+    tokens_merged: int = 0
+    rounds: int = 0
+
+
+class ActivityInfo(_StatusModel):
+    """Recent commits as this process witnessed them. A value is None until it can be measured."""
+
+    tokens_per_s: float | None = None
+    commits_per_s: float | None = None
+    commit_age_s: float | None = None
+    idle_s: float = 0.0  # since the last commit, or else since the process started
+
+
+class ScheduleInfo(_StatusModel):
+    """The quorum and the stop rule in force. A limit of 0 is no limit."""
+
+    quorum: int = 1
+    interval_steps: int = 0
+    stop_tokens: int = 0
+    stop_commits: int = 0
+    stop_minutes: float = 0.0
+    deadline_s: float | None = None  # on the syncer: what is left of `stop_minutes`; 0 once any limit is reached
+
+
+class BackupInfo(_StatusModel):
+    every_s: float = 0.0
+    pending_s: float = 0.0  # how long this syncer has had entries that no backup holds
+    saved_at: float | None = None  # Unix time
+    commits: int | None = None
+    failures: int = 0  # consecutive
 
 
 class StandingInfo(_StatusModel):
@@ -83,10 +129,16 @@ class RoundInfo(_StatusModel):
     reason: str = ""
 
 
+class TimedRoundInfo(RoundInfo):
+    seq: int = 0
+    age_s: float | None = None  # since the commit; None if this process did not witness it
+
+
 class WaitInfo(_StatusModel):
     fragment: int = 0
     reason: str = ""
     due_ms: int | None = None
+    open_ms: int | None = None
 
 
 class ElectorInfo(_StatusModel):
@@ -217,6 +269,26 @@ class RunStatus(_StatusModel):
     rollback_error: str = ""  # why this peer could not carry out the last rollback order
     mirror: str | None = None  # why the peer does not mirror blobs
     loop: dict[str, dict[str, int]] = {}  # the histograms of `LagProbe`
+    curve: list[CurveRow] = []  # a sample of `heldout` that spans the run
+    throughput: list[RateRow] = []  # since this process started
+    timeline: list[TimedRoundInfo] = []  # unlike `rounds`, it continues across terms
+    contributors: list[ContributorInfo] = []  # the largest of those that are not in `learners`
+    activity: ActivityInfo = Field(default_factory=ActivityInfo)
+    schedule: ScheduleInfo | None = None
+    backup: BackupInfo | None = None
+    disk_full: str = ""  # why the disk takes no more data
+    connected: bool | None = None  # whether this peer is the syncer or connected to it
+    # Set only by a learner or follower, about itself:
+    step: int | None = None
+    tokens: int | None = None
+    loss: float | None = None
+    state: str = ""
+    pause_reasons: list[str] = []
+    tokens_merged: int | None = None
+    share: float | None = None
+    rounds_joined: int | None = None  # `rounds` in JSON, where other roles have a list
+    uplink: str = ""
+    pace_ms: int = 0
     # Set only for a finished run that was read from a folder:
     from_folder: str = ""
     end_is_durable: bool = False
@@ -228,6 +300,8 @@ class RunStatus(_StatusModel):
 
         Other malformed keys count as missing, so a change of format affects only the readers that need that key.
         """
+        if type(data.get("rounds")) is int and "election" not in data:
+            data = {("rounds_joined" if key == "rounds" else key): value for key, value in data.items()}
         try:
             status = cls.model_validate(data)
         except ValidationError as exc:
@@ -239,17 +313,28 @@ class RunStatus(_StatusModel):
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields that were set, without defaults."""
-        return self.model_dump(by_alias=True, exclude_unset=True)
+        data = self.model_dump(by_alias=True, exclude_unset=True)
+        if self.rounds_joined is not None:
+            data["rounds"] = data.pop("rounds_joined")
+        return data
 
 
 def build_status(
-    core: PeerStatus, counters: Counters, *, heldout_at: Mapping[int, float], lease_ms: int | None, **fields: Any
+    core: PeerStatus,
+    counters: Counters,
+    *,
+    heldout_at: Mapping[int, float],
+    lease_ms: int | None,
+    commit_ages: Mapping[int, float] | None = None,
+    **fields: Any,
 ) -> RunStatus:
     """Combine the core's state with `fields`, the fields of RunStatus that only the node knows.
 
     `heldout_at` maps a seq to the time of its evaluation in seconds since the run opened.
     """
     assert fields.keys() <= RunStatus.model_fields.keys(), "declare new fields in RunStatus"
+    merged, present = {each.peer: each for each in core.contributors}, {each.peer for each in core.learners}
+    exact, ages = {each.seq: each for each in core.rounds}, commit_ages or {}
     return RunStatus(
         role=core.role,
         branch=core.branch,
@@ -265,7 +350,13 @@ def build_status(
         progress=core.progress,
         rules=_rules(core),
         amended=[AmendmentInfo(number=each.number, seq=each.seq, order=each.order) for each in core.amended],
-        learners=[_learner(each) for each in core.learners],
+        learners=[_learner(each, merged.get(each.peer)) for each in core.learners],
+        contributors=top_contributors((each for each in core.contributors if each.peer not in present), {}),
+        curve=loss_curve(core.heldout, core.totals),
+        timeline=[
+            TimedRoundInfo(**asdict(exact.get(each.seq, each)), age_s=ages.get(each.seq)) for each in core.timeline
+        ],
+        schedule=schedule_info(core.rules, core.deadline_ms),
         standings=[StandingInfo(**asdict(each)) for each in core.standings],
         rounds=[RoundInfo(**asdict(each)) for each in core.rounds[-ROUNDS_SHOWN:]],
         waiting=[WaitInfo(**asdict(each)) for each in core.waiting],
@@ -277,6 +368,24 @@ def build_status(
         uptime_s=round(counters.uptime_s, 3),
         election=None if core.election is None else _election(core.election, lease_ms),
         **fields,
+    )
+
+
+def top_contributors(rows: Iterable[Contributor], hosts: Mapping[str, str]) -> list[ContributorInfo]:
+    return [
+        ContributorInfo(peer=peer, host=hosts.get(peer, ""), tokens_merged=tokens, rounds=rounds)
+        for peer, tokens, rounds in sorted(rows, key=lambda each: -each.tokens)[:CONTRIBUTORS_SHOWN]
+    ]
+
+
+def schedule_info(rules: RunRules, deadline_ms: int | None = None) -> ScheduleInfo:
+    return ScheduleInfo(
+        quorum=rules.sync.quorum,
+        interval_steps=rules.sync.interval_steps,
+        stop_tokens=rules.stop.tokens,
+        stop_commits=rules.stop.commits,
+        stop_minutes=rules.stop.minutes,
+        deadline_s=None if deadline_ms is None else deadline_ms / 1000,
     )
 
 
@@ -316,12 +425,14 @@ def _served_by(election: ElectionStatus) -> SyncerInfo | None:
     return SyncerInfo(peer=election.syncer[0], address=election.syncer[1])
 
 
-def _learner(learner: LearnerStatus) -> LearnerInfo:
+def _learner(learner: LearnerStatus, merged: Contributor | None) -> LearnerInfo:
     rate = float(learner.tokens_per_s or 0)
     if learner.tokens_per_s is None and learner.step and learner.step_time_us:  # no average yet: use the last step
         rate = round(learner.tokens / learner.step * 1e6 / learner.step_time_us, 1)
-    copied = ("peer", "host", "connected", "step", "tokens", "loss", "doing", "uplink")
+    copied = ("peer", "host", "connected", "step", "tokens", "loss", "doing", "uplink", "upload_bytes_per_s")
     return LearnerInfo(
+        tokens_merged=merged.tokens if merged else 0,
+        rounds=merged.rounds if merged else 0,
         tokens_per_s=rate if learner.connected else 0.0,
         step_time_ms=learner.step_time_us / 1000,
         **{name: getattr(learner, name) for name in copied},

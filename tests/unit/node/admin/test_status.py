@@ -81,7 +81,7 @@ def test_who_says_nothing_is_waited_for_only_shortly(monkeypatch: pytest.MonkeyP
         listener = await asyncio.start_server(say_nothing, "127.0.0.1", 0)
         monkeypatch.setattr(locate, "DEFAULT_HTTP_PORT", listener.sockets[0].getsockname()[1])
         with pytest.raises(DirectoryError, match="the directory is asked"):
-            await status._fetch(LOCAL, Contacts())
+            await status._fetch(status.StatusTarget(LOCAL, Contacts()))
         async with asyncio.timeout(120):
             await gone.wait()
         listener.close()

@@ -1,0 +1,104 @@
+"""Estimate whether a run is learning, when it will end, and whether it would survive the loss of its syncer."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from statistics import median
+from typing import Literal
+
+from geo_diloco.runtime.wire.status import RunStatus
+
+IMPROVING = 0.001
+RISING = 0.02
+"""Relative changes of the held-out loss that count as a trend."""
+TREND_ROWS_MAX = 32
+
+
+@dataclass(frozen=True)
+class Trend:
+    state: Literal["improving", "flat", "rising", "unknown"]
+    text: str
+
+
+@dataclass(frozen=True)
+class Failover:
+    possible: bool | None
+    """None if this peer cannot tell, or the run is over."""
+    text: str
+
+
+def duration_text(seconds: float) -> str:
+    if seconds < 90:
+        return f"{seconds:.0f} s"
+    if seconds < 5400:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.1f} h" if seconds < 48 * 3600 else f"{seconds / 86400:.1f} days"
+
+
+def loss_trend(status: RunStatus) -> Trend:
+    """Compare the medians of the last two groups of evaluations since the last rollback."""
+    if status.loss_warning:
+        return Trend("rising", f"{status.loss_warning.partition(';')[0][:200].capitalize()}.")
+    rows = [(row[0], row[3]) for row in status.curve] or [(row[0], row[1]) for row in status.heldout]
+    losses = [loss for seq, loss in rows if seq >= status.rollback and math.isfinite(loss)]
+    if not losses:
+        return Trend("unknown", "No held-out loss has been recorded.")
+    if len(losses) == 1:
+        return Trend("unknown", f"Held-out loss is {losses[0]:.4f}; a trend needs a second evaluation.")
+    size = min(max(1, len(losses) // 3), TREND_ROWS_MAX)
+    before, after = median(losses[-2 * size : -size]), median(losses[-size:])
+    if status.finished:
+        before, after = losses[0], losses[-1]
+    if after > before + RISING * abs(before):
+        return Trend("rising", f"Held-out loss rose from {before:.4f} to {after:.4f}.")
+    if after < before - IMPROVING * abs(before):
+        first, last = (losses[0], losses[-1]) if losses[-1] < losses[0] else (before, after)
+        return Trend("improving", f"Held-out loss fell from {first:.4f} to {last:.4f}.")
+    return Trend("flat", f"Held-out loss is level at {losses[-1]:.4f}; it began at {losses[0]:.4f}.")
+
+
+def time_left(status: RunStatus, *, is_stalled: bool) -> tuple[float | None, str]:
+    """Return the seconds until the first limit of the stop rule at the current rates, and a sentence about it."""
+    rule, rates = status.schedule, status.activity
+    if status.finished:
+        return None, "The run has ended."
+    if rule is None:
+        return None, "This peer does not report the stop rule."
+    if not (rule.stop_tokens or rule.stop_commits or rule.stop_minutes):
+        return None, "The run has no stop rule; `geo-diloco amend` can set one."
+    if rule.deadline_s == 0:
+        return 0.0, "The run has reached its limit and is finishing."
+    limits = []
+    if rule.deadline_s is not None:
+        limits.append((rule.deadline_s, f"{rule.stop_minutes:g} min"))
+    elif rule.stop_minutes and status.progress and not is_stalled:
+        limits.append((rule.stop_minutes * 60 * (1 - status.progress), f"{rule.stop_minutes:g} min"))
+    for limit, done, rate, unit in (
+        (rule.stop_tokens, status.tokens_total, rates.tokens_per_s, "tokens"),
+        (rule.stop_commits, status.commits or 0, rates.commits_per_s, "commits"),
+    ):
+        if limit and rate and not is_stalled:
+            limits.append(((limit - done) / rate, f"{limit:,} {unit}"))
+    if not (limits := [(max(0.0, seconds), what) for seconds, what in limits if math.isfinite(seconds)]):
+        return None, f"The end cannot be estimated {'during a stall' if is_stalled else 'until more work is merged'}."
+    seconds, what = min(limits)
+    return seconds, f"Ends in about {duration_text(seconds)}, at the limit of {what}."
+
+
+def failover(status: RunStatus) -> Failover:
+    """A takeover needs a reachable standby, and a majority of electors without the syncer."""
+    election = status.election
+    if status.finished:
+        return Failover(None, "A finished run needs no failover.")
+    if election is None or election.role != "syncer" or election.standbys is None:
+        return Failover(None, "Only the syncer can tell whether failover is possible.")
+    standbys = [each for each in election.standbys if each.peer != election.seat.peer]
+    if not standbys:
+        return Failover(False, "No standby can take over; add one with `geo-diloco join INVITE --announce HOST:PORT`.")
+    voters = [each for each in election.electors if each.here and each.peer != election.seat.peer]
+    if len(voters) <= len(election.electors) // 2:
+        return Failover(
+            False, "The electors have no majority without the syncer; failover needs three machines online."
+        )
+    return Failover(True, f"{len(standbys)} standby{'s' * (len(standbys) > 1)} can take over from the syncer.")

@@ -1,0 +1,158 @@
+"""Find what holds a run up, with a stable code and a remedy for each cause."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from statistics import median_high
+from typing import Literal
+
+from geo_diloco.monitoring.outlook import duration_text
+from geo_diloco.observability import printable
+from geo_diloco.runtime.wire.status import RunStatus
+
+Severity = Literal["stalled", "unknown", "degraded", "starting"]
+
+PATIENCE_S = 60.0
+"""The shortest wait that counts as too long. Slow steps and slow rounds extend it."""
+STARTUP_S = 600.0
+"""How long a run without commits may wait for learners before it counts as stalled."""
+UPLOAD_S = 3600.0
+"""How long uploads may hold up a round before the run counts as stalled."""
+
+REMEDIES = {
+    "unreachable": "Check that the founder or a standby is running; `geo-diloco doctor INVITE` tests the connection.",
+    "invalid_status": "Run the same release of geo-diloco here and on the syncer.",
+    "starting": "Wait; loading a large model or corpus takes minutes.",
+    "no_syncer": "Wait for the election. If it does not end, restart the founder or a standby in its folder.",
+    "no_majority": "Restart the missing electors. If they are lost: `geo-diloco reform RUN_DIR --electors all-live`.",
+    "disconnected": "The peer reconnects by itself. If it does not, run `geo-diloco doctor INVITE` on its machine.",
+    "commits_blocked": "Check the disks and links of the syncer and the other electors.",
+    "disk_full": "Free space on that peer's disk; it continues by itself.",
+    "no_learners": "Start a learner with `geo-diloco join INVITE`.",
+    "learners_paused": "Run `geo-diloco resume` on their machines, wait for their hours, or add learners.",
+    "learners_silent": "Check their logs for a hung training loop or data source.",
+    "work_rejected": "Check their data and hardware; `geo-diloco pardon RUN_DIR PEER` readmits an excluded learner.",
+    "below_quorum": "Add learners, or lower the quorum with `geo-diloco amend RUN_DIR --set quorum=N`.",
+    "slow_uploads": "Raise the learners' --max-up, or compress more: `geo-diloco amend RUN_DIR --set codec_up=int4`.",
+    "round_overdue": "Check the logs of the syncer and the learners for failed transfers or merges.",
+    "loss_rising": "If it does not recover, `geo-diloco rollback RUN_DIR` restores the best weights.",
+    "standby_unreachable": "Check the standby's firewall and its --announce address.",
+    "bootstraps_silent": "Restart a bootstrap, or give new peers --contact HOST:PORT of the syncer.",
+    "backup_overdue": "Check the syncer's log, and the space and credentials of the backup location.",
+}
+
+
+@dataclass(frozen=True)
+class Problem:
+    code: str
+    severity: Severity
+    cause: str
+    remedy: str
+
+
+def problem(code: str, severity: Severity, cause: str) -> Problem:
+    return Problem(code, severity, printable(cause[:400]), REMEDIES[code])
+
+
+def find_problems(status: RunStatus) -> Iterator[Problem]:
+    """Yield the root cause of a delay, if there is one, and then the risks of a running run."""
+    if status.role == "syncer":
+        cause = _majority_problem(status) or _disk_problem(status) or _learner_problem(status) or _round_problem(status)
+    else:
+        cause = _follower_problem(status) or _disk_problem(status)
+    if cause:
+        yield cause
+    if (election := status.election) and (
+        election.unreachable or (election.dialled is False and status.role != "syncer")
+    ):
+        names = ", ".join(each.peer[:8] for each in election.unreachable[:4]) or status.peer[:8]
+        yield problem("standby_unreachable", "degraded", f"The syncer cannot reach standby {names}.")
+    if status.bootstraps.silent_since is not None:
+        yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
+    if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:
+        yield problem("backup_overdue", "degraded", f"No backup has succeeded for {duration_text(backup.pending_s)}.")
+
+
+def _disk_problem(status: RunStatus) -> Problem | None:
+    if not status.disk_full:
+        return None
+    severity: Severity = "stalled" if status.role == "syncer" else "degraded"
+    return problem("disk_full", severity, f"Peer {status.peer[:8]} cannot store data: {status.disk_full}.")
+
+
+def _majority_problem(status: RunStatus) -> Problem | None:
+    electors = status.election.electors if status.election else []
+    missing = [each.peer[:8] for each in electors if not each.here]
+    if not missing or 2 * len(missing) < len(electors):
+        return None
+    cause = f"The electors have no majority: {len(missing)} of {len(electors)} missing ({', '.join(missing)})."
+    return problem("no_majority", "stalled", cause)
+
+
+def _follower_problem(status: RunStatus) -> Problem | None:
+    if not status.role:
+        return problem("starting", "starting", "The peer is still starting.")
+    if (election := status.election) and election.follows is None:
+        cause = f"The run has no syncer: {election.candidacy}."
+        return _majority_problem(status) or problem("no_syncer", "stalled", cause)
+    if status.connected is False:
+        return problem("disconnected", "degraded", f"Peer {status.peer[:8]} is not connected to the syncer.")
+    if status.activity.commits_per_s == 0 and status.activity.idle_s > PATIENCE_S:
+        cause = f"This peer has seen no commit for {duration_text(status.activity.idle_s)}."
+        return problem("round_overdue", "stalled", cause)
+    return None
+
+
+def _learner_problem(status: RunStatus) -> Problem | None:
+    """Explain why too few learners are training to reach the quorum."""
+    quorum, idle_s = status.schedule.quorum if status.schedule else 1, status.activity.idle_s
+    doing = Counter(each.doing.partition(",")[0] for each in status.learners if each.connected)
+    lacking = quorum - doing["training"]
+    if lacking <= 0 or (status.schedule and status.schedule.deadline_s == 0):
+        return None
+    if doing["starting"] >= lacking:
+        if idle_s < STARTUP_S:
+            return problem("starting", "starting", "Learners are connected and have not finished their first step.")
+        return problem("starting", "degraded", f"No commit for {duration_text(idle_s)}; learners are still loading.")
+    is_new = status.activity.commit_age_s is None and idle_s < (PATIENCE_S if status.commits else STARTUP_S)
+    counts = f"{doing['training']} training, and a round needs {quorum}"
+    if doing["paused"] >= lacking:
+        return problem("learners_paused", "stalled", f"Learners are paused: {doing['paused']} paused, {counts}.")
+    if doing["excluded"] >= lacking:
+        return problem("work_rejected", "stalled", f"Learners sent bad work: {doing['excluded']} excluded, {counts}.")
+    if doing["silent"] >= lacking:
+        cause = f"Learners report no progress: {doing['silent']} silent, {counts}."
+        return problem("learners_silent", "stalled" if idle_s > _patience_s(status) else "degraded", cause)
+    if doing.total() == doing["leaving"]:
+        return problem("no_learners", "starting" if is_new else "stalled", "No learner is connected.")
+    return problem("below_quorum", "starting" if is_new else "stalled", f"Too few learners: {counts}.")
+
+
+def _patience_s(status: RunStatus) -> float:
+    """Allow two sync intervals at the median step time, or three times a usual round."""
+    step_ms = median_high([each.step_time_ms for each in status.learners if each.connected] or [0.0])
+    steps = 2 * max(2, status.schedule.interval_steps if status.schedule else 0)
+    round_ms = median_high([each.quorum_wait_ms + each.grace_ms for each in status.timeline] or [0])
+    return max(PATIENCE_S, steps * step_ms / 1000, 3 * round_ms / 1000)
+
+
+def _round_problem(status: RunStatus) -> Problem | None:
+    """Explain a round that is open for too long although enough learners train."""
+    idle_s, patience_s = status.activity.idle_s, _patience_s(status)
+    if status.election and status.election.append and idle_s > patience_s:
+        return problem("commits_blocked", "stalled", f"The syncer cannot commit: {status.election.append}.")
+    oldest = max(status.waiting, key=lambda each: each.open_ms or 0, default=None)
+    if oldest is None or (open_s := (oldest.open_ms or 0) / 1000) <= patience_s:
+        return None
+    severity: Severity = "stalled" if idle_s > patience_s else "degraded"
+    waited = f"Fragment {oldest.fragment} has waited {duration_text(open_s)}"
+    suspects = {each.peer for each in status.standings if each.state != "accepted"}
+    trusted = [each for each in status.learners if each.doing.startswith("training") and each.peer not in suspects]
+    if suspects and len(trusted) < (status.schedule.quorum if status.schedule else 1):
+        return problem("work_rejected", severity, f"{waited}, because the learners' work is rejected.")
+    if oldest.reason.startswith("quorum") and (uploads := sum("uploading" in each.doing for each in trusted)):
+        cause = f"{waited} for uploads ({uploads} in progress)."
+        return problem("slow_uploads", severity if open_s > UPLOAD_S else "degraded", cause)
+    return problem("round_overdue", severity, f"{waited}: {oldest.reason}.")

@@ -1,0 +1,173 @@
+"""Follow a run's status across failovers and restarts, until the run ends."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
+from pathlib import Path
+from typing import Self
+
+from geo_diloco.errors import GeoDilocoError
+from geo_diloco.monitoring.health import Observation
+from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder
+from geo_diloco.node.admin.status import LIMIT_S, StatusTarget
+from geo_diloco.node.host.finished import ended_status, folders_of, left_at_the_end
+from geo_diloco.runtime.net.client import Session
+from geo_diloco.runtime.net.signing import signed_session
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.status import RunStatus
+
+LATE_S = 2.0
+"""Other peers are asked once the syncer's answer is this late."""
+STALE_S = 10.0
+"""A status is stale once its successor is this late."""
+DISCOVER_S = 3.0
+RETRY_S = 30.0
+ADDRESSES_MAX = 48
+
+
+class PeerPoller(PeerFinder):
+    """Keeps at most one request open for each address, so a peer that hangs delays no other."""
+
+    def __init__(self, session: Session, invite: Invite, on_answer: Callable[[LocatedPeer], None]) -> None:
+        super().__init__(session, invite, timeout_s=LIMIT_S)
+        self._on_answer = on_answer
+        self._requests: dict[str, asyncio.Task[None]] = {}
+
+    def poll(self, urls: Sequence[str], *, everyone: bool) -> None:
+        """Ask `urls`, and with `everyone` also the addresses that peers and the directory have named."""
+        for url in [url for url, task in self._requests.items() if task.done()]:
+            self._requests.pop(url).result()
+        for url in list(self._urls)[:-ADDRESSES_MAX]:
+            del self._urls[url]
+            self._silent_until.pop(url, None)
+            self._in_run.discard(url)
+        for url in (*urls, *(self._urls if everyone else ())):
+            if url and url not in self._requests:
+                self._requests[url] = asyncio.create_task(self.ask(url, self._accept))
+
+    async def _accept(self, peer: LocatedPeer) -> None:
+        if peer.status.run != self.invite.run:  # another run may take over the port
+            return
+        if election := peer.status.election:
+            for seat in [each for each in (*election.electors, *(election.standbys or ())) if each.address][:16]:
+                self.learn(seat.address)
+        self._on_answer(peer)
+
+    async def aclose(self) -> None:
+        for task in self._requests.values():
+            task.cancel()
+        await asyncio.gather(*self._requests.values(), return_exceptions=True)
+
+
+class StatusWatcher:
+    """An async context manager that polls the syncer in the background, and all known peers while it has none."""
+
+    def __init__(self, place: Path | Invite, contacts: Sequence[str] = (), interval_s: float = 2.0) -> None:
+        """`place` is an invite or the folder of any peer. Raises RunDirError for another path."""
+        self._place, self._contacts, self._interval_s = place, contacts, interval_s
+        self._target = StatusTarget.of(place, contacts)
+        self._status: RunStatus | None = None
+        self._received_at = time.monotonic()
+        self._url = self._error = ""
+        self._has_read_chain = False
+        self._updated = asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        self._received_at = time.monotonic()
+        self._task = asyncio.create_task(self._run(), name="watch")
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        self._task.cancel()
+        await asyncio.wait([self._task])
+        if not self._task.cancelled():
+            self._task.result()
+
+    def latest(self) -> Observation:
+        """Return what is known now. The status of a finished run never becomes stale."""
+        stale = self._is_late(STALE_S) and not self._is_finished
+        return Observation(self._status, time.monotonic() - self._received_at, stale, self._error if stale else "")
+
+    async def next(self) -> Observation:
+        """Wait for a new status, or until one is overdue."""
+        if self._task.done():
+            self._task.result()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1.5 * self._interval_s):
+                await self._updated.wait()
+        return self.latest()
+
+    @property
+    def _is_finished(self) -> bool:
+        return self._status is not None and self._status.finished
+
+    def _is_late(self, seconds: float) -> bool:
+        return time.monotonic() - self._received_at > self._interval_s + seconds
+
+    async def _run(self) -> None:
+        while not self._is_finished:
+            try:
+                await self._follow()
+            except (GeoDilocoError, OSError) as exc:  # a refused credential may be renewed
+                self._error = str(exc)
+                await asyncio.sleep(RETRY_S)
+
+    async def _follow(self) -> None:
+        """Return once the run is finished and its peer has left: the last losses can arrive after the end."""
+        async with signed_session(self._target.principal(), self._target.urls()) as session:
+            async with aclosing(PeerPoller(session, self._target.invite, self._answered)) as poller:
+                while not (self._is_finished and self._is_late(STALE_S)):
+                    if self._has_source():
+                        poller.poll([self._url], everyone=False)
+                    else:
+                        await self._search(poller)
+                    await asyncio.sleep(self._interval_s)
+
+    def _has_source(self) -> bool:
+        return self._is_finished or (self._status is not None and _leads(self._status) and not self._is_late(LATE_S))
+
+    async def _search(self, poller: PeerPoller) -> None:
+        async with poller.discovering(self._target.known, after_s=DISCOVER_S):
+            while not self._has_source():
+                with suppress(GeoDilocoError):  # a local peer may have saved new contacts
+                    self._target = StatusTarget.of(self._place, self._contacts)
+                poller.poll([self._url, *self._target.urls()], everyone=True)
+                await self._read_folders()
+                await asyncio.sleep(min(self._interval_s, LATE_S / 2))
+                self._error = poller.why_not
+
+    async def _read_folders(self) -> None:
+        """Look for the end of the run. Reading a chain is slow, so without a summary do it once for each outage."""
+        run = self._target.invite.run
+        folders = self._target.folders or folders_of(run)
+        if self._is_late(LIMIT_S) and not self._has_read_chain:
+            self._has_read_chain = True
+        elif not any(map(left_at_the_end, folders)):
+            return
+        if (ended := await asyncio.to_thread(ended_status, run, folders)) and not self._is_finished:
+            self._publish(ended)
+
+    def _answered(self, peer: LocatedPeer) -> None:
+        old, new = self._status, peer.status
+        if self._is_finished and not new.finished:
+            return
+        if old is None or old.peer == new.peer or _rank(new) > _rank(old) or self._is_late(2 * LATE_S):
+            self._url, self._has_read_chain = peer.url, False
+            self._publish(new)
+
+    def _publish(self, status: RunStatus) -> None:
+        self._status, self._received_at = status, time.monotonic()
+        self._updated.set()
+        self._updated = asyncio.Event()
+
+
+def _leads(status: RunStatus) -> bool:
+    """A syncer without a lease may have been replaced."""
+    return status.role == "syncer" and (status.election is None or (status.election.lease_ms or 0) > 0)
+
+
+def _rank(status: RunStatus) -> tuple[int, int, bool]:
+    return status.lineage, status.term, status.role == "syncer"

@@ -1,0 +1,101 @@
+"""Time the commits that a peer witnesses. The chain has no timestamps, so these figures restart with the process."""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import pairwise
+from typing import NamedTuple
+
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.runtime.driver import Driver
+from geo_diloco.runtime.wire.status import ActivityInfo
+
+WINDOW_S = 120.0
+"""Rates are averaged over this time, or over two rounds of every fragment if that is longer."""
+IDLE_S = 30.0
+"""Rates drop to zero after this time without a commit, or after three rounds of every fragment if that is longer."""
+MARKS_MAX = 4096
+HISTORY_MAX = 256
+
+
+class CommitMark(NamedTuple):
+    at: float
+    commits: int
+    tokens: int
+
+
+class ActivityMeter:
+    """Measures throughput and the age of commits. Times are seconds on the driver's clock."""
+
+    def __init__(self, now: float) -> None:
+        self.backlog_seq: int | None = None
+        """The syncer's head when it welcomed this peer. Entries up to there are old, whenever they arrive."""
+        self._started_at = now
+        self._fragments = 1
+        self._window: deque[CommitMark] = deque(maxlen=MARKS_MAX)
+        self._history: list[CommitMark] = []
+        self._spacing_s = 2.0
+        self._seen_at: dict[int, float] = {}
+
+    async def run(self, driver: Driver) -> None:
+        core, seen = driver.core, driver.core.ledger.num_commits
+
+        def has_changed() -> bool:
+            if self.backlog_seq is None and core.serves:
+                self.backlog_seq = core.election.record.held.seq
+            return core.ledger.num_commits != seen
+
+        while True:
+            await driver.wait_until(has_changed)
+            seen = core.ledger.num_commits
+            self.observe(core.ledger, driver.now() / 1000)
+
+    def observe(self, ledger: Ledger, now: float) -> None:
+        """Record that the number of commits has changed."""
+        mark, window = CommitMark(now, ledger.num_commits, ledger.tokens_total()), self._window
+        if window and (mark.commits < window[-1].commits or mark.tokens < window[-1].tokens):  # a reform
+            window.clear()
+            self._history, self._seen_at, self.backlog_seq = [], {}, ledger.seq
+        backlog, known = self.backlog_seq, self._seen_at
+        if backlog is None or not ledger.timeline or ledger.timeline[-1].seq <= backlog:
+            return
+        seqs = (each.seq for each in ledger.timeline)
+        self._seen_at = {seq: known.get(seq, now) for seq in seqs if seq > backlog or seq in known}
+        self._fragments = len(ledger.heads)
+        window.append(mark)
+        while len(window) > 2 and self._spans(window[1], mark, WINDOW_S, cycles=2):
+            window.popleft()
+        if not self._history or self._spans(self._history[-1], mark, self._spacing_s, cycles=1):
+            self._history.append(mark)
+        if len(self._history) > HISTORY_MAX:
+            self._history = self._history[::2]
+            gaps = sorted(after.at - before.at for before, after in pairwise(self._history))
+            self._spacing_s = gaps[len(gaps) // 2]
+
+    def _spans(self, first: CommitMark, last: CommitMark, seconds: float, *, cycles: int) -> bool:
+        """Fragments may commit in bursts, so a rate needs at least one commit of each."""
+        return last.at - first.at >= seconds and last.commits - first.commits >= cycles * self._fragments
+
+    def activity(self, now: float) -> ActivityInfo:
+        if not self._window:
+            return ActivityInfo(idle_s=round(now - self._started_at, 3))
+        first, last = self._window[0], self._window[-1]
+        age = round(now - last.at, 3)
+        if not self._spans(first, last, 0.001, cycles=1):
+            return ActivityInfo(idle_s=age, commit_age_s=age)
+        span = last.at - first.at
+        commits, tokens = (last.commits - first.commits) / span, (last.tokens - first.tokens) / span
+        if age > max(IDLE_S, 3 * self._fragments / commits):
+            commits = tokens = 0.0
+        return ActivityInfo(idle_s=age, commit_age_s=age, commits_per_s=commits, tokens_per_s=round(tokens, 3))
+
+    def throughput(self, now: float) -> list[tuple[float, float]]:
+        rows = [
+            (round(now - after.at, 1), round((after.tokens - before.tokens) / (after.at - before.at), 2))
+            for before, after in pairwise(self._history)
+        ]
+        return [*rows, (0.0, 0.0)] if self.activity(now).tokens_per_s == 0 else rows
+
+    def commit_ages(self, now: float) -> dict[int, float]:
+        """Map the seqs of recent commits to their ages."""
+        return {seq: round(now - at, 3) for seq, at in self._seen_at.items()}
