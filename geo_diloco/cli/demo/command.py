@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import json
 import math
+import shlex
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
 from geo_diloco.cli.options import STATE
 from geo_diloco.errors import ConfigError
 
@@ -33,6 +35,8 @@ def demo(
         Path | None,
         typer.Option(help=f"Folder for the model, logs and all else, new or empty. [default: one in {STATE}/demos]"),
     ] = None,
+    dashboard: DashboardFlag = False,
+    dashboard_listen: DashboardListen = None,
 ) -> None:
     """Train a small language model with several learners on this machine, over a real DHT and HTTP."""
     _check(minutes, learners)
@@ -46,14 +50,14 @@ def demo(
     from geo_diloco.cli.demo.view import DemoView, LiveView, PlainView
 
     options = DemoOptions(minutes=minutes, num_learners=learners, chaos=chaos)
-    files = create_demo_files(run_dir)
     console = Console(highlight=False)
     view: DemoView = PlainView(console) if plain or not console.is_terminal else LiveView(console)
-    with Interruption().installed() as interruption:
+    with Interruption().installed() as interruption, optional_dashboard(dashboard, dashboard_listen) as page:
+        files = create_demo_files(run_dir)
         try:
             with Children(files.logs, interrupted=interruption.asked) as children, view:
                 director = Director(options, files, children, view, interruption)
-                director.run()
+                director.run(on_founded=page.watch if page else None)
         except ChildFailed as failed:
             lines = "".join(f"    {line}\n" for line in failed.child.last_lines())
             typer.echo(f"{lines}demo: {failed}", err=True)
@@ -62,6 +66,8 @@ def demo(
     ending = "Interrupted; this is the run so far." if interruption.asked.is_set() else "The run is finished."
     console.print(Text(ending))
     print_summary(console, summary)
+    if page and not interruption.asked.is_set():
+        typer.echo(f"To open the dashboard again: geo-diloco dashboard {shlex.quote(str(files.root))}")
     if as_json:
         print(json.dumps(summary.to_json()), flush=True)
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -88,11 +89,13 @@ class Director:
     def elapsed_s(self) -> float:
         return time.monotonic() - self._began_at
 
-    def run(self) -> None:
+    def run(self, on_founded: Callable[[Path], None] | None = None) -> None:
         """Raises ChildFailed. Being interrupted is no error: the children are asked to leave, then it returns."""
         try:
             maddr = self._start_bootstrap()
             self._poller = StatusPoller(self._start_founder(maddr))
+            if on_founded is not None:
+                on_founded(self._files.root)
             with self._poller:
                 for number in range(1, self._options.num_learners + 1):
                     self.start_learner(number)

@@ -1,0 +1,1 @@
+"""A read-only web page that shows the status of a run."""

@@ -1,0 +1,31 @@
+"""Select the data that the dashboard sends to browsers."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+
+from geo_diloco.monitoring.health import Observation
+
+SHOWN_FIELDS = {
+    *("run", "name", "term", "served_by", "election", "finished", "progress", "commits", "tokens_total"),
+    *("heldout", "curve", "activity", "throughput", "schedule", "timeline", "rounds", "waiting"),
+    *("learners", "contributors", "standings"),
+}
+"""The page has no login, so fields are opt-in. Credentials and local paths are left out."""
+
+
+def page_json(observation: Observation) -> str:
+    """Return the document that the page polls. Numbers that are not finite become null."""
+    status = observation.status
+    document = {
+        "status": None if status is None else status.model_dump(include=SHOWN_FIELDS),
+        "health": asdict(observation.health),
+        "age_s": observation.age_s,
+        "stale": observation.stale,
+        "connecting": status is None and not observation.error,
+    }
+    try:
+        return json.dumps(document, allow_nan=False)
+    except ValueError:
+        return json.dumps(json.loads(json.dumps(document), parse_constant=lambda _: None))

@@ -1,0 +1,127 @@
+// Draw the charts. Plotly interprets markup in labels, so it is given numbers but never a string from a peer.
+
+import { byId, compact, decimal, fill, integer } from "./text.js";
+
+const CONFIG = { displayModeBar: false, showSendToCloud: false, showTips: false, responsive: true };
+const ROUNDS_SHOWN = 32;
+const drawn = new Map();
+const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
+
+export function showCharts(status) {
+  showLoss(status);
+  showThroughput(status);
+  showRounds(status);
+}
+
+function plot(id, description, traces, { xaxis, yaxis, ...rest } = {}) {
+  fill(`${id}-note`, description);
+  byId(id).hidden = !traces;
+  if (!traces || !window.Plotly) return;
+  const isTouch = matchMedia("(pointer: coarse)").matches; // dragging must scroll the page
+  const axis = { gridcolor: color("line"), zeroline: false, automargin: true, fixedrange: isTouch };
+  const layout = {
+    margin: { l: 44, r: 12, t: 12, b: 40 },
+    paper_bgcolor: color("card"),
+    plot_bgcolor: color("card"),
+    font: { family: "system-ui, sans-serif", size: 11, color: color("muted") },
+    showlegend: false,
+    hovermode: "x",
+    dragmode: isTouch ? false : "zoom",
+    uirevision: xaxis.title.text, // keeps the zoom across updates, unless the unit changes
+    xaxis: { ...axis, ...xaxis },
+    yaxis: { ...axis, ...yaxis },
+    ...rest,
+  };
+  const key = JSON.stringify([traces, layout]);
+  if (drawn.get(id) !== key) Plotly.react(byId(id), traces, layout, CONFIG);
+  drawn.set(id, key);
+}
+
+const title = (text) => ({ title: { text, font: { size: 11 }, standoff: 8 } });
+const line = (points, label) => ({
+  x: points.map(([x]) => x),
+  y: points.map(([, y]) => y),
+  mode: points.length < 30 ? "lines+markers" : "lines",
+  line: { color: color("accent"), width: 2 },
+  marker: { size: 5 },
+  hovertemplate: `${label}<extra></extra>`,
+});
+
+function timeAxis(seconds) {
+  const units = [[86400, "Days"], [3600, "Hours"], [60, "Minutes"]];
+  const [unit, name] = units.find(([size]) => seconds > 3 * size) ?? [1, "Seconds"];
+  return [unit, { ...title(`${name} ago`), autorange: "reversed", rangemode: "tozero", hoverformat: ".1f" }];
+}
+
+function showLoss({ curve, heldout }) {
+  // Peers of earlier releases report the loss by chain entry only.
+  const points = curve.length ? curve.map((row) => row.slice(2)) : heldout;
+  if (!points.length) return plot("loss", "No held-out loss has been measured.");
+  const [first, last] = [points[0], points.at(-1)].map(([, loss]) => (loss === null ? "not finite" : decimal(loss)));
+  plot("loss", `Nats per token: first ${first}, latest ${last}.`, [line(points, "%{y:.4f}")], {
+    xaxis: { ...title(curve.length ? "Tokens" : "Chain entry"), rangemode: "nonnegative" },
+  });
+}
+
+function showThroughput({ throughput, finished }) {
+  if (!throughput.length) {
+    return plot("throughput", finished ? "Throughput is not stored after a run ends." : "No measurement yet.");
+  }
+  const [unit, xaxis] = timeAxis(throughput[0][0]);
+  const trace = line(throughput.map(([age, rate]) => [age / unit, rate]), "%{y:,.0f} tokens/s");
+  const description = `Merged tokens per second: latest ${compact(trace.y.at(-1))}, peak ${compact(Math.max(...trace.y))}.`;
+  plot("throughput", description, [{ ...trace, fill: "tozeroy", fillcolor: `${color("accent")}22` }], {
+    xaxis,
+    yaxis: { rangemode: "tozero" },
+  });
+}
+
+function showRounds(status) {
+  const all = (status.timeline.length ? status.timeline : status.rounds).slice(-ROUNDS_SHOWN);
+  if (!all.length) return plot("rounds", status.commits ? "No recent rounds are known." : "No round has closed yet.");
+  const timed = all.filter((round) => round.age_s != null);
+  const rounds = timed.length ? timed : all;
+  const [quorum, grace] = ["quorum_wait_ms", "grace_ms"].map((key) => rounds.map((round) => round[key] / 1000));
+  const text = rounds.map(
+    (round, index) =>
+      `Fragment ${integer(round.fragment)}, version ${integer(round.version)}<br>` +
+      `Learners merged: ${integer(round.participants)}<br>` +
+      `Quorum ${compact(quorum[index])} s, grace ${compact(grace[index])} s`,
+  );
+  const hover = { hovertext: text, hoverinfo: "text" };
+  const bars = [["Wait for quorum", "accent"], ["Grace", "grace"]].map(([name, tone]) => (
+    { type: "bar", name, marker: { color: color(tone) }, ...hover }
+  ));
+  const [traces, axes] = timed.length ? byTime(rounds, bars, quorum, grace, hover) : byOrder(bars, quorum, grace);
+  const needed = status.schedule ? `Quorum is ${integer(status.schedule.quorum)}. ` : "";
+  const merged = rounds.at(-1).participants;
+  const description =
+    `${needed}The last round merged ${integer(merged)} ${merged === 1 ? "learner" : "learners"}, ` +
+    `after ${compact(quorum.at(-1))} s for quorum and ${compact(grace.at(-1))} s of grace.`;
+  const legend = { orientation: "h", x: 0, y: 1, yanchor: "bottom", traceorder: "normal" };
+  plot("rounds", description, traces, { ...axes, hovermode: "closest", showlegend: true, legend });
+}
+
+// One lane per fragment. Commit marks keep short rounds visible.
+function byTime(rounds, bars, quorum, grace, hover) {
+  const [unit, xaxis] = timeAxis(rounds[0].age_s);
+  const scaled = (values) => values.map((value) => value / unit);
+  const ages = rounds.map((round) => round.age_s);
+  const y = rounds.map((round) => round.fragment);
+  const lane = { y, orientation: "h", width: 0.5 };
+  const marker = { symbol: "diamond", size: 5, color: color("text") };
+  const traces = [
+    { ...bars[0], ...lane, x: scaled(quorum), base: scaled(ages.map((age, index) => age + grace[index])) },
+    { ...bars[1], ...lane, x: scaled(grace), base: scaled(ages) },
+    { name: "Commit", mode: "markers", x: scaled(ages), y, marker, ...hover },
+  ];
+  const yaxis = { ...title("Fragment"), dtick: Math.ceil((Math.max(...y) + 1) / 8), autorange: "reversed" };
+  return [traces, { xaxis, yaxis, barmode: "overlay" }];
+}
+
+// Rounds read from disk have durations but no times.
+function byOrder(bars, quorum, grace) {
+  const xaxis = { ...title("Recent rounds, oldest first"), showticklabels: false };
+  const yaxis = { ...title("Seconds"), rangemode: "nonnegative" };
+  return [[{ ...bars[0], y: quorum }, { ...bars[1], y: grace }], { xaxis, yaxis, barmode: "stack" }];
+}

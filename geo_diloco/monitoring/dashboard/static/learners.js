@@ -1,0 +1,90 @@
+// The table of learners. It holds one page of rows, however large the run is.
+
+import { bitRate, byId, compact, decimal, element, fill, integer, note, percent, shortId } from "./text.js";
+
+const PAGE_SIZE = 15;
+const detail = (text) => element("p", { class: "note detail" }, text ?? "");
+const COLUMNS = [
+  ["name", "Learner", (row) => [
+    element("bdi", { class: "name", title: row.name }, row.name),
+    note(row.host ? shortId(row.peer) : ""),
+  ]],
+  ["share", "Contribution", (row) => [
+    element("progress", { value: row.relative, "aria-hidden": true }),
+    percent(row.share),
+    note(`${compact(row.tokens_merged)} tokens`),
+  ]],
+  ["state", "State", (row) => [element("p", { class: "detail", "data-tone": row.tone }, row.state), detail(row.reason)]],
+  ["rounds", "Rounds", (row) => [integer(row.rounds)]],
+  ["tokens_per_s", "Tokens/s", (row) => [compact(row.tokens_per_s)]],
+  ["loss", "Training loss", (row) => [decimal(row.loss)]],
+  ["upload_bytes_per_s", "Uplink", (row) => [bitRate(row.upload_bytes_per_s), detail(row.uplink)]],
+];
+const collator = new Intl.Collator(undefined, { numeric: true });
+const view = { rows: [], key: "share", descending: true, page: 0 };
+
+export function showLearners(status) {
+  const peers = [...status.learners, ...status.contributors];
+  const standings = new Map(status.standings.map((each) => [each.peer, each]));
+  const total = peers.reduce((sum, each) => sum + each.tokens_merged, 0) || 1;
+  const largest = peers.reduce((most, each) => Math.max(most, each.tokens_merged), 1);
+  view.rows = peers.map((each) => ({
+    ...each,
+    ...stateOf(each, standings.get(each.peer), status.finished),
+    name: each.host || shortId(each.peer),
+    share: each.tokens_merged / Math.max(total, status.tokens_total),
+    relative: each.tokens_merged / largest,
+  }));
+  draw();
+}
+
+function stateOf(learner, standing, finished) {
+  const reason = standing && `${standing.rejected} rejected: ${standing.reason}`;
+  if (standing?.state === "excluded") return { state: "excluded", tone: "bad", reason };
+  if (finished || learner.connected === undefined) return { state: finished ? "finished" : "left", tone: "", reason };
+  if (!learner.connected) return { state: "disconnected", tone: "warn", reason };
+  return { state: learner.doing || "connected", tone: standing ? "warn" : "", reason };
+}
+
+function compare(first, second) {
+  const [a, b] = [first[view.key], second[view.key]];
+  if (a == null || b == null) return (a == null) - (b == null);
+  return (typeof a === "string" ? collator.compare(a, b) : a - b) * (view.descending ? -1 : 1);
+}
+
+function draw() {
+  const query = byId("filter").value.trim().toLowerCase();
+  const rows = view.rows.filter((row) => `${row.name} ${row.peer} ${row.state}`.toLowerCase().includes(query));
+  const lastPage = Math.max(0, Math.ceil(rows.length / PAGE_SIZE) - 1);
+  view.page = Math.min(view.page, lastPage);
+  const start = view.page * PAGE_SIZE;
+  const shown = rows.sort(compare).slice(start, start + PAGE_SIZE);
+  const cells = (row) => COLUMNS.map(([, , cell]) => element("td", {}, ...cell(row)));
+  fill("rows", ...shown.map((row) => element("tr", {}, ...cells(row))));
+  const empty = view.rows.length ? "No learner matches the filter." : "No learner has joined.";
+  fill("range", rows.length ? `${integer(start + 1)}–${integer(start + shown.length)} of ${integer(rows.length)}` : empty);
+  byId("learners").hidden = !rows.length;
+  byId("filter").hidden = !view.rows.length;
+  byId("pages").hidden = !lastPage;
+  byId("previous").disabled = !view.page;
+  byId("next").disabled = view.page === lastPage;
+  COLUMNS.forEach(([key], index) => {
+    const order = view.descending ? "descending" : "ascending";
+    byId("columns").children[index].setAttribute("aria-sort", key === view.key ? order : "none");
+  });
+}
+
+function change(values) {
+  Object.assign(view, { page: 0 }, values);
+  draw();
+}
+
+for (const [key, title] of COLUMNS) {
+  const button = element("button", { type: "button" }, title);
+  const isNumber = key !== "name" && key !== "state";
+  button.addEventListener("click", () => change({ key, descending: key === view.key ? !view.descending : isNumber }));
+  byId("columns").append(element("th", { scope: "col" }, button));
+}
+byId("filter").addEventListener("input", () => change({}));
+byId("previous").addEventListener("click", () => change({ page: view.page - 1 }));
+byId("next").addEventListener("click", () => change({ page: view.page + 1 }));

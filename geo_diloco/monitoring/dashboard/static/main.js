@@ -1,0 +1,155 @@
+// Poll the status and fill the page.
+
+import { showCharts } from "./charts.js";
+import { showLearners } from "./learners.js";
+import {
+  NONE, byId, compact, duration, element, fill, integer, note, percent, plain, sentence, shortId, withCode,
+} from "./text.js";
+
+const POLL_MS = 2000;
+const RETRY_MS = 500;
+const TIMEOUT_MS = 15000;
+const PEERS_SHOWN = 12;
+const STATES = {
+  connecting: ["Connecting", ""],
+  starting: ["Starting", "info"],
+  healthy: ["Healthy", "good"],
+  degraded: ["Degraded", "warn"],
+  stalled: ["Stalled", "bad"],
+  finished: ["Finished", "info"],
+  unknown: ["Unknown", "warn"],
+  unreachable: ["Unreachable", "warn"],
+  offline: ["Dashboard offline", "warn"],
+};
+const TRENDS = {
+  improving: ["Loss is falling", "good", "Loss fell"],
+  flat: ["Loss is flat", "warn", "Loss levelled off"],
+  rising: ["Loss is rising", "bad", "Loss rose"],
+  unknown: ["Not known yet", "", "Unknown"],
+};
+const OFFLINE = {
+  state: "offline",
+  summary: "the run itself may still be training",
+  problems: [{
+    severity: "offline",
+    cause: "the process that serves this page does not answer",
+    remedy: "start it again, or run `geo-diloco dashboard RUN_DIR`, which also shows finished runs",
+  }],
+};
+
+let latest = null;
+let receivedAt = 0;
+let isOffline = false;
+let isPaused = false;
+
+function answer(id, text, tone) {
+  fill(id, text);
+  byId(id).dataset.tone = tone;
+}
+
+function showHealth({ state, summary, problems }) {
+  const [label, tone] = STATES[state];
+  fill("state", label);
+  fill("summary", ...withCode(sentence(summary)));
+  byId("health").dataset.tone = tone;
+  document.title = plain(`${label} · ${latest?.status?.name || "geo_diloco"}`);
+  const part = (name, text) => element("p", {}, element("strong", {}, name), ...withCode(sentence(text)));
+  fill("problems", ...problems.map(({ severity, cause, remedy }) =>
+    element("li", { "data-tone": STATES[severity][1] }, part("Cause: ", cause), part("What to do: ", remedy)),
+  ));
+  byId("problems").hidden = !problems.length;
+}
+
+function showProgress(status, { learning, eta_s: eta, eta_text: etaText }, isStale) {
+  const [present, tone, past] = TRENDS[learning.state];
+  answer("trend", status.finished || isStale ? past : present, tone);
+  fill("trend-text", sentence(learning.text));
+  const hasEta = eta !== null && !isStale && !status.finished;
+  fill("eta", status.finished ? "Done" : hasEta ? `About ${duration(eta)}` : "No estimate");
+  const end = new Date(receivedAt + eta * 1000).toLocaleString("en", { dateStyle: "medium", timeStyle: "short" });
+  const done = status.progress && !status.finished ? `${percent(status.progress)} done. ` : "";
+  fill("eta-text", done, hasEta ? `Ends around ${end}.` : isStale ? "" : sentence(etaText));
+  byId("progress").hidden = !status.progress;
+  byId("progress").value = status.progress ?? 0;
+  const isLive = !status.finished && !isStale;
+  fill("tokens", compact(status.tokens_total));
+  fill("commits", integer(status.commits));
+  fill("rate", isLive ? compact(status.activity?.tokens_per_s) : NONE);
+  fill("connected", isLive ? integer(status.learners.filter((each) => each.connected).length) : NONE);
+}
+
+function showElection({ served_by: syncer, election, term, finished }, failover, isStale) {
+  const serving = syncer && `${shortId(syncer.peer)} at ${syncer.address} ${isStale ? "served" : "serves"} term ${term}.`;
+  fill("syncer", finished ? `The run ended in term ${term}.` : serving || "No peer is serving.");
+  const verdict = failover.possible ? ["Failover is possible", "good"] : ["Failover is not possible", "warn"];
+  if (finished || isStale || failover.possible === null) answer("failover", finished ? "Not needed" : "Unknown", "");
+  else answer("failover", ...verdict);
+  fill("failover-text", ...withCode(finished || isStale ? "" : sentence(failover.text)));
+  const peers = new Map();
+  const groups = { elector: election?.electors, standby: election?.standbys, "cannot be dialled": election?.unreachable };
+  for (const [role, members] of Object.entries(finished ? {} : groups)) {
+    for (const each of members ?? []) {
+      if (!peers.has(each.peer)) peers.set(each.peer, { ...each, roles: each.peer === syncer?.peer ? ["syncer"] : [] });
+      peers.get(each.peer).roles.push(role);
+    }
+  }
+  const items = [...peers.values()].slice(0, PEERS_SHOWN).map(({ peer, host, address, roles, here }) => {
+    const heading = `${shortId(peer)} · ${roles.join(", ")}${here === false ? " · not connected" : ""}`;
+    return element("li", {}, heading, note([host, address].filter(Boolean).join(" · ")));
+  });
+  if (peers.size > PEERS_SHOWN) items.push(element("li", {}, `and ${peers.size - PEERS_SHOWN} more`));
+  fill("electors", ...items);
+}
+
+function currentHealth() {
+  if (latest?.status?.finished) return latest.health;
+  if (isOffline) return OFFLINE;
+  if (!latest || latest.connecting) return { state: "connecting", summary: "looking for the run's peers", problems: [] };
+  return latest.stale || !latest.status ? { ...latest.health, state: "unreachable" } : latest.health;
+}
+
+function show() {
+  showHealth(currentHealth());
+  const status = latest?.status;
+  if (!status) return;
+  const isStale = !status.finished && (isOffline || latest.stale);
+  const age = latest.age_s + (Date.now() - receivedAt) / 1000;
+  const freshness = isPaused ? "Updates paused" : isStale ? `Data from ${duration(age)} ago` : "Live";
+  document.body.classList.toggle("stale", isStale);
+  byId("details").hidden = false;
+  fill("name", status.name || "Unnamed run");
+  fill("run", `Run ${shortId(status.run)} ·`);
+  fill("updated", status.finished && !isPaused ? "Final result" : freshness);
+  showProgress(status, latest.health, isStale);
+  showElection(status, latest.health.failover, isStale);
+  showLearners(status);
+  fill("waiting", ...status.waiting.map((each) => element("li", {}, `Fragment ${each.fragment}: ${each.reason}`)));
+  byId("waits").hidden = status.finished || !status.waiting.length;
+  showCharts(status);
+}
+
+async function poll() {
+  if (isPaused || document.hidden) return void setTimeout(poll, RETRY_MS);
+  try {
+    const response = await fetch("status.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (!response.ok) throw new Error(response.statusText);
+    const received = await response.json();
+    // A restarted server has no status at first. Keep showing the last one, marked as stale.
+    if (received.status || !latest?.status) [latest, receivedAt] = [received, Date.now()];
+    else if (!latest.status.finished) latest = { ...received, status: latest.status, age_s: latest.age_s, stale: true };
+    isOffline = false;
+  } catch {
+    isOffline = true;
+  }
+  setTimeout(poll, latest?.connecting ? RETRY_MS : POLL_MS);
+  if (!isPaused) show();
+}
+
+byId("pause").addEventListener("click", () => {
+  isPaused = !isPaused;
+  fill("pause", isPaused ? "Resume updates" : "Pause updates");
+  show();
+});
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", show);
+addEventListener("load", show); // the text does not wait for Plotly
+poll();

@@ -1,0 +1,75 @@
+"""Run the dashboard in a background thread, fed by a status watcher."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection, Sequence
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Self
+
+from geo_diloco.errors import GeoDilocoError, SlowError
+from geo_diloco.monitoring.dashboard.server import DashboardServer
+from geo_diloco.monitoring.health import Observation
+from geo_diloco.node.admin.watch import StatusWatcher
+from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.runtime.wire.invite import Invite
+
+IDLE_S = 60.0
+"""An on-demand dashboard stops polling the run this long after the last request."""
+CLOSE_S = 2.0
+
+
+class Dashboard:
+    """A context manager that serves the page at `server.url`. Call `watch` once the run is known."""
+
+    def __init__(self, address: tuple[str, int] | None = None, allowed_hosts: Collection[str] = ()) -> None:
+        self.server = DashboardServer(address, allowed_hosts)
+        self._stack = AsyncExitStack()
+        self._watcher: StatusWatcher | None = None
+        self._error = ""
+        self._requested = asyncio.Event()
+        self._requested_at = 0.0
+
+    def __enter__(self) -> Self:
+        self._thread = NodeThread("geo_diloco dashboard")
+        self._thread.wait(self._stack.enter_async_context(self.server.serving(self._latest)))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(SlowError):
+            self._thread.wait(self._stack.aclose(), timeout_s=CLOSE_S)
+        self._thread.stop(CLOSE_S)
+
+    def watch(self, place: Path | Invite, contacts: Sequence[str] = ()) -> None:
+        """Follow the run until the dashboard closes. Raises RunDirError or ConfigError."""
+        self._watcher = self._thread.wait(self._stack.enter_async_context(StatusWatcher(place, contacts)))
+
+    def watch_on_demand(self, folder: Path, invite: Invite | None = None, contacts: Sequence[str] = ()) -> None:
+        """Follow a local peer's run only while a page is open, so that idle dashboards do not load the syncer.
+
+        `invite` is used until the peer has joined. Errors appear on the page and never stop the peer.
+        """
+        self._following = self._thread.submit(self._follow(folder, invite, contacts))
+
+    def _latest(self) -> Observation:
+        self._requested_at = time.monotonic()
+        self._requested.set()
+        if self._watcher is None:
+            return Observation(status=None, stale=bool(self._error), error=self._error)
+        return self._watcher.latest()
+
+    async def _follow(self, folder: Path, invite: Invite | None, contacts: Sequence[str]) -> None:
+        while await self._requested.wait():
+            self._error = ""
+            try:
+                place = folder if invite is None or RunDir(folder).contacts.exists() else invite
+                async with StatusWatcher(place, contacts) as self._watcher:
+                    while time.monotonic() - self._requested_at < IDLE_S:
+                        await self._watcher.next()
+            except (GeoDilocoError, OSError) as exc:
+                self._error = str(exc)
+            self._watcher = None
+            self._requested.clear()
