@@ -29,7 +29,7 @@ def open_page(url: str) -> Iterator[Any]:
         playwright.sync_playwright() as driver,
         closing(driver.chromium.launch(executable_path=CHROMIUM, args=flags)) as browser,
     ):
-        page = browser.new_page(viewport=SCREENS["desktop"])
+        page = browser.new_context(viewport=SCREENS["desktop"]).new_page()
         page.set_default_timeout(LIMIT_MS)
         page.on("pageerror", lambda error: errors.append(error))
         page.on("console", lambda line: line.type == "error" and "net::" not in line.text and errors.append(line.text))

@@ -23,7 +23,7 @@ def page_json(observation: Observation) -> str:
         "health": asdict(observation.health),
         "age_s": observation.age_s,
         "stale": observation.stale,
-        "connecting": status is None and not observation.error,
+        "connecting": status is None and not observation.stale,
     }
     try:
         return json.dumps(document, allow_nan=False)

@@ -12,13 +12,13 @@ const TIMEOUT_MS = 15000;
 const PEERS_SHOWN = 12;
 const STATES = {
   connecting: ["Connecting", ""],
-  starting: ["Starting", "info"],
+  starting: ["Starting", "info", "Training has not begun."],
   healthy: ["Healthy", "good"],
-  degraded: ["Degraded", "warn"],
-  stalled: ["Stalled", "bad"],
+  degraded: ["Degraded", "warn", "The run needs attention."],
+  stalled: ["Stalled", "bad", "The run is making no progress."],
   finished: ["Finished", "info"],
   unknown: ["Unknown", "warn"],
-  unreachable: ["Unreachable", "warn"],
+  unreachable: ["Unreachable", "warn", "The current state of the run is unknown."],
   offline: ["Dashboard offline", "warn"],
 };
 const TRENDS = {
@@ -48,9 +48,9 @@ function answer(id, text, tone) {
 }
 
 function showHealth({ state, summary, problems }) {
-  const [label, tone] = STATES[state];
+  const [label, tone, meaning] = STATES[state];
   fill("state", label);
-  fill("summary", ...withCode(sentence(summary)));
+  fill("summary", (problems.length && meaning) || sentence(summary)); // the causes are listed below
   byId("health").dataset.tone = tone;
   document.title = plain(`${label} · ${latest?.status?.name || "geo_diloco"}`);
   const part = (name, text) => element("p", {}, element("strong", {}, name), ...withCode(sentence(text)));

@@ -1,0 +1,187 @@
+"""The dashboard in headless Chromium."""
+
+from __future__ import annotations
+
+import math
+import re
+import signal
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+from geo_diloco.monitoring.health import Observation
+
+from geo_diloco.bench.harness.processes import Child, Children
+from geo_diloco.monitoring.dashboard.server import DashboardServer
+from geo_diloco.node import amend
+from geo_diloco.node.admin import dashboard
+from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.status import RunStatus
+from tests.fixtures.generate import MANIFEST
+from tests.support.browser import check_layout, expect, needs_chromium, open_page
+from tests.support.owner import Owner
+from tests.support.waiting import LIMIT_S, wait_until
+
+pytestmark = [pytest.mark.integration, needs_chromium]
+MARKUP = "<img src=x><b>name</b>"
+ANY_PORT = ("127.0.0.1", 0)
+
+
+def test_a_private_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: MARKUP)
+    owner = Owner(tmp_path)
+    with owner.found() as founder, dashboard.Dashboard(ANY_PORT) as served, ThreadPoolExecutor() as pool:
+        served.watch_on_demand(owner.folder)
+        with open_page(served.server.url) as page:
+            expect(page.locator("#state")).to_have_text("Starting")
+            expect(page.locator("#range")).to_have_text("No learner has joined.")
+            pool.submit(owner.train, founder.invite, "learner").result()  # Playwright owns this thread's loop
+            expect(page.locator("#state")).to_have_text("Stalled")
+            expect(page.locator("#problems code")).to_have_text("geo-diloco join INVITE")
+            expect(page.locator("#rows")).to_contain_text("100%")
+            expect(page.locator("#rounds .scatterlayer .point").first).to_be_visible()
+            expect(page.locator("#electors")).to_contain_text(MARKUP)
+            check_layout(page, "stalled")
+            document = page.evaluate("fetch('status.json').then(response => response.text())")
+        assert founder.info.run in document
+        assert not [each for each in ("gd1-", Invite.parse(founder.invite).token, str(tmp_path)) if each in document]
+        monkeypatch.setattr(dashboard, "IDLE_S", 0)
+        wait_until(lambda: served._watcher is None, "polling to stop")
+
+
+def printed_url(child: Child) -> str:
+    wait_until(lambda: b"dashboard: " in child.output() or child.status is not None, "the dashboard's address")
+    return re.findall(r"dashboard: (\S+)", child.output().decode())[0]
+
+
+@pytest.mark.slow
+def test_failover_and_finish(tmp_path: Path) -> None:
+    manifest = MANIFEST.replace("seconds = 3.0", "seconds = 6.0").replace("every_seconds = 0", "every_seconds = 3")
+    (tmp_path / "run.toml").write_text('admission = "token"\n' + manifest)
+    with Children(tmp_path) as children:
+
+        def peer(name: str, *arguments: str) -> Child:
+            return children.start(name, *arguments, "--run-dir", str(tmp_path / name), "--dashboard-listen", "0")
+
+        founder = peer("founder", "start", str(tmp_path / "run.toml"), "--port", "0", "--json")
+        info = children.wait_ready(founder, "invite", limit_s=LIMIT_S)
+        viewer = children.start("viewer", "dashboard", info["learner_invite"], "--listen", "0")
+        standby = peer("standby", "join", info["invite"], "--no-train", "--announce", "127.0.0.1", "--port", "0")
+        learner = peer("learner", "join", info["learner_invite"], "--pace", "500")
+        with open_page(printed_url(viewer)) as page, ThreadPoolExecutor() as pool:
+            tabs = [page.context.new_page() for _ in range(2)]
+            for tab, child in zip(tabs, (founder, learner), strict=True):
+                tab.goto(printed_url(child))
+                expect(tab.locator("#state")).to_have_text("Healthy")
+            expect(page.locator("#failover")).to_have_text("Failover is possible")
+            expect(page.locator("#syncer")).to_contain_text(info["peer"][:8])
+            expect(page.locator("#loss .js-line")).to_be_visible()
+            check_layout(page, "healthy")
+
+            children.kill(founder)
+            expect(tabs[0].locator("#state")).to_have_text("Dashboard offline")
+            for tab in (page, tabs[1]):
+                expect(tab.locator("#syncer")).to_have_text(re.compile(rf"^(?!{info['peer'][:8]}).* serves term"))
+            for tab in tabs:
+                tab.close()
+            commits = page.locator("#commits")
+            expect(commits).not_to_have_text(commits.inner_text())
+            expect(page.locator("#failover")).to_have_text("Failover is not possible")
+            check_layout(page, "failover")
+
+            last = int(commits.inner_text()) + 15
+            pool.submit(amend, str(tmp_path / "founder"), [f"commits={last}"]).result()
+            expect(page.locator("#state")).to_have_text("Finished")
+            viewer.process.send_signal(signal.SIGINT)
+            assert [child.process.wait(LIMIT_S) for child in (viewer, learner, standby)] == [0, 0, 0]
+            expect(page.locator("#state")).to_have_text("Finished")
+
+        reader = children.start("reader", "dashboard", str(tmp_path / "standby"), "--listen", "0")
+        with open_page(printed_url(reader)) as page:
+            expect(page.locator("#state")).to_have_text("Finished")
+            assert int(page.locator("#commits").inner_text()) >= last
+            expect(page.locator("#loss .js-line")).to_be_visible()
+            expect(page.locator("#rows tr")).to_have_count(1)
+            check_layout(page, "finished")
+
+
+@contextmanager
+def serving(source):
+    server, thread, stack = DashboardServer(ANY_PORT), NodeThread("dashboard"), AsyncExitStack()
+    thread.wait(stack.enter_async_context(server.serving(source)))
+    try:
+        yield server.url
+    finally:
+        thread.wait(stack.aclose())
+        thread.stop()
+
+
+def large_status() -> RunStatus:
+    """A generated status of 1,000 learners after 100,000 commits, with every history at its limit."""
+    learners = [
+        {"peer": f"{n:08x}" * 8, "host": f"node-{n}", "connected": True, "doing": "training", "rounds": 99 * n}
+        | {"tokens_merged": n * 10**6, "tokens_per_s": 2000.0 - n, "loss": 2.5, "upload_bytes_per_s": 10**4 * n}
+        for n in range(1, 1001)
+    ]
+    learners[-1] |= {"host": MARKUP + "\u202e" + "x" * 200, "loss": math.nan}
+    rounds = {"participants": 950, "quorum_wait_ms": 9000, "grace_ms": 4000}
+    return RunStatus.model_validate(
+        {
+            "run": "ab" * 32,
+            "name": MARKUP * 5,
+            "role": "syncer",
+            "served_by": {"peer": "cd" * 32, "address": MARKUP},
+            "commits": 100_000,
+            "progress": 0.5,
+            "tokens_total": sum(each["tokens_merged"] for each in learners),
+            "activity": {"tokens_per_s": 8e5, "commits_per_s": 0.17, "commit_age_s": 1.0},
+            "schedule": {"quorum": 500, "stop_commits": 200_000},
+            "learners": learners,
+            "curve": [(n * 200, n * 195, n * 977 * 10**6, 2 + 8 / (n + 1) ** 0.5) for n in range(512)],
+            "throughput": [(n * 2400.0, 8e5 + 1e5 * math.sin(n / 6)) for n in range(255, -1, -1)],
+            "timeline": [rounds | {"fragment": n % 8, "age_s": 6.0 * (64 - n)} for n in range(64)],
+            "waiting": [{"reason": MARKUP}],
+        }
+    )
+
+
+@pytest.mark.slow
+def test_a_large_run_and_stale_data() -> None:
+    observed = [Observation(None)]
+    with serving(lambda: observed[-1]) as url, open_page(url) as page:
+        expect(page.locator("#state")).to_have_text("Connecting")
+        check_layout(page, "empty")
+        page.emulate_media(color_scheme="dark")
+        observed.append(Observation(large_status()))
+        expect(page.locator("#commits")).to_have_text("100,000")
+        expect(page.locator("#range")).to_have_text("1–15 of 1,000")
+        first = page.locator("#rows bdi").first
+        expect(first).to_have_text(MARKUP + "x" * 200)
+        assert page.locator("b, img[src=x]").count() == 0
+        check_layout(page, "large")
+        assert page.locator("*").count() < 2000
+
+        page.get_by_role("button", name="Next").click()
+        expect(first).to_have_text("node-985")
+        page.get_by_role("button", name="Tokens/s").press("Enter")
+        expect(first).to_have_text("node-1")
+        page.get_by_label("Filter learners").fill("NODE-777")
+        expect(page.locator("#rows bdi")).to_have_text(["node-777"])
+
+        page.get_by_role("button", name="Pause updates").click()
+        expect(page.locator("#updated")).to_have_text("Updates paused")
+        observed.append(Observation(large_status(), age_s=86400, stale=True, error="connection refused"))
+        page.get_by_role("button", name="Resume updates").click()
+        expect(page.locator("#state")).to_have_text("Unreachable")
+        expect(page.locator("#updated")).to_contain_text("Data from 24 h")
+        expect(page.locator("#eta")).to_have_text("No estimate")
+        expect(page.locator("#rows bdi")).to_have_text(["node-777"])
+        check_layout(page, "stale")
+
+        earlier_release = {"role": "syncer", "heldout": [[1, 5.0, 1.0], [9, math.inf, 2.0]], "rounds": [{}]}
+        observed.append(Observation(RunStatus.parse(earlier_release)))
+        expect(page.locator("#loss-note")).to_contain_text("latest not finite")
+        expect(page.locator("#loss")).to_contain_text("Chain entry")
