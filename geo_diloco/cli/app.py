@@ -28,6 +28,7 @@ _COMMANDS = {
     "pause": "local.control:pause",
     "resume": "local.control:resume",
     "leave": "local.control:leave",
+    "dashboard": "monitor.dashboard:dashboard",
     "status": "status:status",
     "handover": "admin:handover",
     "amend": "admin:amend",

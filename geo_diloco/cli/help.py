@@ -13,7 +13,7 @@ _NETWORK = "--announce --host --port --dht-host --dht-port --port-mapping --boot
 _BANDWIDTH = "--max-up --max-down --quota --mirror --congestion"
 SECTIONS = {
     "": {
-        "Everyday commands": "demo init start join status export",
+        "Everyday commands": "demo init start join status dashboard export",
         "Control a peer on this machine": "pause resume leave",
         "Manage a run": "amend handover snapshots rollback reform restore bootstrap",
         "Decide who takes part": "invite revoke pardon rotate-token access",
@@ -23,7 +23,7 @@ SECTIONS = {
     "start": {
         "Network": _NETWORK,
         "Bandwidth": _BANDWIDTH,
-        "Monitoring": "--metrics",
+        "Monitoring": "--dashboard --dashboard-listen --metrics",
         "Backups": "--backup --backup-every",
         "Sharing this machine": "--max-memory --max-disk --leave-within",
         "Advanced": "--keep-contributions --keep-history --resource-check --log-level",
@@ -35,7 +35,7 @@ SECTIONS = {
         "Data": "--data-dir --data-cache --allow-private-urls",
         "Network": f"{_NETWORK} --contact",
         "Bandwidth": _BANDWIDTH,
-        "Monitoring": "--metrics",
+        "Monitoring": "--dashboard --dashboard-listen --metrics",
         "Backups": "--backup --backup-every",
         "Advanced": "--elector --save-every-s --keep-contributions --keep-history --pace --log-level",
     },

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from geo_diloco.cli import options
+from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
 from geo_diloco.cli.options import peer_config
 from geo_diloco.errors import ConfigError, GeoDilocoError
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
     from geo_diloco.runtime.wire.invite import Invite
 
+_NOT_SETTINGS = ("invite", "no_train", "pace", "config", "dashboard", "dashboard_listen")
 NoTrain = Annotated[
     bool,
     typer.Option(
@@ -127,6 +129,8 @@ def join(
     mirror: options.Mirror = None,
     congestion: options.Congestion = None,
     metrics: options.Metrics = None,
+    dashboard: DashboardFlag = False,
+    dashboard_listen: DashboardListen = None,
     log_level: options.LogLevel = None,
     config: options.ConfigFile = None,
 ) -> None:
@@ -134,26 +138,36 @@ def join(
 
     With --announce, this peer can also take over if the syncer fails. Press Ctrl-C to leave; join again to resume.
     """
-    flags = {name: value for name, value in locals().items() if name not in ("invite", "no_train", "pace", "config")}
+    flags = {name: value for name, value in locals().items() if name not in _NOT_SETTINGS}
+    from geo_diloco.config import default_root
     from geo_diloco.runtime.wire.invite import Invite
 
     parsed = Invite.parse(invite_text(invite))
     settings = peer_config(config, pace_ms=pace, **flags)
     parsed.check_role(trains=not no_train, serves=bool(settings.announce))
-    if keep_contributions and not settings.announce:
+    _check_flags(flags, settings, no_train, pace)
+    folder = settings.run_dir or default_root(parsed.run)
+    if not folder.exists():  # warn only a peer that is new to the run
+        options.warn_if_exposed(settings, *parsed.bootstraps)
+    with optional_dashboard(dashboard, dashboard_listen) as page:
+        if page is not None:
+            page.watch_on_demand(folder, parsed, settings.contacts)
+        if no_train:
+            raise typer.Exit(_stay(parsed, settings))
+        _train(parsed, settings)
+
+
+def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool, pace: int | None) -> None:
+    if flags["keep_contributions"] and not settings.announce:
         raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce HOST:PORT")
-    if backup and settings.backup and not settings.announce:
+    if flags["backup"] and settings.backup and not settings.announce:
         raise ConfigError("--backup: only applies to a peer that can be syncer; give --announce HOST:PORT")
     if pace and no_train:
         raise ConfigError(f"--pace {pace}: only a peer that trains has inner steps; leave out --no-train")
-    if no_train and (hours or when_idle or pause_on_battery):
+    if no_train and (flags["hours"] or flags["when_idle"] or flags["pause_on_battery"]):
         raise ConfigError("--hours, --when-idle and --pause-on-battery pause training; leave them out with --no-train")
-    if no_train and parallel not in (None, "off"):
+    if no_train and (parallel := flags["parallel"]) not in (None, "off"):
         raise ConfigError(f"--parallel {parallel} applies only to training; leave it out with --no-train")
-    _greet(parsed, settings)
-    if no_train:
-        raise typer.Exit(_stay(parsed, settings))
-    _train(parsed, settings)
 
 
 def _train(invite: Invite, settings: PeerConfig) -> None:
@@ -175,14 +189,6 @@ def _train(invite: Invite, settings: PeerConfig) -> None:
     except GeoDilocoError as error:
         if reports or not is_shared(error):  # the others exit with 0, or torchrun would cut the report short
             raise
-
-
-def _greet(invite: Invite, settings: PeerConfig) -> None:
-    """What is said once, to a peer that is new to the run."""
-    from geo_diloco.config import default_root
-
-    if not (settings.run_dir or default_root(invite.run)).exists():
-        options.warn_if_exposed(settings, *invite.bootstraps)
 
 
 def _stay(invite: Invite, settings: PeerConfig) -> int:

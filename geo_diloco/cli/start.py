@@ -16,10 +16,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from geo_diloco.cli import options
+from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
 from geo_diloco.cli.options import peer_config, say
 
 if TYPE_CHECKING:
     from geo_diloco.node import FounderInfo
+
+_NOT_SETTINGS = ("source", "config", "as_json", "hide_invite", "dashboard", "dashboard_listen")
 
 
 def start(
@@ -53,6 +56,8 @@ def start(
     mirror: options.Mirror = None,
     congestion: options.Congestion = None,
     metrics: options.Metrics = None,
+    dashboard: DashboardFlag = False,
+    dashboard_listen: DashboardListen = None,
     log_level: options.LogLevel = None,
     config: options.ConfigFile = None,
     hide_invite: Annotated[
@@ -67,18 +72,21 @@ def start(
 
     This process is the syncer: it merges learners' work and does not train. Add learners with `join`.
     """
-    flags = {
-        name: value for name, value in locals().items() if name not in ("source", "config", "as_json", "hide_invite")
-    }
+    flags = {name: value for name, value in locals().items() if name not in _NOT_SETTINGS}
     settings = peer_config(config, **flags)
     if not source.is_dir():
         options.warn_if_exposed(settings)
     from geo_diloco.node import run_founder
 
     show = _print_json if as_json else _print_text
-    raise typer.Exit(
-        run_founder(source, settings, on_ready=lambda info: show(_as_files(info) if hide_invite else info))
-    )
+
+    def on_ready(info: FounderInfo) -> None:
+        show(_as_files(info) if hide_invite else info)
+        if page is not None:
+            page.watch_on_demand(info.run_dir)
+
+    with optional_dashboard(dashboard, dashboard_listen) as page:
+        raise typer.Exit(run_founder(source, settings, on_ready=on_ready))
 
 
 def restore(

@@ -8,6 +8,7 @@ from typing import Any
 
 HOMES: dict[str, tuple[str, ...]] = {
     "aiohttp": (
+        "monitoring/dashboard/",
         "proxies.py",
         "runtime/net/",
         "runtime/server/",

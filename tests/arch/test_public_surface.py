@@ -29,13 +29,24 @@ PUBLIC_NAMES = [
 ]
 
 PEER_FLAGS = [
+    *("--dashboard", "--dashboard-listen"),
     *("--backup", "--backup-every", "--metrics"),
     *("--announce", "--bootstrap", "--config", "--dht-host", "--dht-port", "--host", "--log-level", "--port"),
     *("--congestion", "--max-down", "--max-up", "--mirror", "--quota"),
     *("--keep-history", "--leave-within", "--max-disk", "--max-memory", "--port-mapping"),
 ]
 COMMANDS: dict[str, list[str]] = {
-    "demo": ["--chaos", "--json", "--learners", "--minutes", "--plain", "--run-dir"],
+    "dashboard": ["--allow-host", "--contact", "--listen"],
+    "demo": [
+        "--chaos",
+        "--dashboard",
+        "--dashboard-listen",
+        "--json",
+        "--learners",
+        "--minutes",
+        "--plain",
+        "--run-dir",
+    ],
     "bootstrap": ["--announce", "--host", "--json", "--port", "--port-mapping", "--state-dir"],
     "init": [
         "--data",
