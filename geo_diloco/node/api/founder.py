@@ -12,6 +12,7 @@ from typing import Any, Self
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.backup.repository import BackupRepository
 from geo_diloco.node.control.supervisor import PeerSupervisor
@@ -21,6 +22,7 @@ from geo_diloco.node.host.settings import as_before
 from geo_diloco.node.roles.backups import BackupScheduler
 from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
+from geo_diloco.observability import EventLog
 from geo_diloco.runtime.discovery.dht import load_library
 
 __all__ = ["Founder", "FounderInfo", "ListeningPeer"]
@@ -35,6 +37,8 @@ class ListeningPeer:
     """Controls a `ListeningNode` from the caller's thread. A context manager."""
 
     _node: ListeningNode
+    metrics_url: str | None = None
+    """Where this process serves Prometheus metrics, if the `metrics` setting is given."""
 
     def __init__(self, thread: NodeThread) -> None:
         self._thread = thread
@@ -95,6 +99,9 @@ class ListeningPeer:
             self._thread.stop()
             self._release_folder()
 
+    def _serve_metrics(self, config: PeerConfig, run: str, log: EventLog) -> None:
+        self.metrics_url = serve_metrics(self._thread, config.metrics, run, lambda: getattr(self, "_node", None), log)
+
     def _release_folder(self) -> None:
         """Close the log and unlock the run directory."""
 
@@ -123,6 +130,7 @@ class Founder(ListeningPeer):
         try:
             with disk_failures(self._ctx.run_dir.root):
                 self._ctx.config = as_before(self._ctx.run_dir, config)
+                self._serve_metrics(self._ctx.config, self._ctx.run, self._ctx.log)
                 if supervisor is not None:
                     supervisor.start(self._ctx.run, self._ctx.run_dir, self._ctx.config, self._ctx.log)
                 self._node = self._thread.call(lambda: ListeningNode(self._ctx))

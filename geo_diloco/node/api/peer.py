@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, Sidecar, learners_own, split_limits
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.thread import NodeThread
@@ -62,6 +63,8 @@ class Peer:
     rank = 0
     world_size = 1
     """The number of `torch.distributed` ranks that act as this peer."""
+    metrics_url: str | None = None
+    """Where this process serves Prometheus metrics, if the `metrics` setting is given."""
     _hooks: StepHooks | None = None
 
     def __init__(self, invite: Invite, config: PeerConfig) -> None:
@@ -102,6 +105,7 @@ class Peer:
                 torch.set_num_threads(config.threads)
             self._check_device()
             own = self._own_config()
+            self.metrics_url = serve_metrics(self._thread, config.metrics, invite.run, lambda: self._node, self._log)
             self._supervisor.start(invite.run, self._run_dir, own, self._log, cuda=self.device.type == "cuda")
             with self._signals.raising():
                 load_library()

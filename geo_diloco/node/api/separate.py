@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.config.listen import offset_port
 from geo_diloco.errors import UserError
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.host.gpus import usable_gpus
@@ -32,7 +33,10 @@ class SeparatePeer(Peer):
     def __init__(self, invite: Invite, config: PeerConfig, reason: str) -> None:
         self._reason, self._is_fallback = reason, config.parallel is None
         self._has_trainer = False
-        super().__init__(invite, config.model_copy(update={"parallel": "off", "device": _device(config.device)}))
+        rank = os.environ.get("LOCAL_RANK", "")
+        metrics = offset_port(config.metrics, 2 * int(rank) if rank.isdecimal() else 0)  # odd offsets are for standbys
+        changes = {"parallel": "off", "device": _device(config.device), "metrics": metrics}
+        super().__init__(invite, config.model_copy(update=changes))
 
     def _open(self) -> None:
         super()._open()

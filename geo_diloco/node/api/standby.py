@@ -58,6 +58,7 @@ class Standby(ListeningPeer):
                 config = apply_volunteer(as_before(self._held, config), self._held.root, self._log)
                 if config.volunteer and config.threads > 0:
                     torch.set_num_threads(config.threads)
+                self._serve_metrics(config, invite.run, self._log)
                 if supervisor is not None:
                     supervisor.start(invite.run, self._held, config, self._log)
                 self._node = self._thread.wait(_join(invite, self._held, config, self._log), check=check)

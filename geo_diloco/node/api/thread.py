@@ -31,6 +31,7 @@ class NodeThread:
 
     def __init__(self, name: str) -> None:
         self.loop = asyncio.new_event_loop()
+        self._background: list[asyncio.Task[None]] = []
         self._switch_before = sys.getswitchinterval()
         sys.setswitchinterval(min(SWITCH_S, self._switch_before))
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -53,6 +54,10 @@ class NodeThread:
             coroutine.close()
             raise UserError("this peer has left the run; join or found it again for another one")
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a task until `stop` cancels it."""
+        self._background.append(self.call(lambda: asyncio.create_task(coroutine)))
 
     def wait(
         self,

@@ -63,6 +63,7 @@ SAID = (
     *("host", "port", "announce", "dht_host", "dht_port", "bootstraps"),
     *("keep_contributions", "max_up", "max_down", "quota", "mirror", "congestion"),
     *("port_mapping", "keep_history", "max_memory", "max_disk", "leave_within", "backup", "backup_every"),
+    "metrics",
 )
 """Settings that a founder or standby keeps: a run that is resumed by its folder alone must be where its peers look for
 it, within the same limits, and must not delete what it was told to keep."""

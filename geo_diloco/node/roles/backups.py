@@ -26,6 +26,7 @@ from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.storage.assets import ref_of
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.signed import Signed, seal_base
+from geo_diloco.runtime.wire.status import BackupInfo
 
 POLL_S = 0.5
 RETRY_S = 30.0
@@ -48,7 +49,25 @@ class BackupScheduler:
         """The last entry of the backup in progress. Changing it cancels that upload."""
         self._upload: Future[None] | None = None
         self._progress_at = 0.0
+        self._pending_since: float | None = None
+        self._last_success: tuple[float, int] | None = None
+        """The Unix time and the commit count of the newest complete backup."""
+        self._failures = 0
         self.is_closing = False
+
+    def status(self) -> BackupInfo:
+        since = self._pending_since if self._is_pending() else None
+        saved_at, commits = self._last_success or (None, None)
+        return BackupInfo(
+            every_s=self._ctx.config.backup_every,
+            pending_s=0.0 if since is None else round(time.monotonic() - since, 3),
+            saved_at=saved_at,
+            commits=commits,
+            failures=self._failures,
+        )
+
+    def _is_pending(self) -> bool:
+        return self._node.core.serves and self._node.core.ledger.head_digest != self._saved
 
     async def check(self) -> None:
         """Raise BackupError if the location is unusable."""
@@ -67,20 +86,25 @@ class BackupScheduler:
 
     async def run(self) -> None:
         core, every_s = self._node.core, self._ctx.config.backup_every
-        due_at, saved_phase, failures = -math.inf, None, 0
+        due_at, saved_phase = -math.inf, None
         while True:
             await asyncio.sleep(POLL_S)
             began, phase = time.monotonic(), (core.ledger.branch, core.ledger.term, core.ledger.finished)
-            if not core.serves or core.ledger.head_digest == self._saved or (began < due_at and phase == saved_phase):
+            if not self._is_pending():
+                self._pending_since, self._failures = None, 0
+                continue
+            self._pending_since = self._pending_since or began
+            if began < due_at and phase == saved_phase:
                 continue
             try:
                 if pinned := await self._node.keeper.pin(self._ctx.store):
                     await asyncio.wrap_future(self._start(pinned))
-                    now, saved_phase, failures = time.monotonic(), phase, 0
+                    now, saved_phase = time.monotonic(), phase
+                    self._pending_since, self._failures = began, 0  # entries added during the upload are not saved
                     due_at = now + max(every_s, now - began)  # leaves a slow link free for half of the time
             except (GeoDilocoError, OSError) as exc:
-                failures += 1
-                pause_s = max(POLL_S, min(every_s, RETRY_S * failures))
+                self._failures += 1
+                pause_s = max(POLL_S, min(every_s, RETRY_S * self._failures))
                 self._ctx.log.note("backup", f"failed, retrying in {pause_s:.0f} s: {exc}", level="warning")
                 await asyncio.sleep(pause_s)
 
@@ -187,7 +211,7 @@ class BackupScheduler:
                 ctx.log, "backup", f"saving commit {commits}", sum(ref.size for ref in pinned.files)
             )
             self._repository.add_backup(pinned.stored.snapshot, pinned.files, sealed, on_weights)
-        self._saved = head
+        self._saved, self._last_success = head, (time.time(), commits)
         ctx.log.note("backup", f"saved commit {commits} to {self._url}")
 
     def _write_assets(self, on_part: Callable[[int], None]) -> None:

@@ -1,0 +1,59 @@
+"""`geo-diloco tensorboard`: follow a run and write TensorBoard logs."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from geo_diloco.cli import options
+from geo_diloco.cli.options import say
+from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT
+
+INTERVAL_S = 10.0
+
+
+def tensorboard(
+    run: Annotated[
+        str, typer.Argument(metavar="RUN_DIR|INVITE", help="A peer's folder on this machine, or the run's invite.")
+    ] = FROM_ENVIRONMENT,
+    logdir: Annotated[Path, typer.Option(help="Folder for the event files, with a subfolder per run.")] = Path("runs"),
+    contacts: options.Contacts = None,
+) -> None:
+    """Write a run's losses and throughput as TensorBoard logs.
+
+    Follows the run until it is finished or you press Ctrl-C. Needs the tensorboard extra.
+    """
+    import asyncio
+
+    with suppress(KeyboardInterrupt):
+        asyncio.run(_follow(run, logdir, contacts or []))
+
+
+async def _follow(run: str, logdir: Path, contacts: list[str]) -> None:
+    from geo_diloco.monitoring.tensorboard import TensorBoardLog
+    from geo_diloco.node.admin.watch import StatusWatcher
+    from geo_diloco.observability import printable
+    from geo_diloco.runtime.wire.invite import place_of
+
+    watcher = StatusWatcher(place_of(run), contacts, interval_s=INTERVAL_S)
+    log = TensorBoardLog(logdir)
+    say(f"writing logs; view them with\n  tensorboard --logdir {shlex.quote(str(logdir))}")
+    error = ""
+    async with watcher:
+        while True:
+            seen = await watcher.next()
+            if seen.error and seen.error != error:
+                say(f"warning: {printable(seen.error)}", err=True)
+            error = seen.error
+            if (status := seen.status) is None:
+                continue
+            log.write(status)
+            # The syncer measures the last held-out loss after the run ends.
+            has_last_loss = not status.curve or status.curve[-1][2] >= status.tokens_total
+            if status.finished and (has_last_loss or status.from_folder or seen.age_s > 3 * INTERVAL_S):
+                break
+    say("the run is finished")

@@ -1,0 +1,93 @@
+"""Write a run's statuses as TensorBoard event files. The step of every scalar is the number of merged tokens."""
+
+from __future__ import annotations
+
+import re
+import time
+from pathlib import Path
+
+from geo_diloco.errors import ConfigError
+from geo_diloco.runtime.wire.status import RunStatus
+
+STEP_MAX = (1 << 63) - 1
+
+
+class TensorBoardLog:
+    """Appends what the folder does not hold yet. Raises ConfigError if it can't, or if TensorBoard is missing.
+
+    Each lineage of a run has its own subfolder, because a restore or reform may lower the token count.
+    """
+
+    def __init__(self, logdir: Path) -> None:
+        try:
+            import tensorboard.summary.writer.record_writer  # noqa: F401
+        except ImportError as exc:
+            raise ConfigError(
+                f"TensorBoard logs need the tensorboard extra ({exc}); install it with `pip install tensorboard`"
+            ) from exc
+        self._logdir = logdir
+        self._path: Path | None = None
+        self._last_steps: dict[str, int] = {}
+        try:
+            logdir.mkdir(parents=True, exist_ok=True)
+        except OSError as exc:
+            raise self._error(exc) from exc
+
+    def write(self, status: RunStatus) -> None:
+        run = re.sub("[^0-9a-z]", "_", status.run[:8]) or "run"  # a status is untrusted
+        folder = self._logdir / (f"{run}-lineage{status.lineage}" if status.lineage else run)
+        try:
+            if self._path is None or self._path.parent != folder:
+                folder.mkdir(exist_ok=True)
+                self._last_steps = _last_steps(folder)
+                self._path = folder / f"events.out.tfevents.{time.time_ns()}"
+            for _, _, tokens, loss in status.curve:
+                self._append(self._path, tokens, {"loss/heldout": loss})
+            self._append(self._path, status.tokens_total, _scalars(status))
+        except OSError as exc:
+            raise self._error(exc) from exc
+
+    def _append(self, path: Path, step: int, scalars: dict[str, float]) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event
+        from tensorboard.summary.writer.record_writer import RecordWriter
+
+        new = {tag: value for tag, value in scalars.items() if self._last_steps.get(tag, -1) < step <= STEP_MAX}
+        if not new:
+            return
+        values = [{"tag": tag, "simple_value": value} for tag, value in new.items()]
+        with path.open("ab") as file:
+            writer = RecordWriter(file)
+            if not file.tell():
+                writer.write(Event(wall_time=time.time(), file_version="brain.Event:2").SerializeToString())
+            writer.write(Event(wall_time=time.time(), step=step, summary={"value": values}).SerializeToString())
+        self._last_steps |= dict.fromkeys(new, step)
+
+    def _error(self, exc: OSError) -> ConfigError:
+        return ConfigError(f"--logdir {self._logdir}: {exc.strerror or exc}; give a writable folder with free space")
+
+
+def _last_steps(folder: Path) -> dict[str, int]:
+    """Return the last step of each tag. Like TensorBoard, read a damaged file up to the damage."""
+    from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
+
+    files = (path for path in sorted(folder.glob("events.out.tfevents.*")) if path.is_file())
+    events = (event for path in files for event in LegacyEventFileLoader(str(path)).Load())
+    return {value.tag: event.step for event in events for value in event.summary.value}
+
+
+def _scalars(status: RunStatus) -> dict[str, float]:
+    learners = [each for each in status.learners if each.connected]
+    losses = [each.loss for each in learners if each.loss is not None]
+    scalars: dict[str, float | None] = {
+        "loss/train": sum(losses) / len(losses) if losses else None,
+        "run/commits": status.commits,
+        "run/progress": status.progress,
+        "run/term": status.term,
+        "run/tokens_per_second": status.activity.tokens_per_s,
+        "run/learners": len(learners) if status.role == "syncer" and not status.finished else None,
+    }
+    for last in status.rounds[-1:]:
+        scalars["round/participants"] = last.participants
+        scalars["round/quorum_wait_seconds"] = last.quorum_wait_ms / 1000
+        scalars["round/grace_seconds"] = last.grace_ms / 1000
+    return {tag: value for tag, value in scalars.items() if value is not None}

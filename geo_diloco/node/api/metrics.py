@@ -1,0 +1,31 @@
+"""Start the `/metrics` endpoint of a peer of any role."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from geo_diloco.config import is_loopback
+from geo_diloco.config.listen import split_listen
+from geo_diloco.monitoring.exporter import MetricsServer
+from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.roles.base import Node
+from geo_diloco.observability import EventLog
+
+
+def serve_metrics(
+    thread: NodeThread, address: str, run: str, node: Callable[[], Node | None], log: EventLog
+) -> str | None:
+    """Serve metrics until the thread stops, and return their URL. Does nothing if `address` is empty.
+
+    `node` returns None while the peer is joining, so a peer that cannot find its run can still be scraped.
+    """
+    if not address:
+        return None
+    server = MetricsServer(lambda: {"run": run} if (current := node()) is None else current.status())
+    url = thread.wait(server.start(address))
+    thread.spawn(server.serve())
+    if is_loopback(split_listen(address)[0]):
+        log.note("metrics", f"serving {url}")
+    else:
+        log.note("metrics", f"serving {url} without authentication; restrict it with a firewall", level="warning")
+    return url
