@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import json
 import signal
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Annotated, Any
@@ -29,41 +30,65 @@ def bootstrap(
         typer.Option(help=f"Folder for its key, which is part of its address. [default: {STATE}/bootstrap]"),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as one JSON object.")] = False,
+    http_port: Annotated[
+        int | None,
+        typer.Option(
+            min=0, max=65535, help="Also serve health, metrics, directory records and reachability checks over HTTP."
+        ),
+    ] = None,
+    join: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="ADDRESS",
+            envvar="GEO_DILOCO_BOOTSTRAP_JOIN",
+            help="URL or multiaddress of another bootstrap to share the directory with. Repeatable.",
+        ),
+    ] = None,
 ) -> None:
     """Host a bootstrap: a stable address through which the peers of any run find each other."""
-    from geo_diloco.config import load_peer_config, split_announce, state_root
+    from geo_diloco.config import is_loopback, load_peer_config, split_announce, state_root
 
     load_peer_config({"host": host, "announce": announce}, environment={})  # its rules are theirs, too
     announced_host, announced_port = split_announce(announce)
     if announce and not (announced_port or port):
         raise ConfigError("--port 0: --announce needs a fixed port that others can connect to; set --port")
+    if port and port == http_port:
+        raise ConfigError(f"--http-port {port}: the DHT uses that port (--port); choose another")
+    given = {"bootstraps": ",".join(join or ())}
+    others = load_peer_config(given, environment={}, flag_names={"bootstraps": "--join"}).bootstraps
 
-    def on_ready(maddrs: list[str]) -> None:
-        if as_json:
-            say(json.dumps({"maddrs": maddrs}))
-            return
-        say("bootstrap is up; start a run with")
-        for maddr in maddrs:
-            say(f"  geo-diloco start run.toml --bootstrap {maddr}")
-
-    from geo_diloco.runtime.discovery.addresses import listen_maddrs
-    from geo_diloco.runtime.discovery.bootstrap import run_bootstrap
+    from geo_diloco.runtime.bootstrap.service import HttpOptions, open_bootstrap
+    from geo_diloco.runtime.discovery.addresses import DirectoryAddresses, listen_maddrs
     from geo_diloco.runtime.discovery.dht import load_library
     from geo_diloco.runtime.discovery.records import maddr_of
 
-    load_library()
-    asyncio.run(
-        _until_told(
-            run_bootstrap(
-                listen=listen_maddrs(host, port)[0],
-                announce=[maddr_of(announced_host, announced_port or port)] if announce else [],
-                state_dir=state_dir if state_dir is not None else state_root() / "bootstrap",
-                port_mapping=port_mapping is not False,
-                on_ready=on_ready,
-                on_status=lambda reason: say(reason, err=True),
-            )
+    async def serve() -> None:
+        addresses = DirectoryAddresses(
+            listen=listen_maddrs(host, port)[0],
+            announce=[maddr_of(announced_host, announced_port or port)] if announce else [],
+            port_mapping=port_mapping is not False,
         )
-    )
+        folder = state_dir if state_dir is not None else state_root() / "bootstrap"
+        http = None if http_port is None else HttpOptions(host, http_port, is_loopback(announce or host))
+        async with open_bootstrap(addresses, folder, http=http, on_status=partial(say, err=True)) as (node, urls):
+            _print_addresses(node.visible_maddrs, urls, as_json=as_json)
+            await node.maintain(others)
+
+    load_library()
+    asyncio.run(_until_told(serve()))
+
+
+def _print_addresses(maddrs: Sequence[str], urls: Sequence[str], *, as_json: bool) -> None:
+    if as_json:
+        say(json.dumps({"maddrs": maddrs, **({"urls": urls} if urls else {})}))
+        return
+    say("bootstrap is up; start a run with")
+    for url in urls:
+        say(f"  geo-diloco start run.toml --bootstrap {url}")
+    if urls:
+        say("or, to use only the DHT,")
+    for maddr in maddrs:
+        say(f"  geo-diloco start run.toml --bootstrap {maddr}")
 
 
 async def _until_told(serving: Coroutine[Any, Any, None]) -> None:

@@ -20,8 +20,8 @@ from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError,
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.host.settings import read_ports
-from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
-from geo_diloco.runtime.discovery.bootstrap import DEFAULT_HTTP_PORT
+from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
+from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT, DirectoryAddresses
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.directory import OnStatus
@@ -187,10 +187,10 @@ async def fetch_authority(session: Session, url: str, *, run: RunId, founder: Pe
 
 @asynccontextmanager
 async def visited_directory(invite: Invite, known: Contacts, on_status: OnStatus) -> AsyncIterator[Directory]:
-    """Join the DHT as a temporary client that publishes nothing."""
+    """Open the directory, over the DHT or HTTP, as a temporary client that publishes nothing."""
     with tempfile.TemporaryDirectory(prefix="geo-diloco-visit-") as folder:
-        directory = await Directory.start(
-            initial_peers=invite.bootstraps,
+        directory = await FallbackDirectory.start(
+            initial_peers=invite.all_bootstraps,
             addresses=DirectoryAddresses(listen=(maddr_of("127.0.0.1", 0),)),
             client_mode=True,
             state_dir=Path(folder),
@@ -198,7 +198,7 @@ async def visited_directory(invite: Invite, known: Contacts, on_status: OnStatus
         )
         try:
             directory.learn(known.maddrs)
-            await directory.wait_joined()
+            await directory.wait_readable()
             yield directory
         finally:
             await directory.close()

@@ -87,7 +87,7 @@ class PeerLocator:
         """Who claims to serve, highest term first; then who could. Contacts, where the directory shows nobody."""
         try:
             async with asyncio.timeout(LOOK_S):
-                if self._directory.num_contacts:  # otherwise `look_around` rejoins it, without delaying a failover
+                if self._directory.can_find:  # otherwise `look_around` rejoins it, without delaying a failover
                     await self._refresh()
         except TimeoutError:
             self._ctx.log.note("directory", f"no answer within {LOOK_S:.0f} s", level="debug")

@@ -47,6 +47,7 @@ from geo_diloco.observability import EventLog
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.messages import Snapshot
 from geo_diloco.proxies import Proxy, ProxyError, proxy_for
+from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord, by_claim
@@ -133,7 +134,7 @@ class JoinContext:
 
     async def find_records(self) -> list[PeerRecord]:
         """Return the run's directory records, or none if the directory is slow or unreachable."""
-        if not self.directory.num_contacts:
+        if not self.directory.can_find:
             return []
         with suppress(DirectoryError, TimeoutError):
             async with asyncio.timeout(HEAD_START_S):
@@ -171,8 +172,8 @@ async def enter(
     if proxy := _proxy_to((*config.contacts, *invite.contacts)):
         log.note("proxy", f"connecting through {proxy}")
     where = directory_addresses(config)
-    directory = await Directory.start(
-        initial_peers=[*invite.bootstraps, *config.bootstraps],
+    directory = await FallbackDirectory.start(
+        initial_peers=[*invite.all_bootstraps, *config.bootstraps],
         addresses=where,
         identity=identity,
         client_mode=not serves,  # records held by volunteers would leave with them
@@ -249,13 +250,13 @@ async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
         async with asyncio.timeout(HEAD_START_S):
             await directory.wait_tried()
     while True:
-        if directory.num_contacts:
+        if directory.can_find:
             await asyncio.sleep(HEAD_START_S)
         known = await join.book.read()
         directory.learn(known.maddrs)
         found = await first_introduction(join.session, join.invite.run, known.addresses)
         if isinstance(found, Introduction):
-            is_silent = directory.silent_since is not None or not directory.num_contacts
+            is_silent = directory.silent_since is not None or not directory.can_find
             why = "no bootstrap answers" if is_silent else "the directory lists no reachable peer"
             join.log.note("join", f"{why}: joining through {found.address}, {join.book.origin(found.address)}")
             await join.book.remember(Contacts((found.address,)), found.contacts)
@@ -278,7 +279,7 @@ async def _by_directory(join: JoinContext) -> tuple[bytes, str]:
     """From whichever claimed syncer serves bytes that hash to the run id: until the manifest is here nobody knows who
     the founder is, and anyone can claim to be syncer. All are asked at once, so that none of them can hold us up."""
     backoff = Backoff()
-    await join.directory.wait_joined()
+    await join.directory.wait_readable()
     while True:
         claims = (await claimed_syncers(join))[:CLAIMS_MAX]
         found = await first_answer(_manifest_from(join, record) for record in claims)

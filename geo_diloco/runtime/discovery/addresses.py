@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 from geo_diloco.runtime.discovery.records import maddr_of
 
+DEFAULT_HTTP_PORT = 31340
+"""TCP port of a peer's HTTP server."""
 WILDCARD_HOSTS = ("0.0.0.0", "::", "")
 
 

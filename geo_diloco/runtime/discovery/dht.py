@@ -20,7 +20,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, Self
 
 from geo_diloco.errors import DirectoryError
 from geo_diloco.runtime.discovery import records
@@ -29,6 +29,7 @@ from geo_diloco.runtime.discovery.directory import DirectoryRules, Greeting, Loo
 from geo_diloco.runtime.discovery.p2pd import Daemon, DaemonOptions, StateFolder, unusable
 from geo_diloco.runtime.discovery.records import PeerRecord, by_claim, maddr_of
 from geo_diloco.runtime.wire.identity import Identity, verify
+from geo_diloco.runtime.wire.urls import is_bootstrap_url
 
 __all__ = ["Directory", "PeerRecord", "by_claim", "maddr_of"]
 
@@ -36,6 +37,7 @@ WAIT_S = 8.0
 """Longest time for one question to one DHT peer. hivemind's own 3 s lose most joins on a long, lossy link."""
 SHUT_S = 0.3
 """Longest time for hivemind's own goodbye to p2pd, which ends right after it."""
+IS_SELF = "is this peer itself"
 DAEMON_CONNECTIONS_MAX = 64
 VERIFIED_MAX = 1024
 """Signature checks that are remembered. Every replica returns the same records at every lookup."""
@@ -63,7 +65,7 @@ class Directory(DirectoryRules):
         client_mode: bool = False,
         state_dir: Path,
         on_status: OnStatus | None = None,
-    ) -> Directory:
+    ) -> Self:
         """Begins to join through any of `initial_peers` (multiaddrs ending in /p2p/...), trying until one answers;
         whoever needs that waits for it (`wait_joined`).
 
@@ -72,7 +74,8 @@ class Directory(DirectoryRules):
         DirectoryError if p2pd can't be started here or an address can't be read.
         """
         home = await asyncio.to_thread(_import_hivemind)
-        _check_maddrs(initial_peers=initial_peers, listen=addresses.listen, announce=addresses.announce)
+        maddrs = [each for each in initial_peers if not is_bootstrap_url(each)]  # `FallbackDirectory` resolves URLs
+        _check_maddrs(initial_peers=maddrs, listen=addresses.listen, announce=addresses.announce)
         if identity_path is not None:
             try:
                 await asyncio.to_thread(_prepare_identity, identity_path)
@@ -87,7 +90,7 @@ class Directory(DirectoryRules):
             port_mapping=addresses.port_mapping,
         )
         self = cls(
-            HivemindOverlay(options, StateFolder(state_dir), identity),
+            cls._make_overlay(options, StateFolder(state_dir), identity),
             bootstraps=initial_peers,
             peer=identity.peer_id if identity is not None else None,
             as_client=client_mode,
@@ -99,6 +102,10 @@ class Directory(DirectoryRules):
             await self.close()
             raise
         return self
+
+    @staticmethod
+    def _make_overlay(options: DaemonOptions, state: StateFolder, identity: Identity | None) -> HivemindOverlay:
+        return HivemindOverlay(options, state, identity)
 
 
 class HivemindOverlay:
@@ -187,12 +194,14 @@ class HivemindOverlay:
         from hivemind.utils.multiaddr import Multiaddr
 
         await _probe(maddr)
-        protocol = self._node.protocol
+        if self._node is None:
+            raise DirectoryError("p2pd is restarting")
+        protocol, blacklist = self._node.protocol, self._node.blacklist
         async with _translated():
             address, peer = Multiaddr(maddr), Multiaddr(maddr)["p2p"]
             peer_id = PeerID.from_base58(peer)
             if peer_id == self._p2p.peer_id:
-                raise DirectoryError("is this peer itself")
+                raise DirectoryError(IS_SELF)
             await self._p2p._client.connect(peer_id, [address.decapsulate(Multiaddr(f"/p2p/{peer}"))])
             asked = self.time()
             request = dht_pb2.PingRequest(peer=protocol.node_info, validate=True)
@@ -201,6 +210,7 @@ class HivemindOverlay:
             if not answer.peer.node_id:
                 raise DirectoryError("is a client of the directory, not a bootstrap")
             await protocol.update_routing_table(DHTID.from_bytes(answer.peer.node_id), peer_id, responded=True)
+            blacklist.register_success(peer_id)  # or lookups would skip it for about as long as it was down
         return Greeting(sees_us=answer.available, clock_s=clock_s)
 
     async def settle(self) -> None:

@@ -16,7 +16,7 @@ import random
 import socket
 import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -147,6 +147,11 @@ class DirectoryRules:
         return self._overlay.num_contacts
 
     @property
+    def can_find(self) -> bool:
+        """Whether `find` has anyone to ask without joining first."""
+        return bool(self.num_contacts)
+
+    @property
     def is_client(self) -> bool:
         """It asks and is not asked, by choice or because nobody can call it."""
         return self._is_client
@@ -186,6 +191,10 @@ class DirectoryRules:
         """Until a bootstrap, or another peer, has let us in."""
         assert self._joining is not None
         await asyncio.shield(self._joining)
+
+    async def wait_readable(self) -> None:
+        """Wait until a source of records has answered."""
+        await self.wait_joined()
 
     async def _keep_joining(self) -> None:
         pause = RETRY_S[0]
@@ -413,10 +422,13 @@ def silence_text(since: float) -> str:
 
 def believed(found: Sequence[LookupResult], *, run: RunId, now: float) -> list[PeerRecord]:
     """Reads what the DHT returned, newest first; what is malformed, over, too good to be true or a tombstone is out."""
+    return current_records((item for item in found if now < item.expiration < now + records.FUTURE_S), run)
+
+
+def current_records(found: Iterable[LookupResult], run: RunId) -> list[PeerRecord]:
+    """Parse unexpired records, newest first, skipping tombstones and malformed ones."""
     dated = []
     for item in found:
-        if not now < item.expiration < now + records.FUTURE_S:
-            continue
         with contextlib.suppress(RemoteProtocolError):
             record = records.read_record(item.body, run=run, peer=PeerId(item.subkey))
             if record.roles:

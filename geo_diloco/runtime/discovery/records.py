@@ -12,6 +12,7 @@ record that passes, so the body's outer encoding is checked byte by byte.
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 import ipaddress
 import json
 import math
@@ -69,6 +70,12 @@ class PeerRecord:
 def directory_key(run: RunId) -> str:
     """The DHT key under which the peers of a run are found."""
     return f"{run}/peers"
+
+
+def hashed_key(run: RunId) -> bytes:
+    """The key as signatures cover it: the SHA-1 of its MessagePack form, like hivemind's `DHTID.generate`."""
+    key = directory_key(run).encode()
+    return hashlib.sha1(bytes((0xD9, len(key))) + key, usedforsecurity=False).digest()
 
 
 CAN_SERVE = frozenset({"syncer", "standby"})
@@ -187,6 +194,13 @@ def refusal(key: bytes, subkey: bytes, value: bytes, expiration: float, *, verif
     if not verify(peer, signed_bytes(key, peer, stripped, expiration), value[-SIGNATURE_BYTES:].decode()):
         return "signature is not the peer's"
     return ""
+
+
+def verified_body(run: RunId, peer: str, value: bytes, expiration: float, *, verify: Verify) -> bytes | None:
+    """Return the JSON of a record received outside the DHT, or None if the DHT would refuse the record."""
+    if refusal(hashed_key(run), b"\xd9\x40" + peer.encode(), value, expiration, verify=verify):
+        return None
+    return strip_value(value)[2 if value.startswith(b"\xc4") else 3 :]
 
 
 def _is_msgpack_bytes(value: bytes) -> bool:

@@ -19,7 +19,7 @@ from geo_diloco.errors import InviteError, RefusedError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.wire.credentials import Grant, from_base64, to_base64, token_key
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
-from geo_diloco.runtime.wire.urls import url_from_address
+from geo_diloco.runtime.wire.urls import is_bootstrap_url, url_from_address
 
 PREFIX = "gd1-"
 CHECK_BYTES = 4
@@ -54,6 +54,8 @@ class Invite:
     """The owner's grant for the key of `secret` or `token`."""
     tls: bool = False
     """The run requires TLS. Releases without TLS refuse an invite that has this field."""
+    bootstrap_urls: tuple[str, ...] = ()
+    """HTTP addresses of bootstraps. They lead to the DHT, and serve its records to machines that can't reach it."""
 
     def __post_init__(self) -> None:
         """Raises InviteError that names what can't be used."""
@@ -66,13 +68,14 @@ class Invite:
                 url_from_address(address)
             except RemoteProtocolError as error:
                 raise InviteError(f"invite: contact {address[:80]!r} is not of the form HOST:PORT") from error
-        if len(self.bootstraps) > BOOTSTRAPS_MAX or not (self.bootstraps or self.contacts):
+        if len(self.bootstraps) > BOOTSTRAPS_MAX or not (self.all_bootstraps or self.contacts):
             raise InviteError(f"invite: {len(self.bootstraps)} bootstraps, wanted 1 to {BOOTSTRAPS_MAX}")
         for maddr in self.bootstraps:
             if len(maddr) > TEXT_MAX or not _MADDR.fullmatch(maddr):
                 raise InviteError(
                     f"invite: bootstrap {maddr[:80]!r} is not of the form /ip4/HOST/tcp/PORT/p2p/IDENTITY"
                 )
+        self._check_urls()
         if len(self.token) > TEXT_MAX or not _PRINTABLE.fullmatch(self.token):
             raise InviteError(f"invite: a token has up to {TEXT_MAX} plain characters")
         if len(self.name) > TEXT_MAX or not self.name.isprintable():
@@ -83,6 +86,18 @@ class Invite:
             raise InviteError("invite: a role invite has a grant and no token; ask for a new one")
         if self.grant is not None and self.grant.key != token_key(self.secret or self.token):
             raise InviteError("invite: its grant belongs to another invite; ask for a new one")
+
+    def _check_urls(self) -> None:
+        if len(self.bootstrap_urls) > BOOTSTRAPS_MAX:
+            raise InviteError(f"invite: {len(self.bootstrap_urls)} bootstrap URLs, wanted at most {BOOTSTRAPS_MAX}")
+        for url in self.bootstrap_urls:
+            if not is_bootstrap_url(url):
+                raise InviteError(f"invite: bootstrap URL {url[:80]!r} is not of the form http://HOST:PORT")
+
+    @property
+    def all_bootstraps(self) -> tuple[str, ...]:
+        """URLs, then multiaddrs."""
+        return (*self.bootstrap_urls, *self.bootstraps)
 
     def check_role(self, *, trains: bool = False, serves: bool = False) -> None:
         """Raise RefusedError if the invite's role rules this out, before anything is started or downloaded."""
@@ -101,6 +116,8 @@ class Invite:
             fields["name"] = self.name
         if self.contacts:
             fields["contacts"] = list(self.contacts)
+        if self.bootstrap_urls:
+            fields["bootstrap_urls"] = list(self.bootstrap_urls)
         if self.tls:
             fields["tls"] = True
         if self.secret:
@@ -126,6 +143,9 @@ class Invite:
         contacts = fields.pop("contacts", [])
         if not isinstance(contacts, list) or not all(isinstance(address, str) for address in contacts):
             raise InviteError("invite: contacts must be a list of addresses; ask for a new one")
+        urls = fields.pop("bootstrap_urls", [])
+        if not isinstance(urls, list) or not all(isinstance(url, str) for url in urls):
+            raise InviteError("invite: bootstrap_urls must be a list of addresses; ask for a new one")
         if fields:
             raise InviteError(f"invite: unknown field {min(fields)[:40]!r}; this release is older than the invite")
         if not isinstance(run, str) or not isinstance(token, str) or not isinstance(name, str):
@@ -140,6 +160,7 @@ class Invite:
             contacts=tuple(contacts),
             secret=secret,
             tls=tls,
+            bootstrap_urls=tuple(urls),
             grant=_grant(grant, secret or token),
         )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from geo_diloco.errors import RemoteProtocolError
 
@@ -29,6 +29,16 @@ def is_address(text: str) -> bool:
     if (match := _ADDRESS.fullmatch(text)) is None:
         return False
     return 0 < int(match["port"]) < 65536 if match["port"] else bool(match["scheme"])
+
+
+def is_bootstrap_url(text: str) -> bool:
+    """Whether the text is `http://host[:port]` or `https://host[:port]`."""
+    try:
+        urlsplit(text)  # checks an address in brackets
+    except ValueError:
+        return False
+    scheme, _, rest = text.partition("://")
+    return scheme in ("http", "https") and is_address(f"https://{rest}")
 
 
 def url_from_host(host: str, port: int) -> str:

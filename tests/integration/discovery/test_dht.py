@@ -22,9 +22,9 @@ import pytest
 
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import BootId, PeerId, RunId, Seq, Term
+from geo_diloco.runtime.bootstrap.service import open_bootstrap
 from geo_diloco.runtime.discovery import dht
 from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
-from geo_diloco.runtime.discovery.bootstrap import run_bootstrap
 from geo_diloco.runtime.discovery.dht import Directory, PeerRecord, by_claim
 from geo_diloco.runtime.discovery.p2pd import FOLDER_PREFIX, StateFolder
 from geo_diloco.runtime.wire.identity import Identity
@@ -234,7 +234,9 @@ def test_a_forged_record_is_taken_by_nobody_and_spoils_nothing(tmp_path: Path) -
 
 
 async def _serve(folder: Path, listen: list[str], ready: asyncio.Future[list[str]]) -> None:
-    await run_bootstrap(listen=listen, announce=[], state_dir=folder, on_ready=ready.set_result)
+    async with open_bootstrap(DirectoryAddresses(listen=listen), folder) as (node, _):
+        ready.set_result(node.visible_maddrs)
+        await node.maintain(())
 
 
 @asynccontextmanager

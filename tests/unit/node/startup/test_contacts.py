@@ -261,6 +261,7 @@ class ShutDirectory:
     """No bootstrap answers."""
 
     num_contacts = 0
+    can_find = False
     silent_since = 1000.0
 
     def __init__(self) -> None:
@@ -272,7 +273,7 @@ class ShutDirectory:
     async def wait_tried(self) -> None:
         pass
 
-    async def wait_joined(self) -> None:
+    async def wait_readable(self) -> None:
         await asyncio.Event().wait()
 
     async def find(self, run: str) -> list[PeerRecord]:

@@ -1,0 +1,1 @@
+"""The bootstrap node, its HTTP interface and the client for it."""

@@ -1,0 +1,178 @@
+"""Serve a bootstrap's HTTP routes. None needs credentials, and none lists runs."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+from aiohttp.typedefs import Handler
+
+from geo_diloco.errors import ConfigError
+from geo_diloco.manifest import RunId
+from geo_diloco.runtime.bootstrap.limits import DIAL_RATES, HTTP_RATES, RequestLimiter
+from geo_diloco.runtime.bootstrap.metrics import CONTENT_TYPE, BootstrapMetrics
+from geo_diloco.runtime.bootstrap.node import BootstrapNode
+from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
+from geo_diloco.runtime.net.limits import ConnectionLimiter, address_of, connections_max, network_of
+from geo_diloco.runtime.server.responses import Refusal, number, refusals, write_answer
+from geo_diloco.runtime.wire.bootstrap import BootstrapDescription, BootstrapResponse, DialOutcome, ReachabilityResult
+from geo_diloco.version import __version__
+
+CONNECTIONS_MAX = 1024
+IDLE_S = 10.0
+DIAL_S = 5.0
+FORWARDING_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
+
+
+class BootstrapServer:
+    """The HTTP server of one bootstrap."""
+
+    def __init__(self, node: BootstrapNode, *, dials_loopback: bool) -> None:
+        self._node, self._dials_loopback = node, dials_loopback
+        self._requests, self._dials = RequestLimiter(*HTTP_RATES), RequestLimiter(*DIAL_RATES)
+        self._monitoring = RequestLimiter(*HTTP_RATES)
+        self._app = web.Application(middlewares=[self._count, refusals, self._throttle])
+        router = self._app.router
+        router.add_get("/healthz", self._health, name="healthz")
+        router.add_get("/metrics", self._scrape, name="metrics")
+        router.add_get("/v1/bootstrap", self._describe, name="bootstrap")
+        router.add_get("/v1/runs/{run:[0-9a-f]{40}}/peers", self._records, name="peers", allow_head=False)
+        router.add_post("/v1/reachability", self._reachability, name="reachability")
+        self._metrics = BootstrapMetrics(node, router.named_resources())
+
+    @asynccontextmanager
+    async def listening(self, host: str, port: int) -> AsyncIterator[int]:
+        """Serve until the context ends, and yield the port. Raises ConfigError."""
+        logger = logging.getLogger(__name__)
+        logger.addFilter(_is_server_error)
+        runner = web.AppRunner(
+            self._app,
+            access_log=None,
+            logger=logger,
+            keepalive_timeout=IDLE_S,
+            shutdown_timeout=0.5,
+            lingering_time=0,
+            auto_decompress=False,
+            max_headers=32,
+        )
+        await runner.setup()
+        try:
+            assert runner.server is not None
+            limiter = ConnectionLimiter(runner.server, most=min(CONNECTIONS_MAX, connections_max()))
+            with closing(await _listen(limiter, host, port)) as listener:
+                yield listener.sockets[0].getsockname()[1]
+        finally:
+            await runner.cleanup()
+
+    @web.middleware
+    async def _count(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        response = await handler(request)
+        self._metrics.requests.labels(request.match_info.route.name or "other", response.status).inc()
+        return response
+
+    @web.middleware
+    async def _throttle(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Monitoring has its own budget, so that a busy bootstrap does not look dead."""
+        limiter = self._monitoring if request.match_info.route.name in ("healthz", "metrics") else self._requests
+        client = _admit(limiter, request, "requests")
+        response = await handler(request)
+        limiter.charge(client, size=response.content_length or 0)
+        if request.match_info.route.name != "peers":
+            return response
+        # A listing can exceed the socket's buffer, so it is written with a deadline.
+        assert isinstance(response, web.Response) and isinstance(response.body, bytes)
+        headers = {"Cache-Control": "no-store"}
+        return await write_answer(request, [response.body], headers=headers, content_type=response.content_type)
+
+    async def _health(self, request: web.Request) -> web.Response:
+        if not self._node.overlay.is_alive:
+            raise Refusal(503, "dht-down", "p2pd is not running; see the bootstrap's log")
+        return web.json_response({"status": "ok"})
+
+    async def _scrape(self, request: web.Request) -> web.Response:
+        return web.Response(body=self._metrics.render(), headers={"Content-Type": CONTENT_TYPE})
+
+    async def _describe(self, request: web.Request) -> web.Response:
+        overlay = self._node.overlay
+        return _json(
+            BootstrapDescription(
+                version=__version__,
+                time=overlay.time(),
+                maddrs=tuple(overlay.visible_maddrs),
+                source=str(_source(request)),
+                dht_up=overlay.is_alive,
+                dht_peers=overlay.num_contacts,
+            )
+        )
+
+    async def _records(self, request: web.Request) -> web.Response:
+        return _json(await self._node.listing(RunId(request.match_info["run"])))
+
+    async def _reachability(self, request: web.Request) -> web.Response:
+        source, port = _source(request), number(request.query.get("port", ""), "port")
+        if list(request.query) != ["port"]:
+            raise Refusal(400, "bad-query", "give only a port; the host is always the request's source address")
+        if port not in (80, 443) and not 1024 <= port <= 65535:
+            raise Refusal(400, "bad-port", f"port {port} can't be checked; use 80, 443 or 1024 to 65535")
+        is_forwarded = any(name in request.headers for name in FORWARDING_HEADERS)
+        if is_forwarded or (source.is_loopback and not self._dials_loopback):
+            detail = "the request came from a proxy or the bootstrap's own machine; connect directly from another"
+            raise Refusal(403, "proxied", detail)
+        _admit(self._dials, request, "reachability checks")
+        outcome = await _dial(str(source), port)
+        self._metrics.dials.labels(outcome).inc()
+        return _json(ReachabilityResult(source=str(source), port=port, outcome=outcome))
+
+
+async def _listen(limiter: ConnectionLimiter, host: str, port: int) -> asyncio.Server:
+    loop = asyncio.get_running_loop()
+    try:
+        if host in WILDCARD_HOSTS:
+            return await loop.create_server(limiter.make_protocol, sock=wildcard_socket(port))
+        return await loop.create_server(limiter.make_protocol, host, port)
+    except OSError as exc:
+        raise ConfigError(f"can't listen on {host}:{port}: {exc.strerror or exc}; choose another --http-port") from exc
+
+
+def _is_server_error(record: logging.LogRecord) -> bool:
+    """Keep malformed requests, which any public port receives, out of the log."""
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+
+
+def _admit(limiter: RequestLimiter, request: web.Request, what: str) -> str:
+    client = network_of(address_of(request.transport))
+    if wait_s := limiter.admit(client):
+        raise Refusal(429, "over-limit", f"too many {what}; try again later", retry_after_s=wait_s)
+    return client
+
+
+def _source(request: web.Request) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    """Read the socket's remote address. Headers are never consulted."""
+    if not (text := address_of(request.transport)):
+        raise Refusal(400, "truncated", "the connection is closed")
+    address = ipaddress.ip_address(text)
+    return getattr(address, "ipv4_mapped", None) or address
+
+
+async def _dial(host: str, port: int) -> DialOutcome:
+    """Open and close a TCP connection without sending or reading data."""
+    try:
+        async with asyncio.timeout(DIAL_S):
+            transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port)
+    except TimeoutError:
+        return "timeout"
+    except ConnectionRefusedError:
+        return "refused"
+    except OSError:
+        return "unreachable"
+    transport.close()
+    return "open"
+
+
+def _json(body: BootstrapResponse) -> web.Response:
+    return web.json_response(text=body.model_dump_json())

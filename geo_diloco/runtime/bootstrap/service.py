@@ -1,0 +1,58 @@
+"""Run a bootstrap: a long-lived DHT node at a known address that any number of runs can share.
+
+Its only persistent state is its libp2p identity, which is part of its multiaddress.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from geo_diloco.runtime.bootstrap.node import BootstrapNode
+from geo_diloco.runtime.bootstrap.server import BootstrapServer
+from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
+from geo_diloco.runtime.discovery.directory import OnStatus
+from geo_diloco.runtime.discovery.records import tcp_of_maddr
+from geo_diloco.runtime.wire.urls import host_port
+
+
+@dataclass(frozen=True)
+class HttpOptions:
+    """Settings of the HTTP server."""
+
+    host: str
+    port: int
+    dials_loopback: bool = True
+    """False for a public bootstrap, where a loopback source may be a reverse proxy that forwards for anyone."""
+
+
+@asynccontextmanager
+async def open_bootstrap(
+    addresses: DirectoryAddresses,
+    state_dir: Path,
+    *,
+    http: HttpOptions | None = None,
+    on_status: OnStatus | None = None,
+) -> AsyncIterator[tuple[BootstrapNode, Sequence[str]]]:
+    """Yield the listening node and its URLs. The caller runs `BootstrapNode.maintain`.
+
+    Raises DirectoryError or ConfigError if a port or the folder can't be used.
+    """
+    async with AsyncExitStack() as stack:
+        node = await BootstrapNode.start(
+            initial_peers=(),
+            addresses=addresses,
+            identity_path=state_dir / "identity.key",
+            state_dir=state_dir,
+            on_status=on_status,
+        )
+        stack.push_async_callback(node.close)
+        urls = []
+        if http is not None:
+            server = BootstrapServer(node, dials_loopback=http.dials_loopback)
+            port = await stack.enter_async_context(server.listening(http.host, http.port))
+            hosts = dict.fromkeys(place[0] for place in map(tcp_of_maddr, node.visible_maddrs) if place)
+            urls = [f"http://{host_port(host, port)}" for host in hosts]
+        yield node, urls
