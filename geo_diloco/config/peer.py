@@ -26,7 +26,7 @@ from geo_diloco.manifest import RunId
 ENVIRONMENT_PREFIX = "GEO_DILOCO_"
 CONFIG_FILE_VARIABLE = "GEO_DILOCO_CONFIG"
 """Names a TOML file of settings, like `--config`."""
-_NOT_SETTINGS = (CONFIG_FILE_VARIABLE, "GEO_DILOCO_INVITE", "GEO_DILOCO_HIDE_INVITE")
+_NOT_SETTINGS = (CONFIG_FILE_VARIABLE, "GEO_DILOCO_INVITE", "GEO_DILOCO_HIDE_INVITE", "GEO_DILOCO_BOOTSTRAP_JOIN")
 
 _ListenAddress = Annotated[str, Field(pattern=r"^[^\s/]+$", description="an address of this machine to listen on")]
 _BOOTSTRAP = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/[^/\s]+/tcp/[0-9]{1,5}/p2p/[1-9A-HJ-NP-Za-km-z]{40,70}")
@@ -96,7 +96,10 @@ class PeerConfig(BaseModel):
     ] = ""
     bootstraps: Annotated[
         tuple[str, ...],
-        Field(description=f"up to {BOOTSTRAPS_MAX} multiaddresses such as /ip4/192.0.2.1/tcp/31330/p2p/Qm..."),
+        Field(
+            description=f"up to {BOOTSTRAPS_MAX} multiaddresses such as /ip4/192.0.2.1/tcp/31330/p2p/Qm..., "
+            "or URLs such as http://192.0.2.1:31331"
+        ),
     ] = ()
     """Where the directory can be reached; a learner's come with its invite."""
     contacts: Annotated[tuple[str, ...], Field(description=f"up to {CONTACTS_MAX} of the form {CONTACT_FORM}")] = ()
@@ -240,10 +243,10 @@ class PeerConfig(BaseModel):
 
     @field_validator("bootstraps", mode="after")
     @classmethod
-    def _are_multiaddresses(cls, addresses: tuple[str, ...]) -> tuple[str, ...]:
-        if len(addresses) > BOOTSTRAPS_MAX or not all(_BOOTSTRAP.fullmatch(address) for address in addresses):
-            raise ValueError("not the multiaddresses of bootstraps")
-        return addresses
+    def _are_bootstraps(cls, addresses: tuple[str, ...]) -> tuple[str, ...]:
+        if len(addresses) > BOOTSTRAPS_MAX or not all(map(_is_bootstrap, addresses)):
+            raise ValueError("not the addresses of bootstraps")
+        return tuple(address.removesuffix("/") for address in addresses)
 
     @field_validator("contacts", mode="after")
     @classmethod
@@ -299,6 +302,11 @@ def peer_config_from(settings: Mapping[str, Any]) -> PeerConfig:
 def checked_contacts(contacts: Sequence[str] | None) -> tuple[str, ...]:
     """What was given as `--contact` beside an invite. Raises ConfigError."""
     return load_peer_config({"contacts": tuple(contacts or ())}, environment={}).contacts
+
+
+def _is_bootstrap(address: str) -> bool:
+    scheme, _, rest = address.removesuffix("/").partition("://")
+    return _is_contact(f"https://{rest}") if scheme in ("http", "https") else bool(_BOOTSTRAP.fullmatch(address))
 
 
 def _is_contact(address: str) -> bool:

@@ -10,6 +10,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "aiohttp": (
         "monitoring/dashboard/",
         "proxies.py",
+        "runtime/bootstrap/server.py",
         "runtime/net/",
         "runtime/server/",
         "training/data/sources/",
@@ -19,7 +20,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "cryptography": ("runtime/wire/credentials.py", "runtime/wire/identity.py"),
     "datasets": ("training/data/",),
     "fsspec": ("node/backup/location.py", "training/data/"),
-    "hivemind": ("runtime/discovery/dht.py", "bench/cases/hivemind_codecs.py"),
+    "hivemind": ("runtime/bootstrap/overlay.py", "runtime/discovery/dht.py", "bench/cases/hivemind_codecs.py"),
     "huggingface_hub": ("training/",),
     "matplotlib": ("cli/simulate/goodput_plot.py", "cli/simulate/train_plot.py"),
     "numpy": ("bench/", "node/", "numerics/", "runtime/", "sim/goodput/", "training/"),

@@ -47,7 +47,7 @@ COMMANDS: dict[str, list[str]] = {
         "--plain",
         "--run-dir",
     ],
-    "bootstrap": ["--announce", "--host", "--json", "--port", "--port-mapping", "--state-dir"],
+    "bootstrap": ["--announce", "--host", "--http-port", "--join", "--json", "--port", "--port-mapping", "--state-dir"],
     "init": [
         "--data",
         "--device",

@@ -51,6 +51,7 @@ from geo_diloco.runtime.wire.credentials import derive_token, token_key
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, CONTACTS_MAX, Invite
 from geo_diloco.runtime.wire.signed import Signed
+from geo_diloco.runtime.wire.urls import is_bootstrap_url
 from geo_diloco.training.models.builder import build_model, run_layout
 from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
 
@@ -352,11 +353,15 @@ class FounderInfo:
 
 def info_of(ctx: NodeContext, *, maddrs: Sequence[str], http: str) -> FounderInfo:
     """Of a founder or a standby whose DHT side has these `maddrs`; writes `invite.txt`."""
-    bootstraps = tuple(dict.fromkeys((*ctx.config.bootstraps, *maddrs)))[:BOOTSTRAPS_MAX]
+    known = dict.fromkeys((*ctx.config.bootstraps, *maddrs, *(ctx.invite.bootstrap_urls if ctx.invite else ())))
+    urls = tuple(each for each in known if is_bootstrap_url(each))[:BOOTSTRAPS_MAX]
+    bootstraps = tuple(each for each in known if not is_bootstrap_url(each))[:BOOTSTRAPS_MAX]
     contacts = Contacts((http, *ctx.config.contacts)).addresses[:CONTACTS_MAX]
     policy = ctx.policy.current
     own = ctx.invite or Invite(run=ctx.run, bootstraps=bootstraps, contacts=contacts, token=ctx.token)
-    own = replace(own, bootstraps=bootstraps, contacts=contacts, name=ctx.manifest.name, tls=policy.tls)
+    own = replace(
+        own, bootstraps=bootstraps, bootstrap_urls=urls, contacts=contacts, name=ctx.manifest.name, tls=policy.tls
+    )
     if ctx.identity.peer_id == ctx.manifest.founder:
         invite, learner_invite = write_owner_invites(ctx.run_dir, ctx.identity, own, policy)
     else:
