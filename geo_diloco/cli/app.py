@@ -42,6 +42,7 @@ _COMMANDS = {
     "export": "export:export",
     "snapshots": "export:snapshots",
     "rollback": "export:rollback",
+    "tensorboard": "monitor.tensorboard:tensorboard",
     "replay": "replay:replay",
     "bench": "bench:app",
     "simulate": "simulate.command:app",

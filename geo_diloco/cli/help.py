@@ -15,7 +15,7 @@ SECTIONS = {
     "": {
         "Everyday commands": "demo init start join status dashboard export",
         "Control a peer on this machine": "pause resume leave",
-        "Manage a run": "amend handover snapshots rollback reform restore bootstrap",
+        "Manage a run": "amend handover snapshots rollback reform restore bootstrap tensorboard",
         "Decide who takes part": "invite revoke pardon rotate-token access",
         "Simulate, measure and verify": "simulate bench replay",
     },

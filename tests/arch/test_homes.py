@@ -8,7 +8,7 @@ from typing import Any
 
 HOMES: dict[str, tuple[str, ...]] = {
     "aiohttp": (
-        "monitoring/dashboard/",
+        "monitoring/",
         "proxies.py",
         "runtime/bootstrap/server.py",
         "runtime/net/",
@@ -26,6 +26,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "numpy": ("bench/", "node/", "numerics/", "runtime/", "sim/goodput/", "training/"),
     "peft": ("training/models/",),
     "platformdirs": ("config/peer.py", "bench/harness/files.py"),
+    "prometheus_client": ("monitoring/", "runtime/bootstrap/"),
     "psutil": ("bench/", "node/", "training/"),
     "pyarrow": ("training/data/",),
     "pydantic": ("config/", "tape/", "node/", "runtime/storage/archive.py", "runtime/wire/", "training/"),
@@ -33,6 +34,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "rich": ("cli/",),
     "safetensors": ("bench/", "node/", "training/"),
     "sklearn": ("training/digits.py",),
+    "tensorboard": ("monitoring/tensorboard.py",),
     "tomli_w": ("bench/", "cli/", "config/", "node/", "training/"),
     "torch": (
         "bench/",

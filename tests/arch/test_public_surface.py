@@ -112,6 +112,7 @@ COMMANDS: dict[str, list[str]] = {
     "snapshots": ["--json"],
     "rollback": ["--key", "--snapshot", "--yes"],
     "restore": ["--force", "--json", "--key", "--run-dir"],
+    "tensorboard": ["--contact", "--logdir"],
     "replay": ["--json"],
     "bench": [],
     "simulate": [],
