@@ -20,12 +20,18 @@ def status(
     ] = FROM_ENVIRONMENT,
     as_json: Annotated[bool, typer.Option("--json", help="Print everything as one JSON object.")] = False,
     contacts: options.Contacts = None,
+    watch: Annotated[bool, typer.Option("--watch", help="Keep updating until the run finishes.")] = False,
 ) -> None:
-    """Show a run's loss, syncer, learners and recent rounds, and what it is waiting for."""
+    """Show a run's health, loss, syncer, learners and recent rounds, and what it is waiting for."""
     from geo_diloco.node import fetch_status, folder_status
     from geo_diloco.runtime.wire.invite import place_of
 
     place = place_of(run)
     known = contacts or ()
+    if watch:
+        from geo_diloco.cli.monitor.watch import watch_status
+
+        watch_status(place, known, as_json=as_json)
+        return
     found = folder_status(place, known) if isinstance(place, Path) else fetch_status(place, known)
     answer(json.dumps(found) if as_json else status_text(found))

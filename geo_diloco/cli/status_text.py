@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from geo_diloco.errors import RemoteProtocolError
 
 if TYPE_CHECKING:
+    from geo_diloco.monitoring.health import Health
     from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus, SeatInfo, WaitInfo
 
 STANDINGS_LISTED = 20
@@ -16,17 +17,37 @@ _REQUIRED = ("run", "name", "term", "seq", "finished", "progress", "commits", "t
 
 def status_text(raw: Mapping[str, Any]) -> str:
     """Format the result of `fetch_status`. Raises RemoteProtocolError if it is not a status."""
-    from geo_diloco.observability import printable
     from geo_diloco.runtime.wire.status import RunStatus
 
     status = RunStatus.parse(raw, _REQUIRED)
-    try:
-        lines = _lines(status)
-    except OverflowError as exc:
-        raise RemoteProtocolError(f"the response is not a run's status: {exc}") from exc
+    lines = status_lines(status)
     if skipped := sorted(raw.keys() & RunStatus.model_fields.keys() - status.model_fields_set):
         lines.append(f"warning: could not read {', '.join(skipped)}; the peer may run another release (see --json)")
-    return "\n".join(map(printable, lines))
+    return "\n".join(lines)
+
+
+def status_lines(status: RunStatus) -> list[str]:
+    """Return the title, the verdict and the details. Raises RemoteProtocolError for numbers that are out of range."""
+    from geo_diloco.monitoring.health import assess
+    from geo_diloco.observability import printable
+
+    try:
+        title, *details = map(printable, _lines(status))
+    except OverflowError as exc:
+        raise RemoteProtocolError(f"the response is not a run's status: {exc}") from exc
+    return [title, *verdict_lines(assess(status)), "", *details]
+
+
+def verdict_lines(health: Health) -> list[str]:
+    from geo_diloco.observability import printable
+
+    lines = [] if health.problems else [f"{health.state}: {health.summary}"]
+    for each in health.problems:
+        lines += [f"{each.severity} ({each.code}): {each.cause}", f"  {each.remedy}"]
+    if health.state != "unknown":
+        lines += [] if health.learning.text in (each.cause for each in health.problems) else [health.learning.text]
+        lines += [] if health.state == "finished" else [health.eta_text]
+    return list(map(printable, lines))
 
 
 def _lines(status: RunStatus) -> list[str]:

@@ -24,7 +24,7 @@ UPLOAD_S = 3600.0
 REMEDIES = {
     "unreachable": "Check that the founder or a standby is running; `geo-diloco doctor INVITE` tests the connection.",
     "invalid_status": "Run the same release of geo-diloco here and on the syncer.",
-    "starting": "Wait; loading a large model or corpus takes minutes.",
+    "starting": "Loading a large model or corpus takes minutes; if it takes longer, check the logs.",
     "no_syncer": "Wait for the election. If it does not end, restart the founder or a standby in its folder.",
     "no_majority": "Restart the missing electors. If they are lost: `geo-diloco reform RUN_DIR --electors all-live`.",
     "disconnected": "The peer reconnects by itself. If it does not, run `geo-diloco doctor INVITE` on its machine.",
@@ -101,7 +101,7 @@ def _follower_problem(status: RunStatus) -> Problem | None:
         return problem("disconnected", "degraded", f"Peer {status.peer[:8]} is not connected to the syncer.")
     if status.activity.commits_per_s == 0 and status.activity.idle_s > PATIENCE_S:
         cause = f"This peer has seen no commit for {duration_text(status.activity.idle_s)}."
-        return problem("round_overdue", "stalled", cause)
+        return problem("round_overdue", "degraded", cause)  # only the syncer knows whether steps got slower
     return None
 
 

@@ -117,14 +117,16 @@ class StatusWatcher:
 
     async def _follow(self) -> None:
         """Return once the run is finished and its peer has left: the last losses can arrive after the end."""
-        async with signed_session(self._target.principal(), self._target.urls()) as session:
-            async with aclosing(PeerPoller(session, self._target.invite, self._answered)) as poller:
-                while not (self._is_finished and self._is_late(STALE_S)):
-                    if self._has_source():
-                        poller.poll([self._url], everyone=False)
-                    else:
-                        await self._search(poller)
-                    await asyncio.sleep(self._interval_s)
+        async with (
+            signed_session(self._target.principal(), self._target.urls()) as session,
+            aclosing(PeerPoller(session, self._target.invite, self._answered)) as poller,
+        ):
+            while not (self._is_finished and self._is_late(STALE_S)):
+                if self._has_source():
+                    poller.poll([self._url], everyone=False)
+                else:
+                    await self._search(poller)
+                await asyncio.sleep(self._interval_s)
 
     def _has_source(self) -> bool:
         return self._is_finished or (self._status is not None and _leads(self._status) and not self._is_late(LATE_S))

@@ -62,6 +62,8 @@ class ActivityMeter:
         seqs = (each.seq for each in ledger.timeline)
         self._seen_at = {seq: known.get(seq, now) for seq in seqs if seq > backlog or seq in known}
         self._fragments = len(ledger.heads)
+        if self.activity(now).commits_per_s == 0:  # a stall says nothing about the rate after it
+            window.clear()
         window.append(mark)
         while len(window) > 2 and self._spans(window[1], mark, WINDOW_S, cycles=2):
             window.popleft()

@@ -265,6 +265,7 @@ class OutboundNode(Node):
             heldout=[(seq, loss, 0.0) for seq, loss in status.heldout[-1:]],
             activity=self.meter.activity(self.driver.now() / 1000),
             schedule=schedule_info(status.rules),
+            disk_full=self.ctx.store.why_full(),
             **facts,
         ).to_json()
 

@@ -1,0 +1,115 @@
+"""Each cause of a stall gets its code, and slow or new runs raise no alarm."""
+
+import io
+import json
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+
+from geo_diloco.cli.monitor.watch import json_line, log_line, screen_text
+from geo_diloco.monitoring.health import CODES, Observation, assess
+from geo_diloco.runtime.wire.status import RunStatus
+from tests.unit.cli.test_status_text import A, B, C, election, seat
+
+ALONE = [seat(A), seat(B, here=False), seat(C, here=False)]
+
+
+def learner(doing="training", **fields):
+    return {"learners": [{"peer": B, "connected": doing != "away", "doing": doing, "step_time_ms": 100.0} | fields]}
+
+
+def waited(seconds, reason="quorum: 0 of 1 fresh, 1 live"):
+    return {
+        "activity": {"idle_s": seconds, "commit_age_s": seconds},
+        "waiting": [{"reason": reason, "open_ms": seconds * 1000}],
+    }
+
+
+def losses(*values):
+    return {"heldout": [(seq, loss, 0.0) for seq, loss in enumerate(values)]}
+
+
+def status(changes):
+    base = {
+        "role": "syncer",
+        "commits": 50,
+        "tokens_total": 1000,
+        "election": election(),
+        "schedule": {"interval_steps": 24},
+    }
+    activity = {"tokens_per_s": 10.0, "commits_per_s": 1.0, "commit_age_s": 1.0}
+    return RunStatus.model_validate(base | learner() | {"activity": activity} | changes)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, "healthy"),
+        (waited(900) | learner(step_time_ms=60_000.0), "healthy"),
+        (waited(900) | {"timeline": [{"quorum_wait_ms": 800_000}]}, "healthy"),
+        ({"activity": {"idle_s": 9000}, "waiting": [{"due_ms": 5}]}, "healthy"),
+        (learner("away") | {"schedule": {"deadline_s": 0}}, "healthy"),
+        (learner("away") | {"finished": True}, "finished"),
+        ({"commits": 0}, "starting"),
+        (learner("starting"), "starting starting"),
+        ({"commits": 0, "learners": [], "activity": {"idle_s": 300}}, "starting no_learners"),
+        ({"commits": 0, "learners": [], "activity": {"idle_s": 900}}, "stalled no_learners"),
+        (learner("away"), "stalled no_learners"),
+        (learner("paused"), "stalled learners_paused"),
+        (learner("silent") | waited(90), "stalled learners_silent"),
+        (learner("excluded"), "stalled work_rejected"),
+        (waited(90) | {"standings": [{"peer": B, "state": "suspect"}]}, "stalled work_rejected"),
+        ({"schedule": {"quorum": 2}}, "stalled below_quorum"),
+        (learner("training, uploading fragment 0") | waited(90), "degraded slow_uploads"),
+        (learner("training, uploading fragment 0") | waited(4000), "stalled slow_uploads"),
+        (waited(90, "merging"), "stalled round_overdue"),
+        (waited(90) | {"election": election(append="electors behind")}, "stalled commits_blocked"),
+        ({"election": election(electors=ALONE)}, "stalled no_majority"),
+        ({"role": "follower", "election": election(role="peer")}, "stalled no_syncer"),
+        ({"role": "follower", "election": election(role="peer", electors=ALONE, follows=A)}, "healthy"),
+        ({"role": "learner", "election": None, "connected": False}, "degraded disconnected"),
+        (losses(2, 3) | {"disk_full": "1 MB left"}, "stalled disk_full loss_rising"),
+        ({"election": election(unreachable=[seat(C)])}, "degraded standby_unreachable"),
+        ({"bootstraps": {"silent_since": 1.0}}, "degraded bootstraps_silent"),
+        ({"backup": {"pending_s": 9000}}, "degraded backup_overdue"),
+        ({"schedule": {"stop_tokens": 10**400}}, "unknown invalid_status"),
+    ],
+)
+def test_verdict(changes, expected):
+    health = assess(status(changes))
+    assert [health.state, *(each.code for each in health.problems)] == expected.split()
+
+
+def test_the_guide_lists_every_code():
+    guide = (Path(__file__).parents[3] / "docs/guides/health.md").read_text()
+    assert [code for code in CODES if f"`{code}`" not in guide] == []
+
+
+def test_the_trend_ignores_noise_and_losses_before_a_rollback():
+    cases = losses(5), losses(5, 4), losses(*[2] * 8, 2.1), losses(1, 1, 1, 1, 3, 2) | {"rollback": 4}
+    assert [assess(status(each)).learning.state for each in cases] == ["unknown", "improving", "flat", "improving"]
+
+
+def test_the_nearest_limit_ends_the_run_and_only_minutes_pass_in_a_stall():
+    rule = {"schedule": {"stop_tokens": 2000, "stop_commits": 500, "stop_minutes": 9, "deadline_s": 300}}
+    assert [assess(status(each)).eta_s for each in ({}, rule, rule | learner("away"))] == [None, 100, 300]
+
+
+def test_failover_needs_a_standby_and_a_majority_without_the_syncer():
+    cases = election(), election(standbys=[]), election(electors=[seat(A), seat(B, here=False), seat(C)]), None
+    assert [assess(status({"election": each})).failover.possible for each in cases] == [True, False, False, None]
+
+
+def test_a_stale_status_is_never_shown_as_healthy():
+    seen = Observation(status({}), age_s=40, stale=True, error="refused")
+    assert screen_text(seen).plain.startswith("unknown (unreachable): No status for 40 s: refused.")
+    assert json.loads(json_line(seen))["health"]["state"] == "unknown"
+
+
+def test_names_stay_text():
+    name = "[/red]:smile:\x1b[2J\u202e\n"
+    seen = Observation(status(learner(host=name) | {"name": name, "disk_full": name}))
+    Console(file=(out := io.StringIO()), width=200, color_system=None).print(screen_text(seen))
+    assert out.getvalue().count("[/red]:smile:?[2J??") == 3
+    assert log_line(seen).isprintable() and json_line(seen).isprintable()

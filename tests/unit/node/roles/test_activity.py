@@ -1,0 +1,53 @@
+"""Rates and histories stay correct and bounded over bursts, stalls, long runs and compaction."""
+
+import pytest
+
+from geo_diloco.node.roles.activity import HISTORY_MAX, ActivityMeter
+from geo_diloco.protocol.chain import ledger as ledgers
+from geo_diloco.protocol.chain.base import base_of, ledger_from
+from geo_diloco.protocol.chain.series import CURVE_ROWS_MAX, loss_curve
+from geo_diloco.protocol.events import Totals
+from tests.support.protocol.chains import ANN, ChainBuilder, participant
+from tests.unit.protocol.chain.test_base import churn
+
+
+def metered(times, backlog=0):
+    """Commit 100 tokens to two fragments in turn."""
+    chain, meter = ChainBuilder.opened(), ActivityMeter(0.0)
+    ledger = chain.ledger()
+    meter.backlog_seq = ledger.seq + backlog
+    for n, at in enumerate(times):
+        event = chain.commit(n % 2, participant(ANN, chain.bases[n % 2], n // 2, n, n + 1))
+        ledger.apply(event.entry, event.digest)
+        meter.observe(ledger, at)
+    return meter
+
+
+def test_catching_up_is_not_throughput():
+    meter = metered([0] * 20 + [10, 20, 30], backlog=20)
+    assert meter.activity(31).tokens_per_s == 5
+    assert list(meter.commit_ages(31).values()) == [21, 11, 1]
+
+
+def test_a_stall_has_no_rate_and_does_not_lower_the_next():
+    assert metered([10, 20, 30]).throughput(500) == [(470, 5), (0, 0)]
+    assert metered([10, 20, 30, 9000, 9010, 9020]).activity(9020).tokens_per_s == 5
+
+
+def test_history_spans_a_long_run():
+    rows = metered(range(0, 600_000, 200)).throughput(600_000)
+    assert len(rows) <= HISTORY_MAX and rows[0][0] > 590_000 and rows[-1][0] < 10_000
+    assert {rate for _, rate in rows} == {0.25}
+
+
+def test_the_curve_interpolates_thinned_totals():
+    totals = [Totals(n + 2, n, 10 * n, 0.0) for n in range(1, 100_002, 100)]
+    curve = loss_curve([(seq, 1.0) for seq in range(2, 100_003, 50)], totals)
+    assert (len(curve), curve[0][1], curve[-1][1]) == (CURVE_ROWS_MAX, 0, 100_000)
+    assert all(tokens == 10 * commits == 10 * (seq - 2) for seq, commits, tokens, _ in curve)
+
+
+def test_contributions_are_bounded_and_survive_compaction(monkeypatch):
+    monkeypatch.setattr(ledgers, "CONTRIBUTORS_MAX", 8)
+    rows = ledger_from(base_of(churn(40).ledger(), staleness_max=2), gain_max=0, only=None).contributors
+    assert len(rows) == 8 and rows[ANN].rounds == 40 and rows[ANN].tokens == pytest.approx(2000, abs=40)
