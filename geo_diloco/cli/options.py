@@ -167,15 +167,17 @@ def say(text: str, *, err: bool = False) -> None:
         _hush(sys.stderr if err else sys.stdout)
 
 
-def answer(text: str) -> None:
-    """Print what was asked for. Raises ConfigError if it can't be: that is all the command was for."""
+def answer(text: str) -> bool:
+    """Print a command's result. Return False if the reader closed the pipe; raise ConfigError for other failures."""
     try:
         typer.echo(text)
     except BrokenPipeError:
-        _hush(sys.stdout)  # whoever reads has seen enough
+        _hush(sys.stdout)
+        return False
     except OSError as exc:
         _hush(sys.stdout)
         raise ConfigError(f"standard output: {exc.strerror or exc}; send it somewhere else") from exc
+    return True
 
 
 def _hush(stream: TextIO) -> None:

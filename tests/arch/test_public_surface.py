@@ -99,7 +99,7 @@ COMMANDS: dict[str, list[str]] = {
     "pause": ["--json", "--wait"],
     "resume": ["--json", "--wait"],
     "leave": ["--json", "--wait"],
-    "status": ["--contact", "--json"],
+    "status": ["--contact", "--json", "--watch"],
     "handover": ["--to"],
     "amend": ["--contact", "--key", "--set", "--wait"],
     "reform": ["--contact", "--dry-run", "--electors", "--force", "--key", "--yes"],
