@@ -10,6 +10,7 @@ from geo_diloco.manifest import Digest, PeerId, Seq
 from geo_diloco.node.handlers.policy import access_status
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.settings import http_address
+from geo_diloco.node.roles.backups import BackupScheduler
 from geo_diloco.node.roles.base import Node, directory_status
 from geo_diloco.node.roles.proof import ProofCache
 from geo_diloco.node.roles.rollback import RollbackHandler
@@ -87,6 +88,7 @@ class Endpoints:
         """Where others dial; known once it listens."""
         self.counters = Counters()
         self.lag = LagProbe()
+        self.backups: BackupScheduler | None = None
         self.rollback: RollbackHandler | None = None
         self.disk_bytes = 0
         self.late_heldout: list[tuple[Seq, float]] = []
@@ -184,6 +186,7 @@ class Endpoints:
             lease_ms=None if lease_until is None else lease_until - now,
             mirror=self.why_no_mirror() or None,
             access=access_status(ctx, node.links),
+            backup=self.backups.status() if self.backups else None,
             loop=self.lag.status(),
             **(self.rollback.status() if self.rollback else {}),
             **directory_status(node.directory),

@@ -61,7 +61,7 @@ class ListeningNode(Node):
         data = PeerData(ctx.manifest, ctx.run_dir, ctx.config, ctx.log, ctx.assets.blobs.get)
         self._evaluation = EvaluationHandler(ctx, data.heldout)
         self._is_drained = self._has_served = self._has_started = False
-        self.backups = BackupScheduler(self) if ctx.config.backup else None
+        self.backups = self._endpoints.backups = BackupScheduler(self) if ctx.config.backup else None
 
     def status(self) -> dict[str, Any]:
         """As `GET /v1/status`."""
