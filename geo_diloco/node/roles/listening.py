@@ -36,6 +36,7 @@ from geo_diloco.node.startup.join import HEAD_START_S, joined_blobs
 from geo_diloco.protocol.effects import RunFinished
 from geo_diloco.protocol.events import FoundRun, StopRequested
 from geo_diloco.protocol.messages import Commit, Finished
+from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.net.signing import sign_requests
@@ -146,7 +147,7 @@ class ListeningNode(Node):
         """A run that was founded goes on without a directory, which is joined as soon as it can be."""
         ctx, config = self.ctx, self.ctx.config
         where = directory_addresses(config.model_copy(update={"dht_port": port}))
-        directory = await Directory.start(
+        directory = await FallbackDirectory.start(
             initial_peers=config.bootstraps,
             addresses=where,
             identity=ctx.identity,

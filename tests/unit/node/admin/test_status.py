@@ -154,7 +154,7 @@ def test_where_no_bootstrap_answers_a_standby_will_do(tmp_path: Path, monkeypatc
     class Shut:
         def learn(self, maddrs: object) -> None: ...
         async def close(self) -> None: ...
-        async def wait_joined(self) -> None:
+        async def wait_readable(self) -> None:
             await asyncio.Event().wait()
 
     async def start(**settings: Any) -> Shut:
