@@ -5,9 +5,16 @@
 Each case is a real run on loopback, with default checkpoints. A step changes a few weights and sleeps, as if it waited
 for an accelerator. Gradients and AdamW's moments are allocated throughout.
 
-Time is the share of the loop spent in `Learner.step`, on the rank where that is largest. It is counted over whole
-intervals at the end of the loop, and over all steps. Memory is resident memory beyond what each rank held before it
-joined (imports, model, gradients, optimizer), summed over the ranks. Its peak includes joining and checkpoints.
+Time is the share of the loop spent in `Learner.step`, on the rank where that is largest.
+
+    step_share        over whole intervals at the end of the loop, without the steps that took a checkpoint
+    step_share_all    over all steps, with any checkpoints that fell among them
+    checkpoint_s      the mean pause of those checkpoints and of one more, taken after the loop
+    checkpoint_share  that pause over the interval that the learner chooses for it
+    total_share       step_share plus checkpoint_share: the cost in a long run, which the target applies to
+
+Memory is resident memory beyond what each rank held before it joined (imports, model, gradients, optimizer), summed
+over the ranks. Its peak includes joining and checkpoints.
 Exits with status 1 if a target is missed. Linux only.
 """
 
@@ -21,6 +28,7 @@ import statistics
 import sys
 import time
 from dataclasses import replace
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +46,7 @@ from geo_diloco.node import join
 from geo_diloco.node.host.memory import release_free_memory, resident_memory
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.training.distributed.parallel import shard_model
+from geo_diloco.training.learner import Learner, save_interval_s
 from geo_diloco.training.loop import make_optimizer
 from geo_diloco.training.models.builder import build_skeleton
 
@@ -81,6 +90,16 @@ def prepare_rank(args: argparse.Namespace) -> tuple[nn.Module, torch.optim.Optim
     return model, optimizer
 
 
+def time_checkpoint(learner: Learner) -> float:
+    while learner.is_saving:
+        time.sleep(0.1)
+    if dist.is_initialized():
+        dist.barrier()
+    began = time.perf_counter()
+    learner.save()
+    return time.perf_counter() - began
+
+
 def train_rank(args: argparse.Namespace) -> dict[str, Any]:
     for name in ("torch.distributed.checkpoint", "transformers.models.llama.modeling_llama"):
         importlib.import_module(name)
@@ -93,7 +112,7 @@ def train_rank(args: argparse.Namespace) -> dict[str, Any]:
     release_free_memory()
     baseline = resident_bytes()
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
-    inside, total, memory, saves, was_saving = [], [], [], 0, False
+    inside, total, memory, saves = [], [], [], []
     with join(args.invite, run_dir=args.folder / "learner", device="cpu") as peer:
         learner = peer.learner(model, optimizer)
         for step, batch in zip(range(args.steps), peer.data(), strict=False):
@@ -105,19 +124,27 @@ def train_rank(args: argparse.Namespace) -> dict[str, Any]:
             time.sleep(max(0.0, began + args.step_seconds - time.perf_counter()))
             if args.ranks > 1:
                 dist.barrier()  # stands for the reduction of gradients
-            entered = time.perf_counter()
+            was_saving, entered = learner.is_saving, time.perf_counter()
             assert not learner.step(batch.numel()), "the run ended early"
             inside.append(time.perf_counter() - entered)
             total.append(time.perf_counter() - began)
-            is_saving = learner.is_saving
-            saves, was_saving = saves + (is_saving and not was_saving), is_saving
+            saves.append(learner.is_saving and not was_saving)
+        if args.ranks > 1:
+            dist.broadcast_object_list(saves)  # only rank 0 knows
+        pause_s = statistics.mean([*compress(inside, saves), time_checkpoint(learner)])
+        checkpoint_share = pause_s / max(peer.config.save_every_s, save_interval_s(pause_s))
         commits = peer.status()["commits"]
         assert commits and optimizer.state and all(p.grad is not None for p in model.parameters())
     last = args.steps // args.interval * args.interval
+    steady = [step >= args.steps - last and not saved for step, saved in enumerate(saves)]
+    step_share = sum(compress(inside, steady)) / sum(compress(total, steady))
     return {
         "commits": commits,
-        "checkpoints": saves,
-        "step_share": sum(inside[-last:]) / sum(total[-last:]),
+        "checkpoints": sum(saves),
+        "checkpoint_s": pause_s,
+        "checkpoint_share": checkpoint_share,
+        "total_share": step_share + checkpoint_share,
+        "step_share": step_share,
         "step_share_all": sum(inside) / sum(total),
         "median_ms": 1e3 * statistics.median(inside),
         "longest_ms": 1e3 * max(inside),
@@ -169,10 +196,10 @@ def main() -> int:
         for ranks in (1, 2):
             cases.append(measure(args, ranks, folder.resolve() / f"ranks-{ranks}"))
             print(json.dumps({"ranks": ranks} | cases[-1]), flush=True)
-    share = max(case[key] for case in cases for key in ("step_share", "step_share_all"))
+    share = max(case["total_share"] for case in cases)
     growth = max(cases[1][key] / cases[0][key] - 1 for key in ("median_mb", "peak_mb"))
     passed = share <= STEP_SHARE_MAX and growth <= MEMORY_GROWTH_MAX
-    print(json.dumps({"step_share": share, "memory_growth": round(growth, 4), "passed": passed}))
+    print(json.dumps({"total_share": share, "memory_growth": round(growth, 4), "passed": passed}))
     return 0 if passed else 1
 
 

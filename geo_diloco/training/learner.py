@@ -262,6 +262,7 @@ class Learner:
 
     def save(self) -> None:
         """Take a checkpoint of model, optimizer and anchors. Waits if the previous one is still being written."""
+        began = self._setup.clock()
         self._executor.finish()
         if (where := self.state.find_nonfinite()) is not None:
             self._recover(where)
@@ -279,6 +280,10 @@ class Learner:
             self._port.save(*position, tensors, extra, lambda draft: missing.extend(write_shards(draft)))
         if missing:
             self._port.note("checkpoint", f"{len(missing)} value(s) will not survive a restart, such as {missing[0]}")
+        if self._num_saves == 1:
+            self._saved_at = self._setup.clock()
+            growth = 1 + self.state.pending_optimizer_bytes() / self._state_bytes()
+            self._save_rest_s = save_interval_s(growth * (self._saved_at - began))
 
     def close(self) -> None:
         """Hand in unmerged work and take the last checkpoint, within any deadline. The peer calls this to leave."""
@@ -429,8 +434,7 @@ class Learner:
         if is_due and not self.finished and not self._port.is_saving:
             began = self._setup.clock()
             self.save()
-            pause_s = self._setup.clock() - began
-            self._save_rest_s = min(pause_s / SAVE_SHARE, max(SAVE_REST_S, pause_s / SAVE_SHARE_MAX), SAVE_REST_S_MAX)
+            self._save_rest_s = save_interval_s(self._setup.clock() - began)
             self._saved_at = now
 
     def _rate_factor(self) -> float:
@@ -451,6 +455,11 @@ class Learner:
         if self._first_step:
             text += "; a scheduler resumes only if it is passed to learner.register_scheduler"
         self._port.note("schedule", text)
+
+
+def save_interval_s(pause_s: float) -> float:
+    """Return the shortest interval between checkpoints that each pause training for `pause_s`."""
+    return min(pause_s / SAVE_SHARE, max(SAVE_REST_S, pause_s / SAVE_SHARE_MAX), SAVE_REST_S_MAX)
 
 
 def _whole(tokens: int) -> int:

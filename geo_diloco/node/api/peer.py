@@ -255,6 +255,12 @@ class Peer:
             control=self.control,
         )
         self._layout, self._learner = layout, Learner(model, optimizer, handler.mailbox, setup, state)
+        if initial.checkpoint is not None and (step := self._learner.num_steps) > initial.checkpoint.step:
+            self._log.note(
+                "resume",
+                f"the next step is number {step + 1}, because the run has received work up to step {step}; "
+                f"the token count goes back to the checkpoint's {initial.checkpoint.tokens:,}",
+            )
         if not self.finished:
             self._log.note("training", self._begin_text(model))
         if initial.checkpoint is None and not self.finished:
@@ -337,7 +343,8 @@ class Peer:
         """What it trains on, which a script may have chosen otherwise than the settings say."""
         device = next((parameter.device for parameter in model.parameters()), self.device)
         threads = torch.get_num_threads()
-        on = f"{device} ({str(self.dtype).removeprefix('torch.')})"
+        dtypes = {self.dtype, *(p.dtype for p in model.parameters() if p.is_floating_point())} - {torch.float32}
+        on = f"{device} ({', '.join(sorted(str(each).removeprefix('torch.') for each in dtypes)) or 'float32'})"
         on += f", {threads} thread{'' if threads == 1 else 's'}" if device.type == "cpu" else ""
         return f"on {on}; this peer's files: {self._run_dir.root}; Ctrl-C leaves, join again to resume"
 

@@ -31,6 +31,7 @@ from geo_diloco.training.distributed.group import RankGroup, is_connection_error
 from geo_diloco.training.distributed.learner import DistributedLearner
 from geo_diloco.training.distributed.shards import reshard
 from geo_diloco.training.distributed.state import DistributedState
+from geo_diloco.training.distributed.watchdog import RankWatchdog
 from geo_diloco.training.learner import Learner
 from geo_diloco.training.state.local import Optimizers
 
@@ -53,6 +54,7 @@ class DistributedPeer(Peer):
         group = self._group = RankGroup.connect(self.device, lambda text: self._console.note("ranks", text))
         self.rank, self.world_size = group.rank, group.size
         self._calls = RankCalls(group)
+        self._watchdog = RankWatchdog(group)
         self._relay = RankRelay(group, self._supervisor, self.status)
         try:
             self._signals.take_over()
@@ -150,6 +152,7 @@ class DistributedPeer(Peer):
         """Without `save` this is no collective call, so a rank that failed alone can exit."""
         if self._has_left:
             return
+        self._watchdog.close()  # rank 0 may still complete a checkpoint alone
         try:
             if save:
                 self._signals.is_saving = True

@@ -247,7 +247,9 @@ class LearnerHandler:
                 )
             except TransferRefused as exc:
                 if connection == self._connection() != 0 or not ctx.store.has(blob):
-                    self._driver.feed(UploadFailed(blob, str(exc)))
+                    # A reply to HEAD has no body to say so, and the core expects this after a restart.
+                    hint = " (unannounced)" if str(exc).startswith("HEAD ") and str(exc).endswith(" 404") else ""
+                    self._driver.feed(UploadFailed(blob, f"{exc}{hint}"))
                     return
             except TransferError as exc:
                 self._log_upload_error(str(exc))

@@ -27,6 +27,7 @@ class RankCalls:
         """True on rank 0 while the others wait for its orders."""
         self._owner = os.getpid(), threading.get_ident()
         self._failure: BaseException | None = None
+        self._deferred: list[tuple[str, object]] = []
 
     def gather(self, name: str, function: Callable[[], T]) -> list[T]:
         """Run a function without collectives on every rank. Returns all results, or raises the first error."""
@@ -57,22 +58,21 @@ class RankCalls:
             result = function()
         except BaseException as error:
             with self._collectives():
-                self.group.broadcast((_RAISE, self._portable(error)))
+                self._send(_RAISE, self._portable(error))
             mark_shared(error)
             raise
         finally:
             self.is_leading = False
         with self._collectives():
-            self.group.broadcast((_RETURN, result))
+            self._send(_RETURN, result)
         return result
 
     @contextmanager
     def ordering(self, name: str, *arguments: object) -> Iterator[None]:
         """Have the other ranks run an operation while rank 0 runs the block."""
-        if not self.is_leading:
-            raise UserError(f"{name} needs every rank, so it is available only through the learner's methods")
+        self._check_leading(name)
         with self._collectives():
-            self.group.broadcast((name, arguments))
+            self._send(name, arguments)
             yield
 
     def order(self, name: str, *arguments: object) -> Any:
@@ -80,10 +80,26 @@ class RankCalls:
         with self.ordering(name, *arguments):
             return self.operations[name](*arguments)
 
+    def defer(self, name: str, *arguments: object) -> None:
+        """Like `order`, for an operation without collectives. The other ranks receive it with the next message."""
+        self._check_leading(name)
+        self.operations[name](*arguments)
+        self._deferred.append((name, arguments))
+
+    def _check_leading(self, name: str) -> None:
+        if not self.is_leading:
+            raise UserError(f"{name} needs every rank, so it is available only through the learner's methods")
+
+    def _send(self, name: str, value: object) -> None:
+        deferred, self._deferred = self._deferred, []
+        self.group.broadcast([*deferred, (name, value)])
+
     def _follow(self) -> object:
         while True:
             with self._collectives():
-                name, value = cast(tuple[str, Any], self.group.broadcast())
+                *deferred, (name, value) = cast(list[tuple[str, Any]], self.group.broadcast())
+                for operation, arguments in deferred:
+                    self.operations[operation](*arguments)
             if name == _RETURN:
                 return value
             if name == _RAISE:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,11 +18,34 @@ from geo_diloco.errors import RankError
 T = TypeVar("T")
 
 TIMEOUT = timedelta(hours=1)
-"""For a rank that hangs. One that exits is noticed at once, because its connections close."""
+"""For a rank that hangs. One that exits is usually noticed at once, because its connections close."""
 LEADER_TIMEOUT = timedelta(days=3650)
 """Rank 0 may wait for admission or stay paused for any length of time."""
 POLL_S = 0.1
 NOTE_AFTER_S = 30.0
+SLOT_BYTES = 1024
+RESTART_ADVICE = "Restart all ranks to resume from the last checkpoint, or let torchrun do so with --max-restarts"
+
+
+class _MessageSlot:
+    """A buffer of fixed size, so that a small object needs no collective to announce its length."""
+
+    def __init__(self) -> None:
+        self._bytes = bytearray(SLOT_BYTES)
+        with torch.inference_mode(False):  # gloo's threads write to it
+            self.tensor = torch.frombuffer(self._bytes, dtype=torch.uint8)
+
+    @property
+    def overflows(self) -> bool:
+        """Whether the object did not fit. No pickle starts with a zero."""
+        return self._bytes[0] == 0
+
+    def write(self, value: object) -> None:
+        data = pickle.dumps(value)
+        self._bytes[:] = (data if len(data) <= SLOT_BYTES else b"").ljust(SLOT_BYTES, b"\0")
+
+    def read(self) -> Any:
+        return pickle.loads(self._bytes)
 
 
 class RankGroup:
@@ -40,6 +64,7 @@ class RankGroup:
         self.process_group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=TIMEOUT)
         """For CPU tensors, on the training thread."""
         self._waiting: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=LEADER_TIMEOUT)
+        self._slot, self._gathered = _MessageSlot(), [_MessageSlot() for _ in range(self.size)]
 
     @classmethod
     def connect(cls, device: torch.device | None = None, note: Callable[[str], None] = lambda text: None) -> RankGroup:
@@ -54,21 +79,31 @@ class RankGroup:
 
     def broadcast(self, value: T | None = None) -> T:
         """Return rank 0's value, however long rank 0 takes. Signal handlers run during the wait."""
-        box = [value]
-        with rank_failures(), torch.device("cpu"):
-            ready = dist.broadcast(torch.zeros(1), src=0, group=self._waiting, async_op=True)
+        if self.is_leader:
+            self._slot.write(value)
+        with rank_failures():
+            ready = dist.broadcast(self._slot.tensor, src=0, group=self._waiting, async_op=True)
             while not ready.is_completed():
                 with suppress(RuntimeError):  # this timeout does not cancel the operation
                     ready.wait(timedelta(seconds=POLL_S))
             ready.wait()
-            dist.broadcast_object_list(box, src=0, group=self.process_group)
+            if not self._slot.overflows:
+                return cast(T, value if self.is_leader else self._slot.read())
+            box = [value]
+            with torch.device("cpu"):
+                dist.broadcast_object_list(box, src=0, group=self.process_group)
         return cast(T, value if self.is_leader else box[0])
 
     def all_gather(self, value: T) -> list[T]:
         """Return every rank's value, in rank order."""
-        values: list[Any] = [None] * self.size
-        with rank_failures(), torch.device("cpu"):
-            dist.all_gather_object(values, value, group=self.process_group)
+        self._slot.write(value)
+        with rank_failures():
+            dist.all_gather([slot.tensor for slot in self._gathered], self._slot.tensor, group=self.process_group)
+            if not any(slot.overflows for slot in self._gathered):
+                return [slot.read() for slot in self._gathered]
+            values: list[Any] = [None] * self.size
+            with torch.device("cpu"):
+                dist.all_gather_object(values, value, group=self.process_group)
         return values
 
     def barrier(self) -> None:
@@ -158,7 +193,4 @@ def rank_failures() -> Iterator[None]:
         if not is_connection_error(error):
             raise
         cause = str(error).partition("\n")[0].split("] ", 1)[-1].partition(". ")[0]
-        raise RankError(
-            f"lost contact with another rank ({cause}); see its output. Restart all ranks to resume from the last "
-            "checkpoint, or let torchrun do so with --max-restarts"
-        ) from error
+        raise RankError(f"lost contact with another rank ({cause}); see its output. {RESTART_ADVICE}") from error

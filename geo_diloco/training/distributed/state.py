@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ class DistributedState(TrainingState):
         self, model: nn.Module, optimizers: Optimizers, layout: Layout, calls: RankCalls, files: RankFiles
     ) -> None:
         super().__init__(model, optimizers, layout, weights=partial(_OrderedWeights, calls, model))
+        import_module("geo_diloco.training.state.shard_storage")  # slow; must not count as a checkpoint's pause
         self._calls, self._files = calls, files
         self.saved.set_rank(calls.group.rank, calls.group.size)
         self.write_shards = partial(calls.order, "write_shards")
@@ -48,7 +50,7 @@ class DistributedState(TrainingState):
         self._on_all_ranks("start_schedule", factor)
 
     def set_rate_factor(self, factor: float) -> None:
-        self._calls.order("set_rate_factor", factor)
+        self._calls.defer("set_rate_factor", factor)
 
     def offload_bytes(self) -> int:
         """Count the ranks that share rank 0's host memory."""

@@ -399,6 +399,23 @@ def test_copies_for_checkpoints_take_half_a_hundredth_of_the_time(cost_s: float,
     assert [extra["step"] for _, _, extra in port.saves] == saved
 
 
+def test_the_first_save_sets_the_interval_and_allows_for_optimizer_state() -> None:
+    now = [100.0]
+
+    class Slow(ScriptedPort):
+        def save(self, *saved: Any) -> None:
+            super().save(*saved)
+            now[0] += 0.0615  # 0.5% of 12.3 s, and two moments double the weights and anchors
+
+    port = Slow()
+    learner, _, _ = make_learner(port, save_every_s=10.0, clock=lambda: now[0])
+    learner.save()
+    for _ in range(30):
+        now[0] += 1.0
+        learner.step(tokens=1)
+    assert [extra["step"] for _, _, extra in port.saves] == [0, 25]
+
+
 def test_what_was_ordered_is_done_before_a_last_save_without_another_step() -> None:
     """A learner that comes back to a finished run takes no step any more, and still has versions to adopt."""
     port = ScriptedPort()

@@ -1,0 +1,61 @@
+"""Messages between ranks, and a rank that waits for a dead one."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from unittest.mock import patch
+
+import pytest
+import torch.distributed as dist
+
+from geo_diloco.training.distributed import watchdog
+from geo_diloco.training.distributed.calls import RankCalls
+from geo_diloco.training.distributed.group import SLOT_BYTES, RankGroup
+from tests.support.torchrun import Torchrun, run_ranks
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+
+def exchange_messages() -> None:
+    group = RankGroup.connect()
+    for size in (*range(SLOT_BYTES - 32, SLOT_BYTES + 1), 0):
+        assert group.broadcast(bytes(size) if group.is_leader else None) == bytes(size)
+        assert group.all_gather(bytes(size * group.rank)) == [b"", bytes(size)]
+    calls, seen = RankCalls(group), []
+    calls.operations["append"] = seen.append
+
+    def lead() -> None:
+        calls.defer("append", 1)
+        calls.order("append", 2)
+        calls.defer("append", 3)
+
+    with patch.object(dist, "broadcast", wraps=dist.broadcast) as broadcast:
+        calls.lead(lead)
+    assert (seen, broadcast.call_count) == ([1, 2, 3], 2)
+    group.barrier()
+    dist.destroy_process_group()
+
+
+def test_messages_of_any_size_arrive_and_deferred_orders_keep_their_place() -> None:
+    run_ranks(exchange_messages)
+
+
+def wait_for_a_dead_rank() -> None:
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    watchdog.GRACE_S = 2.0
+    group = RankGroup.connect()
+    watchdog.RankWatchdog(group)
+    if group.is_leader:
+        group.store.set("ready", "")
+        dist.new_group(backend="gloo")  # always blocks, whereas a broken transfer sometimes fails
+    group.store.wait(["ready"])
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def test_a_rank_blocked_in_native_code_reports_the_dead_one() -> None:
+    code = f"from {__name__} import wait_for_a_dead_rank as f; f()"
+    with Torchrun("--no-python", sys.executable, "-c", code) as job:
+        assert job.wait() != 0
+        assert "error GD-211: rank 1 has exited" in job.output and "forcefully" not in job.output
