@@ -35,6 +35,13 @@ class Recipe:
     corpus_tokens: int
     on_gpu: bool
 
+    @property
+    def base_bytes(self) -> int:
+        """Estimate the size of a LoRA run's base model files, from the dtype in its config."""
+        model = self.manifest.model
+        is_half = (model.config or {}).get("dtype") in ("float16", "bfloat16")
+        return (2 if is_half else 4) * sum(base_layout(model).num_elements) if model.lora else 0
+
 
 def make_recipe(model: ModelSpec, data: DataSpec, *, on_gpu: bool, note: Callable[[str], None]) -> Recipe:
     """Read the model's config and list the corpus. Loads no weights. Raises ModelError or DataError."""

@@ -10,12 +10,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.fsdp import FSDPModule
 
 from geo_diloco.errors import ModelError
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.training.distributed.group import TIMEOUT, RankGroup, rank_failures
-from geo_diloco.training.distributed.shards import Region, reshard, select, shard_region
+from geo_diloco.training.distributed.shards import Region, select, shard_region
 from geo_diloco.training.lifecycle.memory import local_part
 from geo_diloco.training.state.masters import MasterWeights
 from geo_diloco.training.state.streams import Wait, host_buffer
@@ -34,7 +35,8 @@ class DistributedWeights:
 
     def __init__(self, model: nn.Module, group: RankGroup, masters: MasterWeights, layout: Layout) -> None:
         """Raises ModelError if the shards do not add up to the model."""
-        self._model, self._layout, self._rank = model, layout, group.rank
+        self._layout, self._rank = layout, group.rank
+        self._sharded = [module for module in model.modules() if isinstance(module, FSDPModule)]
         self._regions = {name: shard_region(tensor) for name, tensor in masters.parameters.items()}
         regions = group.all_gather(self._regions)
         self._pieces = [[_pieces(layout.of(f), each) for each in regions] for f in range(layout.num_fragments)]
@@ -90,7 +92,8 @@ class DistributedWeights:
 
     def _scatter(self, fragment: int, vector: Tensor | None) -> Tensor:
         """Distribute rank 0's vector, and return this rank's pieces of it."""
-        reshard(self._model)
+        for module in self._sharded:  # `shards.reshard` without its walk through the model
+            module.reshard()
         self._wait_for_buffer()
         by_rank = self._pieces[fragment]
         own = vector if vector is not None and self._is_direct(fragment) else self._staged(fragment)

@@ -29,8 +29,10 @@ def empty_caches(devices: Iterable[torch.device]) -> None:
 
 def local_part(tensor: Tensor) -> Tensor:
     """Return a detached view of the tensor, or of this rank's shard of a DTensor."""
-    tensor = tensor.detach()
-    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+    if hasattr(tensor, "to_local"):
+        with torch.no_grad():  # much cheaper than detaching the DTensor
+            tensor = tensor.to_local()
+    return tensor.detach()
 
 
 def training_tensors(

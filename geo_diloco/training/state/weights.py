@@ -44,6 +44,7 @@ class LocalWeights:
     def __init__(self, masters: MasterWeights, views: Views) -> None:
         self._masters, self._views = masters, views
         self.device = next(iter(masters.parameters.values())).device
+        self._has_masters = any(masters.tensors[name] is not each for name, each in masters.parameters.items())
 
     def read(self, fragment: int, *, minus: Tensor | None = None, out: Tensor | None = None) -> Tensor:
         views = self._refreshed(fragment)
@@ -91,6 +92,8 @@ class LocalWeights:
 
     def _rounded(self, fragment: int, views: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
         """Pair each view of a master with the same view of its parameter."""
+        if not self._has_masters:
+            return []
         pairs = zip(views, self._views(self._masters.parameters, fragment), strict=True)
         return [(master, parameter) for master, parameter in pairs if master.dtype != parameter.dtype]
 
