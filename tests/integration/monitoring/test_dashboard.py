@@ -157,15 +157,17 @@ def test_a_large_run_and_stale_data() -> None:
         page.emulate_media(color_scheme="dark")
         observed.append(Observation(large_status()))
         expect(page.locator("#commits")).to_have_text("100,000")
-        expect(page.locator("#range")).to_have_text("1–15 of 1,000")
+        expect(page.locator("#range")).to_have_text("1–10 of 1,000")
         first = page.locator("#rows bdi").first
         expect(first).to_have_text(MARKUP + "x" * 200)
         assert page.locator("b, img[src=x]").count() == 0
         check_layout(page, "large")
         assert page.locator("*").count() < 2000
+        page.get_by_label("Last half only").check()
+        assert page.locator("#loss").evaluate("chart => chart.data[0].x.length") == 256
 
         page.get_by_role("button", name="Next").click()
-        expect(first).to_have_text("node-985")
+        expect(first).to_have_text("node-990")
         page.get_by_role("button", name="Tokens/s").press("Enter")
         expect(first).to_have_text("node-1")
         page.get_by_label("Filter learners").fill("NODE-777")

@@ -7,10 +7,11 @@ const ROUNDS_SHOWN = 32;
 const drawn = new Map();
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
-export function showCharts(status) {
+export function showCharts(status, isStale) {
+  const origin = status.finished || isStale ? "before the last status" : "ago";
   showLoss(status);
-  showThroughput(status);
-  showRounds(status);
+  showThroughput(status, origin);
+  showRounds(status, origin);
 }
 
 function plot(id, description, traces, { xaxis, yaxis, ...rest } = {}) {
@@ -18,7 +19,7 @@ function plot(id, description, traces, { xaxis, yaxis, ...rest } = {}) {
   byId(id).hidden = !traces;
   if (!traces || !window.Plotly) return;
   const isTouch = matchMedia("(pointer: coarse)").matches; // dragging must scroll the page
-  const axis = { gridcolor: color("line"), zeroline: false, automargin: true, fixedrange: isTouch };
+  const axis = { gridcolor: color("line"), zeroline: false, automargin: true, ticklabelstandoff: 4, fixedrange: isTouch };
   const layout = {
     margin: { l: 44, r: 12, t: 12, b: 40 },
     paper_bgcolor: color("card"),
@@ -47,10 +48,10 @@ const line = (points, label) => ({
   hovertemplate: `${label}<extra></extra>`,
 });
 
-function timeAxis(seconds) {
+function timeAxis(seconds, origin) {
   const units = [[86400, "Days"], [3600, "Hours"], [60, "Minutes"]];
   const [unit, name] = units.find(([size]) => seconds > 3 * size) ?? [1, "Seconds"];
-  return [unit, { ...title(`${name} ago`), autorange: "reversed", rangemode: "tozero", hoverformat: ".1f" }];
+  return [unit, { ...title(`${name} ${origin}`), autorange: "reversed", rangemode: "tozero", hoverformat: ".1f" }];
 }
 
 function showLoss({ curve, heldout }) {
@@ -58,16 +59,18 @@ function showLoss({ curve, heldout }) {
   const points = curve.length ? curve.map((row) => row.slice(2)) : heldout;
   if (!points.length) return plot("loss", "No held-out loss has been measured.");
   const [first, last] = [points[0], points.at(-1)].map(([, loss]) => (loss === null ? "not finite" : decimal(loss)));
-  plot("loss", `Nats per token: first ${first}, latest ${last}.`, [line(points, "%{y:.4f}")], {
+  const start = byId("recent").checked ? points.at(-1)[0] / 2 : 0;
+  const shown = points.filter(([x]) => x >= start);
+  plot("loss", `Nats per token: first ${first}, latest ${last}.`, [line(shown, "%{y:.4f}")], {
     xaxis: { ...title(curve.length ? "Tokens" : "Chain entry"), rangemode: "nonnegative" },
   });
 }
 
-function showThroughput({ throughput, finished }) {
+function showThroughput({ throughput, finished }, origin) {
   if (!throughput.length) {
-    return plot("throughput", finished ? "Throughput is not stored after a run ends." : "No measurement yet.");
+    return plot("throughput", finished ? "This peer did not record the throughput." : "No measurement yet.");
   }
-  const [unit, xaxis] = timeAxis(throughput[0][0]);
+  const [unit, xaxis] = timeAxis(throughput[0][0], origin);
   const trace = line(throughput.map(([age, rate]) => [age / unit, rate]), "%{y:,.0f} tokens/s");
   const description = `Merged tokens per second: latest ${compact(trace.y.at(-1))}, peak ${compact(Math.max(...trace.y))}.`;
   plot("throughput", description, [{ ...trace, fill: "tozeroy", fillcolor: `${color("accent")}22` }], {
@@ -76,7 +79,7 @@ function showThroughput({ throughput, finished }) {
   });
 }
 
-function showRounds(status) {
+function showRounds(status, origin) {
   const all = (status.timeline.length ? status.timeline : status.rounds).slice(-ROUNDS_SHOWN);
   if (!all.length) return plot("rounds", status.commits ? "No recent rounds are known." : "No round has closed yet.");
   const timed = all.filter((round) => round.age_s != null);
@@ -89,22 +92,21 @@ function showRounds(status) {
       `Quorum ${compact(quorum[index])} s, grace ${compact(grace[index])} s`,
   );
   const hover = { hovertext: text, hoverinfo: "text" };
-  const bars = [["Wait for quorum", "accent"], ["Grace", "grace"]].map(([name, tone]) => (
-    { type: "bar", name, marker: { color: color(tone) }, ...hover }
-  ));
-  const [traces, axes] = timed.length ? byTime(rounds, bars, quorum, grace, hover) : byOrder(bars, quorum, grace);
+  const bars = ["accent", "grace"].map((tone) => ({ type: "bar", marker: { color: color(tone) }, ...hover }));
+  const [traces, axes] = timed.length
+    ? byTime(rounds, bars, quorum, grace, hover, origin)
+    : byOrder(bars, quorum, grace);
   const needed = status.schedule ? `Quorum is ${integer(status.schedule.quorum)}. ` : "";
   const merged = rounds.at(-1).participants;
   const description =
     `${needed}The last round merged ${integer(merged)} ${merged === 1 ? "learner" : "learners"}, ` +
     `after ${compact(quorum.at(-1))} s for quorum and ${compact(grace.at(-1))} s of grace.`;
-  const legend = { orientation: "h", x: 0, y: 1, yanchor: "bottom", traceorder: "normal" };
-  plot("rounds", description, traces, { ...axes, hovermode: "closest", showlegend: true, legend });
+  plot("rounds", description, traces, { ...axes, hovermode: "closest" });
 }
 
 // One lane per fragment. Commit marks keep short rounds visible.
-function byTime(rounds, bars, quorum, grace, hover) {
-  const [unit, xaxis] = timeAxis(rounds[0].age_s);
+function byTime(rounds, bars, quorum, grace, hover, origin) {
+  const [unit, xaxis] = timeAxis(rounds[0].age_s, origin);
   const scaled = (values) => values.map((value) => value / unit);
   const ages = rounds.map((round) => round.age_s);
   const y = rounds.map((round) => round.fragment);
@@ -113,7 +115,7 @@ function byTime(rounds, bars, quorum, grace, hover) {
   const traces = [
     { ...bars[0], ...lane, x: scaled(quorum), base: scaled(ages.map((age, index) => age + grace[index])) },
     { ...bars[1], ...lane, x: scaled(grace), base: scaled(ages) },
-    { name: "Commit", mode: "markers", x: scaled(ages), y, marker, ...hover },
+    { mode: "markers", x: scaled(ages), y, marker, ...hover },
   ];
   const yaxis = { ...title("Fragment"), dtick: Math.ceil((Math.max(...y) + 1) / 8), autorange: "reversed" };
   return [traces, { xaxis, yaxis, barmode: "overlay" }];

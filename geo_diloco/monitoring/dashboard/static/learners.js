@@ -2,7 +2,8 @@
 
 import { bitRate, byId, compact, decimal, element, fill, integer, note, percent, shortId } from "./text.js";
 
-const PAGE_SIZE = 15;
+const PAGE_SIZE = 10;
+const CONTRIBUTORS_MAX = 1024; // a status omits former learners beyond this number
 const detail = (text) => element("p", { class: "note detail" }, text ?? "");
 const COLUMNS = [
   ["name", "Learner", (row) => [
@@ -26,13 +27,14 @@ const view = { rows: [], key: "share", descending: true, page: 0 };
 export function showLearners(status) {
   const peers = [...status.learners, ...status.contributors];
   const standings = new Map(status.standings.map((each) => [each.peer, each]));
-  const total = peers.reduce((sum, each) => sum + each.tokens_merged, 0) || 1;
+  const listed = peers.reduce((sum, each) => sum + each.tokens_merged, 0) || 1;
+  const total = status.contributors.length < CONTRIBUTORS_MAX ? listed : Math.max(listed, status.tokens_total);
   const largest = peers.reduce((most, each) => Math.max(most, each.tokens_merged), 1);
   view.rows = peers.map((each) => ({
     ...each,
     ...stateOf(each, standings.get(each.peer), status.finished),
     name: each.host || shortId(each.peer),
-    share: each.tokens_merged / Math.max(total, status.tokens_total),
+    share: each.tokens_merged / total,
     relative: each.tokens_merged / largest,
   }));
   draw();

@@ -125,7 +125,7 @@ function show() {
   showLearners(status);
   fill("waiting", ...status.waiting.map((each) => element("li", {}, `Fragment ${each.fragment}: ${each.reason}`)));
   byId("waits").hidden = status.finished || !status.waiting.length;
-  showCharts(status);
+  showCharts(status, isStale);
 }
 
 async function poll() {
@@ -150,6 +150,7 @@ byId("pause").addEventListener("click", () => {
   fill("pause", isPaused ? "Resume updates" : "Pause updates");
   show();
 });
+byId("recent").addEventListener("change", show);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", show);
 addEventListener("load", show); // the text does not wait for Plotly
 poll();
