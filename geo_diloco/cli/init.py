@@ -106,15 +106,16 @@ def _summary(recipe: Recipe) -> str:
     manifest, layout = recipe.manifest, run_layout(recipe.manifest)
     syncer, learner, follower = (estimate(manifest, layout, role) for role in ("syncer", "learner", "follower"))
     interval, state = manifest.sync.interval_steps, 4 * recipe.parameters
-    served = recipe.corpus_bytes if manifest.data.serve else 0
+    base = recipe.base_bytes
+    files = base + (recipe.corpus_bytes if manifest.data.serve else 0)
     codec = manifest.codec_up
     update = recipe.parameters * (CODECS[codec.name].bits / 8 + 2 / codec.block)  # with its scales, before compression
     rate = f"{8 * update / interval / 1e6:,.2f} Mbit/s"
     rows = (
-        ("founder", syncer, served, "-", f"{rate} up and down for each learner"),
-        ("standby", syncer, served, _size(2 * state + served), f"{rate} down; up for each learner that it mirrors to"),
-        ("learner", learner, 0, _size(state), f"{rate} up and down"),
-        ("follower", follower, 0, _size(state), f"{rate} down"),
+        ("founder", syncer, files, "-", f"{rate} up and down for each learner"),
+        ("standby", syncer, files, _size(2 * state + files), f"{rate} down; up for each learner that it mirrors to"),
+        ("learner", learner, base, _size(state + base), f"{rate} up and down"),
+        ("follower", follower, base, _size(state + base), f"{rate} down"),
     )
     step = f"{manifest.data.batch_size} x {manifest.data.sequence_length} tokens"
     lines = [
@@ -123,14 +124,14 @@ def _summary(recipe: Recipe) -> str:
         f"step: {step}, for learners on " + ("GPUs" if recipe.on_gpu else "CPUs (--device cuda sizes it for GPUs)"),
         f"\n{'estimates':<10}{'memory':>9}{'disk':>10}{'to join':>10}  bandwidth at one step a second",
         *(
-            f"{role:<10}{_size(needs.memory_bytes):>9}{_size(needs.disk_bytes + corpus):>10}{download:>10}  {bandwidth}"
-            for role, needs, corpus, download, bandwidth in rows
+            f"{role:<10}{_size(needs.memory_bytes):>9}{_size(needs.disk_bytes + extra):>10}{download:>10}  {bandwidth}"
+            for role, needs, extra, download, bandwidth in rows
         ),
         f"\nWith a GPU, {_size(learner.device_bytes)} of a learner's memory are on it. The data cache is extra.",
     ]
     if manifest.model.lora:
         origin = "hub" if manifest.model.revision else "run"
-        lines.append(f"Each peer also downloads the base model's files from the {origin}, and keeps them on disk.")
+        lines.append(f"The sizes include the base model ({_size(base)}), which each peer downloads from the {origin}.")
     if manifest.data.serve:
         lines.append(
             "serve = true: learners download the corpus from the run, and so can anyone who can reach it.\n"
