@@ -172,3 +172,18 @@ def scrape_ranks(invite, root, port):
         assert urlsplit(peer.metrics_url).port == int(port) + 2 * rank
         assert value(peer.metrics_url, "info") == 1
     torch.distributed.destroy_process_group()
+
+
+@pytest.mark.slow
+def test_tensorboard_follows_an_invite_to_the_end(tmp_path):
+    with found(tmp_path, commits=50) as founder, ExitStack() as stack:
+        command = [sys.executable, "-m", "geo_diloco", "tensorboard", founder.invite, f"--logdir={tmp_path}/logs"]
+        process = stack.enter_context(subprocess.Popen(command))
+        stack.callback(process.kill)
+        folder = tmp_path / "logs" / founder.info.run[:8]
+        until(folder.exists)
+        with geo_diloco.join(founder.invite, run_dir=tmp_path / "learner", pace_ms=250, elector=False) as peer:
+            train(peer)
+        assert process.wait(120) == 0
+        assert read(folder, "loss/heldout")[-1][0] == founder.status()["tokens_total"]
+        assert read(folder, "loss/train") and read(folder, "run/tokens_per_second")
