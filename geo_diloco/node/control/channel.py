@@ -45,7 +45,7 @@ class PeerState:
     def contribution_text(self) -> str:
         return (
             f"{self.tokens_merged:,} tokens merged ({self.share:.1%} of the run so far), "
-            f"{self.tokens_trained:,} trained in {self.steps:,} steps"
+            f"{self.tokens_trained:,} trained, at step {self.steps:,}"
         )
 
 
