@@ -26,6 +26,7 @@ REMEDIES = {
     "invalid_status": "Run the same release of geo-diloco here and on the syncer.",
     "starting": "Loading a large model or corpus takes minutes; if it takes longer, check the logs.",
     "no_syncer": "Wait for the election. If it does not end, restart the founder or a standby in its folder.",
+    "new_syncer": "Wait; running learners reconnect by themselves.",
     "no_majority": "Restart the missing electors. If they are lost: `geo-diloco reform RUN_DIR --electors all-live`.",
     "disconnected": "The peer reconnects by itself. If it does not, run `geo-diloco doctor INVITE` on its machine.",
     "commits_blocked": "Check the disks and links of the syncer and the other electors.",
@@ -69,7 +70,7 @@ def find_problems(status: RunStatus) -> Iterator[Problem]:
     ):
         names = ", ".join(each.peer[:8] for each in election.unreachable[:4]) or status.peer[:8]
         yield problem("standby_unreachable", "degraded", f"The syncer cannot reach standby {names}.")
-    if status.bootstraps.silent_since is not None:
+    if 0 < (status.bootstraps.silent_since or 0) < 1e11:
         yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
     if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:
         yield problem("backup_overdue", "degraded", f"No backup has succeeded for {duration_text(backup.pending_s)}.")
@@ -95,8 +96,11 @@ def _follower_problem(status: RunStatus) -> Problem | None:
     if not status.role:
         return problem("starting", "starting", "The peer is still starting.")
     if (election := status.election) and election.follows is None:
-        cause = f"The run has no syncer: {election.candidacy}."
-        return _majority_problem(status) or problem("no_syncer", "stalled", cause)
+        is_recent = status.activity.idle_s < PATIENCE_S  # electors may still be finding each other
+        if is_recent and status.activity.commit_age_s is None:
+            return problem("no_syncer", "starting", f"Standby {status.peer[:8]} is looking for the syncer.")
+        electing = problem("no_syncer", "stalled", f"The run has no syncer: {election.candidacy}.")
+        return electing if is_recent else _majority_problem(status) or electing
     if status.connected is False:
         return problem("disconnected", "degraded", f"Peer {status.peer[:8]} is not connected to the syncer.")
     if status.activity.commits_per_s == 0 and status.activity.idle_s > PATIENCE_S:
@@ -116,7 +120,7 @@ def _learner_problem(status: RunStatus) -> Problem | None:
         if idle_s < STARTUP_S:
             return problem("starting", "starting", "Learners are connected and have not finished their first step.")
         return problem("starting", "degraded", f"No commit for {duration_text(idle_s)}; learners are still loading.")
-    is_new = status.activity.commit_age_s is None and idle_s < (PATIENCE_S if status.commits else STARTUP_S)
+    is_new = not status.commits and idle_s < STARTUP_S
     counts = f"{doing['training']} training, and a round needs {quorum}"
     if doing["paused"] >= lacking:
         return problem("learners_paused", "stalled", f"Learners are paused: {doing['paused']} paused, {counts}.")
@@ -125,6 +129,8 @@ def _learner_problem(status: RunStatus) -> Problem | None:
     if doing["silent"] >= lacking:
         cause = f"Learners report no progress: {doing['silent']} silent, {counts}."
         return problem("learners_silent", "stalled" if idle_s > _patience_s(status) else "degraded", cause)
+    if status.term > 1 and status.commits and not status.rounds and idle_s < PATIENCE_S:
+        return problem("new_syncer", "degraded", f"The syncer has changed or restarted; learners: {counts}.")
     if doing.total() == doing["leaving"]:
         return problem("no_learners", "starting" if is_new else "stalled", "No learner is connected.")
     return problem("below_quorum", "starting" if is_new else "stalled", f"Too few learners: {counts}.")

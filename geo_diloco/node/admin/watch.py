@@ -67,7 +67,7 @@ class StatusWatcher:
 
     def __init__(self, place: Path | Invite, contacts: Sequence[str] = (), interval_s: float = 2.0) -> None:
         """`place` is an invite or the folder of any peer. Raises RunDirError for another path."""
-        self._place, self._contacts, self._interval_s = place, contacts, interval_s
+        self._place, self._contacts, self._interval_min_s = place, contacts, interval_s
         self._target = StatusTarget.of(place, contacts)
         self._status: RunStatus | None = None
         self._received_at = time.monotonic()
@@ -99,6 +99,12 @@ class StatusWatcher:
             async with asyncio.timeout(1.5 * self._interval_s):
                 await self._updated.wait()
         return self.latest()
+
+    @property
+    def _interval_s(self) -> float:
+        """Poll a large run less often: its status shares the syncer's uplink with the updates."""
+        rows = 0 if self._status is None else len(self._status.learners) + len(self._status.contributors)
+        return self._interval_min_s * min(5.0, max(1.0, rows / 200))
 
     @property
     def _is_finished(self) -> bool:
