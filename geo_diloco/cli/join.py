@@ -147,8 +147,6 @@ def join(
     parsed.check_role(trains=not no_train, serves=bool(settings.announce))
     _check_flags(flags, settings, no_train, pace)
     folder = settings.run_dir or default_root(parsed.run)
-    if not folder.exists():  # warn only a peer that is new to the run
-        options.warn_if_exposed(settings, *parsed.bootstraps)
     with optional_dashboard(dashboard, dashboard_listen) as page:
         if page is not None:
             page.watch_on_demand(folder, parsed, settings.contacts)

@@ -193,17 +193,3 @@ def check_number(flag: str, value: float, low: float, high: float) -> None:
 
         written = f"{value:g}" if isinstance(value, float) else shown(value)
         raise ConfigError(f"{flag} {written}: wanted a number from {low:g} to {high:g}")
-
-
-def warn_if_exposed(config: PeerConfig, *more: str) -> None:
-    """Say that traffic is not encrypted if it may leave this machine. `more`: addresses beside those of the settings.
-    For whoever founds a run or joins it for the first time: at each start it would be noise."""
-    from geo_diloco.config import is_loopback
-
-    addresses = (config.host, config.dht_host, config.announce, *config.contacts, *more)
-    if not all(is_loopback(address) for address in addresses if address):
-        say(
-            "warning: traffic is not encrypted: anyone on the network between the machines can read the model, but "
-            "not change it; to keep it private, use a VPN or a private network",
-            err=True,
-        )

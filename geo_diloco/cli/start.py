@@ -74,8 +74,6 @@ def start(
     """
     flags = {name: value for name, value in locals().items() if name not in _NOT_SETTINGS}
     settings = peer_config(config, **flags)
-    if not source.is_dir():
-        options.warn_if_exposed(settings)
     from geo_diloco.node import run_founder
 
     show = _print_json if as_json else _print_text

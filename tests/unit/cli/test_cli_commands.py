@@ -285,12 +285,6 @@ def test_who_takes_a_run_up_again_reads_who_serves_it_or_that_it_is_over(node: F
     assert "geo-diloco export 'a b' --to my-model" in over
 
 
-def test_who_founds_a_run_off_loopback_reads_once_that_traffic_is_not_encrypted(node: FakeNode, tmp_path: Path) -> None:
-    flags = ("--host", "0.0.0.0", "--announce", "example.org")
-    assert run("start", "run.toml", *flags).stderr.count("warning: traffic is not encrypted") == 1
-    assert run("start", "run.toml").stderr == run("start", str(tmp_path), *flags).stderr == ""
-
-
 # ---- join --------------------------------------------------------------------------------------------------------
 
 
@@ -371,14 +365,6 @@ def test_a_pace_without_inner_steps_is_refused(node: FakeNode) -> None:
     with pytest.raises(ConfigError, match=r"--pace 30: only a peer that trains has inner steps; leave out --no-train"):
         run("join", LOCAL.to_string(), "--pace", "30", "--no-train")
     assert node.calls == []
-
-
-def test_who_joins_a_run_elsewhere_reads_once_that_traffic_is_not_encrypted(node: FakeNode, tmp_path: Path) -> None:
-    flags = ("--run-dir", str(tmp_path / "peer"), "--host", "0.0.0.0")
-    assert run("join", REMOTE.to_string(), *flags).stderr.count("warning: traffic is not encrypted") == 1
-    assert run("join", LOCAL.to_string()).stderr == ""
-    (tmp_path / "peer").mkdir()
-    assert run("join", REMOTE.to_string(), *flags).stderr == ""
 
 
 def test_a_bad_invite_is_named_before_anything_starts(node: FakeNode) -> None:
