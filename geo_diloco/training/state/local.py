@@ -106,7 +106,7 @@ class TrainingState:
     def pending_optimizer_bytes(self) -> int:
         """Estimate the state that optimizers will create at their first step, as two float32 moments."""
         groups = [group for each in self.optimizers if not each.state for group in each.param_groups]
-        return 8 * sum(p.numel() for group in groups for p in group["params"] if p.requires_grad)
+        return 8 * int(sum(p.numel() for group in groups for p in group["params"] if p.requires_grad))
 
     def capture(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the live tensors and the JSON data of a checkpoint."""

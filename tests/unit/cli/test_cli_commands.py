@@ -38,7 +38,6 @@ from geo_diloco.tape import ReplayResult
 RUN = RunId("0f" * 20)
 LOCAL = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
 CONTACT = "127.0.0.1:7700"
-REMOTE = Invite(run=RUN, bootstraps=("/ip4/192.0.2.1/tcp/1/p2p/Qm1",))
 STATUS: dict[str, Any] = {
     "run": RUN,
     "name": "a\x1b[31mrun",
