@@ -43,7 +43,7 @@ def test_a_private_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             expect(page.locator("#problems code")).to_have_text("geo-diloco join INVITE")
             expect(page.locator("#rows")).to_contain_text("100%")
             expect(page.locator("#rounds .scatterlayer .point").first).to_be_visible()
-            expect(page.locator("#electors")).to_contain_text(MARKUP)
+            expect(page.locator("#rows")).to_contain_text(MARKUP)
             check_layout(page, "stalled")
             document = page.evaluate("fetch('status.json').then(response => response.text())")
         assert founder.info.run in document

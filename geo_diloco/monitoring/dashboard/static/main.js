@@ -95,7 +95,7 @@ function showElection({ served_by: syncer, election, term, finished }, failover,
   }
   const items = [...peers.values()].slice(0, PEERS_SHOWN).map(({ peer, host, address, roles, here }) => {
     const heading = `${shortId(peer)} · ${roles.join(", ")}${here === false ? " · not connected" : ""}`;
-    return element("li", {}, heading, note([host, address].filter(Boolean).join(" · ")));
+    return element("li", {}, heading, note([address, host && `machine ${shortId(host)}`].filter(Boolean).join(" · ")));
   });
   if (peers.size > PEERS_SHOWN) items.push(element("li", {}, `and ${peers.size - PEERS_SHOWN} more`));
   fill("electors", ...items);
