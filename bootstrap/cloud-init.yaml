@@ -1,0 +1,29 @@
+#cloud-config
+# A bootstrap on Debian 12 or Ubuntu 24.04. Fill in the settings below.
+# Do not add invites or passwords: any process on the machine may be able to read user data.
+write_files:
+  - path: /etc/geo-diloco.env
+    permissions: "0600"
+    content: |
+      # Git URL of your copy of this repository, and optionally a branch, tag or commit.
+      SOURCE=
+      REVISION=
+      # Public name or address of this machine.
+      ANNOUNCE=
+      # Optional: other bootstraps, as http://HOST:31331, separated by commas.
+      JOIN=
+
+package_update: true
+packages: [ca-certificates, git, python3-venv]
+
+runcmd:
+  - |
+    set -e
+    . /etc/geo-diloco.env
+    : "${SOURCE:?set it in the user data}" "${ANNOUNCE:?set it in the user data}"
+    git clone -- "$SOURCE" /usr/local/src/geo-diloco
+    cd /usr/local/src/geo-diloco
+    git checkout "${REVISION:-HEAD}" --
+    sh bootstrap/install.sh
+    cp bootstrap/systemd/*.service /etc/systemd/system/
+    systemctl enable --now --no-block geo-diloco-bootstrap

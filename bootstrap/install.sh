@@ -1,0 +1,32 @@
+#!/bin/sh
+# Install or upgrade this checkout as /usr/local/bin/geo-diloco, with the CPU build of torch.
+#
+#   PYTHON       Interpreter, 3.11 or newer. Default: python3.
+#   TORCH_INDEX  Package index for torch. Empty: use pip's own configuration.
+#   EXTRAS       Optional dependencies, such as s3.
+set -eu
+umask 022
+
+python=${PYTHON:-python3}
+index=${TORCH_INDEX-https://download.pytorch.org/whl/cpu}
+venv=/usr/local/lib/geo-diloco
+
+fail() {
+    echo "error: $1" >&2
+    exit 2
+}
+
+[ "$(id -u)" = 0 ] || fail "installing to $venv needs root; run this script with sudo"
+"$python" -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
+    fail "$python is not Python 3.11 or newer with venv; install python3-venv or set PYTHON"
+case $("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))') in
+/home/* | /root/*) fail "$python is in a home folder, which the services cannot read; set PYTHON=/usr/bin/python3" ;;
+esac
+
+"$python" -m venv "$venv"
+cd "$(dirname "$0")/.."
+# Only torch comes from its index, which may lack the pinned versions of its dependencies.
+"$venv/bin/pip" install --no-cache-dir -c constraints.txt --no-deps ${index:+--index-url "$index"} torch
+"$venv/bin/pip" install --no-cache-dir -c constraints.txt ".${EXTRAS:+[$EXTRAS]}"
+ln -sf "$venv/bin/geo-diloco" /usr/local/bin/geo-diloco
+/usr/local/bin/geo-diloco --version

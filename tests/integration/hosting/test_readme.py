@@ -1,0 +1,155 @@
+"""Follow bootstrap/README.md, with each machine in its own namespaces and behind the page's firewall."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import yaml
+
+from geo_diloco.bench.harness.files import toml_from_manifest
+from geo_diloco.manifest import StopSpec
+from geo_diloco.protocol.messages import Commit
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.training.presets import demo_manifest
+from tests.integration.hosting.test_files import KIT
+from tests.support.net.namespaces import Namespaces
+from tests.support.net.systemctl import SERVICE_UID
+from tests.support.net.virtual_host import VirtualHost, require_virtual_hosts
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+README = (KIT / "README.md").read_text()
+NAMES = ("bootstrap-1", "bootstrap-2", "founder", "standby", "learner-1", "learner-2")
+ROUTER = len(NAMES)
+
+
+class Deployment:
+    def __init__(self, root: Path, stack: ExitStack) -> None:
+        self.network = stack.enter_context(Namespaces(len(NAMES) + 1))
+        self.hosts: dict[str, VirtualHost] = {}
+        ports = re.findall(r"^\| (.+) \| (\d+) \|.*\| Everyone \|$", README, re.M)
+        for number, name in enumerate(NAMES):
+            role = name.partition("-")[0]
+            if role == "learner":
+                self.network.place_behind(number, ROUTER, nat=True)
+            rules = ["-i lo", "-m conntrack --ctstate ESTABLISHED,RELATED"]
+            rules += [f"-p tcp --dport {port}" for machines, port in ports if role in machines.lower()]
+            self.network.run(number, "iptables -P INPUT DROP", *(f"iptables -A INPUT {r} -j ACCEPT" for r in rules))
+            with self.network.inside(number):
+                self.hosts[name] = stack.enter_context(closing(VirtualHost(root / name)))
+
+    def follow(self, name: str, *headings: str) -> None:
+        """Run the commands of these sections. The package is already installed."""
+        for heading in headings:
+            script = README.split(f"\n## {heading}\n")[1].split("```")[1].removeprefix("sh\n")
+            script = script.replace("sudo sh bootstrap/install.sh\n", "")
+            for placeholder, number in (("HOST", NAMES.index(name)), ("BOOT_1", 0), ("BOOT_2", 1)):
+                script = script.replace(placeholder, self.network.address(number))
+            if script.startswith("geo-diloco"):
+                self.hosts[name].start(script)
+            else:
+                self.hosts[name].run(script)
+
+    def wait(self, condition: Callable[[], object], what: str) -> None:
+        def check() -> object:
+            for host in self.hosts.values():
+                host.check_running()
+            return condition()
+
+        wait_until(check, what)
+
+    def is_merged(self, learner: str) -> bool:
+        """Whether the standby's chain has a commit with this learner's work."""
+        key = next(self.hosts[learner].root.glob(".local/**/identity.key"), None)
+        chain = self.hosts["standby"].root / "var/lib/geo-diloco-standby/run/chain.jsonl"
+        if key is None or not chain.exists():
+            return False
+        peer = Identity.load_or_create(key).peer_id
+        commits = [entry for entry in read_entries(chain) if isinstance(entry, Commit)]
+        return any(part.peer == peer for commit in commits for part in commit.participants)
+
+    def status(self, name: str) -> RunStatus:
+        return RunStatus.parse(json.loads(self.hosts[name].run("geo-diloco status invite-learner.txt --json")))
+
+    def get(self, name: str, port: int, path: str) -> str:
+        return self.hosts[name].run(f"curl -fsS --retry 200 --retry-delay 1 --retry-connrefused 127.0.0.1:{port}{path}")
+
+
+@pytest.fixture
+def deployment(tmp_path: Path) -> Iterator[Deployment]:
+    require_virtual_hosts("systemd-analyze", "iptables", "curl")
+    with ExitStack() as stack:
+        yield Deployment(tmp_path, stack)
+
+
+def test_an_old_invite_outlives_a_bootstrap_and_the_founder(deployment: Deployment) -> None:
+    hosts = deployment.hosts
+    founder, standby = hosts["founder"], hosts["standby"]
+    for name in NAMES[:2]:
+        deployment.follow(name, "Install", "Start the bootstraps")
+    manifest = replace(demo_manifest(), admission="token", stop=StopSpec(minutes=60.0))
+    (founder.root / "run.toml").write_text(toml_from_manifest(manifest))
+    deployment.follow("founder", "Start a run")
+    deployment.wait(lambda: "Give learners this invite" in founder.logs(), "the invites")
+    invite = Path(shutil.copy(founder.root / "my-run/invite.txt", standby.root)).read_text().strip()
+    for name in NAMES[4:]:
+        shutil.copy(founder.root / "my-run/invite-learner.txt", hosts[name].root)
+    deployment.follow("standby", "Install", "Add a standby")
+    deployment.follow("learner-1", "Add learners")
+    deployment.wait(lambda: deployment.is_merged("learner-1"), "the first learner's work")
+    deployment.wait(lambda: len(deployment.status("learner-1").election.roster) == 3, "three electors")
+
+    for name in ("bootstrap-1", "founder"):
+        deployment.network.cut([NAMES.index(name)], range(ROUTER + 1))
+        hosts[name].close()
+    deployment.follow("learner-2", "Add learners")
+    deployment.wait(lambda: deployment.is_merged("learner-2"), "the new learner's work")
+    for name in NAMES[4:]:
+        hosts[name].close()
+
+    status = RunStatus.parse(json.loads(standby.run("geo-diloco status /var/lib/geo-diloco-standby/run --json")))
+    assert status.role == "syncer"
+    assert "geo_diloco_" in deployment.get("standby", 31350, "/metrics")
+    process = standby.run("cd /proc/$(cat /run/geo-diloco-standby.pid); cat status cmdline environ")
+    assert f"Uid:\t{SERVICE_UID}" in process and "Seccomp:\t2" in process
+    assert standby.run("stat -c %a /etc/geo-diloco.invite") == "600\n"
+    standby.run("systemctl stop geo-diloco-standby")
+    assert invite not in process and "gd1-" not in standby.logs()
+    assert not re.search("Traceback|not permitted|Permission denied|Read-only", standby.logs())
+
+
+def test_a_bootstrap_keeps_its_identity_over_an_upgrade_and_a_move(deployment: Deployment) -> None:
+    def identity(name: str) -> str:
+        return json.loads(deployment.get(name, 31331, "/v1/bootstrap"))["maddrs"][0].partition("/p2p/")[2]
+
+    old, new = (deployment.hosts[name] for name in NAMES[:2])
+    deployment.follow("bootstrap-1", "Install", "Start the bootstraps")
+    before = identity("bootstrap-1")
+    deployment.follow("bootstrap-1", "Upgrade")
+    assert identity("bootstrap-1") == before
+    old.close()
+
+    deployment.follow("bootstrap-2", "Install", "Start the bootstraps")
+    assert identity("bootstrap-2") != before
+    (key,) = re.findall(r"`(/\S+/identity.key)`", README)
+    new.run(f"cp {old.root}{key} {key}; systemctl stop geo-diloco-bootstrap")
+    _, _, *arguments = yaml.safe_load((KIT / "compose.yaml").read_text())["services"]["bootstrap"]["healthcheck"][
+        "test"
+    ]
+    health_check = shlex.join([sys.executable, *arguments])
+    new.run(health_check, status=1)
+    new.run("systemctl start geo-diloco-bootstrap")
+    assert identity("bootstrap-2") == before
+    new.run(health_check)
