@@ -80,8 +80,10 @@ class Deployment:
         commits = [entry for entry in read_entries(chain) if isinstance(entry, Commit)]
         return any(part.peer == peer for commit in commits for part in commit.participants)
 
-    def status(self, name: str) -> RunStatus:
-        return RunStatus.parse(json.loads(self.hosts[name].run("geo-diloco status invite-learner.txt --json")))
+    def has_three_electors(self) -> bool:
+        output = self.hosts["learner-1"].run("geo-diloco status invite-learner.txt --json")
+        election = RunStatus.parse(json.loads(output)).election
+        return election is not None and len(election.roster) == 3 and election.durable_seq == election.head_seq
 
     def get(self, name: str, port: int, path: str) -> str:
         return self.hosts[name].run(f"curl -fsS --retry 200 --retry-delay 1 --retry-connrefused 127.0.0.1:{port}{path}")
@@ -109,7 +111,8 @@ def test_an_old_invite_outlives_a_bootstrap_and_the_founder(deployment: Deployme
     deployment.follow("standby", "Install", "Add a standby")
     deployment.follow("learner-1", "Add learners")
     deployment.wait(lambda: deployment.is_merged("learner-1"), "the first learner's work")
-    deployment.wait(lambda: len(deployment.status("learner-1").election.roster) == 3, "three electors")
+    deployment.wait(deployment.has_three_electors, "a durable roster")
+    deployment.wait(lambda: all("joined http" in hosts[name].logs() for name in NAMES[:2]), "the bootstraps to join")
 
     for name in ("bootstrap-1", "founder"):
         deployment.network.cut([NAMES.index(name)], range(ROUTER + 1))
