@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -52,8 +53,10 @@ class BoundedOverlay(HivemindOverlay):
         contacts = list(protocol.routing_table.uid_to_peer_id.items())
 
         async def ping(node_id: Any, peer: Any) -> None:
-            if await protocol.call_ping(peer) != node_id:
-                await protocol.update_routing_table(node_id, peer, responded=False)
+            with suppress(AssertionError):  # how hivemind reports a malformed id
+                if await protocol.call_ping(peer) == node_id:
+                    return
+            await protocol.update_routing_table(node_id, peer, responded=False)
 
         await asyncio.gather(*(ping(*each) for each in random.sample(contacts, min(len(contacts), PINGS_PER_PRUNE))))
 

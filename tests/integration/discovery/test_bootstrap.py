@@ -86,6 +86,35 @@ def test_bootstraps_join_late_and_after_an_outage(tmp_path: Path) -> None:
     run(scenario, tmp_path)
 
 
+@pytest.mark.slow
+def test_a_multiaddress_is_rejoined_after_failed_dials(tmp_path: Path) -> None:
+    async def scenario(site: Site) -> None:
+        addresses = DirectoryAddresses(listen=[f"/ip4/127.0.0.1/tcp/{free_port()}"])
+        async with open_bootstrap(addresses, tmp_path / "b") as (second, _):
+            (maddr,) = second.visible_maddrs
+            first, _ = await site.stack.enter_async_context(bootstrap(tmp_path / "a", maddr))
+            await wait_until(lambda: first.joins == {maddr: True})
+        await wait_until(lambda: not first.joins[maddr] and not first.num_contacts)
+        async with open_bootstrap(addresses, tmp_path / "b") as (second, _):
+            await wait_until(lambda: first.joins[maddr] and second.num_contacts > 0)
+            assert second.visible_maddrs == [maddr]
+
+    run(scenario, tmp_path)
+
+
+def test_an_unfinished_request_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "IDLE_S", 0.1)
+
+    async def scenario(site: Site) -> None:
+        async with bootstrap(tmp_path / "a", port=(port := free_port())):
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(b"GET /healthz HTTP/1.1\r\n")
+            assert await reader.read() == b""
+            writer.close()
+
+    run(scenario, tmp_path)
+
+
 def test_records_are_read_over_http_and_never_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def blocked(maddr: str) -> None:
         raise TimeoutError

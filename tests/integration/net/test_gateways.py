@@ -19,7 +19,7 @@ from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
-HOSTS = {"founder": 0, "standby-1": 1, "learner-1": 2, "learner-2": 3, "tool": 2}
+HOSTS = {"founder": 0, "standby-1": 1, "learner-1": 2, "learner-2": 3, "tool": 2, "boot-a": 4, "boot-b": 4}
 ROUTER = 4
 
 
@@ -88,6 +88,34 @@ def test_hosts_behind_a_proxy_and_nat_train_and_follow_a_failover(run: GatewayRu
             run.wait_merged(learner, "standby-1", after_term=term)
     assert run.log("learner-1").count("connecting through the proxy") == 1
     assert "hunter2" not in run.log("learner-1")
+
+
+def test_behind_a_proxy_the_first_invite_outlives_the_founder_and_a_bootstrap(run: GatewayRun) -> None:
+    network, public = run.network, run.network.address(ROUTER)
+    for host in (2, 3):
+        run.proxies[host] = f"http://{network.place_behind(host, ROUTER, nat=False)}:{PORT}"
+    urls = f"http://{public}:7001,http://{public}:7003"
+    flags = ("bootstrap", "--host", "0.0.0.0", "--announce", public, "--no-port-mapping", "--join", urls)
+    first = run._start("boot-a", *flags, "--port", "7000", "--http-port", "7001")
+    second = run._start("boot-b", *flags, "--port", "7002", "--http-port", "7003")
+    with tinyproxy(network, ROUTER, run.root, "Allow 192.168.0.0/16"):
+        run.start_founder(*network.flags(0), "--no-port-mapping", *(f"--bootstrap={url}" for url in urls.split(",")))
+        run.start_standby(1)
+        run.start_learner(1, "--pace", "300")
+        run.wait(lambda: len(run.election("standby-1").get("roster", ())) == 3, "three electors")
+        run.wait_merged(1, "founder")
+        term = run.election("founder")["term"]
+        run.founder.kill()
+        first.kill()
+        run.wait_merged(1, "standby-1", after_term=term)
+        assert network.address(1) in run.tool("status", "--json")
+        run.tool("export", "--to", str(run.root / "exported"))
+        assert list((run.root / "exported").glob("*.safetensors"))
+        run.start_learner(2, "--pace", "300", "--no-elector")
+        run.wait_merged(2, "standby-1", after_term=term)
+    assert "joining through" not in run.log("learner-2"), "it needed no contact"
+    second.terminate()
+    assert second.wait() == 0
 
 
 def test_a_learner_keeps_its_contact_when_the_announced_address_is_private(run: GatewayRun) -> None:
