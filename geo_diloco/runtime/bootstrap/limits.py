@@ -47,7 +47,8 @@ class RequestLimiter:
 
     def charge(self, client: str, *, requests: int = 0, size: int = 0) -> float:
         """Count work that is already admitted. Return the seconds until the client is within its limits again."""
-        own = self._clients[client] = self._clients.pop(client, None) or self._bucket(self._each)
+        own = self._clients.pop(client, None) or self._bucket(self._each)
+        self._clients[client] = own
         if len(self._clients) > CLIENTS_MAX:
             self._clients.popitem(last=False)
         return max(bucket.wait_s(size, messages=requests) for bucket in (own, self._total))
