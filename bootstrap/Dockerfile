@@ -1,4 +1,4 @@
-# Build from the root of a checkout: docker build -f bootstrap/Dockerfile -t geo-diloco .
+# Build from the root of a checkout: docker build -f bootstrap/Dockerfile --build-arg TORCH_INDEX=URL -t geo-diloco .
 FROM python:3.11-slim-bookworm
 
 ARG EXTRAS

@@ -8,6 +8,8 @@ write_files:
       # Git URL of your copy of this repository, and optionally a branch, tag or commit.
       SOURCE=
       REVISION=
+      # The package index that PyTorch's Get Started page shows for Linux, pip and CPU.
+      TORCH_INDEX=
       # Public name or address of this machine.
       ANNOUNCE=
       # Optional: other bootstraps, as http://HOST:31331, separated by commas.
@@ -24,6 +26,6 @@ runcmd:
     git clone -- "$SOURCE" /usr/local/src/geo-diloco
     cd /usr/local/src/geo-diloco
     git checkout "${REVISION:-HEAD}" --
-    sh bootstrap/install.sh
+    TORCH_INDEX="$TORCH_INDEX" sh bootstrap/install.sh
     cp bootstrap/systemd/*.service /etc/systemd/system/
     systemctl enable --now --no-block geo-diloco-bootstrap

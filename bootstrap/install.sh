@@ -2,13 +2,12 @@
 # Install or upgrade this checkout as /usr/local/bin/geo-diloco, with the CPU build of torch.
 #
 #   PYTHON       Interpreter, 3.11 or newer. Default: python3.
-#   TORCH_INDEX  Package index for torch. Empty: use pip's own configuration.
+#   TORCH_INDEX  URL of PyTorch's CPU index. Not needed if pip already has or finds that build.
 #   EXTRAS       Optional dependencies, such as s3.
 set -eu
 umask 022
 
 python=${PYTHON:-python3}
-index=${TORCH_INDEX-https://download.pytorch.org/whl/cpu}
 venv=/usr/local/lib/geo-diloco
 
 fail() {
@@ -26,7 +25,9 @@ esac
 "$python" -m venv "$venv"
 cd "$(dirname "$0")/.."
 # Only torch comes from its index, which may lack the pinned versions of its dependencies.
-"$venv/bin/pip" install --no-cache-dir -c constraints.txt --no-deps ${index:+--index-url "$index"} torch
+torch=$(grep '^torch==' constraints.txt)+cpu
+"$venv/bin/pip" install --no-cache-dir --no-deps ${TORCH_INDEX:+-i "$TORCH_INDEX"} "$torch" ||
+    fail "could not install $torch; set TORCH_INDEX to the URL that PyTorch's Get Started page gives for Linux, pip and CPU"
 "$venv/bin/pip" install --no-cache-dir -c constraints.txt ".${EXTRAS:+[$EXTRAS]}"
 ln -sf "$venv/bin/geo-diloco" /usr/local/bin/geo-diloco
 /usr/local/bin/geo-diloco --version

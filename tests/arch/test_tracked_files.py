@@ -32,7 +32,6 @@ def test_no_tracked_file_names_a_path_of_one_machine(texts: list[tuple[str, str]
 
 
 def test_no_tracked_file_names_a_package_index(texts: list[tuple[str, str]]) -> None:
-    texts = [each for each in texts if each[0] != "bootstrap/install.sh"]  # torch for CPUs has its own index
     found = [f"{name}: {m[0]}" for name, text in texts for m in PACKAGE_INDEX.finditer(text)]
     assert not found
 

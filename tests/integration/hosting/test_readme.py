@@ -54,7 +54,7 @@ class Deployment:
         """Run the commands of these sections. The package is already installed."""
         for heading in headings:
             script = README.split(f"\n## {heading}\n")[1].split("```")[1].removeprefix("sh\n")
-            script = script.replace("sudo sh bootstrap/install.sh\n", "")
+            script = script.replace("sudo TORCH_INDEX=URL sh bootstrap/install.sh\n", "")
             for placeholder, number in (("HOST", NAMES.index(name)), ("BOOT_1", 0), ("BOOT_2", 1)):
                 script = script.replace(placeholder, self.network.address(number))
             if script.startswith("geo-diloco"):
