@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -14,11 +15,14 @@ from geo_diloco.monitoring.dashboard.server import DashboardServer
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.node.admin.watch import StatusWatcher
 from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.host.finished import left_at_the_end
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.runtime.wire.invite import Invite
 
 IDLE_S = 60.0
 """An on-demand dashboard stops polling the run this long after the last request."""
+FINAL_S = 8.0
+"""How long an open page may delay the exit of a finished run, to fetch the result."""
 CLOSE_S = 2.0
 
 
@@ -32,6 +36,8 @@ class Dashboard:
         self._error = ""
         self._requested = asyncio.Event()
         self._requested_at = 0.0
+        self._folder: RunDir | None = None
+        self._sent_result = threading.Event()
 
     def __enter__(self) -> Self:
         self._thread = NodeThread("geo_diloco dashboard")
@@ -39,12 +45,15 @@ class Dashboard:
         return self
 
     def __exit__(self, *_: object) -> None:
+        if self._folder and time.monotonic() - self._requested_at < FINAL_S and left_at_the_end(self._folder):
+            self._sent_result.wait(FINAL_S)
         with suppress(SlowError):
             self._thread.wait(self._stack.aclose(), timeout_s=CLOSE_S)
         self._thread.stop(CLOSE_S)
 
     def watch(self, place: Path | Invite, contacts: Sequence[str] = ()) -> None:
         """Follow the run until the dashboard closes. Raises RunDirError or ConfigError."""
+        self._folder = RunDir(place) if isinstance(place, Path) else None
         self._watcher = self._thread.wait(self._stack.enter_async_context(StatusWatcher(place, contacts)))
 
     def watch_on_demand(self, folder: Path, invite: Invite | None = None, contacts: Sequence[str] = ()) -> None:
@@ -52,6 +61,7 @@ class Dashboard:
 
         `invite` is used until the peer has joined. Errors appear on the page and never stop the peer.
         """
+        self._folder = RunDir(folder)
         self._following = self._thread.submit(self._follow(folder, invite, contacts))
 
     def _latest(self) -> Observation:
@@ -59,7 +69,10 @@ class Dashboard:
         self._requested.set()
         if self._watcher is None:
             return Observation(status=None, stale=bool(self._error), error=self._error)
-        return self._watcher.latest()
+        observation = self._watcher.latest()
+        if observation.status is not None and observation.status.finished:
+            self._sent_result.set()
+        return observation
 
     async def _follow(self, folder: Path, invite: Invite | None, contacts: Sequence[str]) -> None:
         while await self._requested.wait():

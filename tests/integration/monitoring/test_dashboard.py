@@ -11,10 +11,10 @@ from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from geo_diloco.monitoring.health import Observation
 
 from geo_diloco.bench.harness.processes import Child, Children
 from geo_diloco.monitoring.dashboard.server import DashboardServer
+from geo_diloco.monitoring.health import Observation
 from geo_diloco.node import amend
 from geo_diloco.node.admin import dashboard
 from geo_diloco.node.api.thread import NodeThread
@@ -95,7 +95,9 @@ def test_failover_and_finish(tmp_path: Path) -> None:
             last = int(commits.inner_text()) + 15
             pool.submit(amend, str(tmp_path / "founder"), [f"commits={last}"]).result()
             expect(page.locator("#state")).to_have_text("Finished")
-            viewer.process.send_signal(signal.SIGINT)
+            learner.process.wait(LIMIT_S)
+            for child in (viewer, standby):
+                child.process.send_signal(signal.SIGINT)
             assert [child.process.wait(LIMIT_S) for child in (viewer, learner, standby)] == [0, 0, 0]
             expect(page.locator("#state")).to_have_text("Finished")
 

@@ -73,6 +73,8 @@ function showThroughput({ throughput, finished }, origin) {
   const [unit, xaxis] = timeAxis(throughput[0][0], origin);
   const trace = line(throughput.map(([age, rate]) => [age / unit, rate]), "%{y:,.0f} tokens/s");
   const description = `Merged tokens per second: latest ${compact(trace.y.at(-1))}, peak ${compact(Math.max(...trace.y))}.`;
+  trace.line.shape = "vh"; // each rate is the average since the previous point
+  trace.mode = throughput.length > 1 ? "lines" : "markers";
   plot("throughput", description, [{ ...trace, fill: "tozeroy", fillcolor: `${color("accent")}22` }], {
     xaxis,
     yaxis: { rangemode: "tozero" },

@@ -29,7 +29,7 @@ const TRENDS = {
 };
 const OFFLINE = {
   state: "offline",
-  summary: "the run itself may still be training",
+  summary: "the run itself may be training or finished",
   problems: [{
     severity: "offline",
     cause: "the process that serves this page does not answer",
