@@ -1,0 +1,101 @@
+"""Run the device and resource checks of `join` without allocating the model. Imports torch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import torch
+
+from geo_diloco.config import PeerConfig, manifest_from_bytes
+from geo_diloco.errors import ConfigError, GeoDilocoError, ManifestError, ResourceError
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.api.sidecar import STANDBY_PERCENT, learners_own, split_limits
+from geo_diloco.node.control.volunteer import apply_volunteer
+from geo_diloco.node.doctor.report import CheckResult, finding, finding_from, passed, skipped
+from geo_diloco.node.host.gpus import gpu_problem
+from geo_diloco.node.host.hardware import device_text, pick_device, pick_dtype
+from geo_diloco.node.host.preflight import check_assets, checked_layout
+from geo_diloco.node.host.resources import (
+    LIBRARY_BYTES,
+    Role,
+    available_memory,
+    check_resources,
+    disk_space,
+    estimate,
+    fit_to_limits,
+)
+from geo_diloco.numerics.fragments import Layout
+from geo_diloco.observability import EventLog
+
+
+def check_capacity(config: PeerConfig, manifest_text: str, folder: Path, *, trains: bool) -> Iterator[CheckResult]:
+    accelerator = _check_accelerator(config) if trains else skipped("accelerator", "not needed with --no-train")
+    yield accelerator
+    if accelerator.state == "error" or not manifest_text or not config.resource_check:
+        return
+    try:
+        manifest = manifest_from_bytes(manifest_text.encode())
+        check_assets(manifest, config)
+        layout = checked_layout(manifest, config)
+    except ManifestError:  # the syncer check reports it
+        return
+    except ResourceError as exc:
+        yield finding_from("memory-low", exc)
+    except GeoDilocoError as exc:
+        yield finding("model-unavailable", str(exc), fatal=False)
+    else:
+        yield passed("model", f"{sum(layout.num_elements):,} parameters to synchronize")
+        config = apply_volunteer(config, folder, EventLog(None))
+        yield from _check_resources(manifest, layout, _processes(manifest, layout, config, trains=trains), folder)
+
+
+def _check_accelerator(config: PeerConfig) -> CheckResult:
+    try:
+        device = pick_device(config.device)
+        matrix = torch.ones(8, 8, device=device, dtype=pick_dtype(config.dtype))
+        (matrix @ matrix).sum().item()
+    except ConfigError as exc:
+        return finding_from("accelerator-unusable", exc)
+    except (RuntimeError, TypeError) as exc:
+        return finding("accelerator-unusable", f"a {config.dtype} matrix product fails: {exc}")
+    if config.device == "auto" and device.type == "cpu" and (problem := gpu_problem()):
+        return finding_from("accelerator-unusable", problem, fatal=False)
+    return passed("accelerator", f"{device_text(device)}, {config.dtype}")
+
+
+def _processes(manifest: RunManifest, layout: Layout, config: PeerConfig, *, trains: bool) -> dict[Role, PeerConfig]:
+    """Return the role and settings of each process that `join` would start."""
+    if not trains:
+        return {"syncer" if config.announce else "follower": config}
+    own = learners_own(config) if config.announce else config
+    processes: dict[Role, PeerConfig] = {"learner": own.model_copy(update=fit_to_limits(manifest, layout, own))}
+    if config.announce:
+        processes["syncer"] = config.model_copy(update=split_limits(config, STANDBY_PERCENT))
+    return processes
+
+
+def _check_resources(
+    manifest: RunManifest, layout: Layout, processes: dict[Role, PeerConfig], folder: Path
+) -> Iterator[CheckResult]:
+    needs = [estimate(manifest, layout, role, config) for role, config in processes.items()]
+    memory, disk = sum(each.memory_bytes for each in needs), sum(each.disk_bytes for each in needs)
+    on_gpu = "learner" in processes and pick_device(processes["learner"].device).type == "cuda"
+    device = needs[0].device_bytes if on_gpu else 0
+    results = {
+        "memory": _compare("memory", memory - device, available_memory() + LIBRARY_BYTES),
+        "disk": _compare("disk", disk, disk_space(folder)),
+    }
+    for role, config in processes.items():
+        for without in ("max_memory", "max_disk"):  # the check stops at the first shortage
+            try:
+                check_resources(manifest, layout, role, config.model_copy(update={without: 0}), folder)
+            except ResourceError as exc:
+                check = "disk" if "disk" in str(exc) else "memory"
+                results[check] = finding_from(f"{check}-low", exc)
+    yield from results.values()
+
+
+def _compare(check: str, needed: int, available: int) -> CheckResult:
+    detail = f"needs about {max(needed / 1e9, 0.01):,.2f} GB, and {available / 1e9:,.2f} GB are available"
+    return passed(check, detail) if needed <= available else finding(f"{check}-low", detail)

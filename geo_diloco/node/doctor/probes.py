@@ -1,0 +1,162 @@
+"""Bound each network request in time, classify its failure, and report the causes that requests share."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import ipaddress
+import os
+import socket
+import statistics
+import threading
+import time
+from collections.abc import Awaitable, Coroutine
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, Literal, TypeVar
+
+from geo_diloco.config import split_announce
+from geo_diloco.errors import GeoDilocoError
+from geo_diloco.node.doctor.report import CheckResult, finding, finding_from, passed, skipped
+from geo_diloco.proxies import ProxyError, proxy_for
+from geo_diloco.runtime.discovery.records import tcp_of_maddr
+from geo_diloco.runtime.net.client import BusyError
+from geo_diloco.runtime.net.signing import CredentialRefused
+from geo_diloco.runtime.wire.urls import url_from_host
+
+T = TypeVar("T")
+SKEW_S = 60.0
+_NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EPERM, errno.EACCES)
+
+
+class ProbeLoop(asyncio.SelectorEventLoop):
+    """Resolves names in daemon threads, so that a DNS server that never answers cannot delay the exit."""
+
+    async def getaddrinfo(self, *args: Any, **kwargs: Any) -> Any:
+        result = Future[Any]()
+        result.set_running_or_notify_cancel()
+
+        def resolve() -> None:
+            try:
+                result.set_result(socket.getaddrinfo(*args, **kwargs))
+            except Exception as exc:
+                result.set_exception(exc)
+
+        threading.Thread(target=resolve, daemon=True).start()
+        return await asyncio.wrap_future(result)
+
+
+@dataclass(frozen=True)
+class ProbeFailure:
+    kind: Literal["dns", "proxy", "refused", "silent", "busy", "denied", "unexpected"]
+    detail: str
+    """For "denied", the server's reason: a key of `DENIALS`."""
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the DNS or proxy check reports it. Nothing is then known about the destination."""
+        return self.kind in ("dns", "proxy")
+
+
+def endpoint_of(address: str) -> tuple[str, int]:
+    """Return the host and port of a multiaddr, a URL without a path, or `host:port`."""
+    if address.startswith("/"):
+        return tcp_of_maddr(address) or ("", 0)
+    host, port = split_announce(address.removeprefix("http://").rstrip("/"))
+    return host.lower(), port or (443 if address.startswith("https://") else 80)
+
+
+class Prober:
+    """Runs requests and collects what they show about DNS, the proxy and the clock."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self._names: dict[str, set[str]] = {}
+        self._proxies: set[str] = set()
+        self._proxy_error = ""
+        self._offsets: list[float] = []
+
+    async def resolve(self, host: str) -> set[str]:
+        """Return the host's IP addresses, or none if the lookup fails."""
+        try:
+            return {str(ipaddress.ip_address(host))}
+        except ValueError:
+            if host not in self._names:
+                found = await self.bounded(asyncio.get_running_loop().getaddrinfo(host, None))
+                self._names[host] = set() if isinstance(found, ProbeFailure) else {str(each[4][0]) for each in found}
+            return self._names[host]
+
+    def is_proxied(self, address: str) -> bool:
+        try:
+            url = address if "://" in address else url_from_host(*endpoint_of(address))
+            proxy = proxy_for(url, is_peer=True)
+        except ProxyError as exc:
+            self._proxy_error = str(exc)
+            return True
+        except ValueError:  # reported when it is dialed
+            return False
+        if proxy is not None:
+            self._proxies.add(str(proxy))
+        return proxy is not None
+
+    async def request(self, address: str, request: Coroutine[Any, Any, T]) -> T | ProbeFailure:
+        """Resolve the name first, so that a silent DNS server is not mistaken for a silent host."""
+        if not self.is_proxied(address) and not await self.resolve(endpoint_of(address)[0]):
+            request.close()
+            return ProbeFailure("dns", "the name does not resolve")
+        return await self.bounded(request)
+
+    async def bounded(self, request: Awaitable[T], *, extra_s: float = 0.0) -> T | ProbeFailure:
+        try:
+            async with asyncio.timeout(self.timeout_s + extra_s):
+                return await request
+        except (GeoDilocoError, OSError, EOFError, ValueError, OverflowError) as exc:
+            failure = _classify(exc)
+            if failure.kind == "proxy":
+                self._proxy_error = failure.detail
+            return failure
+
+    def record_clock(self, remote: float, sent_at: float) -> None:
+        """Record how far this machine's clock is ahead, leaving out what the request's duration can explain."""
+        self._offsets.append(min(max(remote, sent_at), time.time()) - remote)
+
+    def results(self, *, fatal: bool) -> list[CheckResult]:
+        """With `fatal`, the run could not be reached in another way."""
+        dns = passed("dns", f"resolved {', '.join(self._names)}") if self._names else skipped("dns", "no host names")
+        if failed := [name for name, found in self._names.items() if not found]:
+            dns = finding("dns-failed", f"can't resolve {', '.join(failed)}", fatal=fatal)
+        proxy = skipped("proxy", "none in use")
+        if self._proxy_error:
+            proxy = finding_from("proxy-failed", self._proxy_error, fatal=fatal)
+        elif self._proxies:
+            proxy = passed("proxy", f"using {', '.join(sorted(self._proxies))}")
+        return [dns, proxy, self._clock()]
+
+    def _clock(self) -> CheckResult:
+        if not self._offsets:
+            return skipped("clock", "no server to compare with")
+        if abs(offset := statistics.median(self._offsets)) <= SKEW_S:
+            return passed("clock", f"within {abs(offset) + 1:.0f} s of the servers")
+        side = "ahead of" if offset > 0 else "behind"
+        return finding("clock-skew", f"this machine is {abs(offset):,.0f} s {side} the servers", fatal=False)
+
+
+def _classify(error: BaseException) -> ProbeFailure:
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, CredentialRefused):
+            return ProbeFailure("denied", cause.denial.reason)
+        if isinstance(cause, BusyError):
+            return ProbeFailure("busy", "it is limiting requests; try again later")
+        if isinstance(cause, ProxyError):
+            if " reach " in (detail := str(cause).partition("; ")[0]):  # the proxy works, but the destination fails
+                return ProbeFailure("silent", detail)
+            return ProbeFailure("proxy", str(cause))
+        if isinstance(cause, TimeoutError):
+            return ProbeFailure("silent", "no answer")
+        if isinstance(cause, OSError) and cause.errno == errno.ECONNREFUSED:
+            return ProbeFailure("refused", "connection refused")
+        if isinstance(cause, OSError) and cause.errno and cause.errno in _NO_ROUTE:
+            return ProbeFailure("silent", os.strerror(cause.errno).lower())
+        cause = cause.__cause__
+    return ProbeFailure("unexpected", str(error).removeprefix("peer unknown: "))

@@ -1,0 +1,69 @@
+"""The command's output, flags and exit status, on a machine whose torch is broken."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.manifest import RunId
+from geo_diloco.node.doctor.report import CHECKS, FIXES, Diagnosis, finding
+from geo_diloco.node.doctor.worker import check_machine
+from geo_diloco.runtime.wire.invite import Invite
+
+pytestmark = pytest.mark.integration
+
+
+def doctor(root: Path, torch: str, *args: str, **env: str) -> subprocess.CompletedProcess[str]:
+    (root / "torch.py").write_text(torch)
+    env |= {"PYTHONPATH": os.pathsep.join((str(root), *sys.path)), "XDG_STATE_HOME": str(root / "state")}
+    command = [sys.executable, "-m", "geo_diloco", "doctor", *args]
+    return subprocess.run(command, env=os.environ | env, capture_output=True, text=True)
+
+
+def test_a_crashing_torch_and_a_silent_peer(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        contact = f"127.0.0.1:{silent.getsockname()[1]}"
+        invite = Invite(run=RunId("a" * 40), bootstraps=(), contacts=(contact,), token="hunter2").to_string()
+        flags = ("--json", "--timeout", "2", "--micro-batch", "1", "--volunteer", "--max-up", "1mbit")
+        done = doctor(tmp_path, "import os; os.kill(os.getpid(), 9)", *flags, GEO_DILOCO_INVITE=invite)
+    report = json.loads(done.stdout)
+    assert (done.returncode, done.stderr, report["ok"]) == (1, "", False)
+    assert [each["code"] for each in report["findings"]] == ["install-broken", "syncer-unreachable"]
+    assert "importing torch" in report["findings"][0]["detail"]
+    assert [each["check"] for each in report["checks"]] == list(CHECKS)
+    assert "hunter2" not in done.stdout and invite not in done.stdout
+    assert not (tmp_path / "state").exists()
+
+
+def test_text_names_each_fault_without_an_invite(tmp_path: Path) -> None:
+    torch, folder = "raise ImportError('libcudnn.so.9 \\x1b[2J')", str(tmp_path / "torch.py" / "run")
+    done = doctor(tmp_path, torch, "--run-dir", folder, https_proxy="http://me:hunter2/@localhost", no_proxy="")
+    found = re.findall(r"^error (\S+): .*\n  fix: ", done.stdout, re.MULTILINE)
+    assert found == ["install-broken", "proxy-failed", "disk-unusable"]
+    assert "libcudnn.so.9" in done.stdout and "\x1b" not in done.stdout and "hunter2" not in done.stdout
+
+
+def test_an_import_that_hangs_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "torch.py").write_text("import time; time.sleep(9999)")
+    monkeypatch.syspath_prepend(tmp_path)
+    (result,) = check_machine(PeerConfig(), b"", tmp_path, trains=True, timeout_s=1)
+    assert result.code == "install-timeout"
+
+
+def test_warnings_fail_only_when_strict() -> None:
+    diagnosis = Diagnosis([finding("clock-skew", "late", fatal=False)])
+    assert diagnosis.is_ok() and not diagnosis.is_ok(strict=True)
+
+
+def test_every_code_is_documented(repository: Path) -> None:
+    page = (repository / "docs/guides/doctor.md").read_text()
+    assert re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE) == list(FIXES)
+    assert {code.partition("-")[0] for code in FIXES} == set(CHECKS)
