@@ -30,6 +30,7 @@ _COMMANDS = {
     "leave": "local.control:leave",
     "dashboard": "monitor.dashboard:dashboard",
     "status": "status:status",
+    "doctor": "monitor.doctor:doctor",
     "handover": "admin:handover",
     "amend": "admin:amend",
     "reform": "admin:reform",

@@ -13,7 +13,7 @@ _NETWORK = "--announce --host --port --dht-host --dht-port --port-mapping --boot
 _BANDWIDTH = "--max-up --max-down --quota --mirror --congestion"
 SECTIONS = {
     "": {
-        "Everyday commands": "demo init start join status dashboard export",
+        "Everyday commands": "demo init start join status dashboard doctor export",
         "Control a peer on this machine": "pause resume leave",
         "Manage a run": "amend handover snapshots rollback reform restore bootstrap tensorboard",
         "Decide who takes part": "invite revoke pardon rotate-token access",

@@ -117,6 +117,7 @@ COMMANDS: dict[str, list[str]] = {
     "bench": [],
     "simulate": [],
 }
+COMMANDS["doctor"] = sorted([*COMMANDS["join"], "--json", "--strict", "--timeout"])
 SIMULATE_TRAIN = sorted(
     [
         *("--arm", "--model", "--learners", "--speeds", "--step-ms", "--up", "--down", "--delay-ms"),
