@@ -48,7 +48,7 @@ LOSS_EVERY_STEPS = 16
 """A loss on an accelerator is read back, which waits for the device, only this often."""
 SAVE_SHARE = 0.005
 """Share of the time for which checkpoints may pause training: a large model is saved less often than asked."""
-SAVE_REST_S = 300.0
+SAVE_REST_S = 600.0
 """`SAVE_SHARE` stretches the interval up to this; beyond it `SAVE_SHARE_MAX` applies."""
 SAVE_SHARE_MAX = 0.05
 SAVE_REST_S_MAX = 3600.0
