@@ -6,11 +6,16 @@ its encoding to `numerics/codecs/frame.py`.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Final, Literal
 
-CodecName = Literal["none", "bf16", "int8", "int4"]
+CodecName = Literal["none", "bf16", "int8", "int4", "sparse"]
 DEFAULT_CODEC: Final = "int4"
+SPARSE_BLOCK: Final = 4096
+"""The sparse codec keeps the largest values of every so many."""
+DENSITY_MIN: Final = 1 / 1024
+DENSITY_MAX: Final = 1 / 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,7 +44,25 @@ CODECS: Final[dict[str, Codec]] = {
     "bf16": Codec(frame_id=1, parts=2, bits=16.0, typical_bits=11.0, millibits=11_100),
     "int8": Codec(frame_id=2, parts=3, bits=8.0, typical_bits=7.5, millibits=7_400, qmax=127),
     "int4": Codec(frame_id=3, parts=2, bits=4.0, typical_bits=3.7, millibits=3_200, qmax=7),
+    "sparse": Codec(frame_id=4, parts=3, bits=0.625, typical_bits=0.47, millibits=470),
 }
-"""Least lossy first."""
+"""Least lossy first. The sizes of `sparse` are for a density of 1/16; see `typical_bits` for others."""
 
 CODEC_NAMES_TEXT: Final = " or ".join(", ".join(CODECS).rsplit(", ", 1))
+
+
+def kept_per_block(density: float) -> int:
+    """How many of SPARSE_BLOCK values the sparse codec keeps."""
+    return round(density * SPARSE_BLOCK)
+
+
+def sparse_millibits(density: float) -> int:
+    """Thousandths of a bit per element: the entropy of the positions, two bits per value, and the magnitudes."""
+    share = kept_per_block(density) / SPARSE_BLOCK
+    positions = -share * math.log2(share) - (1 - share) * math.log2(1 - share)
+    return round(1000 * (positions + 2 * share + 32 / SPARSE_BLOCK))
+
+
+def typical_bits(name: str, density: float) -> float:
+    """Compressed bits per element, for planning. Only `sparse` depends on the density."""
+    return sparse_millibits(density) / 1000 if name == "sparse" else CODECS[name].typical_bits

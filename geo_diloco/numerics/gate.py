@@ -13,9 +13,9 @@ from dataclasses import dataclass
 import numpy as np
 from torch import Tensor
 
-from geo_diloco.errors import FrameError, FrameLayoutError
+from geo_diloco.errors import FrameError
 from geo_diloco.manifest import CodecSpec, Digest
-from geo_diloco.numerics.codecs.frame import Bytes, FrameHeader, decoded_chunks, inspect
+from geo_diloco.numerics.codecs.frame import Bytes, check_agreed, decoded_chunks, inspect
 from geo_diloco.numerics.merge import l2_norm, sum_of_squares
 from geo_diloco.numerics.sketch import Sketch
 
@@ -47,11 +47,11 @@ def check_contribution(
     """Can this frame be merged as that fragment, was it made with an agreed codec (if `specs` are given), and is its
     delta no longer than `length_max`? All of it is decoded, and never more than a chunk of it is there."""
     try:
-        spec = _agreed(inspect(frame), specs)
+        header = inspect(frame)
+        if specs:
+            check_agreed(header, specs)
         squares = 0.0
-        for chunk in decoded_chunks(
-            frame, num_elements=num_elements, layout_digest=layout_digest, fragment=fragment, spec=spec
-        ):
+        for chunk in decoded_chunks(frame, num_elements=num_elements, layout_digest=layout_digest, fragment=fragment):
             squares = sum_of_squares(chunk, squares)
             if sketch is not None:
                 sketch.add(chunk)
@@ -61,15 +61,6 @@ def check_contribution(
     if length > length_max:
         return GateResult(False, f"implausible: a delta of length {length:.3g}, at most {length_max:.3g} is taken", 0.0)
     return GateResult(True, "ok", length)
-
-
-def _agreed(header: FrameHeader, specs: Sequence[CodecSpec]) -> CodecSpec | None:
-    """That of `specs` which the frame says it was made with. FrameLayoutError if it is none of them."""
-    said = next((spec for spec in specs if spec.name == header.codec and header.block in (0, spec.block)), None)
-    if said is None and specs:
-        agreed = " or ".join(f"{spec.name} with block {spec.block}" for spec in specs)
-        raise FrameLayoutError(f"codec {header.codec} with block {header.block}: {agreed} was agreed")
-    return said
 
 
 def length_max(theta: Tensor) -> float:

@@ -13,6 +13,7 @@ Frame, little-endian: header (`_HEADER`), one uint32 length per part, the parts.
     bf16        high bytes | low bytes                       (rounded to nearest even)
     int8        scales (high bytes then low bytes) | high halves of q | low halves of q
     int4        scales (high bytes then low bytes) | q       (two to a byte, first in the low half, stored + 8)
+    sparse      magnitudes | gaps | codes                    (see `sparse`)
 
 What is left to zstd is what it can shrink: low halves of int8 are noise, and decoding them as if they were not took as
 long as all the rest. Halves lie two to a byte, so either plane is half a chunk. A block's scale is shared by `block`
@@ -35,7 +36,7 @@ import zstandard
 from numpy.typing import NDArray
 from torch import Tensor
 
-from geo_diloco.codecs import CODECS, CodecName
+from geo_diloco.codecs import CODECS, DENSITY_MAX, DENSITY_MIN, SPARSE_BLOCK, CodecName, kept_per_block
 from geo_diloco.errors import (
     FrameError,
     FrameLayoutError,
@@ -46,7 +47,7 @@ from geo_diloco.errors import (
 )
 from geo_diloco.manifest import CodecSpec, Digest
 from geo_diloco.numerics.buffers import zero_vector
-from geo_diloco.numerics.codecs import quantize
+from geo_diloco.numerics.codecs import quantize, sparse
 from geo_diloco.numerics.codecs.quantize import (
     BLOCK_SIZES,
     CHUNK_ELEMENTS,
@@ -56,6 +57,7 @@ from geo_diloco.numerics.codecs.quantize import (
     num_blocks,
     num_halves,
 )
+from geo_diloco.numerics.codecs.sparse import SparseVector
 
 Bytes = bytes | bytearray | memoryview
 
@@ -64,6 +66,9 @@ _HEADER: Final = struct.Struct("<4sBxHIQI32s")
 """Magic, codec, padding, block, fragment, num_elements, num_parts, layout digest."""
 _CODEC_NAMES: Final[dict[int, CodecName]] = {CODECS[name].frame_id: name for name in get_args(CodecName)}
 _NUM_ELEMENTS_MAX: Final = 1 << 40
+_KEPT: Final = range(kept_per_block(DENSITY_MIN), kept_per_block(DENSITY_MAX) + 1)
+_EMPTY_PART: Final = bytes.fromhex("28b52ffd2000010000")
+"""The zstd frame of no data. `zstandard` returns early for a declared length of 0, without checking what follows."""
 _WINDOW_BYTES_MIN: Final = 1024
 """zstd's own smallest window."""
 
@@ -74,7 +79,7 @@ class FrameHeader:
 
     codec: CodecName
     block: int
-    """0 for `none` and `bf16`."""
+    """0 for `none` and `bf16`. For `sparse`, the values kept of every 4,096."""
     fragment: int
     num_elements: int
     layout_digest: Digest
@@ -93,7 +98,7 @@ def encode(vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: 
     """The frame of a flat float32 CPU vector. NonFiniteFrame if a value is NaN or infinite: it can't be sent.
 
     Largest error: none 0; bf16 2^-8 of the value; int8 and int4 half a scale, scale <= (1 + 2^-7) * absmax / qmax of
-    the block. Blocks whose scale would be subnormal become 0.
+    the block. Blocks whose scale would be subnormal become 0. `sparse` only bounds the error's norm, by the vector's.
     """
     _check_spec(spec)
     if vector.dtype != torch.float32 or vector.device.type != "cpu" or vector.dim() != 1 or not len(vector):
@@ -102,7 +107,7 @@ def encode(vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: 
             "torch.float32 vectors on cpu"
         )
     values: Floats = np.ascontiguousarray(vector.detach().numpy())
-    block = spec.block if CODECS[spec.name].qmax else 0
+    block = _header_block(spec)
     num_parts = _num_parts(spec.name, len(values))
     header = _HEADER.pack(
         _MAGIC, CODECS[spec.name].frame_id, block, fragment, len(values), num_parts, bytes.fromhex(layout_digest)
@@ -112,7 +117,7 @@ def encode(vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: 
     part_bytes: list[int] = []
     for start in range(0, len(values), CHUNK_ELEMENTS):
         for plane, compressor in _planes(values[start : start + CHUNK_ELEMENTS], spec):
-            part_bytes.append(frame.write(compressor.compress(plane.data)))
+            part_bytes.append(frame.write(compressor.compress(plane.data) if len(plane) else _EMPTY_PART))
     frame.seek(len(header))
     frame.write(struct.pack(f"<{num_parts}I", *part_bytes))
     return frame.getvalue()
@@ -158,6 +163,22 @@ def decoded_chunks(
         yield torch.from_numpy(chunk)
 
 
+def sparse_chunks(frame: Bytes, *, num_elements: int, layout_digest: Digest, fragment: int) -> Iterator[SparseVector]:
+    """The chunks of a `sparse` frame without their zeros. Raises the errors of `decode`."""
+    opened = _open(frame, num_elements, layout_digest, fragment, None)
+    if opened.header.codec != "sparse":
+        raise FrameLayoutError(f"codec {opened.header.codec}: a sparse frame was wanted")
+    for index in range(_num_chunks(num_elements)):
+        yield _sparse_chunk(opened, index)
+
+
+def check_agreed(header: FrameHeader, specs: Sequence[CodecSpec]) -> None:
+    """Raise FrameLayoutError unless the frame was made with one of these codecs."""
+    if not any((header.codec, header.block) == (spec.name, _header_block(spec)) for spec in specs):
+        agreed = " or ".join(_codec_text(spec.name, _header_block(spec)) for spec in specs)
+        raise FrameLayoutError(f"codec {_codec_text(header.codec, header.block)}: {agreed} was agreed")
+
+
 def inspect(frame: Bytes) -> FrameHeader:
     """Read the header and the table of parts, and check that the parts fill the frame exactly."""
     view = memoryview(frame).cast("B")
@@ -182,6 +203,8 @@ def _open(frame: Bytes, num_elements: int, layout_digest: Digest, fragment: int,
     header = _read_header(view)
     _check_wanted(header, num_elements, layout_digest, fragment, spec)
     parts = _checked_parts(view, _with_table(view, header))
+    if header.codec == "sparse":
+        return _Opened(header, parts, _scales(parts[:: CODECS["sparse"].parts], 1))
     if not CODECS[header.codec].qmax:
         return _Opened(header, parts, None)
     return _Opened(header, parts, _scales(parts[:: CODECS[header.codec].parts], CODECS[header.codec].qmax))
@@ -196,10 +219,21 @@ def _decode_chunk(opened: _Opened, index: int, out: Floats) -> None:
     elif header.codec == "bf16":
         high, low = map(_decompress, planes)
         quantize.values_from_planes(high, low, out, _scratch)
+    elif header.codec == "sparse":
+        _sparse_chunk(opened, index).expand(out)
     else:
         assert opened.scales is not None
         first = CHUNK_ELEMENTS // header.block * index
         quantize.values_from_codes(_codes(planes[1:], len(out)), opened.scales[first:], header.block, out)
+
+
+def _sparse_chunk(opened: _Opened, index: int) -> SparseVector:
+    assert opened.scales is not None
+    size = min(CHUNK_ELEMENTS, opened.header.num_elements - index * CHUNK_ELEMENTS)
+    per_chunk = 2 * CHUNK_ELEMENTS // SPARSE_BLOCK
+    magnitudes = opened.scales[per_chunk * index : per_chunk * (index + 1)]
+    _, gaps, codes = opened.parts[3 * index : 3 * (index + 1)]
+    return sparse.decode_chunk(magnitudes, _decompress(gaps), _decompress(codes), size, opened.header.block)
 
 
 def _planes(values: Floats, spec: CodecSpec) -> Iterator[tuple[NDArray[Any], zstandard.ZstdCompressor]]:
@@ -211,6 +245,9 @@ def _planes(values: Floats, spec: CodecSpec) -> Iterator[tuple[NDArray[Any], zst
         yield values, compressor
     elif spec.name == "bf16":
         for plane in quantize.planes_from_values(values, _scratch):
+            yield plane, compressor
+    elif spec.name == "sparse":
+        for plane in sparse.encode_chunk(values, kept_per_block(spec.density), _scratch):
             yield plane, compressor
     else:
         scales, codes = quantize.codes_from_values(values, CODECS[spec.name].qmax, spec.block, _scratch)
@@ -251,7 +288,7 @@ def _read_header(view: memoryview) -> FrameHeader:
     if number not in _CODEC_NAMES:
         raise FrameLayoutError(f"codec number {number} is unknown: {_CODEC_NAMES} are known")
     codec = _CODEC_NAMES[number]
-    if block not in (BLOCK_SIZES if CODECS[codec].qmax else (0,)):
+    if block not in (_KEPT if codec == "sparse" else BLOCK_SIZES if CODECS[codec].qmax else (0,)):
         raise FrameLayoutError(f"codec {codec} with block {block}: {_blocks_allowed(codec)}")
     if not 1 <= num_elements <= _NUM_ELEMENTS_MAX:
         raise FrameLengthError(f"a frame of {num_elements} elements: 1 to {_NUM_ELEMENTS_MAX} are possible")
@@ -292,9 +329,13 @@ def _check_spec(spec: CodecSpec) -> None:
         raise ManifestError(f"codec name = {spec.name!r}: one of {', '.join(CODECS)} is allowed")
     if CODECS[spec.name].qmax and spec.block not in BLOCK_SIZES:
         raise ManifestError(f"codec block = {spec.block!r}: {_blocks_allowed(spec.name)}")
+    if spec.name == "sparse" and not DENSITY_MIN <= spec.density <= DENSITY_MAX:
+        raise ManifestError(f"codec density = {spec.density!r}: {DENSITY_MIN} to {DENSITY_MAX} is allowed")
 
 
 def _blocks_allowed(codec: CodecName) -> str:
+    if codec == "sparse":
+        return f"it keeps {_KEPT[0]} to {_KEPT[-1]} of {SPARSE_BLOCK} values"
     return f"one of {', '.join(map(str, BLOCK_SIZES))} is allowed" if CODECS[codec].qmax else "it has no blocks"
 
 
@@ -308,18 +349,24 @@ def _check_wanted(
     if header.num_elements != num_elements:
         raise FrameLengthError(f"{header.num_elements} elements: fragment {fragment} has {num_elements}")
     if spec is not None:
-        block = spec.block if CODECS[spec.name].qmax else 0
-        if (header.codec, header.block) != (spec.name, block):
-            raise FrameLayoutError(
-                f"codec {header.codec} with block {header.block}: {spec.name} with block {block} was agreed"
-            )
+        check_agreed(header, [spec])
+
+
+def _header_block(spec: CodecSpec) -> int:
+    if spec.name == "sparse":
+        return kept_per_block(spec.density)
+    return spec.block if CODECS[spec.name].qmax else 0
+
+
+def _codec_text(codec: CodecName, block: int) -> str:
+    return f"sparse with density {block / SPARSE_BLOCK:g}" if codec == "sparse" else f"{codec} with block {block}"
 
 
 def _checked_parts(view: memoryview, header: FrameHeader) -> list[_Section]:
-    """The parts, each of which says that it holds exactly what the layout wants (zstd frame headers; no contents)."""
+    """The parts, each of which says that it holds what the layout allows (zstd frame headers; no contents)."""
     parts: list[_Section] = []
     offset = _HEADER.size + 4 * len(header.part_bytes)
-    for size, wanted in zip(header.part_bytes, _raw_sizes(header), strict=True):
+    for size, (least, wanted) in zip(header.part_bytes, _size_limits(header), strict=True):
         part = view[offset : offset + size]
         offset += size
         if size > _compressed_max(wanted):
@@ -333,16 +380,27 @@ def _checked_parts(view: memoryview, header: FrameHeader) -> list[_Section]:
             raise FrameLengthError("a part that doesn't say how long it is decompressed")
         if declared > wanted:
             raise OversizedFrame(f"a part that would decompress to {declared} bytes: {wanted} are wanted")
-        if declared < wanted:
+        if declared < least:
             raise FrameLengthError(f"a part that would decompress to {declared} bytes: {wanted} are wanted")
         if parameters.window_size > max(wanted, _WINDOW_BYTES_MIN) or parameters.dict_id:
             raise OversizedFrame(f"a part that needs a window of {parameters.window_size} bytes or a dictionary")
-        parts.append(_Section(part, wanted))
+        if not declared and part != _EMPTY_PART:
+            raise FrameError("a part that declares no data but is not an empty zstd frame")
+        parts.append(_Section(part, declared))
     return parts
 
 
+def _size_limits(header: FrameHeader) -> Iterator[tuple[int, int]]:
+    """The smallest and largest decompressed length of every part."""
+    if header.codec == "sparse":
+        for start in range(0, header.num_elements, CHUNK_ELEMENTS):
+            yield from sparse.part_sizes(min(CHUNK_ELEMENTS, header.num_elements - start), header.block)
+    else:
+        yield from ((size, size) for size in _raw_sizes(header))
+
+
 def _raw_sizes(header: FrameHeader) -> Iterator[int]:
-    """Decompressed length of every part, from codec, block and element count alone."""
+    """Decompressed length of every part of a dense frame, from codec, block and element count alone."""
     for start in range(0, header.num_elements, CHUNK_ELEMENTS):
         size = min(CHUNK_ELEMENTS, header.num_elements - start)
         if header.codec == "none":
