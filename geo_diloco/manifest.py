@@ -219,6 +219,8 @@ class CodecSpec:
     name: CodecName = DEFAULT_CODEC
     block: int = 64
     """Elements that share a scale (int8, int4)."""
+    density: float = field(default=1 / 16, metadata=OPTIONAL)
+    """Share of the values that are sent (sparse)."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,7 +19,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 
-from geo_diloco.codecs import CODEC_NAMES_TEXT
+from geo_diloco.codecs import CODEC_NAMES_TEXT, DENSITY_MAX, DENSITY_MIN
 from geo_diloco.config.validation import FILE_BYTES_MAX, named, parse_toml, read_toml, sentence, shown
 from geo_diloco.errors import ManifestError
 from geo_diloco.manifest import (
@@ -101,7 +101,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "mu": {"ge": 0.0, "lt": 1.0},
         "gain_max": {"ge": 0.0, "le": 1e6},
     },
-    CodecSpec: {"block": {"ge": 16, "le": 4096}},
+    CodecSpec: {"block": {"ge": 16, "le": 4096}, "density": {"ge": DENSITY_MIN, "le": DENSITY_MAX}},
     StopSpec: {
         "tokens": {"ge": 0, "le": _COUNT_MAX},
         "minutes": {"ge": 0.0, "le": 1e7},
