@@ -144,8 +144,10 @@ class DataSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class InnerSpec:
-    """The learners' optimizer: AdamW."""
+    """The learners' optimizer and its schedule."""
 
+    optimizer: Literal["adamw", "muon"] = field(default="adamw", metadata=OPTIONAL)
+    """`muon`: Muon with momentum `betas[0]` for hidden linear layers, and AdamW for the other parameters."""
     learning_rate: float = 3e-3
     betas: tuple[float, float] = (0.9, 0.95)
     weight_decay: float = 0.1
