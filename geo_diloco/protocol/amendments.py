@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from geo_diloco.codecs import DENSITY_MAX, DENSITY_MIN
 from geo_diloco.manifest import CODEC_CHOICES_MAX, OPTIONAL, BranchId, CodecSpec, PeerId, RunId, RunRules, Seq
 from geo_diloco.protocol.access import AccessPolicy, why_not_policy
 
@@ -183,6 +184,9 @@ def why_not_changes(changes: Changes) -> str | None:
             odd = next((each.block for each in codecs if not _is_block(each.block)), None)
             if odd is not None:
                 return f"{name} with blocks of {odd}: a power of two from 16 to 4096 is allowed"
+            for each in codecs:
+                if not DENSITY_MIN <= each.density <= DENSITY_MAX:
+                    return f"{name} with density {each.density}: {DENSITY_MIN} to {DENSITY_MAX} is allowed"
         elif name in _RANGES and not _RANGES[name][0] <= value <= _RANGES[name][1]:
             return f"{name} = {value}: {_RANGES[name][0]:g} to {_RANGES[name][1]:g} is allowed"
     if changes.eta == 0 or changes.mu == 1:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from geo_diloco.codecs import CODECS
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, MonoMs, Version
 from geo_diloco.protocol.messages import Commit, Entry
 
@@ -93,7 +92,8 @@ class Downlink:
         rates = self.rates()
         if rates is None or rates[1] <= MARGIN * rates[0]:
             return ""
-        thinner = "" if codec_down.name == list(CODECS)[-1] else " or a thinner codec (codec.down)"
+        # Tapes hash this text, so it cannot suggest the sparse codec to an int4 run.
+        thinner = "" if codec_down.name == "int4" else " or a thinner codec (codec.down)"
         return (
             f"behind: its way down carries {rates[0]:.2g} Mbit/s, updates need {rates[1]:.2g} Mbit/s; "
             f"a larger interval (H){thinner} would let it keep up"

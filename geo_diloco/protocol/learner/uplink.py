@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from geo_diloco.codecs import CODECS, SCALE_MILLIBITS
+from geo_diloco.codecs import CODECS, SCALE_MILLIBITS, kept_per_block, sparse_millibits
 from geo_diloco.manifest import CodecSpec, FragmentId, MonoMs, RunRules
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.events import UploadDone
@@ -97,17 +97,21 @@ def by_loss(codecs: Iterable[CodecSpec]) -> list[CodecSpec]:
 
 
 def _loss(codec: CodecSpec) -> tuple[int, int]:
-    return list(CODECS).index(codec.name), codec.block
+    return list(CODECS).index(codec.name), -kept_per_block(codec.density) if codec.name == "sparse" else codec.block
 
 
 def typical_millibits(codec: CodecSpec) -> int:
     """Thousandths of a bit that an element takes as a rule."""
+    if codec.name == "sparse":
+        return sparse_millibits(codec.density)
     row = CODECS[codec.name]
     return row.millibits + (SCALE_MILLIBITS // codec.block if row.qmax else 0)
 
 
 def codec_text(codec: CodecSpec) -> str:
-    """`int4:64`: its name, and how many elements share a scale."""
+    """`int4:64` has blocks of 64 elements, and `sparse:16` has a density of 1/16."""
+    if codec.name == "sparse":
+        return f"sparse:{1 / codec.density:g}"
     return f"{codec.name}:{codec.block}"
 
 
