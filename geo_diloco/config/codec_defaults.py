@@ -1,0 +1,47 @@
+"""Settings that follow from the choice of a codec. They are written into the manifest, so founded runs keep theirs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from geo_diloco.manifest import CodecSpec, OuterSpec, RunManifest
+
+SPARSE_UP = CodecSpec(name="sparse", density=1 / 16)
+SPARSE_DOWN = CodecSpec(name="sparse", density=1 / 8)
+SPARSE_ETA = 0.8
+"""A sparse contribution holds only part of the delta, so it needs a larger outer step."""
+FALLBACK_DENSITIES = (1 / 4, 1 / 8, 1 / 16, 1 / 32, 1 / 64)
+
+
+def fallbacks(codec: CodecSpec) -> tuple[CodecSpec, ...]:
+    """Return the sparser codecs for learners whose uplink is too slow for `codec`."""
+    limit = codec.density if codec.name == "sparse" else 1.0
+    return tuple(CodecSpec(name="sparse", density=each) for each in FALLBACK_DENSITIES if each < limit)
+
+
+def with_codec_defaults(before: RunManifest, after: RunManifest, given: Collection[str]) -> RunManifest:
+    """Adapt the settings that depend on a changed codec.
+
+    Keys in `given`, such as `outer.eta`, are kept, and so are values that `before` had changed from their default.
+    """
+    up = _with_density(before.codec_up, after.codec_up, SPARSE_UP, "codec.up.density" in given)
+    down = _with_density(before.codec_down, after.codec_down, SPARSE_DOWN, "codec.down.density" in given)
+    outer, choices = after.outer, after.codec_up_choices
+    if "outer.eta" not in given and before.outer.eta == _eta(before.codec_up):
+        outer = replace(outer, eta=_eta(up))
+    if "codec.up_choices" not in given and not after.sync.lockstep:
+        becomes_sparse = up.name == "sparse" != before.codec_up.name
+        if choices == fallbacks(before.codec_up) or (becomes_sparse and not choices):
+            choices = fallbacks(up)
+    return replace(after, codec_up=up, codec_down=down, codec_up_choices=choices, outer=outer)
+
+
+def _with_density(before: CodecSpec, after: CodecSpec, default: CodecSpec, is_given: bool) -> CodecSpec:
+    if is_given or before.name == after.name:
+        return after
+    return replace(after, density=default.density if after.name == "sparse" else CodecSpec.density)
+
+
+def _eta(up: CodecSpec) -> float:
+    return SPARSE_ETA if up.name == "sparse" else OuterSpec.eta
