@@ -20,6 +20,7 @@ from typing import Any, Literal
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 
 from geo_diloco.codecs import CODEC_NAMES_TEXT, DENSITY_MAX, DENSITY_MIN
+from geo_diloco.config.codec_defaults import with_codec_defaults
 from geo_diloco.config.validation import FILE_BYTES_MAX, named, parse_toml, read_toml, sentence, shown
 from geo_diloco.errors import ManifestError
 from geo_diloco.manifest import (
@@ -169,12 +170,24 @@ _Manifest = _whole()
 
 def load_manifest(path: Path) -> RunManifest:
     """A person's manifest, without founder and nonce (`start` writes those). Raises ManifestError."""
-    return _from_values(read_toml(path, ManifestError), source=str(path), founded=False)
+    return _from_toml(read_toml(path, ManifestError), str(path))
 
 
 def manifest_from_toml(text: str, *, source: str = "manifest") -> RunManifest:
     """Like `load_manifest`, from text; `source` names it in errors."""
-    return _from_values(parse_toml(text, source, ManifestError), source=source, founded=False)
+    return _from_toml(parse_toml(text, source, ManifestError), source)
+
+
+def _from_toml(values: Mapping[str, Any], source: str) -> RunManifest:
+    manifest = _from_values(values, source=source, founded=False)
+    return with_codec_defaults(RunManifest(), manifest, set(_dotted_keys(values)))
+
+
+def _dotted_keys(values: Mapping[str, Any]) -> Iterator[str]:
+    for key, value in values.items():
+        yield key
+        if isinstance(value, Mapping):
+            yield from (f"{key}.{inner}" for inner in _dotted_keys(value))
 
 
 def manifest_from_bytes(canonical: bytes) -> RunManifest:
@@ -239,11 +252,14 @@ def changed_manifest(base: RunManifest, changes: Mapping[str, Any], *, source: s
     they had been written there. `source` names them in errors. Raises ManifestError."""
     values = stored_form(dataclasses.replace(base, assets=(), data=dataclasses.replace(base.data, leased_shares=0)))
     for section, given in changes.items():
+        if section in ("codec_up", "codec_down") and given.get("name", "sparse") != "sparse":
+            values[section].pop("density", None)
         values[section] = values[section] | given if isinstance(given, Mapping) else given
     for key in ("founder", "nonce", "wire_version", "tls", "token_key"):
         values.pop(key, None)
     legs = {leg: values.pop(f"codec_{leg}") for leg in _LEGS}
-    return _from_values(values | {"codec": legs}, source=source, founded=bool(base.founder))
+    changed = _from_values(values | {"codec": legs}, source=source, founded=bool(base.founder))
+    return with_codec_defaults(base, changed, {key.replace("codec_", "codec.") for key in _dotted_keys(changes)})
 
 
 def manifest_template() -> str:
@@ -335,6 +351,8 @@ def _conflicts(m: RunManifest, *, founded: bool) -> Iterator[tuple[str, Any, str
     for leg, codec in (*legs, ("down", m.codec_down)):
         if codec.block & (codec.block - 1):
             yield f"codec.{leg}.block", codec.block, "a power of two from 16 to 4096"
+        if codec.name != "sparse" and codec.density != CodecSpec.density:
+            yield f"codec.{leg}.density", codec.density, 'nothing without name = "sparse"'
 
 
 def _model_conflicts(m: RunManifest, *, founded: bool) -> Iterator[tuple[str, Any, str]]:
