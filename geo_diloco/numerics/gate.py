@@ -11,12 +11,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from geo_diloco.errors import FrameError
 from geo_diloco.manifest import CodecSpec, Digest
-from geo_diloco.numerics.codecs.frame import Bytes, check_agreed, decoded_chunks, inspect
-from geo_diloco.numerics.merge import l2_norm, sum_of_squares
+from geo_diloco.numerics.codecs.frame import Bytes, check_agreed, decoded_chunks, inspect, sparse_chunks
+from geo_diloco.numerics.codecs.sparse import SparseVector
+from geo_diloco.numerics.merge import l2_norm, quick_norm, sum_of_squares
 from geo_diloco.numerics.sketch import Sketch
 
 _DOT_ELEMENTS = 8192
@@ -51,10 +53,18 @@ def check_contribution(
         if specs:
             check_agreed(header, specs)
         squares = 0.0
-        for chunk in decoded_chunks(frame, num_elements=num_elements, layout_digest=layout_digest, fragment=fragment):
-            squares = sum_of_squares(chunk, squares)
-            if sketch is not None:
-                sketch.add(chunk)
+        if header.codec == "sparse":
+            for kept in sparse_chunks(frame, num_elements=num_elements, layout_digest=layout_digest, fragment=fragment):
+                squares = sum_of_squares(torch.from_numpy(kept.values), squares)
+                if sketch is not None:
+                    sketch.add_sparse(kept)
+        else:
+            for chunk in decoded_chunks(
+                frame, num_elements=num_elements, layout_digest=layout_digest, fragment=fragment
+            ):
+                squares = sum_of_squares(chunk, squares)
+                if sketch is not None:
+                    sketch.add(chunk)
     except FrameError as exc:
         return GateResult(False, f"{exc.code} {exc}", 0.0)
     length = math.sqrt(squares)
@@ -75,9 +85,24 @@ def cosine(first: Tensor, second: Tensor) -> float | None:
 
 
 def cosine_with_frame(vector: Tensor, frame: Bytes, *, layout_digest: Digest, fragment: int) -> float | None:
-    """`cosine` with the vector that a frame encodes, to the bit, decoding one chunk at a time."""
+    """`cosine` with the vector that a frame encodes, decoding one chunk at a time."""
+    if inspect(frame).codec == "sparse":
+        kept = sparse_chunks(frame, num_elements=len(vector), layout_digest=layout_digest, fragment=fragment)
+        return _sparse_cosine(vector, kept)
     chunks = decoded_chunks(frame, num_elements=len(vector), layout_digest=layout_digest, fragment=fragment)
     return _cosine(vector, chunks)
+
+
+def _sparse_cosine(first: Tensor, chunks: Iterable[SparseVector]) -> float | None:
+    length, rest = quick_norm(first), first.detach().numpy()
+    if not math.isfinite(length):
+        return None
+    dot = squares = 0.0
+    for chunk in chunks:
+        squares = sum_of_squares(torch.from_numpy(chunk.values), squares)
+        dot += float(np.multiply(rest.take(chunk.indices), chunk.values, dtype=np.float64).sum())
+        rest = rest[chunk.size :]
+    return _ratio(dot, length * math.sqrt(squares))
 
 
 def _cosine(first: Tensor, chunks: Iterable[Tensor]) -> float | None:
@@ -91,5 +116,8 @@ def _cosine(first: Tensor, chunks: Iterable[Tensor]) -> float | None:
         for start in range(0, len(a), _DOT_ELEMENTS):
             end = start + _DOT_ELEMENTS
             dot += float(np.dot(a[start:end].astype(np.float64), b[start:end].astype(np.float64)))
-    lengths = length * math.sqrt(squares)
+    return _ratio(dot, length * math.sqrt(squares))
+
+
+def _ratio(dot: float, lengths: float) -> float | None:
     return None if lengths == 0.0 else max(-1.0, min(1.0, dot / lengths))

@@ -16,6 +16,7 @@ caller: the same inputs then give the same bits on the same machine.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,6 +27,9 @@ from torch import Tensor
 from geo_diloco.errors import LayoutError, LocalProtocolError, NonFiniteFrame
 from geo_diloco.manifest import EmbeddingRule, LateForm, MergeRule
 from geo_diloco.numerics.buffers import zero_vector
+from geo_diloco.numerics.codecs import frame as codec
+from geo_diloco.numerics.codecs.quantize import CHUNK_ELEMENTS, Floats, num_blocks
+from geo_diloco.numerics.codecs.sparse import Indices, SparseVector
 from geo_diloco.numerics.fragments import Layout
 
 _DIRECTION_MIN: Final = 1e-12
@@ -96,6 +100,7 @@ class StreamingMerge:
 
     def __init__(self, layout: Layout, fragment: int, rule: MergeRule, *, embeddings: EmbeddingRule = "mean") -> None:
         """Starts from nothing; takes one vector of the fragment's size."""
+        self._digest, self._fragment = layout.digest, fragment
         self._parts = _parts(layout, fragment, rule, embeddings)
         self._sums = zero_vector(layout.num_elements[fragment])
         self._norms = [0.0] * len(self._parts)
@@ -114,32 +119,60 @@ class StreamingMerge:
         """As `add` of -delta: a delta points downhill. Spares the pass that turns it round."""
         return self._add(delta, weight, sign=-1.0)
 
+    def add_frame(self, frame: codec.Bytes, weight: float, *, scale: float = 1.0, room: Tensor | None = None) -> float:
+        """As `add_delta` of the decoded frame times `scale`. On FrameError, nothing is added.
+
+        A sparse frame costs time and memory only for the values it holds. A dense one is decoded into `room`, if given.
+        """
+        size, digest, fragment = len(self._sums), self._digest, self._fragment
+        if codec.inspect(frame).codec == "sparse":
+            chunks = list(codec.sparse_chunks(frame, num_elements=size, layout_digest=digest, fragment=fragment))
+            return self._add_sparse(chunks, weight, scale)
+        delta = codec.decode(frame, num_elements=size, layout_digest=digest, fragment=fragment, out=room)
+        return self.add_delta(delta if scale == 1.0 else delta.mul_(scale), weight)
+
+    def _add_sparse(self, chunks: Sequence[SparseVector], weight: float, scale: float) -> float:
+        pieces = [list(part.sparse_pieces(chunks)) for part in self._parts]
+        norms = [abs(scale) * math.hypot(*[l2_norm(torch.from_numpy(v)) for _, _, v in each]) for each in pieces]
+        sums = self._sums.numpy()
+        with np.errstate(over="ignore", invalid="ignore"):  # the outer step refuses a sum that is not finite
+            for index, factor in self._weigh(norms, weight):
+                for start, indices, values in pieces[index]:
+                    scaled = (values * np.float64(-factor * scale)).astype(np.float32)
+                    np.add.at(sums[start:], indices, scaled)
+        return math.hypot(*norms)
+
     def _add(self, vector: Tensor, weight: float, *, sign: float) -> float:
         if vector.shape != self._sums.shape or vector.dtype != torch.float32:
             raise LayoutError(
                 f"an outer gradient of {tuple(vector.shape)} {vector.dtype}: this fragment is "
                 f"{tuple(self._sums.shape)} torch.float32"
             )
+        norms = [part.norm(vector) for part in self._parts]
+        for index, factor in self._weigh(norms, weight):
+            for where in self._parts[index].slices:
+                _add_scaled(self._sums[where], vector[where], sign * factor)
+        return math.hypot(*norms)
+
+    def _weigh(self, norms: Sequence[float], weight: float) -> list[tuple[int, float]]:
+        """Count a contribution whose parts have these norms. Return the index and factor of each part to add."""
         if not (math.isfinite(weight) and weight >= 0.0):
             raise LocalProtocolError(f"a merge weight of {weight}: it must be finite and not negative")
-        norms = [part.norm(vector) for part in self._parts]
         if not all(map(math.isfinite, norms)):
             raise NonFiniteFrame("an outer gradient with a value that is NaN or infinite")
         self._num_added += 1
-        length = math.hypot(*norms)
         if weight == 0.0:
-            return length
+            return []
         if self._unit is None:
             self._unit = weight  # sums are kept in units of the first weight: near 1, whatever tokens^2 / steps is
         share = weight / self._unit
         self._weights += share
+        factors = []
         for index, (part, norm) in enumerate(zip(self._parts, norms, strict=True)):
             self._norms[index] += share * norm
             if part.by_mean or norm > 0.0:
-                factor = sign * share if part.by_mean else sign * share / norm
-                for where in part.slices:
-                    _add_scaled(self._sums[where], vector[where], factor)
-        return length
+                factors.append((index, share if part.by_mean else share / norm))
+        return factors
 
     def result(self, *, portion: float = 1.0) -> MergeResult:
         """The merged gradient, times `portion`; this object must not be used again. Zero if all weights were zero.
@@ -178,6 +211,14 @@ class _Part:
 
     def norm(self, vector: Tensor) -> float:
         return math.hypot(*[quick_norm(vector[where]) for where in self.slices])
+
+    def sparse_pieces(self, chunks: Sequence[SparseVector]) -> Iterator[tuple[int, Indices, Floats]]:
+        """Yield the start of each chunk that overlaps this part, and the indices and values in the overlap."""
+        for where in self.slices:
+            for number in range(where.start // CHUNK_ELEMENTS, num_blocks(where.stop, CHUNK_ELEMENTS)):
+                chunk, start = chunks[number], number * CHUNK_ELEMENTS
+                first, last = chunk.indices.searchsorted([where.start - start, where.stop - start])
+                yield start, chunk.indices[first:last], chunk.values[first:last]
 
 
 def _parts(layout: Layout, fragment: int, rule: MergeRule, embeddings: EmbeddingRule) -> list[_Part]:

@@ -9,6 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from geo_diloco.numerics.codecs.sparse import SparseVector
+
 WIDTH = 16_384
 """A cosine's standard error is about WIDTH ** -0.5, whatever the fragment's size."""
 PEERS_KEPT = 16
@@ -34,6 +36,14 @@ class Sketch:
             for start in range(0, len(values), WIDTH):
                 row, offset = values[start : start + WIDTH], int(self._random.random() * _OFFSETS)
                 self._sums[: len(row)] += row * self._signs[offset : offset + len(row)]
+
+    def add_sparse(self, chunk: SparseVector) -> None:
+        """As `add` of the expanded chunk, with the same result."""
+        offsets = (self._random.random(-(-chunk.size // WIDTH)) * _OFFSETS).astype(np.intp)
+        columns = chunk.indices & (WIDTH - 1)
+        signs = self._signs.take(offsets.take(chunk.indices // WIDTH) + columns)
+        with np.errstate(over="ignore", invalid="ignore"):
+            np.add.at(self._sums, columns, chunk.values * signs)
 
     def direction(self) -> NDArray[np.float32]:
         """A unit vector, or zeros if the sketch is zero or not finite."""

@@ -34,7 +34,7 @@ def test_a_good_contribution_passes_with_the_norm_of_the_whole_delta() -> None:
         ({"specs": (INT8,)}, "GD-306 codec none with block 0: int8 with block 64 was agreed"),
         (
             {"specs": (INT8, CodecSpec(name="bf16"))},
-            "GD-306 codec none with block 0: int8 with block 64 or bf16 with block 64 was agreed",
+            "GD-306 codec none with block 0: int8 with block 64 or bf16 with block 0 was agreed",
         ),
     ],
 )
