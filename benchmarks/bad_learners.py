@@ -1,6 +1,6 @@
 """Measure the held-out loss with bad learners, and what the defences cost without them.
 
-python -m benchmarks.bad_learners --out DIR [--seeds 3] [--only REGEX] [--full-size]
+python -m benchmarks.bad_learners --out DIR [--seeds 3] [--only REGEX] [--full-size] [--codec sparse]
 
 All runs last the same virtual time, so the honest learners do the same steps on the same data with and without bad
 ones. Results are cached in DIR; use a new folder after changing the code.
@@ -16,6 +16,8 @@ from pathlib import Path
 from statistics import mean
 
 from geo_diloco import __version__
+from geo_diloco.codecs import CODECS, DEFAULT_CODEC
+from geo_diloco.config import changed_manifest
 from geo_diloco.manifest import RunManifest
 from geo_diloco.sim.train.arms import arms_from, base_manifest
 from geo_diloco.sim.train.behaviour import parse_behaviour
@@ -71,6 +73,7 @@ def cases(run: RunManifest) -> Iterator[Case]:
         "fast": fleet(1, *[replace(PLAIN, step_ms=20 * PLAIN.step_ms)] * 3),
         "late joiner": replace(fleet(4), joins=(300 * run.rules().tokens_per_step,)),
         "late work": fleet(3, replace(PLAIN, delay_ms=400)),
+        "thin uplink": fleet(3, replace(PLAIN, up_mbit=0.002)),
         "batch=8": fleet(3, behaving("batch=8")),
         "prose": fleet(3, behaving("prose")),
     }
@@ -103,8 +106,10 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds; undefended cases use one")
     parser.add_argument("--only", default="", help="regular expression that selects cases by name")
     parser.add_argument("--full-size", action="store_true", help="use the default model of `simulate train`")
+    parser.add_argument("--codec", choices=CODECS, default=DEFAULT_CODEC, help="codec for both directions")
     options = parser.parse_args()
     run, store = manifest(full_size=options.full_size), ResultStore(options.out, print, version=__version__)
+    run = changed_manifest(run, {leg: {"name": options.codec} for leg in ("codec_up", "codec_down")}, source="--codec")
     print("| Case | Mean loss change | Worst seed | Rejected per learner | Excluded |\n|---|---|---|---|---|")
     for case in cases(run):
         if re.search(options.only, case.name):

@@ -6,12 +6,15 @@ These are rules of thumb, not tuned values.
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from urllib.parse import unquote
 
-from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest
+from geo_diloco.codecs import typical_bits
+from geo_diloco.config.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
+from geo_diloco.manifest import CodecSpec, DataSpec, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.training.data.index import BYTES_PER_TOKEN
 from geo_diloco.training.data.sources import Location, discover, is_remote
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
@@ -23,6 +26,13 @@ TOKENS_PER_PARAMETER = 20
 LORA_RATE_FACTOR = 10
 STEPS_MIN = 100
 """A small corpus gets smaller steps, and then more passes, so that a run has this many."""
+MERGES_MIN = 12
+INTERVAL_MAX = 500
+UPLINK_SHARE = 0.5
+"""Plan for this share of an uplink, because both its rate and the step time are uncertain."""
+CPU_FLOPS = 1e11
+GPU_FLOPS = 3e13
+STEP_SECONDS_MIN = 0.05
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +51,18 @@ class Recipe:
         model = self.manifest.model
         is_half = (model.config or {}).get("dtype") in ("float16", "bfloat16")
         return (2 if is_half else 4) * sum(base_layout(model).num_elements) if model.lora else 0
+
+    def guess_step_seconds(self) -> float:
+        """Assume 6 operations per token and trained parameter, and 4 per frozen one."""
+        model = self.manifest.model
+        frozen = sum(base_layout(model).num_elements) if model.lora else 0
+        operations = (6 * self.parameters + 4 * frozen) * self.manifest.rules().tokens_per_step
+        return _rounded(max(STEP_SECONDS_MIN, operations / (GPU_FLOPS if self.on_gpu else CPU_FLOPS)), 2)
+
+    def mbit(self, codec: CodecSpec, step_seconds: float) -> float:
+        """Estimate one learner's traffic in the direction that uses `codec`, in Mbit/s."""
+        bits = self.parameters * typical_bits(codec.name, codec.density)
+        return bits / (self.manifest.sync.interval_steps * step_seconds) / 1e6
 
 
 def make_recipe(model: ModelSpec, data: DataSpec, *, on_gpu: bool, note: Callable[[str], None]) -> Recipe:
@@ -80,7 +102,7 @@ def choose_settings(base: RunManifest, parameters: int, corpus_tokens: int, *, o
         rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
     if base.model.lora is not None:
         rate *= LORA_RATE_FACTOR
-    interval = min(96 if on_gpu else 24, steps // 12)
+    interval = min(96 if on_gpu else 24, steps // MERGES_MIN)
     return replace(
         base,
         data=replace(base.data, sequence_length=length, batch_size=batch),
@@ -102,6 +124,23 @@ def choose_settings(base: RunManifest, parameters: int, corpus_tokens: int, *, o
             sequences=64 if is_small else 16 if on_gpu or parameters < 50_000_000 else 4,
         ),
     )
+
+
+def fit_uplink(recipe: Recipe, mbit: float, step_seconds: float) -> Recipe:
+    """Reduce traffic until it fits an uplink: by the sparse codec first, then by a longer interval.
+
+    The interval is bounded, so the result may still need more. Learners then lower their own density.
+    """
+    budget = UPLINK_SHARE * mbit
+    if recipe.mbit(recipe.manifest.codec_up, step_seconds) <= budget:
+        return recipe
+    manifest = recipe.manifest
+    manifest = with_codec_defaults(manifest, replace(manifest, codec_up=SPARSE_UP, codec_down=SPARSE_DOWN), ())
+    interval = manifest.sync.interval_steps
+    needed = math.ceil(interval * recipe.mbit(manifest.codec_up, step_seconds) / budget)
+    steps = manifest.stop.tokens // manifest.rules().tokens_per_step
+    interval = max(interval, min(needed, INTERVAL_MAX, steps // MERGES_MIN))
+    return replace(recipe, manifest=replace(manifest, sync=replace(manifest.sync, interval_steps=interval)))
 
 
 def to_toml(recipe: Recipe) -> str:
@@ -130,6 +169,7 @@ def to_toml(recipe: Recipe) -> str:
         "\n[sync]",
         _line("interval_steps", m.sync.interval_steps, "steps between merges of a fragment; raise it for slow links"),
         _line("num_fragments", m.sync.num_fragments),
+        *_codec_lines(m),
         "\n[stop]",
         _line("tokens", m.stop.tokens, f"{passes}; `minutes` and `commits` can also end a run"),
         "\n[evaluation]",
@@ -137,6 +177,19 @@ def to_toml(recipe: Recipe) -> str:
         _line("sequences", m.evaluation.sequences),
     ]
     return "\n".join(filter(None, lines)) + "\n"
+
+
+def _codec_lines(manifest: RunManifest) -> list[str]:
+    if manifest.codec_up.name != "sparse":
+        return []
+    return [
+        "\n[codec.up]",
+        _line("name", "sparse", f"also sets outer.eta to {manifest.outer.eta}"),
+        _line("density", manifest.codec_up.density, "share of the values sent; learners on slower links lower it"),
+        "\n[codec.down]",
+        _line("name", "sparse"),
+        _line("density", manifest.codec_down.density),
+    ]
 
 
 def _model_lines(model: ModelSpec) -> list[str]:

@@ -87,6 +87,9 @@ def toml_from_manifest(manifest: RunManifest) -> str:
     """Serialise a manifest as input for `start`, without unset values and the fields that the founder fills in."""
     values = {key: value for key, value in stored_form(manifest).items() if key not in _FOUNDERS_OWN}
     values["codec"] = {key: values.pop(f"codec_{key}") for key in ("up", "up_choices", "down")}
+    for leg, codec in (("up", manifest.codec_up), ("down", manifest.codec_down)):
+        if codec.name == "sparse":  # the stored form omits a density that need not be the file's default
+            values["codec"][leg]["density"] = codec.density
     return tomli_w.dumps(_without_none(values))
 
 

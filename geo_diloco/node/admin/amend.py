@@ -13,7 +13,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.codecs import DENSITY_MAX, DENSITY_MIN
 from geo_diloco.config import changed_manifest
+from geo_diloco.config.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
 from geo_diloco.config.validation import named as printable
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, RunManifest
@@ -99,11 +101,22 @@ def _changes(wanted: Sequence[tuple[str, str]], status: RunStatus, manifest: Run
         section: {name: (in_force | values)[name] for name in names} for section, names in SECTIONS.items()
     }
     legs = {name: _plain(value) for name, value in (in_force | values).items() if name in CODECS}
-    changed_manifest(manifest, sections | legs, source="--set")
-    changes = Changes(**values)
+    changed = changed_manifest(manifest, sections | legs, source="--set")
+    changes = Changes(**(_implied(changed, in_force["codec_up"]) | values))
     if why_not := why_not_changes(changes):  # what goes over the wire has ranges of its own
         raise ConfigError(f"--set: {why_not}")
     return changes
+
+
+def _implied(changed: RunManifest, old_codec: CodecSpec) -> dict[str, Any]:
+    """Return the settings that had the old upload codec's defaults and therefore follow the new one."""
+    fitted = with_codec_defaults(dataclasses.replace(changed, codec_up=old_codec), changed, {"codec.up.density"})
+    implied: dict[str, Any] = {}
+    if fitted.outer != changed.outer:
+        implied["eta"] = fitted.outer.eta
+    if fitted.codec_up_choices != changed.codec_up_choices:
+        implied["codec_up_choices"] = fitted.codec_up_choices
+    return implied
 
 
 def _plain(value: CodecSpec | tuple[CodecSpec, ...]) -> Any:
@@ -121,21 +134,28 @@ def _value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
             return SWITCHES[text.lower()]
         if name == "codec_up_choices":
             usual = str(rules["codec_up"].value)
-            return tuple(_codec(each.strip(), usual) for each in text.split(",") if each.strip())
+            return tuple(_codec(each.strip(), usual, SPARSE_UP) for each in text.split(",") if each.strip())
         if name in CODECS:
-            return _codec(text, str(rules[name].value))
+            return _codec(text, str(rules[name].value), SPARSE_UP if name == "codec_up" else SPARSE_DOWN)
         return kinds.get(name, float)(text)
     except (ValueError, KeyError) as exc:
         wanted = "on or off" if name == "grace" else "a whole number" if name in kinds else "a number"
         if name in CODECS:
-            wanted = "a codec, as int8 or int8:64" if name != "codec_up_choices" else "codecs, as bf16,int8:64"
+            wanted = "a codec, as sparse:16 or int8:64" if name != "codec_up_choices" else "codecs, as bf16,int8:64"
         raise ConfigError(f"--set {name}={printable(text)}: {wanted} is required") from exc
 
 
-def _codec(text: str, usual: str) -> CodecSpec:
-    """`usual` has the block that is meant where none is said."""
-    name, _, block = text.partition(":")
-    return CodecSpec(name=name, block=int(block or usual.partition(":")[2]))  # type: ignore[arg-type]
+def _codec(text: str, current: str, sparse: CodecSpec) -> CodecSpec:
+    """Parse `int8:64` or `sparse:16`. A missing number is taken from `current` if it means the same there."""
+    name, _, number = text.partition(":")
+    if (name == "sparse") == current.startswith("sparse"):
+        number = number or current.partition(":")[2]
+    if name == "sparse":
+        if number and not 1 / DENSITY_MAX <= float(number) <= 1 / DENSITY_MIN:
+            limits = f"{1 / DENSITY_MAX:g} to {1 / DENSITY_MIN:g}"
+            raise ConfigError(f"--set: {printable(text)}: sparse:N sends one value in N; choose N from {limits}")
+        return CodecSpec(name="sparse", density=1 / float(number)) if number else sparse
+    return CodecSpec(name=name, block=int(number or CodecSpec.block))  # type: ignore[arg-type]
 
 
 def _order(run: OwnedRun, status: RunStatus, changes: Changes) -> AmendmentOrder:

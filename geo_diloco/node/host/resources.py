@@ -14,7 +14,7 @@ from typing import Literal
 
 import torch
 
-from geo_diloco.codecs import CODECS
+from geo_diloco.codecs import CODECS, typical_bits
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import RunManifest
@@ -57,7 +57,8 @@ class ResourceEstimate:
 def estimate(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig | None = None) -> ResourceEstimate:
     """Estimate a role's needs on the CPU. A founder and a standby have the role "syncer"."""
     count, largest, sync = sum(layout.num_elements), max(layout.num_elements), manifest.sync
-    frames = int(count * CODECS[manifest.codec_down.name].bits / 8)
+    down = manifest.codec_down
+    frames = int(count * max(CODECS[down.name].bits, typical_bits(down.name, down.density)) / 8)
     frozen = _frozen_bytes(manifest)
     host, device = 4 * count + 8 * largest, 0
     if role == "learner":

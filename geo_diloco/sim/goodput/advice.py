@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from geo_diloco.codecs import CODECS, DEFAULT_CODEC
+from geo_diloco.codecs import CODECS, DEFAULT_CODEC, typical_bits
 from geo_diloco.sim.goodput.fleet import Fleet, FleetOutcome, Machine
 
 
@@ -32,7 +32,8 @@ STEPS_IN_HAND = 2
 def advise(fleet: Fleet, outcome: FleetOutcome, surely: FleetOutcome) -> tuple[Fleet, tuple[Advice, ...]]:
     """The same machines under a K, H, tau and codec that suit them, whatever they have now; and why. A machine counts
     as much as it is there. `surely`: what it comes to without volunteers, whom a run can't count on."""
-    coded = replace(fleet, codec=DEFAULT_CODEC)  # costs no loss (docs/reference/study.md)
+    is_sparse = fleet.codec == "sparse"
+    coded = fleet if is_sparse else replace(fleet, codec=DEFAULT_CODEC, codec_down=None)
     step_s = _pace_step_s(fleet, outcome)
     slowest = _line_of_most(coded, outcome)
     line_s, way, mbit = max(
@@ -77,10 +78,9 @@ def advise(fleet: Fleet, outcome: FleetOutcome, surely: FleetOutcome) -> tuple[F
         Advice(
             rule="codec",
             now=fleet.codec,
-            value=DEFAULT_CODEC,
-            reason=f"a parameter takes {CODECS[DEFAULT_CODEC].typical_bits:g} bits on the link "
-            f"instead of {CODECS['none'].typical_bits:g}, and "
-            "no difference in loss showed",
+            value=coded.codec,
+            reason=f"a parameter takes {typical_bits(coded.codec, coded.density_up):g} bits on the link "
+            f"instead of {CODECS['none'].typical_bits:g}" + ("" if is_sparse else ", and no difference in loss showed"),
         ),
     )
     return replace(coded, quorum=quorum, interval_steps=interval, overlap_steps=overlap), advice

@@ -18,8 +18,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from geo_diloco.codecs import CODECS, DEFAULT_CODEC
+from geo_diloco.codecs import DEFAULT_CODEC, typical_bits
 from geo_diloco.config import FleetFile, FleetMachine
+from geo_diloco.config.codec_defaults import SPARSE_DOWN, SPARSE_UP
 from geo_diloco.protocol.syncer.cadence import RATE_FACTOR
 from geo_diloco.sim.protocol.plans import ShellTimes
 
@@ -78,6 +79,10 @@ class Fleet:
     """tau: what is left of so many steps, when the quorum is there, a round may wait for others."""
     quorum: int = 1
     codec: str = DEFAULT_CODEC
+    codec_down: str | None = None
+    """None: the same as `codec`."""
+    density_up: float = SPARSE_UP.density
+    density_down: float = SPARSE_DOWN.density
     step_spread: float = STEP_SPREAD
     """An inner step takes its machine's time, give or take that share. Without, equal machines would stand to each
     other all the time as they did when they started, and that alone would decide who is in the merges."""
@@ -86,11 +91,11 @@ class Fleet:
 
     def model_up_s(self, machine: Machine) -> float:
         """Every fragment once, on that machine's uplink."""
-        return self.params * CODECS[self.codec].typical_bits / (machine.up_mbit * 1e6)
+        return self.params * typical_bits(self.codec, self.density_up) / (machine.up_mbit * 1e6)
 
     def model_down_s(self, machine: Machine) -> float:
         """An update of every fragment once, on its way down."""
-        return self.params * CODECS[self.codec].typical_bits / (machine.down_mbit * 1e6)
+        return self.params * typical_bits(self.codec_down or self.codec, self.density_down) / (machine.down_mbit * 1e6)
 
     def rejoin_s(self, machine: Machine) -> float:
         return START_S + self.params * THETA_BITS / (machine.down_mbit * 1e6)

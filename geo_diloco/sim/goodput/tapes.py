@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-from geo_diloco.codecs import CODECS
+from geo_diloco.codecs import typical_bits
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import Digest, PeerId, RunRules
 from geo_diloco.protocol.events import BlobArrived, Connected, Disconnected, FoundRun, Merged, Received
@@ -133,11 +133,9 @@ def _fleet_of(boot: TapeBoot, path: Path, hold_out: float) -> tuple[Fleet, Actua
         )
     rules, lived = boot.boot.rules, relive(boot)
     before = lived.between(0, cut)
-    params, codec = _params(boot), rules.codec_down.name
+    params, bits = _params(boot), typical_bits(rules.codec_down.name, rules.codec_down.density)
     seen_s = max(1.0, (cut - merges[0]) / 1000)
-    updates_mbit = (
-        1e-6 * sum(at <= cut for at in merges) / seen_s * params * CODECS[codec].typical_bits / rules.sync.num_fragments
-    )
+    updates_mbit = 1e-6 * sum(at <= cut for at in merges) / seen_s * params * bits / rules.sync.num_fragments
     fleet = Fleet(
         machines=tuple(
             _machine(name, seen, before.rtt_s(name), updates_mbit=updates_mbit)
@@ -150,6 +148,9 @@ def _fleet_of(boot: TapeBoot, path: Path, hold_out: float) -> tuple[Fleet, Actua
         overlap_steps=rules.sync.overlap_steps,
         quorum=rules.sync.quorum,
         codec=rules.codec_up.name,
+        codec_down=rules.codec_down.name,
+        density_up=rules.codec_up.density,
+        density_down=rules.codec_down.density,
         shell=before.shell(),
     )
     return fleet, _actual(last, actually, lived.between(last[0].at, last[-1].at))
@@ -265,7 +266,8 @@ def _params(boot: TapeBoot) -> float:
         if isinstance(record.event, Received) and isinstance(record.event.message, Contribution):
             delta = record.event.message
             sizes[delta.id.fragment] = max(sizes.get(delta.id.fragment, 0), delta.blob.size)
-    return max(1.0, 8 * sum(sizes.values()) / CODECS[boot.boot.rules.codec_up.name].typical_bits)
+    codec = boot.boot.rules.codec_up
+    return max(1.0, 8 * sum(sizes.values()) / typical_bits(codec.name, codec.density))
 
 
 def _tokens_per_step(learners: dict[PeerId, _PeerHistory]) -> int:

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from geo_diloco.config.codec_defaults import SPARSE_DOWN, SPARSE_ETA, SPARSE_UP, fallbacks
 from geo_diloco.errors import ConfigError, InviteError, ManifestError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import CodecSpec, PeerId, RunId, RunManifest
 from geo_diloco.node.admin import handover, locate, owner
@@ -138,6 +139,19 @@ def test_settings_become_changes() -> None:
     assert changes("minutes=90", "stop.commits=7") == Changes(minutes=90.0, commits=7)
 
 
+def test_only_default_settings_follow_a_change_of_codec() -> None:
+    def amended(settings: str, **current: object) -> Changes:
+        rules = RULES | {name: {"value": value, "amended_at": None} for name, value in current.items()}
+        return _changes(_wanted(settings.split()), RunStatus(rules=rules), MANIFEST)
+
+    assert amended("codec_up=sparse codec_down=sparse", eta=0.5, codec_up_choices="") == Changes(
+        codec_up=SPARSE_UP, codec_down=SPARSE_DOWN, eta=SPARSE_ETA, codec_up_choices=fallbacks(SPARSE_UP)
+    )
+    assert amended("codec_up=sparse:8", eta=0.3) == Changes(codec_up=CodecSpec(name="sparse", density=1 / 8))
+    assert amended("codec_up=sparse eta=0.5", eta=0.5).eta == 0.5
+    assert amended("codec_up=int4", eta=SPARSE_ETA, codec_up="sparse:8") == Changes(codec_up=CodecSpec(), eta=0.5)
+
+
 def test_a_codec_keeps_its_block_unless_another_is_named() -> None:
     assert changes("codec_up=int8") == Changes(codec_up=CodecSpec(name="int8", block=128))
     assert changes("codec_up_choices=bf16:32, int8") == Changes(
@@ -163,7 +177,9 @@ def test_nothing_else_can_be_amended(setting: str) -> None:
         ("tokens=" + 5000 * "9", r"--set tokens=9{117}\.\.\.: a whole number is required"),
         ("minutes=\x1b[31m3", r"--set minutes=\?\[31m3: a number is required"),
         ("grace=maybe", "on or off is required"),
-        ("codec_up=int8:x", "a codec, as int8 or int8:64 is required"),
+        ("codec_up=int8:x", "a codec, as sparse:16 or int8:64 is required"),
+        ("codec_up=sparse:0", "choose N from 2 to 1024"),
+        ("codec_down=sparse:nan", "choose N from 2 to 1024"),
         ("codec_up_choices=bf16,int8:x", "codecs, as bf16,int8:64 is required"),
     ],
 )
