@@ -19,7 +19,7 @@ SECTIONS = {
         "Decide who takes part": "invite revoke pardon rotate-token access",
         "Simulate, measure and verify": "simulate bench replay",
     },
-    "init": {"Data format": "--text-field --encoding --token-dtype"},
+    "init": {"Slow links": "--uplink --step-seconds", "Data format": "--text-field --encoding --token-dtype"},
     "start": {
         "Network": _NETWORK,
         "Bandwidth": _BANDWIDTH,

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from geo_diloco.cli.options import answer, say
-from geo_diloco.codecs import CODECS
 from geo_diloco.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
@@ -37,11 +36,17 @@ def init(
         Literal["uint16", "uint32"] | None, typer.Option(help="Element type of token files without a header.")
     ] = None,
     lora: Annotated[bool, typer.Option("--lora", help="Freeze --model and train LoRA adapters.")] = False,
+    uplink: Annotated[
+        str | None, typer.Option(help="A typical learner's upload rate, such as 5mbit. Chooses codec and interval.")
+    ] = None,
+    step_seconds: Annotated[
+        float | None, typer.Option(help="Time of one inner step, for --uplink. [default: guessed from the model]")
+    ] = None,
 ) -> None:
     """Write a run manifest: the model, data and settings of a run.
 
-    With --model or --data, choose settings to suit them and print the resources each role needs. Without either, write
-    a commented template that trains 0.2 million parameters on Python's source code for ten minutes.
+    With --model, --data or --uplink, choose settings to suit them and print the resources each role needs. Otherwise
+    write a commented template that trains 0.2 million parameters on Python's source code for ten minutes.
     """
     from geo_diloco.config import manifest_template
     from geo_diloco.runtime.storage.disk import atomic_write
@@ -57,8 +62,9 @@ def init(
     )
     data_keys = _given("--data", source=data, text_field=text_field, encoding=encoding, token_dtype=token_dtype)
     text, summary = manifest_template(), ""
-    if model_keys or data_keys or device:
-        text, summary = _fitted_manifest(model_keys, data_keys, device)
+    mbit = _uplink_mbit(uplink, step_seconds)
+    if model_keys or data_keys or device or mbit:
+        text, summary = _fitted_manifest(model_keys, data_keys, device, mbit, step_seconds)
     try:
         atomic_write(path, text.encode())
     except OSError as exc:
@@ -74,17 +80,35 @@ def _given(flag: str, **values: object) -> dict[str, object]:
     return given
 
 
+def _uplink_mbit(uplink: str | None, step_seconds: float | None) -> float | None:
+    from geo_diloco.config.quantities import bytes_per_s
+
+    _given("--uplink", uplink=uplink, step_seconds=step_seconds)
+    if step_seconds is not None and not 0.001 <= step_seconds <= 3600:
+        raise ConfigError(f"--step-seconds {step_seconds:g}: give a number from 0.001 to 3600")
+    try:
+        return None if uplink is None else 8 * bytes_per_s(uplink) / 1e6
+    except ValueError as error:
+        raise ConfigError(f"--uplink: {error}") from error
+
+
 def _flag(key: str) -> str:
     return "--" + key.replace("_", "-")
 
 
-def _fitted_manifest(model: dict[str, object], data: dict[str, object], device: str | None) -> tuple[str, str]:
+def _fitted_manifest(
+    model: dict[str, object],
+    data: dict[str, object],
+    device: str | None,
+    mbit: float | None,
+    step_seconds: float | None,
+) -> tuple[str, str]:
     """Return the manifest's text and its summary."""
     from geo_diloco.config import changed_manifest, manifest_from_toml
     from geo_diloco.manifest import RunManifest
     from geo_diloco.node.host.hardware import pick_device
     from geo_diloco.training.presets import demo_model_config
-    from geo_diloco.training.recipe import make_recipe, to_toml
+    from geo_diloco.training.recipe import fit_uplink, make_recipe, to_toml
 
     changes = {"model": model or {"config": demo_model_config()}, "data": data}
     asked = changed_manifest(RunManifest(), changes, source="init")
@@ -94,9 +118,29 @@ def _fitted_manifest(model: dict[str, object], data: dict[str, object], device: 
     except DataError as error:
         hints = "".join(f" ({_flag(key)} sets data.{key})" for key in _FORMAT_KEYS if key in str(error))
         raise DataError(f"{error}{hints}") from error
+    link = ""
+    if mbit:
+        seconds = step_seconds or recipe.guess_step_seconds()
+        recipe = fit_uplink(recipe, mbit, seconds)
+        link = _link_summary(recipe, mbit, seconds)
     text = to_toml(recipe)
     manifest_from_toml(text, source="init")
-    return text, _summary(recipe)
+    return text, _summary(recipe) + link
+
+
+def _link_summary(recipe: Recipe, mbit: float, step_seconds: float) -> str:
+    manifest = recipe.manifest
+    up, down = (recipe.mbit(codec, step_seconds) for codec in (manifest.codec_up, manifest.codec_down))
+    text = (
+        f"uplink: {manifest.codec_up.name} codec, merged every {manifest.sync.interval_steps} steps. With steps of "
+        f"{step_seconds:g} s (--step-seconds),\na learner needs {up:,.2f} Mbit/s up and {down:,.2f} down.\n"
+    )
+    if up > mbit:
+        text += (
+            f"warning: that exceeds {mbit:g} Mbit/s, so learners will lower their density or skip rounds.\n"
+            "Raise data.batch_size, or train fewer parameters (--lora).\n"
+        )
+    return text + "\n"
 
 
 def _summary(recipe: Recipe) -> str:
@@ -105,16 +149,14 @@ def _summary(recipe: Recipe) -> str:
 
     manifest, layout = recipe.manifest, run_layout(recipe.manifest)
     syncer, learner, follower = (estimate(manifest, layout, role) for role in ("syncer", "learner", "follower"))
-    interval, state = manifest.sync.interval_steps, 4 * recipe.parameters
+    state = 4 * recipe.parameters
     base = recipe.base_bytes
     files = base + (recipe.corpus_bytes if manifest.data.serve else 0)
-    codec = manifest.codec_up
-    update = recipe.parameters * (CODECS[codec.name].bits / 8 + 2 / codec.block)  # with its scales, before compression
-    rate = f"{8 * update / interval / 1e6:,.2f} Mbit/s"
+    up, rate = (f"{recipe.mbit(codec, 1.0):,.2f} Mbit/s" for codec in (manifest.codec_up, manifest.codec_down))
     rows = (
-        ("founder", syncer, files, "-", f"{rate} up and down for each learner"),
+        ("founder", syncer, files, "-", f"{rate} up and {up} down for each learner"),
         ("standby", syncer, files, _size(2 * state + files), f"{rate} down; up for each learner that it mirrors to"),
-        ("learner", learner, base, _size(state + base), f"{rate} up and down"),
+        ("learner", learner, base, _size(state + base), f"{up} up and {rate} down"),
         ("follower", follower, base, _size(state + base), f"{rate} down"),
     )
     step = f"{manifest.data.batch_size} x {manifest.data.sequence_length} tokens"

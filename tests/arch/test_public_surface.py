@@ -57,8 +57,10 @@ COMMANDS: dict[str, list[str]] = {
         "--lora",
         "--model",
         "--revision",
+        "--step-seconds",
         "--text-field",
         "--token-dtype",
+        "--uplink",
     ],
     "start": sorted(
         [

@@ -54,6 +54,18 @@ def test_either_flag_works_alone_and_no_weights_are_read() -> None:
     assert init("--data", CORPUS)[0].data.tokenizer == "bytes"
 
 
+def test_a_thinner_uplink_changes_the_codec_and_then_the_interval() -> None:
+    (fast, _), (thin, _), (thinner, said) = (
+        init("--device", "cpu", "--uplink", rate) for rate in ("5mbit", "500kbit", "100kbit")
+    )
+    assert fast == init("--device", "cpu")[0]
+    assert (thin.codec_up.name, thin.codec_down.name, thin.sync) == ("sparse", "sparse", fast.sync)
+    assert thin.outer.eta > fast.outer.eta and thin.codec_up_choices
+    assert thinner.sync.interval_steps > thin.sync.interval_steps
+    assert "needs 0.05 Mbit/s up" in said and "warning" not in said
+    assert "warning: that exceeds 0.1 Mbit/s" in init("--uplink", "100kbit", "--step-seconds", "0.001")[1]
+
+
 def test_an_ambiguous_column_names_the_flag_that_settles_it() -> None:
     Path("rows.jsonl").write_text('{"left": "the tide turned late", "right": "the tide turned early"}\n' * 100)
     with pytest.raises(UserError, match="--text-field"):
@@ -65,6 +77,9 @@ def test_an_ambiguous_column_names_the_flag_that_settles_it() -> None:
     ("arguments", "message"),
     [
         (["--from-scratch"], "without --model"),
+        (["--uplink", "5"], "--uplink: '5' is not"),
+        (["--step-seconds", "1"], "without --uplink"),
+        (["--uplink", "5mbit", "--step-seconds", "nan"], "from 0.001 to 3600"),
         (["--model", "./missing"], "no folder with a config.json"),
         (["--model", "nobody/nothing"], "the hub did not provide it"),
         (["--data", "missing"], "missing"),
