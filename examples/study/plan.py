@@ -50,6 +50,13 @@ class Cell:
     model: ModelName = "dense"
     common: str = ""
     """Settings that all arms of its table have."""
+    pretrained: str = ""
+    """A hub model to continue training, in place of `model`."""
+
+    @property
+    def tokens_per_second(self) -> int:
+        """Estimate the speed of one core."""
+        return 400 if self.pretrained else TOKENS_PER_SECOND[self.model]
 
     @property
     def whole_arm(self) -> str:

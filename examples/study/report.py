@@ -91,6 +91,8 @@ def fleet_in_words(cell: Cell) -> str:
         words.append(f"away a fifth of the time ({fleet.away})")
     if cell.model != "dense":
         words.append(MODELS[cell.model])
+    if cell.pretrained:
+        words.append(f"continuing {cell.pretrained}")
     if cell.common:
         words.append(cell.common)
     return ", ".join(words)

@@ -20,9 +20,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from geo_diloco.cli.options import answer
+from geo_diloco.manifest import ModelSpec, RunManifest
 
 sys.path.insert(0, str(Path(__file__).parent))
-from plan import EQUAL, PARTS, SEQUENCES, TOKENS_PER_SECOND, Cell, Part, to_a_tenth
+from plan import EQUAL, PARTS, SEQUENCES, Cell, Part, to_a_tenth
 from second import ALSO, NUM_CELLS, hopeful, second_stage
 from settings import joined, written_out
 from tasks import Task, alone, in_a_line, lines_of, run_tasks
@@ -41,7 +42,7 @@ def key_of(cell: Cell, seed: int) -> str:
     fleet = asdict(cell.decisive)
     if cell.decisive.delay_ms == EQUAL.delay_ms:
         del fleet["delay_ms"]  # it came later than the first results
-    model = [] if cell.model == "dense" else [cell.model]
+    model = [cell.pretrained] if cell.pretrained else [] if cell.model == "dense" else [cell.model]
     return json.dumps([written_out(cell.whole_arm), cell.tokens, fleet, seed, *model], sort_keys=True)
 
 
@@ -106,6 +107,7 @@ def run_one(cell: Cell, seed: int) -> dict[str, Any]:
     from geo_diloco.sim.train.arms import arms_from, base_manifest
     from geo_diloco.sim.train.comparison import run_arm
     from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
+    from geo_diloco.training.models.hub import with_config
 
     fleet, began = cell.fleet, time.process_time()
     speeds = fleet.speeds * fleet.learners if len(fleet.speeds) == 1 else fleet.speeds
@@ -117,11 +119,15 @@ def run_one(cell: Cell, seed: int) -> dict[str, Any]:
         for speed, batch in zip(speeds, batches, strict=True)
     )
     base = base_manifest(num_learners=fleet.learners, tokens=cell.tokens, lockstep=False, model=cell.model)
-    (arm,) = arms_from([joined(cell.whole_arm, f"sequences={SEQUENCES}")], base, num_learners=fleet.learners)
+    sequences, num_points = SEQUENCES, NUM_POINTS
+    if cell.pretrained:  # evaluation would otherwise cost as much as training
+        base, sequences, num_points = _continuing(base, cell.pretrained), 64, 1
+    (arm,) = arms_from([joined(cell.whole_arm, f"sequences={sequences}")], base, num_learners=fleet.learners)
+    arm = replace(arm, manifest=replace(arm.manifest, model=with_config(arm.manifest.model)))
     until_s = 3 * cell.tokens / base.rules().tokens_per_step / fleet.learners * 0.16 / min(fleet.speeds)
     faults = faults_of(fleet, seed, until_s=until_s)
     result = sound(
-        run_arm(arm, TrainingFleet(machines=machines, plan=FaultPlan(faults=faults)), seed, num_points=NUM_POINTS)
+        run_arm(arm, TrainingFleet(machines=machines, plan=FaultPlan(faults=faults)), seed, num_points=num_points)
     )
     return {
         "key": key_of(cell, seed),
@@ -134,6 +140,11 @@ def run_one(cell: Cell, seed: int) -> dict[str, Any]:
         "cpu_s": round(time.process_time() - began, 1),
         **{name: value for name, value in result.items() if name not in ("arm", "kind", "seed", "wall_s")},
     }
+
+
+def _continuing(base: RunManifest, name: str) -> RunManifest:
+    """Use a hub model and its tokenizer. Small shares save tokenizing text that a short run never reads."""
+    return replace(base, model=ModelSpec(pretrained=name), data=replace(base.data, tokenizer=name, num_shares=32))
 
 
 def sound(result: ArmResult) -> dict[str, Any]:
@@ -151,7 +162,7 @@ def run(part: str, folder: Path, *, num_jobs: int, minutes: float) -> bool:
             Task(
                 words=f"{part} {cell.whole_arm} {_fleet_in_words(cell)} seed {seed}",
                 tokens=cell.tokens,
-                tokens_per_second=TOKENS_PER_SECOND[cell.model],
+                tokens_per_second=cell.tokens_per_second,
                 call=run_one,
                 args=(cell, seed),
             )
@@ -186,7 +197,7 @@ def list_parts(folder: Path) -> None:
         jobs = jobs_of(part, rows)
         tokens = sum(cell.tokens for cell, _ in jobs)
         total += tokens
-        seconds += sum(cell.tokens / TOKENS_PER_SECOND[cell.model] for cell, _ in jobs)
+        seconds += sum(cell.tokens / cell.tokens_per_second for cell, _ in jobs)
         there = sum(key_of(*job) in rows for job in jobs)
         answer(f"{name:8} {there:3} of {len(jobs):3} runs, {tokens / 1e6:5.0f}M tokens  {part.question}")
     answer(f"         {total / 1e6:,.0f}M tokens, {seconds / 3600:.1f} hours of one core; central.py comes on top")

@@ -22,6 +22,7 @@ from geo_diloco.manifest import InnerSpec, RunManifest
 from geo_diloco.training.learner import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers
 from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
+from geo_diloco.training.state.muon import MuonWithAdamW, hidden_matrices, make_muon
 
 if TYPE_CHECKING:
     from geo_diloco.training.distributed.parallel import ParallelPasses
@@ -248,9 +249,18 @@ def optimizer_step(model: nn.Module, optimizer: torch.optim.Optimizer, *, gradie
     optimizer.zero_grad(set_to_none=True)
 
 
-def make_optimizer(model: nn.Module, inner: InnerSpec) -> torch.optim.AdamW:
-    """The manifest's AdamW; weight decay on matrices only (not on norms and biases)."""
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+def make_optimizer(model: nn.Module, inner: InnerSpec) -> torch.optim.Optimizer:
+    """Build the manifest's optimizer. Weight decay applies to matrices, not to norms and biases."""
+    matrices = hidden_matrices(model) if inner.optimizer == "muon" else []
+    taken = set(map(id, matrices))
+    others = [p for p in model.parameters() if p.requires_grad and id(p) not in taken]
+    if not matrices:
+        return _make_adamw(others, inner)
+    muon = make_muon(matrices, inner)
+    return MuonWithAdamW(muon, _make_adamw(others, inner)) if others else muon
+
+
+def _make_adamw(trained: list[nn.Parameter], inner: InnerSpec) -> torch.optim.AdamW:
     groups = [
         {"params": [p for p in trained if p.dim() >= 2], "weight_decay": inner.weight_decay},
         {"params": [p for p in trained if p.dim() < 2], "weight_decay": 0.0},

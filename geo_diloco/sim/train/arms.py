@@ -27,7 +27,7 @@ DEFAULT_ARMS = ("decoupled", "diloco", "data-parallel")
 _INNER = {key: ("inner", key) for key in ("learning_rate", "schedule", "schedule_by", "warmup_steps", "final_share")}
 _BETAS = ("beta1", "beta2")
 """The manifest has them as a pair, `betas`."""
-_INNER |= {key: ("inner", key) for key in _BETAS}
+_INNER |= {key: ("inner", key) for key in (*_BETAS, "optimizer")}
 _INNER |= {"batch_size": ("data", "batch_size"), "sequences": ("evaluation", "sequences")}
 _OUTER = {"eta": ("outer", "eta"), "mu": ("outer", "mu"), "interval_steps": ("sync", "interval_steps")}
 _SYNC_KEYS = (
@@ -52,6 +52,8 @@ _LEGS = {
     "codec_down": ("codec_down", "name"),
     "block_up": ("codec_up", "block"),
     "block_down": ("codec_down", "block"),
+    "density_up": ("codec_up", "density"),
+    "density_down": ("codec_down", "density"),
 }
 _GUARD = {"gain_max": ("outer", "gain_max")}
 _KEYS: dict[ArmKind, dict[str, tuple[str, str]]] = {

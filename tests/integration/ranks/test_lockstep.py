@@ -162,6 +162,19 @@ def test_llama_mixtral_and_lora_equal_one_rank(tmp_path: Path) -> None:
     run_ranks(transformers_models, tmp_path)
 
 
+def with_muon(folder: str) -> None:
+    for model in (MANIFEST.model, ModelSpec(pretrained=f"{folder}/base", lora=LoraSpec(rank=3, alpha=6.0))):
+        comparison = Comparison(folder, replace(MANIFEST, model=model, inner=replace(MANIFEST.inner, optimizer="muon")))
+        for parallel in ("ddp", "fsdp"):
+            comparison.check(parallel=parallel)
+
+
+@pytest.mark.slow
+def test_muon_equals_one_rank(tmp_path: Path) -> None:
+    tiny_model(vocab_size=257).save_pretrained(tmp_path / "base")
+    run_ranks(with_muon, tmp_path)
+
+
 def script(mode: str, peer: Any) -> None:
     model = wrap(peer.build_model(), mode)
     optimizer = make_optimizer(model, peer.manifest.inner)

@@ -1,0 +1,116 @@
+"""Muon for the weights of hidden linear layers and AdamW for all other parameters, as one optimizer."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import AdamW, Muon, Optimizer
+
+from geo_diloco.manifest import InnerSpec
+from geo_diloco.numerics.parameters import embedding_keys, plain_modules, tie_key, unwrap
+from geo_diloco.training.lifecycle.memory import local_part
+from geo_diloco.training.state.contents import is_dtensor
+
+
+def hidden_matrices(model: nn.Module) -> list[Tensor]:
+    """Return the trainable weights of linear layers and their LoRA adapters, except embeddings and the output layer."""
+    embeddings = embedding_keys(unwrap(model), plain_modules(model))
+    linear = {
+        id(module.weight)
+        for module in model.modules()
+        if isinstance(module, nn.Linear) or type(module).__name__ == "Conv1D"  # GPT-2's linear layer
+    }
+    weights = [p for p in model.parameters() if id(p) in linear and p.requires_grad and p.dim() == 2]
+    return [p for p in weights if tie_key(p) not in embeddings]
+
+
+def make_muon(matrices: list[Tensor], inner: InnerSpec) -> Muon:
+    """Build Muon with updates scaled to AdamW's size, so that the two share a learning rate."""
+    use_torch = all(_has_fast_bfloat16(p.device) and not is_dtensor(p) for p in matrices)
+    return (Muon if use_torch else PortableMuon)(
+        matrices,
+        lr=inner.learning_rate,
+        weight_decay=inner.weight_decay,
+        momentum=inner.betas[0],
+        adjust_lr_fn="match_rms_adamw",
+    )
+
+
+class PortableMuon(Muon):
+    """`torch.optim.Muon` for sharded weights and for devices that emulate bfloat16, where it uses float32.
+
+    The state is the same, so checkpoints move between the two. Only the options of `make_muon` are implemented.
+    """
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                if parameter.grad is not None:
+                    self._update(parameter, parameter.grad, group)
+
+    def _update(self, parameter: Tensor, gradient: Tensor, group: dict[str, Any]) -> None:
+        state = self.state[parameter]
+        if "momentum_buffer" not in state:
+            state["momentum_buffer"] = torch.zeros_like(gradient)
+        average = state["momentum_buffer"].lerp_(gradient, 1 - group["momentum"])
+        dtype = torch.bfloat16 if _has_fast_bfloat16(parameter.device) else torch.float32
+        direction: Any = gradient.lerp(average, group["momentum"]).to(dtype)
+        if is_dtensor(parameter):
+            from torch.distributed.tensor import distribute_tensor  # slow to import
+
+            whole = _orthogonalize(direction.full_tensor(), group)  # on every rank, one matrix at a time
+            mesh, placements = direction.device_mesh, direction.placements
+            update = distribute_tensor(whole, mesh, placements, src_data_rank=None).to_local()
+        else:
+            update = _orthogonalize(direction, group)
+        rate = float(group["lr"])
+        if (weight := local_part(parameter)).numel():
+            weight.mul_(1 - rate * group["weight_decay"])
+            weight.add_(update, alpha=-rate * 0.2 * math.sqrt(max(parameter.shape)))
+
+
+class MuonWithAdamW(Optimizer):
+    """Steps both optimizers, and holds their parameter groups and state for schedules and checkpoints."""
+
+    def __init__(self, muon: Muon, adamw: AdamW) -> None:
+        super().__init__([*muon.param_groups, *adamw.param_groups], {})
+        self._muon, self._adamw = muon, adamw
+        self._share_state()
+
+    def step(self, closure: Callable[[], float] | None = None) -> Any:
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        parts: tuple[Optimizer, ...] = (self._muon, self._adamw)
+        for part in parts:
+            part.step()
+        return loss
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        super().load_state_dict(state_dict)  # replaces the groups and the state with new objects
+        self._share_state()
+
+    def _share_state(self) -> None:
+        count = len(self._muon.param_groups)
+        self._muon.param_groups, self._adamw.param_groups = self.param_groups[:count], self.param_groups[count:]
+        self._muon.state = self._adamw.state = self.state
+
+
+def _orthogonalize(matrix: Tensor, group: dict[str, Any]) -> Tensor:
+    """Move the singular values towards 1 by Newton-Schulz iteration, in the matrix's dtype."""
+    if matrix.shape[0] > matrix.shape[1]:
+        return _orthogonalize(matrix.T, group).T
+    linear, cubic, quintic = group["ns_coefficients"]
+    matrix = matrix / matrix.norm().clamp(min=group["eps"])
+    for _ in range(group["ns_steps"]):
+        gram = matrix @ matrix.T
+        matrix = matrix.addmm(gram.addmm(gram, gram, beta=cubic, alpha=quintic), matrix, beta=linear)
+    return matrix
+
+
+def _has_fast_bfloat16(device: torch.device) -> bool:
+    return device.type == "cuda" and torch.cuda.get_device_capability(device)[0] >= 8
