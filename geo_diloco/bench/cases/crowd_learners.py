@@ -11,6 +11,7 @@ import asyncio
 import json
 import random
 import resource
+import signal
 import secrets
 import time
 from collections import Counter, deque
@@ -291,6 +292,7 @@ class CrowdLearner:
 def run_learners(*, url: str, run: RunId, num_learners: int, step_s: float, dial_from: str, folder: Path) -> None:
     """Until it is told to end; a line of JSON each second says how they are."""
     torch.set_num_threads(1)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # nothing to save, and a graceful exit can hang
     asyncio.run(_run(url, run, num_learners, step_s, dial_from, folder))
 
 
