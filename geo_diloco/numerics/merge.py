@@ -87,12 +87,23 @@ def quick_norm(vector: Tensor) -> float:
     Exact where float32's range would show; NaN or infinity if a value is.
     """
     values = vector.detach().numpy()
-    whole = len(values) - len(values) % _ROW_ELEMENTS
-    rows, rest = values[:whole].reshape(-1, _ROW_ELEMENTS), values[whole:]
-    with np.errstate(over="ignore", invalid="ignore"):
-        squares = float(np.vecdot(rows, rows).sum(dtype=np.float64)) + float(np.dot(rest, rest))
+    squares = _row_dot(values, values)
     low, high = _SQUARES_SAFE
     return math.sqrt(squares) if low < squares < high else l2_norm(vector)
+
+
+def quick_dot(first: Floats, second: Floats) -> float:
+    """Inner product with the precision of `quick_norm`."""
+    low, high = _SQUARES_SAFE
+    dot = _row_dot(first, second)
+    return dot if low < abs(dot) < high else float(np.einsum("i,i", first, second, dtype=np.float64))
+
+
+def _row_dot(first: Floats, second: Floats) -> float:
+    whole = len(first) - len(first) % _ROW_ELEMENTS
+    with np.errstate(over="ignore", invalid="ignore"):
+        rows = np.vecdot(first[:whole].reshape(-1, _ROW_ELEMENTS), second[:whole].reshape(-1, _ROW_ELEMENTS))
+        return float(rows.sum(dtype=np.float64)) + float(np.dot(first[whole:], second[whole:]))
 
 
 class StreamingMerge:

@@ -29,15 +29,18 @@ class Sketch:
         self._signs, self._random = _signs(seed), np.random.default_rng([seed, 1])
         self._sums = np.zeros(WIDTH, dtype=np.float32)
 
-    def add(self, chunk: Tensor) -> None:
+    def add(self, chunk: Tensor | SparseVector) -> None:
         """Add the next chunk. All but the last must hold a multiple of WIDTH elements."""
+        if isinstance(chunk, SparseVector):
+            self._add_sparse(chunk)
+            return
         values = chunk.numpy()
         with np.errstate(over="ignore", invalid="ignore"):
             for start in range(0, len(values), WIDTH):
                 row, offset = values[start : start + WIDTH], int(self._random.random() * _OFFSETS)
                 self._sums[: len(row)] += row * self._signs[offset : offset + len(row)]
 
-    def add_sparse(self, chunk: SparseVector) -> None:
+    def _add_sparse(self, chunk: SparseVector) -> None:
         """As `add` of the expanded chunk, with the same result."""
         offsets = (self._random.random(-(-chunk.size // WIDTH)) * _OFFSETS).astype(np.intp)
         columns = chunk.indices & (WIDTH - 1)

@@ -248,7 +248,7 @@ def _planes(values: Floats, spec: CodecSpec) -> Iterator[tuple[NDArray[Any], zst
             yield plane, compressor
     elif spec.name == "sparse":
         for plane in sparse.encode_chunk(values, kept_per_block(spec.density), _scratch):
-            yield plane, compressor
+            yield plane, _zstd.few_repeats
     else:
         scales, codes = quantize.codes_from_values(values, CODECS[spec.name].qmax, spec.block, _scratch)
         yield scales, compressor
@@ -436,6 +436,10 @@ class _Zstd(threading.local):
         self.compressor = zstandard.ZstdCompressor(level=1, write_checksum=False, write_content_size=True)
         self.repeats_only = zstandard.ZstdCompressor(level=-1, write_checksum=False, write_content_size=True)
         """For what has no statistics worth coding: stored as it is, but for repetitions such as runs of zeros."""
+        self.few_repeats = zstandard.ZstdCompressor(
+            compression_params=zstandard.ZstdCompressionParameters.from_level(1, min_match=7, hash_log=6)
+        )
+        """For small alphabets, where chance repetitions cost more as matches than as Huffman codes."""
         self.decompressor = zstandard.ZstdDecompressor()
 
 

@@ -39,7 +39,7 @@ def test_merging_frames_equals_merging_vectors(rule: MergeRule, size: float) -> 
         assert frames.add_frame(frame, weight, scale=scale) == pytest.approx(norm, rel=1e-6, abs=0)
     actual, expected = frames.result(portion=0.5), vectors.result(portion=0.5)
     assert actual.num_degenerate == expected.num_degenerate
-    torch.testing.assert_close(actual.gradient, expected.gradient, rtol=1e-5, atol=1e-6 * size)
+    assert torch.allclose(actual.gradient, expected.gradient, rtol=1e-5, atol=1e-6 * size)
 
 
 def test_a_frame_with_a_bad_last_chunk_adds_nothing() -> None:

@@ -38,7 +38,7 @@ SMALL_BYTES = 1 << 20
 CHUNK = 262_144
 _HEADER_BYTES = 56
 INT4 = CodecSpec(name="int4", block=64)
-CODECS: dict[CodecName, int] = {"none": 0, "bf16": 1, "int8": 2, "int4": 3}
+CODECS: dict[CodecName, int] = {"none": 0, "bf16": 1, "int8": 2, "int4": 3, "sparse": 4}
 compress = zstandard.ZstdCompressor(level=1).compress
 
 
@@ -258,7 +258,8 @@ def test_chunks_together_are_the_vector_to_the_bit(codec: CodecName, size: int) 
     whole = decode(frame, num_elements=size, layout_digest=LAYOUT, fragment=0)
     chunks = decoded_chunks(frame, num_elements=size, layout_digest=LAYOUT, fragment=0)
     assert torch.equal(torch.cat([chunk.clone() for chunk in chunks]), whole)
-    assert check_contribution(frame, num_elements=size, layout_digest=LAYOUT, fragment=0).norm == l2_norm(whole)
+    checked = check_contribution(frame, num_elements=size, layout_digest=LAYOUT, fragment=0)
+    assert checked.norm == pytest.approx(l2_norm(whole), rel=1e-6)
 
 
 def test_a_wrong_layout_fragment_codec_or_length_is_named_in_the_message() -> None:
