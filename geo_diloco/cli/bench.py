@@ -262,6 +262,7 @@ def star_learner(
 def codec_(
     rounds: Annotated[int, typer.Option(min=1, help="Repetitions; the median is reported.")] = 7,
     hidden_size: Annotated[int, typer.Option(min=32, help="Width of the model whose deltas are encoded.")] = 256,
+    model: Annotated[str | None, typer.Option(help="Train this hub model or folder instead.", metavar="NAME")] = None,
     rate: Annotated[
         str, typer.Option(help="Rate of the link to the peer that decodes them.", metavar="RATE")
     ] = "100mbit",
@@ -274,7 +275,12 @@ def codec_(
 
     bytes_per_s, round_trip_s = link_from(rate, rtt)
     result = measure_codecs(
-        num_rounds=rounds, hidden_size=hidden_size, bytes_per_s=bytes_per_s, round_trip_s=round_trip_s, say=typer.echo
+        num_rounds=rounds,
+        model=model,
+        hidden_size=hidden_size,
+        bytes_per_s=bytes_per_s,
+        round_trip_s=round_trip_s,
+        say=typer.echo,
     )
     _print(result, as_json=as_json)
 

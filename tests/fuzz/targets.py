@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 import torch
+import zstandard
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from geo_diloco import errors
@@ -106,6 +107,16 @@ def _line(data: bytes) -> None:
 def _policy(line: signed.Signed) -> None:
     order, _ = signed.open_amendment(line.to_line())
     why_not_changes(order.changes)
+
+
+def _sparse_frame(data: bytes) -> None:
+    """Compress the parts here, so that mutations get past zstd. The first byte is the length of the gaps."""
+    end = 9 + sum(data[:1])
+    parts = [zstandard.compress(part) for part in (data[1:9], data[9:end], data[end:])]
+    packed = struct.pack("<4sBxHIQI32s3I", b"GDF1", 4, 16, 0, 5000, 3, bytes.fromhex(DIGEST), *map(len, parts))
+    vector = frame.decode(packed + b"".join(parts), num_elements=5000, layout_digest=DIGEST, fragment=0).numpy()
+    assert np.isfinite(vector).all()
+    assert np.count_nonzero(vector) == len(data[9:end].replace(b"\0", b"")) <= 20
 
 
 def _frame(data: bytes) -> None:
@@ -203,6 +214,7 @@ _LINE = signed.seal_envelope(ENVELOPES[0], SIGNER).encode()
 _FRAMES = [
     frame.encode(torch.arange(131.0).sin(), CodecSpec(name=name), layout_digest=DIGEST, fragment=0) for name in CODECS
 ]
+_SPARSE_PARTS = [bytes(9), bytes.fromhex("15 3f403f40 80000040 01020304" + "00" * 16 + "14 e403")]
 _HEADER = Authorization(RUN[:12], PEER, "4" * 48, 1, "5" * 128, CREDENTIAL).to_string().encode()
 _MANIFESTS = [path.read_bytes() for path in sorted(FIXTURES.glob("*/founder/manifest.json"))]
 _LAYOUT = layout_from_module(torch.nn.LayerNorm(2), num_fragments=2).to_json().encode()
@@ -224,6 +236,7 @@ TARGETS = {
     "contacts": Target(contacts_from_json, _REMOTE, [Contacts((ADDRESS,), (MADDR,)).to_json()]),
     "blob-headers": Target(_blob_headers, _REMOTE, [b"9000000 0-1,4-4 3000000-3000009 AAAA"]),
     "frame": Target(_frame, errors.FrameError, _FRAMES),
+    "sparse-frame": Target(_sparse_frame, errors.FrameError, _SPARSE_PARTS),
     "manifest": Target(manifest_from_bytes, errors.ManifestError, _MANIFESTS),
     "layout": Target(lambda data: Layout.from_json(_text(data)).digest, errors.LayoutError, [_LAYOUT]),
     "index": Target(_index, errors.DataError, _index_seeds()),

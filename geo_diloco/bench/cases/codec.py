@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from geo_diloco.bench.cases.deltas import TrainedDeltas, one_thread, trained_deltas
+from geo_diloco.bench.cases.deltas import TRAINING_BYTES, TrainedDeltas, one_thread, pretrained_deltas, trained_deltas
 from geo_diloco.bench.cases.hivemind_codecs import FLOAT16, QUANTILE_8BIT, UNIFORM_8BIT, HivemindCodec
 from geo_diloco.bench.harness.connection import Wire, wire
 from geo_diloco.bench.harness.usage import check_memory
@@ -33,23 +33,33 @@ CODECS = (
     CodecSpec(name="int8", block=256),
     CodecSpec(name="int4", block=64),
     CodecSpec(name="int4", block=256),
+    CodecSpec(name="sparse", density=1 / 8),
+    CodecSpec(name="sparse", density=1 / 16),
+    CodecSpec(name="sparse", density=1 / 64),
 )
 HIVEMINDS = (FLOAT16, UNIFORM_8BIT, QUANTILE_8BIT)
 COPY_BYTES = 256 << 20
 NUM_LAYERS = 6
-TRAINING_BYTES = 50
-"""Of memory for each parameter, while the deltas are made: two models with their optimizers."""
 
 
 def measure_codecs(
-    *, num_rounds: int, hidden_size: int, bytes_per_s: float, round_trip_s: float, say: Callable[[str], None]
+    *,
+    num_rounds: int,
+    hidden_size: int,
+    bytes_per_s: float,
+    round_trip_s: float,
+    say: Callable[[str], None],
+    model: str | None = None,
 ) -> dict[str, Any]:
     """Keys: `memcpy_gbytes_per_s`, what the link was, and `rows`, one per codec, keys as in `row_of`. Raises
-    ConfigError if there is no memory for a model of that width."""
-    num_parameters = 10.0 * NUM_LAYERS * hidden_size**2  # of a layer 4 matrices for attention, and 3 twice as large
-    check_memory(f"--hidden-size {hidden_size}", TRAINING_BYTES * num_parameters)
+    ConfigError if there is no memory for the model."""
     one_thread()
-    deltas = trained_deltas(hidden_size=hidden_size, num_layers=NUM_LAYERS, say=say)
+    if model is None:
+        num_parameters = 10.0 * NUM_LAYERS * hidden_size**2  # per layer, 4 matrices for attention and 3 twice as large
+        check_memory(f"--hidden-size {hidden_size}", TRAINING_BYTES * num_parameters)
+        deltas = trained_deltas(hidden_size=hidden_size, num_layers=NUM_LAYERS, say=say)
+    else:
+        deltas = pretrained_deltas(model, say=say)
     contenders: dict[str, _Contender] = {_name(spec): _Ours(spec, deltas.layout.digest) for spec in CODECS}
     contenders |= {f"hivemind {name}": HivemindCodec(name) for name in HIVEMINDS}
 
@@ -160,6 +170,8 @@ def with_shares(rows: Sequence[dict[str, Any]], *, of: str) -> list[dict[str, An
 
 
 def _name(spec: CodecSpec) -> str:
+    if spec.name == "sparse":
+        return f"sparse/{1 / spec.density:g}"
     return f"{spec.name}/{spec.block}" if spec.block else spec.name
 
 

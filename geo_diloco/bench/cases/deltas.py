@@ -13,7 +13,8 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.manifest import ModelSpec, RunManifest
+from geo_diloco.bench.harness.usage import check_memory
+from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable
 from geo_diloco.numerics.merge import StreamingMerge, outer_gradient
 from geo_diloco.numerics.outer import outer_update
@@ -21,10 +22,13 @@ from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.loop import inner_step, make_optimizer, training_loss
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.presets import demo_manifest, demo_model_config
+from geo_diloco.training.recipe import make_recipe
 
 NUM_LEARNERS = 2
 ANCHOR_STEPS = 120
 INNER_STEPS = 24
+TRAINING_BYTES = 50
+"""Of memory for each parameter, while the deltas are made: two models with their optimizers."""
 
 
 @dataclass(frozen=True)
@@ -41,11 +45,22 @@ def trained_deltas(*, hidden_size: int, num_layers: int, say: Callable[[str], No
     """Train a Llama over bytes of the standard library's source to an anchor, and on from there on each learner's own
     data, with the optimizer state as it was."""
     manifest = _manifest(hidden_size, num_layers)
-    anchor = build_model(manifest.model)
+    return _deltas(build_model(manifest.model), manifest, ANCHOR_STEPS, say)
+
+
+def pretrained_deltas(name: str, *, say: Callable[[str], None]) -> TrainedDeltas:
+    """As `trained_deltas`, from a hub model or folder, with the learning rate of `init` and one sequence per step."""
+    recipe = make_recipe(ModelSpec(pretrained=name), DataSpec(), on_gpu=False, note=say)
+    check_memory(f"--model {name}", TRAINING_BYTES * recipe.parameters)
+    manifest = replace(recipe.manifest, data=replace(recipe.manifest.data, batch_size=1))
+    return _deltas(build_model(manifest.model, with_weights=True), manifest, INNER_STEPS, say)
+
+
+def _deltas(anchor: nn.Module, manifest: RunManifest, anchor_steps: int, say: Callable[[str], None]) -> TrainedDeltas:
     layout = layout_from_module(anchor, num_fragments=1)
-    say(f"training {layout.num_elements[0]:,} parameters for {ANCHOR_STEPS + NUM_LEARNERS * INNER_STEPS} inner steps")
+    say(f"training {layout.num_elements[0]:,} parameters for {anchor_steps + NUM_LEARNERS * INNER_STEPS} inner steps")
     optimizer = make_optimizer(anchor, manifest.inner)
-    _train(anchor, optimizer, manifest, share=0, num_steps=ANCHOR_STEPS)
+    _train(anchor, optimizer, manifest, share=0, num_steps=anchor_steps)
     theta_N = gather(named_trainable(anchor), layout, 0)
     merging = StreamingMerge(layout, 0, manifest.sync.merge, embeddings=manifest.sync.merge_embeddings)
     for share in range(1, 1 + NUM_LEARNERS):
