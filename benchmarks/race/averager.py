@@ -1,8 +1,7 @@
 """Run one `hivemind.DecentralizedAverager` process for the averaging race.
 
-It does what it is told by lines on standard input, answers each with a line of JSON, and ends when the input does. What
-it averages is noise, new for each round: of four peers' noise the mean has half the spread, so whoever holds anything
-but the mean of all is found out by that.
+It does what it is told by lines on standard input, answers each with a line of JSON, and ends when the input does. It
+averages Gaussian noise. The first tensor is seeded by rank, so that every peer can compare it with the exact mean.
 """
 
 from __future__ import annotations
@@ -26,6 +25,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--address", required=True)
     parser.add_argument("--join", default="", help="of a peer that is there already")
+    parser.add_argument("--rank", type=int, required=True)
     parser.add_argument("--peers", type=int, required=True)
     parser.add_argument("--parameters", type=int, required=True)
     parser.add_argument("--compression", choices=("FLOAT16", "UNIFORM_8BIT"), required=True)
@@ -58,19 +58,19 @@ def main() -> None:
         )
         try:
             _answer(ready=True)
-            _obey(averager, num_peers=asked.peers)
+            _obey(averager, rank=asked.rank, num_peers=asked.peers)
         finally:
             averager.shutdown()
     finally:
         dht.shutdown()
 
 
-def _obey(averager: Any, *, num_peers: int) -> None:
+def _obey(averager: Any, *, rank: int, num_peers: int) -> None:
     control: Any = None
     for line in sys.stdin:
         order = line.strip()
         if order == "form":
-            control = _form(averager)
+            control = _form(averager, rank)
         elif order == "average":
             began_at = time.monotonic()
             control.allow_allreduce()
@@ -78,19 +78,28 @@ def _obey(averager: Any, *, num_peers: int) -> None:
             ended_at = time.monotonic()
             with averager.get_tensors() as tensors:
                 spread = float(sum(each.square().mean() for each in tensors) / len(tensors)) ** 0.5
+                mean: Any = sum(_noise(each, len(tensors[0])) for each in range(num_peers)) / num_peers
+                error = float((tensors[0] - mean).norm() / mean.norm())
             whole = len(gathered) == num_peers and abs(spread * num_peers**0.5 - 1.0) < SPREAD_OFF
-            _answer(began_at=began_at, ended_at=ended_at, whole=whole)
+            _answer(began_at=began_at, ended_at=ended_at, whole=whole, error=error)
         else:
             return
 
 
-def _form(averager: Any) -> Any:
+def _noise(rank: int, size: int) -> Any:
+    import torch
+
+    return torch.randn(size, generator=torch.Generator().manual_seed(rank))
+
+
+def _form(averager: Any, rank: int) -> Any:
     """The group is there before it is told to average: what is left then is the averaging alone."""
     from hivemind.averaging.control import AveragingStage
 
     with averager.get_tensors() as tensors:
         for each in tensors:
             each.normal_()
+        tensors[0].copy_(_noise(rank, len(tensors[0])))
     _answer(filled=True)
     began_at = time.monotonic()
     control = averager.step(wait=False, require_trigger=True, timeout=FORM_S)

@@ -121,6 +121,8 @@ class Turn:
     """What it took to find each other, beside that."""
     fragment_s: tuple[float, ...] = ()
     """Ours: of a single fragment, the median of each round."""
+    error: float = 0.0
+    """L2 distance of one round's result from the exact mean, relative to that mean's norm."""
 
 
 def row_of(turns: Sequence[Turn]) -> dict[str, Any]:
@@ -137,6 +139,7 @@ def row_of(turns: Sequence[Turn]) -> dict[str, Any]:
         "seconds_min": min(seconds, default=0.0),
         "seconds_max": max(seconds, default=0.0),
         "seconds_all": [round(each, 2) for each in seconds],
+        "error_percent": 100 * max(turn.error for turn in turns),
         "formed_s_median": _median(formed),
         "fragment_s_median": _median(fragments),
         "mb_busiest_link": sum(max(*each.bytes_out, *each.bytes_in) for each in used) / rounds / 1e6,

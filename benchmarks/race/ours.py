@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
+import torch
+
 from benchmarks.race.figures import LearnerTimes, Merge, Turn, Usage, sweeps_of, within
 from benchmarks.race.meter import Meter
 from geo_diloco.bench.harness.processes import Children
@@ -19,7 +21,8 @@ from geo_diloco.bench.harness.runs import tape_events
 from geo_diloco.bench.star.plan import RigPlan, StarPlan, rig_plan
 from geo_diloco.bench.star.rig import SYNCER, StarRig
 from geo_diloco.errors import GeoDilocoError
-from geo_diloco.manifest import CodecSpec
+from geo_diloco.manifest import CodecSpec, Digest
+from geo_diloco.numerics.codecs.frame import decode, encode
 from geo_diloco.protocol.events import Adopted, DeltaEncoded, SampleTaken, Sealed
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.driver import now_ms
@@ -33,8 +36,9 @@ SETTLE_SWEEPS = 3
 """Until the run goes at its pace: while all join, links are wide."""
 PATIENCE = 20
 """A turn may last so many times as long as its sweeps are apart; a busy machine needs that."""
-BYTES_PER_PARAM = {"int4": 0.47, "int8": 0.95, "bf16": 1.40}
-"""Of this benchmark's noise, to find an interval."""
+BYTES_PER_PARAM = {"int4": 0.47, "int8": 0.95, "bf16": 1.40, "sparse": 0.10}
+"""Of this benchmark's noise on the heavier leg, to find an interval."""
+ERROR_ELEMENTS = 1 << 18
 
 
 Syncer = Literal["shared", "own", "wide"]
@@ -60,6 +64,14 @@ class Ours:
     queue up behind each other, and each takes the longer."""
     sweeps: int
     """That are counted in a turn."""
+    interval_min_s: float = 0.0
+    """Leaves the processors time for a sweep when the links need little."""
+
+    @property
+    def codecs(self) -> tuple[CodecSpec, CodecSpec]:
+        """Up and down."""
+        up = CodecSpec(name=self.codec, block=256 if self.codec == "int8" else 64)
+        return up, replace(up, density=1 / 8) if self.codec == "sparse" else up
 
     @property
     def sweep_s(self) -> float:
@@ -69,7 +81,7 @@ class Ours:
 
     @property
     def interval_steps(self) -> int:
-        each_ms = 1000 * self.room * self.sweep_s / self.fragments
+        each_ms = 1000 * max(self.room * self.sweep_s, self.interval_min_s) / self.fragments
         return max(1, math.ceil(each_ms / PACE_MS)) * self.fragments
 
 
@@ -91,9 +103,26 @@ def plan_for(ours: Ours) -> RigPlan:
         warm_up_s=0.0,
         seconds=0.0,
     )
-    codec = CodecSpec(name=ours.codec, block=256 if ours.codec == "int8" else 64)
+    up, down = ours.codecs
     rig = rig_plan(plan)
-    return replace(rig, run=replace(rig.run, codec_up=codec, codec_down=codec))
+    return replace(rig, run=replace(rig.run, codec_up=up, codec_down=down))
+
+
+def error_of_mean(ours: Ours) -> float:
+    """Return the relative L2 error of one mean of Gaussian vectors that passed through both codecs.
+
+    It is computed outside the run, whose updates also include the outer step and the errors of earlier rounds.
+    """
+    digest, (up, down) = Digest("0" * 64), ours.codecs
+
+    def received(vector: torch.Tensor, spec: CodecSpec) -> torch.Tensor:
+        frame = encode(vector, spec, layout_digest=digest, fragment=0)
+        return decode(frame, num_elements=len(vector), layout_digest=digest, fragment=0)
+
+    vectors = torch.randn(ours.peers, ERROR_ELEMENTS, generator=torch.Generator().manual_seed(0))
+    mean = vectors.mean(0)
+    result = received(torch.stack([received(each, up) for each in vectors]).mean(0), down)
+    return float((result - mean).norm() / mean.norm())
 
 
 def run_ours(ours: Ours, folder: Path) -> Turn:
@@ -161,6 +190,7 @@ def _turn(ours: Ours, folder: Path, usage: Usage, began_ms: int, ended_ms: int) 
         side=ours.name,
         seconds=tuple(each.took_s for each in sweeps),
         usage=usage,
+        error=error_of_mean(ours),
         rounds=sum(began_ms < at <= ended_ms for at in times) / ours.fragments,
         fragment_s=tuple(each.fragment_s for each in sweeps),
     )

@@ -8,6 +8,9 @@ sample of a sweep to the last adoption of it, while the run goes on. (`int4-wide
 link as wide as the others' together, as a server has; theirs is given nothing like it.) Sides take turns; medians and
 all values are printed, and beside them what the busiest link carried, how long that takes it at its rate, and the
 processor time of either side and of the links, because all of it shares this machine.
+
+The results are not equally exact: `error %` is the distance from the true mean after one round. A sparse round delivers
+only part of the mean, and training carries the remainder into later rounds.
 """
 
 from __future__ import annotations
@@ -35,16 +38,20 @@ OURS: dict[str, tuple[str, Syncer]] = {
     "int4-shared": ("int4", "shared"),
     "int4-own": ("int4", "own"),
     "int4-wide": ("int4", "wide"),
+    "sparse-shared": ("sparse", "shared"),
+    "sparse-own": ("sparse", "own"),
     "int8-shared": ("int8", "shared"),
     "int8-own": ("int8", "own"),
     "bf16-shared": ("bf16", "shared"),
     "bf16-own": ("bf16", "own"),
 }
-USUAL = ("theirs-16", "int4-shared", "int4-own", "bf16-shared", "theirs-8", "int8-shared")
+USUAL = ("theirs-16", "int4-shared", "sparse-shared", "int4-own", "bf16-shared", "theirs-8", "int8-shared")
 RATIOS = (
     ("int4-shared", "theirs-16"),
     ("int4-own", "theirs-16"),
     ("int4-wide", "theirs-16"),
+    ("sparse-shared", "theirs-16"),
+    ("sparse-own", "theirs-16"),
     ("bf16-shared", "theirs-16"),
     ("bf16-own", "theirs-16"),
     ("int8-shared", "theirs-8"),
@@ -56,6 +63,7 @@ COLUMNS = {
     "seconds_median": "s",
     "seconds_min": "least",
     "seconds_max": "most",
+    "error_percent": "error %",
     "formed_s_median": "forming s",
     "fragment_s_median": "fragment s",
     "mb_busiest_link": "MB",
@@ -82,6 +90,7 @@ class Race:
     """That are counted in each turn."""
     fragments: int = 8
     room: float = 1.5
+    interval_min_s: float = 1.4
     part_kb: int = 512
 
     def check(self) -> None:
@@ -99,6 +108,8 @@ class Race:
                 raise ConfigError(f"--{name} {given}: wanted {least} to {most}")
         if not 0.1 <= self.room <= 100.0:
             raise ConfigError(f"--room {self.room}: wanted 0.1 to 100")
+        if not 0.0 <= self.interval_min_s <= 3600.0:
+            raise ConfigError(f"--interval-min {self.interval_min_s}: wanted 0 to 3600 seconds")
         if NUM_TENSORS % self.fragments:
             raise ConfigError(f"--fragments {self.fragments}: wanted fragments of one size, a divisor of {NUM_TENSORS}")
         if congestion_granted(CONTROLS[self.congestion]) != self.congestion:
@@ -134,6 +145,7 @@ class Race:
                 fragments=self.fragments,
                 congestion=self.congestion,
                 room=self.room,
+                interval_min_s=self.interval_min_s,
                 sweeps=self.rounds,
             ),
             folder,
@@ -158,6 +170,7 @@ def measure_race(race: Race, folder: Path) -> dict[str, Any]:
         "congestion": race.congestion,
         "fragments": race.fragments,
         "room": race.room,
+        "interval_min_s": race.interval_min_s,
         "part_kb": race.part_kb,
         "ratios": ratios_of(rows),
         "rows": rows,
@@ -191,6 +204,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--rounds", type=int, default=4, help="in each turn")
     parser.add_argument("--fragments", type=int, default=8, help="ours")
     parser.add_argument("--room", type=float, default=1.5, help="ours: an interval against what links need for a sweep")
+    parser.add_argument("--interval-min", type=float, default=Race.interval_min_s, help="ours: in seconds")
     parser.add_argument("--part-kb", type=int, default=512, help="theirs; 512 is their own default")
     parser.add_argument("--keep", type=Path, help="new folder for all files, which are kept then")
     parser.add_argument("--json", action="store_true", help="one object, on the last line")
@@ -211,6 +225,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             rounds=asked.rounds,
             fragments=asked.fragments,
             room=asked.room,
+            interval_min_s=asked.interval_min,
             part_kb=asked.part_kb,
         )
         race.check()

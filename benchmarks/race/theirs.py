@@ -117,15 +117,12 @@ def run_theirs(theirs: Theirs, folder: Path) -> Turn:
             namespaces.shape(host, delay_ms=250 * theirs.round_trip_s, mbit_per_s=mbit)
         _round(peers)
         by_host = {host: (peer.pid, theirs.bytes_per_s) for host, peer in enumerate(peers)}
-        seconds: list[float] = []
-        formed_s: list[float] = []
         meter = Meter(namespaces, by_host=by_host, roots=[peer.pid for peer in peers])
-        for _ in range(theirs.rounds):
-            formed, took = _round(peers)
-            formed_s.append(formed)
-            seconds.append(took)
+        formed_s, seconds, errors = zip(*[_round(peers) for _ in range(theirs.rounds)], strict=True)
         usage = meter.end()
-    return Turn(side=theirs.name, seconds=tuple(seconds), usage=usage, rounds=theirs.rounds, formed_s=tuple(formed_s))
+    return Turn(
+        side=theirs.name, seconds=seconds, usage=usage, rounds=theirs.rounds, formed_s=formed_s, error=max(errors)
+    )
 
 
 @contextmanager
@@ -137,7 +134,14 @@ def _started(theirs: Theirs, namespaces: Namespaces, folder: Path) -> Iterator[l
         for host in range(theirs.peers):
             namespaces.set_congestion(host, theirs.congestion)
             arguments = ["--address", namespaces.address(host), "--join", first, "--peers", str(theirs.peers)]
-            arguments += ["--parameters", str(theirs.parameters), "--compression", theirs.compression]
+            arguments += [
+                "--parameters",
+                str(theirs.parameters),
+                "--compression",
+                theirs.compression,
+                "--rank",
+                str(host),
+            ]
             with namespaces.inside(host):
                 peers.append(_Peer(folder / f"peer-{host}.log", [*arguments, "--part-bytes", str(theirs.part_bytes)]))
             address = str(peers[-1].answer(BEGIN_S)["address"])
@@ -152,8 +156,8 @@ def _started(theirs: Theirs, namespaces: Namespaces, folder: Path) -> Iterator[l
             peer.end()
 
 
-def _round(peers: Sequence[_Peer]) -> tuple[float, float]:
-    """(seconds until the group was there, seconds from the first peer's begin to the last one's end)."""
+def _round(peers: Sequence[_Peer]) -> tuple[float, float, float]:
+    """Return the seconds to form the group, the seconds to average, and the largest relative error."""
     for order, answers in (("form", 2), ("average", 1)):
         for peer in peers:
             peer.tell(order)
@@ -162,4 +166,5 @@ def _round(peers: Sequence[_Peer]) -> tuple[float, float]:
             formed_s = max(float(each["formed_s"]) for each in said)
     if not all(each["whole"] for each in said):
         raise GeoDilocoError("a hivemind peer ended with something else than the mean of all")
-    return formed_s, max(float(each["ended_at"]) for each in said) - min(float(each["began_at"]) for each in said)
+    took_s = max(float(each["ended_at"]) for each in said) - min(float(each["began_at"]) for each in said)
+    return formed_s, took_s, max(float(each["error"]) for each in said)
