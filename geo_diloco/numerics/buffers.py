@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 _MAPPED_BYTES_MIN = 1 << 20
+_HUGE_PAGE_BYTES = 2 << 20
 
 
 def zero_vector(num_elements: int) -> Tensor:
@@ -19,7 +20,10 @@ def zero_vector(num_elements: int) -> Tensor:
     """
     if 4 * num_elements < _MAPPED_BYTES_MIN:
         return torch.zeros(num_elements, dtype=torch.float32, device="cpu")
-    pages = mmap.mmap(-1, 4 * num_elements, flags=mmap.MAP_PRIVATE)
+    size = 4 * num_elements
+    # Linux aligns a mapping of whole huge pages. The padding is never touched, and the tail keeps small pages.
+    pages = mmap.mmap(-1, size + -size % _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)
     with suppress(AttributeError, OSError):  # Linux only; saves most page faults
-        pages.madvise(mmap.MADV_HUGEPAGE)
-    return torch.frombuffer(pages, dtype=torch.float32)
+        pages.madvise(mmap.MADV_NOHUGEPAGE)
+        pages.madvise(mmap.MADV_HUGEPAGE, 0, size - size % _HUGE_PAGE_BYTES)
+    return torch.frombuffer(pages, dtype=torch.float32, count=num_elements)

@@ -26,6 +26,7 @@ from typing import Final
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from geo_diloco.errors import LayoutError, LocalProtocolError
@@ -33,8 +34,9 @@ from geo_diloco.manifest import Digest
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import FragmentDigest
 
-_CHUNK_ELEMENTS: Final = 32_768
-"""A pass over so many float32 stays in cache, and on the calling thread."""
+_CHUNK_ELEMENTS: Final = 65_536
+"""Small enough to stay in cache. Each pass releases the GIL, so smaller chunks wait for it more often."""
+_Floats = NDArray[np.float32]
 
 
 @contextmanager
@@ -44,7 +46,8 @@ def _with_subnormals() -> Iterator[None]:
     if flushes:
         torch.set_flush_denormal(False)
     try:
-        yield
+        with np.errstate(all="ignore"):  # `foresee_update` reports overflow
+            yield
     finally:
         if flushes:
             torch.set_flush_denormal(True)
@@ -68,15 +71,19 @@ def outer_update(
     update = torch.empty_like(gradient) if out is None else out
     work = _scratch(len(gradient))
     for chunk in _chunks(len(gradient)):
-        g, u = gradient[chunk], work[: chunk.stop - chunk.start]
+        g, u = _view(gradient, chunk), work[: chunk.stop - chunk.start]
         if momentum is None:
-            torch.mul(g, _float32(1.0 + mu), out=u)
+            np.multiply(g, np.float32(1.0 + mu), out=u)
         else:
-            torch.mul(momentum[chunk], _float32(mu), out=u).add_(g).mul_(_float32(mu)).add_(g)
+            np.multiply(_view(momentum, chunk), np.float32(mu), out=u)
+            u += g
+            u *= np.float32(mu)
+            u += g
         if residual is None:
-            torch.mul(u, _float32(eta), out=update[chunk])
+            np.multiply(u, np.float32(eta), out=_view(update, chunk))
         else:
-            torch.add(u.mul_(_float32(eta)), residual[chunk], out=update[chunk])
+            u *= np.float32(eta)
+            np.add(u, _view(residual, chunk), out=_view(update, chunk))
     return update
 
 
@@ -102,12 +109,12 @@ def foresee_update(theta: Tensor, momentum: Tensor, update_hat: Tensor, *, eta: 
     states, momenta, is_finite = FragmentDigest(), FragmentDigest(), True
     for chunk in _chunks(len(theta)):
         count = chunk.stop - chunk.start
-        t, b, u = theta_next[:count], momentum_next[:count], update_hat[chunk]
-        torch.sub(theta[chunk], u, out=t)
-        _next_momentum(momentum[chunk], u, b, work[:count], eta=eta, mu=mu)
-        is_finite = is_finite and bool(torch.isfinite(t).all() and torch.isfinite(b).all())
-        states.add(t)
-        momenta.add(b)
+        t, b, u = theta_next[:count], momentum_next[:count], _view(update_hat, chunk)
+        np.subtract(_view(theta, chunk), u, out=t)
+        _next_momentum(_view(momentum, chunk), u, b, work[:count], eta=eta, mu=mu)
+        is_finite = is_finite and bool(np.isfinite(t).all() and np.isfinite(b).all())
+        states.add(torch.from_numpy(t))
+        momenta.add(torch.from_numpy(b))
     return Foreseen(states.result(), momenta.result(), is_finite)
 
 
@@ -131,21 +138,25 @@ def apply_update(
     _check(eta, mu, theta, momentum, update_hat, theta_out, momentum_out)
     theta_next = zero_vector(len(theta)) if theta_out is None else theta_out
     momentum_next = zero_vector(len(momentum)) if momentum is not None and momentum_out is None else momentum_out
+    if momentum is None or momentum_next is None:
+        np.subtract(_view(theta), _view(update_hat), out=_view(theta_next))
+        return theta_next, None
     work = _scratch(len(theta))
     for chunk in _chunks(len(theta)):
-        u = update_hat[chunk]
-        if momentum is not None and momentum_next is not None:
-            part = work[: chunk.stop - chunk.start]
-            _next_momentum(momentum[chunk], u, momentum_next[chunk], part, eta=eta, mu=mu)
-        torch.sub(theta[chunk], u, out=theta_next[chunk])
-    return theta_next, None if momentum is None else momentum_next
+        u = _view(update_hat, chunk)
+        _next_momentum(_view(momentum, chunk), u, _view(momentum_next, chunk), work[: len(u)], eta=eta, mu=mu)
+        np.subtract(_view(theta, chunk), u, out=_view(theta_next, chunk))
+    return theta_next, momentum_next
 
 
-def _next_momentum(momentum: Tensor, update_hat: Tensor, out: Tensor, work: Tensor, *, eta: float, mu: float) -> None:
+def _next_momentum(
+    momentum: _Floats, update_hat: _Floats, out: _Floats, work: _Floats, *, eta: float, mu: float
+) -> None:
     """out = (mu*b + u_hat*c1) * c2; `work` is scratch."""
-    torch.mul(momentum, _float32(mu), out=out)
-    torch.mul(update_hat, _float32(1.0 / eta), out=work)
-    out.add_(work).mul_(_float32(1.0 / (1.0 + mu)))
+    np.multiply(momentum, np.float32(mu), out=out)
+    np.multiply(update_hat, np.float32(1.0 / eta), out=work)
+    out += work
+    out *= np.float32(1.0 / (1.0 + mu))
 
 
 def _chunks(size: int) -> Iterator[slice]:
@@ -153,13 +164,13 @@ def _chunks(size: int) -> Iterator[slice]:
         yield slice(start, min(start + _CHUNK_ELEMENTS, size))
 
 
-def _scratch(size: int) -> Tensor:
-    return torch.empty(min(_CHUNK_ELEMENTS, size), dtype=torch.float32, device="cpu")
+def _scratch(size: int) -> _Floats:
+    return np.empty(min(_CHUNK_ELEMENTS, size), dtype=np.float32)
 
 
-def _float32(value: float) -> float:
-    """Rounded once: torch then multiplies by exactly this float32."""
-    return float(np.float32(value))
+def _view(vector: Tensor, chunk: slice = slice(None)) -> _Floats:
+    """NumPy computes on the calling thread, the only one that `_with_subnormals` covers."""
+    return vector.detach().numpy()[chunk]
 
 
 def _check(eta: float, mu: float, first: Tensor, *others: Tensor | None) -> None:

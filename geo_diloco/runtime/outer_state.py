@@ -326,24 +326,17 @@ class OuterState:
         late_form: LateForm,
         room_N: Tensor,
     ) -> float:
-        """One contribution into the merge, decoded into `room_N`; the L2 norm of its delta.
+        """Add one contribution to the merge and return its delta's L2 norm. `room_N` is scratch.
 
         Whether its codec was agreed is known since `check`.
         """
-        fragment = order.fragment
         try:
             frame = read(each.blob)
-            delta_N = self._decode(frame, fragment, out=room_N)
-        except (FrameError, BlobError) as exc:
-            raise MergeError(f"contribution of {each.peer[:8]}: {exc}", each.peer) from exc
-        if each.scale != 1.0:
-            delta_N.mul_(each.scale)
-        try:
             if late_form == "base-relative":
-                return merging.add_delta(delta_N, each.weight)
-            drift_N = self._drift(each, order)
-            merging.add(outer_gradient(delta_N, form="paper", drift=drift_N), each.weight)
-        except NonFiniteFrame as exc:
+                return merging.add_frame(frame, each.weight, scale=each.scale, room=room_N)
+            delta_N = self._decode(frame, order.fragment, out=room_N).mul_(each.scale)
+            merging.add(outer_gradient(delta_N, form="paper", drift=self._drift(each, order)), each.weight)
+        except (FrameError, BlobError) as exc:
             raise MergeError(f"contribution of {each.peer[:8]}: {exc}", each.peer) from exc
         return quick_norm(delta_N)
 

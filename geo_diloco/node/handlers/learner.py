@@ -23,7 +23,7 @@ from geo_diloco.node.handlers.follower import Backoff, FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.numerics.codecs import frame as codec
-from geo_diloco.numerics.merge import l2_norm
+from geo_diloco.numerics.merge import quick_norm
 from geo_diloco.protocol.effects import (
     Adopt,
     DiscardWork,
@@ -219,7 +219,7 @@ class LearnerHandler:
         def encode() -> tuple[BlobRef, float]:
             frame = codec.encode(delta, spec, layout_digest=layout.digest, fragment=event.fragment)
             blob = ctx.store.put(frame)
-            return blob, l2_norm(delta)
+            return blob, quick_norm(delta)
 
         backoff = Backoff()
         while True:
