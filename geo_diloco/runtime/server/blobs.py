@@ -32,6 +32,7 @@ from geo_diloco.runtime.storage.disk import DiskError, StoreFullError
 from geo_diloco.runtime.storage.partial import BuffersFullError, Sender
 from geo_diloco.runtime.storage.pieces import (
     COMPLETE_HEADER,
+    CONGESTION_HEADER,
     INDEX_BROUGHT_HEADER,
     INDEX_BROUGHT_PIECES_MAX,
     INDEX_WANTED_HEADER,
@@ -52,6 +53,7 @@ from geo_diloco.runtime.transfer.spans import Span
 
 SPAN_PIECES_MAX = 64
 """Of one request."""
+ANNOUNCEMENT_WAITS_S = (0.002, 0.01, 0.03, 0.06)
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,8})-([0-9]{1,8})/([0-9]{1,8})")
 _RANGE = re.compile(r"bytes=([0-9]{1,8})-([0-9]{0,8})")
 
@@ -124,7 +126,7 @@ class BlobRoutes:
         ref, store = self._readable(request)
         span = self._span(request, ref)
         size = span.num_bytes
-        status, headers = 200, {SIZE_HEADER: str(ref.size)}
+        status, headers = 200, {SIZE_HEADER: str(ref.size), CONGESTION_HEADER: self._lanes.granted_congestion}
         if (asked := request.headers.get("Range")) is not None:
             match = _RANGE.fullmatch(asked)
             first = int(match[1]) if match else size
@@ -136,14 +138,16 @@ class BlobRoutes:
             first, last = 0, size - 1
         if (meter := request.get(METER)) is not None:
             meter.reserve(min(size, PIECE_BYTES))
-        with _not_held():
-            held = (await asyncio.to_thread(store.status, ref)).held
-            if not held.issuperset(span.pieces()):
+
+        def read_first() -> bytes:
+            if not store.status(ref).held.issuperset(span.pieces()):
                 raise BlobError(f"not all of pieces {request.match_info['pieces']} are held")
-            begin = await asyncio.to_thread(store.read_piece, ref, (span.begin + first) // PIECE_BYTES)
             if INDEX_WANTED_HEADER in request.headers and num_pieces(ref.size) <= INDEX_BROUGHT_PIECES_MAX:
-                index = await asyncio.to_thread(store.index, ref)
-                headers[INDEX_BROUGHT_HEADER] = header_from_index(index)
+                headers[INDEX_BROUGHT_HEADER] = header_from_index(store.index(ref))
+            return store.read_piece(ref, (span.begin + first) // PIECE_BYTES)
+
+        with _not_held():
+            begin = await asyncio.to_thread(read_first)
         parts = self._parts(store, ref, Span(span.begin + first, span.begin + last + 1), begin)
         del begin  # a slow reader holds only its current piece
         headers["Content-Length"] = str(last + 1 - first)
@@ -206,6 +210,7 @@ class BlobRoutes:
         return self._taken(ref, headers_from_status(ref, status))
 
     async def _put_pieces(self, request: web.Request) -> web.StreamResponse:
+        await self._wait_announced(Digest(request.match_info["digest"]))
         ref = self._writable(request)
         span = self._span(request, ref)
         size = span.num_bytes
@@ -228,6 +233,13 @@ class BlobRoutes:
             line.has_broken = True
             raise
         return self._taken(ref)
+
+    async def _wait_announced(self, digest: Digest) -> None:
+        """An upload may overtake its announcement. Refusing it would cost its bytes and two more round trips."""
+        for wait_s in ANNOUNCEMENT_WAITS_S:
+            if self._accepts(digest) or self._store.find(digest):
+                return
+            await asyncio.sleep(wait_s)
 
     async def _take_index(self, ref: BlobRef, text: str) -> None:
         """Which came along with bytes, to save a round trip."""

@@ -175,7 +175,7 @@ class PartialBlob:
             self._check_alive()
             if self._index is None:
                 with disk_errors():
-                    atomic_write(self._index_path, index)
+                    atomic_write(self._index_path, index, syncs=False)  # verified when it is loaded
                 self._index = index
                 self._complete_if_all(held)
 

@@ -157,6 +157,8 @@ INDEX_WANTED_HEADER = "X-Blob-Piece-Digests-Wanted"
 """With a question for bytes: the answer may bring the index along."""
 INDEX_BROUGHT_PIECES_MAX = 128
 """A longer index is sent by itself: a header has at most 8 KB, and beside so much a round trip is nothing."""
+CONGESTION_HEADER = "X-Congestion-Control"
+"""The server's TCP congestion control, sent with a blob's bytes."""
 COMPLETE_HEADER = "X-Blob-Complete"
 """In the answer to bytes that came: all of the blob is there now."""
 _HEADER_CHARACTERS_MAX = 4000

@@ -204,22 +204,33 @@ class BlobStore:
         size = piece_size(ref.size, i)
         if offset < 0 or offset + len(chunk) > size:
             raise BlobError(f"bytes {offset} to {offset + len(chunk)} of a piece of {size}")
-        if self.has(ref):
-            return True
-        partial = self._partial(ref)
-        if self.has(ref):  # another writer has just completed it, so `partial` may be a new, empty one
-            with self._lock:
-                self._partials.pop(ref.digest, None)
-            return True
-        if not partial.has_begun(i):
-            self._check_space(size)
+        partial = self._receiving(ref, i)
+        if partial is None:
+            if self.has(ref):
+                return True
+            partial = self._partial(ref)
+            if self.has(ref):  # another writer has just completed it, so `partial` may be a new, empty one
+                with self._lock:
+                    self._partials.pop(ref.digest, None)
+                return True
+            if not partial.has_begun(i):
+                self._check_space(size)
         is_held = partial.append(i, offset, chunk, syncs=syncs, sender=sender)
         self._drop_if_over(partial)
         return is_held
 
     def is_piece_filled_by(self, ref: BlobRef, i: int, offset: int, size: int) -> bool:
         """Whether `append_piece` with so many bytes would have to hash piece `i` and wait for the disk."""
+        if (partial := self._receiving(ref, i)) is not None:
+            return partial.is_filled_by(i, offset, size)
         return not self.has(ref) and self._partial(ref).is_filled_by(i, offset, size)
+
+    def _receiving(self, ref: BlobRef, i: int) -> PartialBlob | None:
+        """Return the partial blob if piece `i` has begun. Saves a `stat` for each chunk from the network."""
+        partial = self._partials.get(ref.digest)
+        if partial is None or partial.ref != ref or not partial.has_begun(i) or partial.is_over:
+            return None
+        return partial
 
     def drop_open(self, ref: BlobRef, i: int) -> None:
         """Piece `i`, if it is unfinished, begins again."""

@@ -52,7 +52,11 @@ class Transfer:
         lanes = self.bulk.lanes
         streams_max = lanes.fetching_streams_max if direction == "down" else STREAMS_MAX
         self.flow = TransferScheduler(
-            self.missing, routes=self.bulk.routes, streams_max=streams_max, on_sent=self._sent
+            self.missing,
+            routes=self.bulk.routes,
+            streams_max=streams_max,
+            on_sent=self._sent,
+            congestion=lanes.granted_congestion,
         )
         try:
             return await self.flow.run(channels)

@@ -9,10 +9,12 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal
 
 from geo_diloco.runtime.net.client import ByteCounters, Session, make_session
+from geo_diloco.runtime.net.sockets import congestion_granted
 from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Routes
 from geo_diloco.runtime.transfer.throttle import Quota, Shaper
 
@@ -154,6 +156,14 @@ class BandwidthLimits:
     def controls(self) -> tuple[str, ...]:
         """To ask the kernel for."""
         return CONTROLS[self.congestion]
+
+    @cached_property
+    def granted_congestion(self) -> str:
+        """The congestion control that this peer's sockets get; empty if unknown."""
+        try:
+            return congestion_granted(self.controls)
+        except OSError:
+            return ""
 
     @property
     def receive_bytes(self) -> int:

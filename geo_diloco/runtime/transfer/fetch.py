@@ -14,6 +14,7 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import STALL_S, Deadline, Response, TransferRefused, asking, read_bounded
 from geo_diloco.runtime.storage.disk import DiskError
 from geo_diloco.runtime.storage.pieces import (
+    CONGESTION_HEADER,
     HELD_HEADER,
     INDEX_BROUGHT_HEADER,
     INDEX_BROUGHT_PIECES_MAX,
@@ -209,7 +210,9 @@ class _Fetch:
             m.bulk.session.get(url, headers=headers, allow_redirects=False) as response,
         ):
             await self._check_bytes(response, is_unasked=is_unasked)
-            m.bulk.routes.to(self.url).answered(monotonic() - asked_at)
+            route = m.bulk.routes.to(self.url)
+            route.answered(monotonic() - asked_at)
+            route.congestion = response.headers.get(CONGESTION_HEADER, "")[:16]
             at, expected = (span.begin - first, size) if response.status == 200 else (span.begin, span.num_bytes)
             if response.content_length != expected:
                 raise TransferRefused(

@@ -148,6 +148,8 @@ class Route:
     """Times in a row that it did not get what it hadn't got yet while we waited."""
     transfers: int = 0
     """Under way now."""
+    congestion: str = ""
+    """The congestion control that this address sends with; empty if unknown."""
     upload_over_at: float = 0.0
     """When the last upload there had its answer."""
     grace_s: float = 0.0

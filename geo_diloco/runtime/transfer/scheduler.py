@@ -150,9 +150,11 @@ class TransferScheduler:
         routes: Routes,
         streams_max: int = STREAMS_MAX,
         on_sent: Callable[[], None] = lambda: None,
+        congestion: str = "",
     ) -> None:
         """`streams_max`: of each channel, where that is limited from here. `on_sent` is told when nothing is left to be
-        written."""
+        written. `congestion`: this peer's congestion control."""
+        self._congestion = congestion
         self._on_sent = on_sent
         self._missing = missing
         self._routes = routes
@@ -362,10 +364,13 @@ class TransferScheduler:
         now = time.monotonic()
         rate = max(state.route.bytes_per_s, state.moved / max(now - state.began_at, 1.0)) / streams
         in_flight = int(rate * state.route.round_trip_s)
+        congestion = state.route.congestion if state.channel.is_towards_us else self._congestion
         while (at_work := sum(not run.is_ending for run in state.runs.values())) < streams and not state.must_open:
             if len(state.runs) >= ENDING_MAX * streams:
                 break
-            span = self._missing.take(streams, state.having, bytes_per_s=rate, at_least=in_flight)
+            span = self._missing.take(
+                streams, state.having, bytes_per_s=rate, at_least=in_flight, congestion=congestion
+            )
             if span is None:
                 break
             task = asyncio.create_task(state.channel.move(span), name=f"bytes {span.begin} to {span.end}")

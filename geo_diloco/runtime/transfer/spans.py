@@ -14,6 +14,8 @@ from geo_diloco.runtime.storage.pieces import PIECE_BYTES, Range, joined, num_by
 SPAN_BYTES_MAX = 16 << 20
 SPAN_BYTES_MIN = 64 << 10
 """Shorter ones would cost more in requests than they gain."""
+BBR_SPAN_BYTES = 320 << 10
+"""BBR tolerates loss without many streams, so a one-piece blob is split evenly into spans of at most this size."""
 UNEVEN = 4
 """So many times slower than the mean a stream may be and yet end with the others: under BBR some are."""
 SPAN_S = 2.0
@@ -79,10 +81,11 @@ class Missing:
         *,
         bytes_per_s: float = 0.0,
         at_least: int = SPAN_BYTES_MIN,
+        congestion: str = "",
     ) -> Span | None:
         """For one of so many streams, of the pieces in `having` (None: of all); None if there is none. `bytes_per_s`:
         of the one stream; while it is not known a span is one piece at most. `at_least`: what a stream has on its way,
-        unless its share of the rest is less.
+        unless its share of the rest is less. `congestion`: the sender's congestion control.
 
         A piece that was begun comes first, because its bytes are held in memory.
         """
@@ -97,6 +100,8 @@ class Missing:
         share = self.num_bytes // max(1, num_streams)
         most = min(SPAN_BYTES_MAX, share // (UNEVEN if num_streams > 1 else 2))
         most = min(most, int(SPAN_S * bytes_per_s) if bytes_per_s else PIECE_BYTES)
+        if congestion == "bbr" and self._size <= PIECE_BYTES:
+            most = max(most, self._size // -(-self._size // BBR_SPAN_BYTES))
         begin, end = first
         if not self._alone.intersection(Span(begin, end).pieces()):
             end = _end_of(begin, end, max(SPAN_BYTES_MIN, min(at_least, share), most))
