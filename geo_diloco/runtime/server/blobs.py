@@ -210,8 +210,7 @@ class BlobRoutes:
         return self._taken(ref, headers_from_status(ref, status))
 
     async def _put_pieces(self, request: web.Request) -> web.StreamResponse:
-        await self._wait_announced(Digest(request.match_info["digest"]))
-        ref = self._writable(request)
+        ref = await self._wait_writable(request)
         span = self._span(request, ref)
         size = span.num_bytes
         match = _CONTENT_RANGE.fullmatch(request.headers.get("Content-Range", f"bytes 0-{size - 1}/{size}"))
@@ -234,12 +233,16 @@ class BlobRoutes:
             raise
         return self._taken(ref)
 
-    async def _wait_announced(self, digest: Digest) -> None:
+    async def _wait_writable(self, request: web.Request) -> BlobRef:
         """An upload may overtake its announcement. Refusing it would cost its bytes and two more round trips."""
         for wait_s in ANNOUNCEMENT_WAITS_S:
-            if self._accepts(digest) or self._store.find(digest):
-                return
+            try:
+                return self._writable(request)
+            except Refusal as refusal:
+                if refusal.status != 404:
+                    raise
             await asyncio.sleep(wait_s)
+        return self._writable(request)
 
     async def _take_index(self, ref: BlobRef, text: str) -> None:
         """Which came along with bytes, to save a round trip."""

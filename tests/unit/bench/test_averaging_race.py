@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.race import run
 from benchmarks.race.figures import LearnerTimes, Merge, Turn, Usage, ratio_of, row_of, sweeps_of, within
-from benchmarks.race.ours import Ours, plan_for
+from benchmarks.race.ours import Ours, error_of_mean, plan_for
 from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.config.manifests import load_manifest
 
@@ -126,6 +126,18 @@ def test_our_run_merges_all_peers_and_uses_one_codec_both_ways(tmp_path: Path, c
         assert (leg.name, leg.block) == (codec, block)
 
 
+def test_sparse_has_a_density_for_each_leg_and_a_minimum_interval(tmp_path: Path) -> None:
+    manifest = plan_for(replace(OURS, codec="sparse", interval_min_s=1.4)).run
+    (tmp_path / "run.toml").write_text(toml_from_manifest(manifest), encoding="utf-8")
+    read = load_manifest(tmp_path / "run.toml")
+    assert (read.codec_up.density, read.codec_down.density, read.sync.interval_steps) == (1 / 16, 1 / 8, 48)
+
+
+def test_fewer_bytes_give_a_less_exact_mean() -> None:
+    errors = [error_of_mean(replace(OURS, codec=name)) for name in ("none", "bf16", "int8", "int4", "sparse")]
+    assert errors == sorted(set(errors)) and errors[0] == 0.0 and errors[-1] < 1.0
+
+
 def test_where_there_are_no_namespaces_it_says_what_it_needs(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -148,6 +160,7 @@ def test_where_there_are_no_namespaces_it_says_what_it_needs(
         (["--turns", "0"], "--turns 0"),
         (["--rounds", "0"], "--rounds 0"),
         (["--room", "nan"], "--room nan"),
+        (["--interval-min", "nan"], "--interval-min nan"),
         (["--part-kb", "0"], "--part-kb 0"),
     ],
 )

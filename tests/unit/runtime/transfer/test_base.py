@@ -413,11 +413,46 @@ def test_an_upload_waits_until_its_announcement_is_heard(
         def accepts(digest: Digest) -> BlobRef | None:
             nonlocal asked
             asked += 1
-            return SMALL_REF if asked > 3 else None
+            return SMALL_REF if asked > 7 else None
 
         monkeypatch.setattr(it.port, "accepts", accepts)
         await upload_blob(it.bulk, it.url, SMALL_REF, mine)
         assert it.store.get(SMALL_REF) == SMALL
+
+    with_server(tmp_path, talk)
+
+
+def test_an_upload_just_ahead_of_its_announcement_is_sent_once(
+    tmp_path: Path, mine: BlobStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mine.put(SMALL)
+
+    async def talk(it: Served) -> None:
+        early = iter([None, None])
+        monkeypatch.setattr(it.port, "accepts", lambda digest: next(early, SMALL_REF))
+        await upload_blob(it.bulk, it.url, SMALL_REF, mine)
+        assert it.store.get(SMALL_REF) == SMALL and it.bulk.counters.bulk_out == len(SMALL)
+
+    with_server(tmp_path, talk)
+
+
+@pytest.mark.parametrize(("congestion", "wanted"), [("bbr", {2}), ("cubic", {8, 9})])
+def test_a_one_piece_blob_takes_fewer_requests_with_bbr(
+    tmp_path: Path, mine: BlobStore, monkeypatch: pytest.MonkeyPatch, congestion: str, wanted: set[int]
+) -> None:
+    monkeypatch.setattr("geo_diloco.runtime.transfer.context.congestion_granted", lambda asked: congestion)
+    ref = mine.put(data := bytes_of(600_001))
+
+    async def talk(it: Served) -> None:
+        await fetch_blob(it.bulk, [Source(it.url)], it.store.put(SMALL), mine)  # learns the server's control
+        sent: list[BlobRef] = []
+        fetched: list[BlobRef] = []
+        mine.on_read, it.store.on_read = sent.append, fetched.append
+        it.port.announce(ref)
+        await upload_blob(it.bulk, it.url, ref, mine)
+        mine.delete(ref)
+        await fetch_blob(it.bulk, [Source(it.url)], ref, mine)
+        assert mine.get(ref) == data and {len(sent), len(fetched)} <= wanted
 
     with_server(tmp_path, talk)
 
