@@ -23,7 +23,9 @@ def status(
     watch: Annotated[bool, typer.Option("--watch", help="Keep updating until the run finishes.")] = False,
 ) -> None:
     """Show a run's health, loss, syncer, learners and recent rounds, and what it is waiting for."""
+    from geo_diloco.cli.monitor.notices import wait_notices
     from geo_diloco.node import fetch_status, folder_status
+    from geo_diloco.node.admin.status import LIMIT_S
     from geo_diloco.runtime.wire.invite import place_of
 
     place = place_of(run)
@@ -33,5 +35,6 @@ def status(
 
         watch_status(place, known, as_json=as_json)
         return
-    found = folder_status(place, known) if isinstance(place, Path) else fetch_status(place, known)
+    with wait_notices(f"the syncer: asking known peers and the directory for up to {LIMIT_S:.0f} s"):
+        found = folder_status(place, known) if isinstance(place, Path) else fetch_status(place, known)
     answer(json.dumps(found) if as_json else status_text(found))

@@ -37,6 +37,7 @@ def doctor(
     Accepts every flag of `join` and changes nothing. Without an invite, checks this machine and each --bootstrap.
     Exits with status 1 if it finds an error.
     """
+    from geo_diloco.cli.monitor.notices import wait_notices
     from geo_diloco.config import PeerConfig
     from geo_diloco.node.doctor.diagnose import diagnose
     from geo_diloco.runtime.wire.invite import Invite
@@ -47,7 +48,8 @@ def doctor(
     parsed = None if invite is None else Invite.parse(invite_text(invite))
     settings = {name: value for name, value in flags.items() if name in PeerConfig.model_fields}
     config = options.peer_config(flags["config"], **settings)
-    diagnosis = diagnose(parsed, config, trains=not flags["no_train"], timeout_s=timeout)
+    with wait_notices("the bootstraps to answer") as on_wait:
+        diagnosis = diagnose(parsed, config, trains=not flags["no_train"], timeout_s=timeout, on_wait=on_wait)
     options.answer(json.dumps(diagnosis.to_json(strict=strict)) if as_json else _text(diagnosis))
     raise typer.Exit(0 if diagnosis.is_ok(strict=strict) else 1)
 

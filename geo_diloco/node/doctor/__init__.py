@@ -1,1 +1,1 @@
-"""Diagnose a machine and its path to a run. Only the child process in `worker.py` imports torch."""
+"""Diagnose a machine and its path to a run. Only child processes import torch."""

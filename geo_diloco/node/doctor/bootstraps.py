@@ -12,7 +12,7 @@ from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.doctor.libp2p import fetch_identity
 from geo_diloco.node.doctor.probes import ProbeFailure, Prober, endpoint_of
-from geo_diloco.node.doctor.report import CheckResult, finding, passed, skipped
+from geo_diloco.node.doctor.report import CheckResult, finding, finding_from, passed, skipped
 from geo_diloco.runtime.bootstrap.client import dht_address, fetch_info, fetch_records
 from geo_diloco.runtime.discovery.records import PeerRecord, by_claim
 from geo_diloco.runtime.net.client import Session
@@ -27,6 +27,8 @@ class BootstrapProbe:
     dht_problem: str = ""
     """Set if the HTTP side answers and the DHT side does not."""
     records: list[PeerRecord] = field(default_factory=list)
+    maddr: str = ""
+    """Set if the DHT side answers."""
 
     @property
     def is_http(self) -> bool:
@@ -40,7 +42,8 @@ class BootstrapProbe:
 async def probe_bootstrap(prober: Prober, session: Session, address: str, run: RunId | None) -> BootstrapProbe:
     if address.startswith("/"):
         identity = address.rpartition("/")[2]
-        return BootstrapProbe(address, await _probe_dht(prober, *endpoint_of(address), identity), identity)
+        failure = await _probe_dht(prober, *endpoint_of(address), identity)
+        return BootstrapProbe(address, failure, identity, maddr="" if failure else address)
     sent_at = time.time()
     info = await prober.request(address, fetch_info(session, address))
     if isinstance(info, ProbeFailure):
@@ -52,6 +55,7 @@ async def probe_bootstrap(prober: Prober, session: Session, address: str, run: R
             maddr = dht_address(address, info)
             probe.identity, port = maddr.rpartition("/")[2], endpoint_of(maddr)[1]
             failure = await _probe_dht(prober, probe.host, port, probe.identity)
+            probe.maddr = "" if failure else maddr
             probe.dht_problem = f"DHT port {port} fails: {failure.detail}" if failure and not failure.is_local else ""
     if run is not None:
         records = await prober.bounded(fetch_records(session, address, run))
@@ -96,5 +100,5 @@ def bootstrap_results(
             results.append(skipped("bootstrap", f"{name} belongs to the invite's peer, which does not answer"))
         elif probe.is_http or probe.host not in dead_hosts:
             code = "bootstrap-mismatch" if failure.kind == "unexpected" else "bootstrap-down"
-            results.append(finding(code, f"{name}: {failure.detail}", fatal=fatal))
+            results.append(finding_from(code, f"{name}: {failure.detail}", fatal=fatal))
     return results or [skipped("bootstrap", "none given")]

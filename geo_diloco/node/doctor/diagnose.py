@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 from geo_diloco.config import PeerConfig, default_root, state_root
@@ -14,7 +15,7 @@ from geo_diloco.node.doctor.link import check_link
 from geo_diloco.node.doctor.probes import ProbeFailure, ProbeLoop, Prober, endpoint_of
 from geo_diloco.node.doctor.report import CHECKS, CheckResult, Diagnosis, finding, finding_from, skipped
 from geo_diloco.node.doctor.syncer import SyncerSearch
-from geo_diloco.node.doctor.worker import check_machine
+from geo_diloco.node.doctor.worker import WORKER_TIMEOUTS, check_machine
 from geo_diloco.node.host.credentials import folder_principal
 from geo_diloco.node.host.rundir import RunDir, check_is_members
 from geo_diloco.node.host.settings import read_ports
@@ -23,18 +24,23 @@ from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import Invite
 
-WORKER_TIMEOUTS = 12
-"""The child process may take this many times the timeout of a request."""
 
-
-def diagnose(invite: Invite | None, config: PeerConfig, *, trains: bool = True, timeout_s: float = 10.0) -> Diagnosis:
+def diagnose(
+    invite: Invite | None,
+    config: PeerConfig,
+    *,
+    trains: bool = True,
+    timeout_s: float = 10.0,
+    on_wait: Callable[[str], None] = lambda what: None,
+) -> Diagnosis:
     """Check what `join` would need with these settings. `timeout_s` limits each network request."""
     folder = config.run_dir or (default_root(invite.run) / "peer-1" if invite else state_root())
     with asyncio.Runner(loop_factory=ProbeLoop) as runner:
-        results, manifest = runner.run(check_network(Prober(timeout_s), invite, config, folder, trains=trains))
+        results, manifest = runner.run(check_network(Prober(timeout_s, on_wait), invite, config, folder, trains=trains))
     if problem := _folder_problem(folder, invite):
         results.append(problem)
         manifest = b""
+    on_wait("torch to load and check this machine")
     results += check_machine(config, manifest, folder, trains=trains, timeout_s=WORKER_TIMEOUTS * timeout_s)
     for check in set(CHECKS) - {each.check for each in results}:
         why = "needs an invite" if invite is None and check != "accelerator" else "depends on another check"
@@ -57,16 +63,18 @@ async def check_network(
             principal = Principal.of_invite(invite, folder_principal(RunDir(folder), invite.run).identity)
             sign_requests(signed, principal)
             search = SyncerSearch(prober, signed, invite, probes)
-            await search.run(config.contacts)
+            await search.run(config.contacts, RunDir(folder))
             results.append(search.invite_result(principal, trains=trains, serves=bool(config.announce)))
             results.append(search.syncer_result())
             if search.best is not None:
+                prober.on_wait("a sample download")
                 results.append(await check_link(prober, signed, search.best, config, trains=trains))
             manifest, is_reached = search.manifest_bytes, search.best is not None
             explained = [search.failed_issuer] if search.failed_issuer else []
             is_running = bool(config.announce) and await _is_running(prober, signed, invite, config.port, folder)
         results += bootstrap_results(probes, explained=explained, fatal=invite is None)
         if config.announce:
+            prober.on_wait("a connection to the announced address")
             urls = [each.address for each in probes if each.is_http and each.failure is None]
             results.append(await InboundCheck(prober, plain, config, urls, is_running=is_running).run())
             is_reached &= bool(await prober.resolve(endpoint_of(config.announce)[0]))

@@ -10,7 +10,7 @@ import socket
 import statistics
 import threading
 import time
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
@@ -69,8 +69,8 @@ def endpoint_of(address: str) -> tuple[str, int]:
 class Prober:
     """Runs requests and collects what they show about DNS, the proxy and the clock."""
 
-    def __init__(self, timeout_s: float) -> None:
-        self.timeout_s = timeout_s
+    def __init__(self, timeout_s: float, on_wait: Callable[[str], None] = lambda what: None) -> None:
+        self.timeout_s, self.on_wait = timeout_s, on_wait
         self._names: dict[str, set[str]] = {}
         self._proxies: set[str] = set()
         self._proxy_error = ""

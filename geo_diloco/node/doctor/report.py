@@ -32,7 +32,6 @@ FIXES = {
     "syncer-port-closed": "ask the owner to open or forward that TCP port, and to check the port in --announce",
     "syncer-unreachable": "check this machine's connection, then ask the owner to check --announce and the firewall",
     "syncer-address-wrong": "ask the owner to restart the peer with the right --announce and to send a new invite",
-    "syncer-moved": "name it with --contact to check it",
     "syncer-missing": "wait for the election, or run `geo-diloco status` to see what prevents it",
     "syncer-incompatible": "install the release of geo-diloco that the run's owner uses",
     "syncer-finished": "get the model with `geo-diloco export`",

@@ -1,4 +1,4 @@
-"""Find the syncer among the named hosts, and check that it accepts the invite."""
+"""Find the syncer through the contacts and the directory, and check that it accepts the invite."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from contextlib import suppress
 from email.utils import parsedate_to_datetime
 
 from geo_diloco.config import default_root, is_loopback, manifest_from_bytes
-from geo_diloco.errors import ManifestError, RefusedError
-from geo_diloco.node.admin.locate import LocatedPeer
-from geo_diloco.node.doctor.bootstraps import BootstrapProbe
+from geo_diloco.errors import ManifestError, RefusedError, RemoteProtocolError
+from geo_diloco.node.admin.locate import LocatedPeer, known_contacts
+from geo_diloco.node.doctor.bootstraps import BootstrapProbe, probe_bootstrap
+from geo_diloco.node.doctor.lookup import find_in_dht
 from geo_diloco.node.doctor.probes import ProbeFailure, Prober, endpoint_of
 from geo_diloco.node.doctor.report import CheckResult, finding, finding_from, passed, skipped
 from geo_diloco.node.host.finished import finished_message, folders_of
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.host.settings import read_ports
 from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT
+from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts
+from geo_diloco.runtime.discovery.records import by_claim
 from geo_diloco.runtime.net.access import DENIALS, AccessControl
 from geo_diloco.runtime.net.client import Session, asking, fetch_manifest, fetch_status, raise_for_status
 from geo_diloco.runtime.storage.policy import PolicyStore
@@ -30,28 +33,66 @@ REFERRALS_MAX = 8
 
 
 class SyncerSearch:
-    """Unlike `PeerFinder`, keeps every address's failure and follows no referral to a host that was not named."""
+    """Unlike `PeerFinder`, keeps every address's failure, to explain why no syncer answers."""
 
     def __init__(self, prober: Prober, session: Session, invite: Invite, bootstraps: Sequence[BootstrapProbe]) -> None:
         self._prober, self._session, self._invite, self._bootstraps = prober, session, invite, bootstraps
         self._peers: dict[str, LocatedPeer] = {}
         self._failures: dict[str, ProbeFailure] = {}
+        self._listed: dict[str, str] = {}
+        """Peer ids by address, from the directory's signed records."""
+        self._dht_problem = ""
         self._has_contacts = False
         self.manifest_bytes = b""
 
-    async def run(self, contacts: Sequence[str]) -> None:
-        named = [*self._invite.contacts, *contacts]
-        hosts = {each.host for each in self._bootstraps} | {endpoint_of(each)[0] for each in named}
+    async def run(self, contacts: Sequence[str], folder: RunDir) -> None:
+        """Try the given contacts, the HTTP directory, saved contacts and the DHT, in that order."""
+        named, run = [*self._invite.contacts, *contacts], self._invite.run
         self._has_contacts = bool(named)
         if not named:  # older invites have no contacts
-            named = [host_port(host, DEFAULT_HTTP_PORT) for host in sorted(hosts) if host]
+            named = [host_port(each.host, DEFAULT_HTTP_PORT) for each in self._bootstraps if each.host]
         await self._ask_all(named)
-        local = address_from_url(read_ports(RunDir(default_root(self._invite.run))).url)
-        referred = [each for each in self._referrals() if endpoint_of(each)[0] in hosts]
-        await self._ask_all([*referred, *([local] if local and not self._peers else [])])
+        records = by_claim(record for each in self._bootstraps for record in each.records)
+        await self._follow((each.address, each.peer) for each in records)
+        if self._has_syncer:
+            return
+        saved = known_contacts(run, ())
+        with suppress(OSError, RemoteProtocolError):
+            saved = read_contacts(folder.contacts).before(saved)
+        local = address_from_url(read_ports(RunDir(default_root(run))).url)
+        await self._ask_all(filter(None, (*saved.addresses, local)))
+        await self._follow(())
+        if not (self._has_syncer or records or self._denial()):
+            await self._search_dht(saved)
+
+    @property
+    def _has_syncer(self) -> bool:
+        return self.best is not None and self.best.status.role == "syncer"
+
+    async def _search_dht(self, saved: Contacts) -> None:
+        """Start a client only if a DHT peer answers, because that takes seconds."""
+        self._prober.on_wait("the run's records from the DHT")
+        probes = self._bootstraps
+        if not any(each.maddr for each in probes):
+            asked = (probe_bootstrap(self._prober, self._session, maddr, None) for maddr in saved.maddrs)
+            probes = await asyncio.gather(*asked)
+        if maddrs := [each.maddr for each in probes if each.maddr]:
+            found = await find_in_dht(self._invite.run, maddrs, self._prober.timeout_s)
+            if isinstance(found, ProbeFailure):
+                self._dht_problem = f"; the DHT could not be searched: {found.detail}"
+            else:
+                await self._follow(found)
+
+    async def _follow(self, listed: Iterable[tuple[str, str]]) -> None:
+        for address, peer in listed:
+            self._listed.setdefault(address, peer)
+        for _ in range(2):  # a listed standby may name a syncer that is not listed yet
+            await self._ask_all(self._referrals())
 
     async def _ask_all(self, addresses: Iterable[str]) -> None:
         new = [each for each in dict.fromkeys(addresses) if each not in self._peers and each not in self._failures]
+        if new:
+            self._prober.on_wait(f"an answer from {', '.join(new)}")
         answers = await asyncio.gather(*(self._prober.request(each, self._ask(each)) for each in new))
         for address, answer in zip(new, answers, strict=True):
             if isinstance(answer, ProbeFailure):
@@ -60,7 +101,7 @@ class SyncerSearch:
                 self._peers[address] = answer
 
     async def _ask(self, address: str) -> LocatedPeer:
-        url, session = url_from_address(address), self._session
+        url, session = url_from_address(address, peer=self._listed.get(address)), self._session
         self.manifest_bytes = await fetch_manifest(session, url, self._invite.run)
         sent_at = time.time()
         # An open run serves its manifest and status to anyone. This route always checks the credential.
@@ -72,10 +113,10 @@ class SyncerSearch:
         return LocatedPeer(url=pinned(url, status.peer), status=status)
 
     def _referrals(self) -> list[str]:
-        """The syncer's address according to the peers. If none answers, the addresses in the directory."""
+        """The syncer's address according to the peers, then the directory's addresses."""
         found = [each.status.served_by.address for each in self._peers.values() if each.status.served_by]
-        if not self._peers:
-            found = [record.address for each in self._bootstraps for record in each.records]
+        # A syncer that answers may have been replaced, so always ask the directory's best claim.
+        found += list(self._listed)[: 1 if self._has_syncer else None]
         return list(dict.fromkeys(filter(is_address, found)))[:REFERRALS_MAX]
 
     @property
@@ -98,7 +139,7 @@ class SyncerSearch:
         return invite.bootstraps[-1].rpartition("/")[2] if failure and failure.kind != "denied" else ""
 
     def _denial(self) -> str:
-        if self.best is not None and self.best.status.role == "syncer":
+        if self._has_syncer:
             return ""
         return next((each.detail for each in self._failures.values() if each.kind == "denied"), "")
 
@@ -121,7 +162,7 @@ class SyncerSearch:
         if (peer := self.best) is None:
             if message := finished_message(self._invite.run, folders_of(self._invite.run)):
                 return finding("syncer-finished", message.partition("; ")[0], fatal=False)
-            return self._moved() or self._unreachable(list(self._failures))
+            return self._unreachable(list(self._failures))
         try:
             manifest_from_bytes(self.manifest_bytes)
         except ManifestError as exc:
@@ -133,23 +174,16 @@ class SyncerSearch:
             return finding("syncer-finished", f"the run is finished ({status.finish_reason})", fatal=False)
         if status.role != "syncer":
             missing = finding("syncer-missing", f"{address} answers, but knows no syncer")
-            return self._unreachable([announced]) if failure else self._moved() or missing
+            return self._unreachable([announced]) if failure else missing
         if failure and not failure.is_local:
             detail = f"it answers at {address}, but announces {announced}, which fails from here: {failure.detail}"
             return finding("syncer-address-wrong", detail, fatal=False)
         return passed("syncer", f"{address} serves {status.name} in term {status.term}")
 
-    def _moved(self) -> CheckResult | None:
-        address = next(iter(self._referrals()), "")
-        if not address or address in self._failures or address in self._peers:
-            return None
-        detail = f"the run is listed at {address}, which the invite does not name; `join` will try it"
-        return finding("syncer-moved", detail, f"add --contact {address} to check it too", fatal=False)
-
     def _unreachable(self, addresses: list[str]) -> CheckResult:
         is_guessed = not self._has_contacts and not self._referrals()
         if not addresses or (is_guessed and any(each.failure is None for each in self._bootstraps)):
-            return finding("syncer-moved", "the invite has no address of the syncer", fatal=False)
+            return finding("syncer-down", f"found no address of the syncer{self._dht_problem}")
         address = next((each for each in self._referrals() if each in addresses), addresses[0])
         failure, host = self._failures[address], endpoint_of(address)[0]
         detail = f"{address}: {failure.detail}"
@@ -171,8 +205,7 @@ class SyncerSearch:
             return finding("syncer-address-wrong", f"{detail}; this address works only on the syncer's own machine")
         if not self._peers and address in self._referrals():
             detail += "; the directory still lists it, so it has just stopped or can't be reached at that address"
-        if {each.is_http for each in self._bootstraps if each.failure is None} == {False}:
-            detail += "; if a standby took over, `join` will find it in the DHT, which was not searched"
+        detail += self._dht_problem
         if failure.kind == "refused":
             local = "; this address works only on the syncer's own machine" if is_loopback(address) else ""
             return finding("syncer-down", detail + local)

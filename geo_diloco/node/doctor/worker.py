@@ -22,6 +22,8 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.node.doctor.report import CheckResult, finding, passed
 from geo_diloco.version import __version__
 
+WORKER_TIMEOUTS = 12
+"""The child process may take this many times the timeout of a request."""
 LIBRARIES = ("numpy", "torch", "safetensors", "zstandard", "pyarrow", "fsspec", "transformers.modeling_utils")
 """Dependencies come first, so that the first failure names the broken package."""
 
@@ -30,22 +32,30 @@ def check_machine(
     config: PeerConfig, manifest: bytes, folder: Path, *, trains: bool, timeout_s: float
 ) -> list[CheckResult]:
     settings = config.model_dump(mode="json", exclude_unset=True)
-    request = json.dumps([settings, manifest.decode(errors="replace"), str(folder), trains]).encode()
-    command = [sys.executable, "-P", "-m", __name__]
-    with tempfile.TemporaryDirectory(prefix="geo-diloco-doctor-") as scratch:  # torch creates caches on import
-        env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "HF_HUB_OFFLINE": "1", "TMPDIR": scratch}
-        try:
-            child = subprocess.run(command, input=request, capture_output=True, env=env, timeout=timeout_s)
-        except subprocess.TimeoutExpired as exc:
-            stage, results = _parse(exc.stdout or b"")
-            return [*results, finding("install-timeout", f"{stage} did not finish within {timeout_s:g} s")]
+    try:
+        child = run_child(__name__, [settings, manifest.decode(errors="replace"), str(folder), trains], timeout_s)
+    except subprocess.TimeoutExpired as exc:
+        stage, results = _parse(exc.stdout or b"")
+        return [*results, finding("install-timeout", f"{stage} did not finish within {timeout_s:g} s")]
     stage, results = _parse(child.stdout)
     if child.returncode:
-        last_line = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        why = signal.strsignal(-child.returncode) if child.returncode < 0 else last_line
         results = [each for each in results if each.check != "install"]
-        results.append(finding("install-broken", f"{stage} failed: {why}"))
+        results.append(finding("install-broken", f"{stage} failed: {exit_reason(child)}"))
     return results
+
+
+def run_child(module: str, request: object, timeout_s: float) -> subprocess.CompletedProcess[bytes]:
+    """Run a module with a JSON request on its standard input. Raises subprocess.TimeoutExpired."""
+    command, body = [sys.executable, "-P", "-m", module], json.dumps(request).encode()
+    with tempfile.TemporaryDirectory(prefix="gd-doctor-") as scratch:  # torch creates caches on import
+        env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "HF_HUB_OFFLINE": "1", "TMPDIR": scratch}
+        return subprocess.run(command, input=body, capture_output=True, env=env, timeout=timeout_s)
+
+
+def exit_reason(child: subprocess.CompletedProcess[bytes]) -> str:
+    if child.returncode < 0:
+        return str(signal.strsignal(-child.returncode))
+    return child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
 
 
 def _parse(output: bytes) -> tuple[str, list[CheckResult]]:

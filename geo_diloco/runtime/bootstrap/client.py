@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import TypeVar
 from urllib.parse import urlsplit
 
-from geo_diloco.errors import RemoteProtocolError
+from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.discovery.directory import LookupResult, current_records
 from geo_diloco.runtime.discovery.records import FUTURE_S, PeerRecord, maddr_of, verified_body
@@ -66,11 +66,18 @@ def merge_records(found: Iterable[LookupResult], run: RunId) -> list[PeerRecord]
 
 
 async def _request(session: Session, method: str, url: str, path: str, model: type[R]) -> R:
-    async with (
-        asking(url),
-        asyncio.timeout(REQUEST_S),
-        Deadline(REQUEST_S) as deadline,
-        session.request(method, url.rstrip("/") + path, allow_redirects=False) as response,
-    ):
-        await raise_for_status(response)
-        return model.parse(await read_bounded(response, RESPONSE_BYTES_MAX, deadline), url)
+    try:
+        async with (
+            asking(url),
+            asyncio.timeout(REQUEST_S),
+            Deadline(REQUEST_S) as deadline,
+            session.request(method, url.rstrip("/") + path, allow_redirects=False) as response,
+        ):
+            await raise_for_status(response)
+            return model.parse(await read_bounded(response, RESPONSE_BYTES_MAX, deadline), url)
+    except TransferError as exc:
+        if "/multistream/" in str(exc):  # aiohttp quotes libp2p's greeting as a bad status line
+            raise TransferError(
+                "this is a DHT port, not an HTTP port; use the bootstrap's --http-port in the URL, or its multiaddr"
+            ) from exc
+        raise

@@ -32,10 +32,11 @@ def test_a_crashing_torch_and_a_silent_peer(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         contact = f"127.0.0.1:{silent.getsockname()[1]}"
         invite = Invite(run=RunId("a" * 40), bootstraps=(), contacts=(contact,), token="hunter2").to_string()
-        flags = ("--json", "--timeout", "2", "--micro-batch", "1", "--volunteer", "--max-up", "1mbit")
+        flags = ("--json", "--timeout", "3", "--micro-batch", "1", "--volunteer", "--max-up", "1mbit")
         done = doctor(tmp_path, "import os; os.kill(os.getpid(), 9)", *flags, GEO_DILOCO_INVITE=invite)
     report = json.loads(done.stdout)
-    assert (done.returncode, done.stderr, report["ok"]) == (1, "", False)
+    assert (done.returncode, report["ok"]) == (1, False)
+    assert done.stderr and all(line.startswith("waiting for ") for line in done.stderr.splitlines())
     assert [each["code"] for each in report["findings"]] == ["install-broken", "syncer-unreachable"]
     assert "importing torch" in report["findings"][0]["detail"]
     assert [each["check"] for each in report["checks"]] == list(CHECKS)

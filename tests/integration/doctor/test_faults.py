@@ -42,6 +42,7 @@ PUBLIC = {"host": "0.0.0.0", "port_mapping": False}
 
 class Stage:
     invite: str
+    maddr: str
 
     def __init__(self, network: Namespaces, root: Path) -> None:
         self.network, self.root, self.owner = network, root, Owner(root)
@@ -80,8 +81,9 @@ class Stage:
         """Run the network checks alone, which saves importing torch for each fault."""
         parsed, config = invite and Invite.parse(invite), peer_config_from(settings)
         with self.network.inside(on), asyncio.Runner(loop_factory=ProbeLoop) as runner:
-            results, _ = runner.run(check_network(Prober(4), parsed, config, self.root / "peer", trains=True))
+            results, _ = runner.run(check_network(Prober(4), parsed, config, self.root / f"peer{on}", trains=True))
         print(*(each for each in results if each.code), sep="\n")
+        self.details = {each.check: each.detail for each in results}
         self.passed = {each.check for each in results if each.state == "ok"}
         return [each.code for each in results if each.code]
 
@@ -101,7 +103,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
             patch.delenv(name)
         network.place_behind(HOME, ROUTER, nat=True)
         stage = Stage(network, tmp_path_factory.mktemp("doctor"))
-        with stage.bootstrap(BOOTSTRAP), stage.found(stage.root, port=31340) as founder:
+        with stage.bootstrap(BOOTSTRAP) as stage.maddr, stage.found(stage.root, port=31340) as founder:
             stage.invite = founder.invite
             yield stage
 
@@ -222,11 +224,16 @@ def test_a_slow_link(stage: Stage, tmp_path: Path) -> None:
         until(lambda: ip(USER) not in subprocess.check_output(["ss", "-tn"], text=True))
 
 
-def test_a_new_syncer_is_dialed_only_when_named(stage: Stage, tmp_path: Path) -> None:
+def test_a_url_with_the_dht_port(stage: Stage) -> None:
+    assert stage.codes(None, bootstraps=[url := URL.replace("31331", "31330")]) == ["bootstrap-mismatch"]
+    assert stage.details["bootstrap"] == f"{url}: this is a DHT port, not an HTTP port"
+
+
+def test_a_new_syncer_is_found(stage: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = PUBLIC | {"announce": ip(ROUTER)}
-    config = peer_config_from(settings | {"run_dir": stage.root / "peer"})
+    config = peer_config_from(settings | {"run_dir": stage.root / f"peer{ROUTER}"})
     with (
-        stage.found(tmp_path) as founder,
+        stage.found(tmp_path, f'admission = "token"\n{MANIFEST}') as founder,
         stage.network.inside(ROUTER),
         Standby(Invite.parse(founder.invite), config) as standby,
     ):
@@ -235,5 +242,19 @@ def test_a_new_syncer_is_dialed_only_when_named(stage: Stage, tmp_path: Path) ->
         with stage.network.inside(FOUNDER):
             hand_over(tmp_path / "founder")
         until(lambda: standby.serves and (founder.status()["served_by"] or {}).get("peer") == standby.info.peer)
-        assert stage.codes(founder.invite) == ["syncer-moved"]
-        assert stage.codes(founder.invite, contacts=[standby.info.http]) == []
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "stranger"))  # no saved contacts
+        invite = Invite.parse(founder.invite)
+
+        def check(invite: Invite) -> None:
+            assert stage.codes(invite.to_string(), HOME) == []
+            assert stage.details["syncer"].startswith(f"{ip(ROUTER)}:31340 serves") and "invite" in stage.passed
+
+        check(replace(invite, bootstrap_urls=()))  # the founder names its successor
+        founder.close()
+        check(invite)
+        dht_only = replace(invite, bootstrap_urls=(), bootstraps=(stage.maddr, invite.bootstraps[-1]))
+        check(dht_only)
+        (tmp_path / "torch.py").write_text("raise ImportError('broken')")
+        monkeypatch.syspath_prepend(tmp_path)
+        assert stage.codes(dht_only.to_string()) == ["syncer-down"]
+        assert stage.details["syncer"].endswith("the DHT could not be searched: ImportError: broken")
