@@ -13,6 +13,8 @@ IMPROVING = 0.001
 RISING = 0.02
 """Relative changes of the held-out loss that count as a trend."""
 TREND_ROWS_MAX = 32
+FLAT_ROWS_MIN = 6
+"""With fewer evaluations, an unchanged loss is more likely the warm-up than a plateau."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +57,8 @@ def loss_trend(status: RunStatus) -> Trend:
     if after < before - IMPROVING * abs(before):
         first, last = (losses[0], losses[-1]) if losses[-1] < losses[0] else (before, after)
         return Trend("improving", f"Held-out loss fell from {first:.4f} to {last:.4f}.")
+    if len(losses) < FLAT_ROWS_MIN and not status.finished:
+        return Trend("unknown", f"Held-out loss is {losses[-1]:.4f}; a trend needs more evaluations.")
     return Trend("flat", f"Held-out loss is level at {losses[-1]:.4f}; it began at {losses[0]:.4f}.")
 
 
@@ -95,7 +99,9 @@ def failover(status: RunStatus) -> Failover:
         return Failover(None, "Only the syncer can tell whether failover is possible.")
     standbys = [each for each in election.standbys if each.peer != election.seat.peer]
     if not standbys:
-        return Failover(False, "No standby can take over; add one with `geo-diloco join INVITE --announce HOST:PORT`.")
+        return Failover(
+            False, "No standby can take over; add one with `geo-diloco join INVITE --host 0.0.0.0 --announce HOST`."
+        )
     voters = [each for each in election.electors if each.here and each.peer != election.seat.peer]
     if len(voters) <= len(election.electors) // 2:
         return Failover(

@@ -152,6 +152,8 @@ def _round_problem(status: RunStatus) -> Problem | None:
     oldest = max(status.waiting, key=lambda each: each.open_ms or 0, default=None)
     if oldest is None or (open_s := (oldest.open_ms or 0) / 1000) <= patience_s:
         return None
+    if (ready_s := status.activity.shortage_age_s) is not None and (open_s := min(open_s, ready_s)) <= patience_s:
+        return None  # the round stayed open while learners were paused or away
     severity: Severity = "stalled" if idle_s > patience_s else "degraded"
     waited = f"Fragment {oldest.fragment} has waited {duration_text(open_s)}"
     suspects = {each.peer for each in status.standings if each.state != "accepted"}

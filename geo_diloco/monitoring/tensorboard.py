@@ -44,6 +44,8 @@ class TensorBoardLog:
             for _, _, tokens, loss in status.curve:
                 self._append(self._path, tokens, {"loss/heldout": loss})
             self._append(self._path, status.tokens_total, _scalars(status))
+            if status.finished:  # `amend` can end a run at a step that is already logged
+                self._append(self._path, status.tokens_total + 1, {"run/progress": 1.0})
         except OSError as exc:
             raise self._error(exc) from exc
 

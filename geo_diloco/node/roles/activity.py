@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from itertools import pairwise
 from typing import NamedTuple
 
 from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.status import PeerStatus
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.status import ActivityInfo
 
@@ -14,6 +16,9 @@ WINDOW_S = 120.0
 """Rates are averaged over this time, or over two rounds of every fragment if that is longer."""
 IDLE_S = 30.0
 """Rates drop to zero after this time without a commit, or after three rounds of every fragment if that is longer."""
+SAMPLE_S = 5.0
+"""While nothing is committed, the syncer counts its learners this often."""
+SPACING_S = 2.0
 MARKS_MAX = 4096
 HISTORY_MAX = 256
 
@@ -34,7 +39,8 @@ class ActivityMeter:
         self._fragments = 1
         self._window: deque[CommitMark] = deque(maxlen=MARKS_MAX)
         self._history: list[CommitMark] = []
-        self._spacing_s = 2.0
+        self._spacing_s = SPACING_S
+        self._shortage_at: float | None = None
         self._seen_at: dict[int, float] = {}
 
     async def run(self, driver: Driver) -> None:
@@ -46,9 +52,19 @@ class ActivityMeter:
             return core.ledger.num_commits != seen
 
         while True:
-            await driver.wait_until(has_changed)
-            seen = core.ledger.num_commits
-            self.observe(core.ledger, driver.now() / 1000)
+            try:
+                async with asyncio.timeout(SAMPLE_S):
+                    await driver.wait_until(has_changed)
+            except TimeoutError:
+                if core.serves and core.ledger.finished is None and not _has_quorum(core.status(driver.now())):
+                    self.observe_shortage(driver.now() / 1000)
+            else:
+                seen = core.ledger.num_commits
+                self.observe(core.ledger, driver.now() / 1000)
+
+    def observe_shortage(self, now: float) -> None:
+        """Record that too few learners are training for the quorum."""
+        self._shortage_at = now
 
     def observe(self, ledger: Ledger, now: float) -> None:
         """Record that the number of commits has changed."""
@@ -62,23 +78,54 @@ class ActivityMeter:
         seqs = (each.seq for each in ledger.timeline)
         self._seen_at = {seq: known.get(seq, now) for seq in seqs if seq > backlog or seq in known}
         self._fragments = len(ledger.heads)
-        if self.activity(now).commits_per_s == 0:  # a stall says nothing about the rate after it
+        if (resumed_at := self._stall_end(now)) is not None:
+            self._record_stall(resumed_at)
+        if self._rates(now).commits_per_s == 0:  # a stall says nothing about the rate after it
             window.clear()
         window.append(mark)
         while len(window) > 2 and self._spans(window[1], mark, WINDOW_S, cycles=2):
             window.popleft()
-        if not self._history or self._spans(self._history[-1], mark, self._spacing_s, cycles=1):
+        spacing_s = SPACING_S if self._ends_in_stall() else self._spacing_s
+        if not self._history or self._spans(self._history[-1], mark, spacing_s, cycles=1):
             self._history.append(mark)
         if len(self._history) > HISTORY_MAX:
             self._history = self._history[::2]
             gaps = sorted(after.at - before.at for before, after in pairwise(self._history))
             self._spacing_s = gaps[len(gaps) // 2]
 
+    def _stall_end(self, now: float) -> float | None:
+        """If the run has stalled since the last commit, estimate when work on a commit at `now` began."""
+        if not self._window:
+            return None
+        first, last = self._window[0], self._window[-1]
+        if self._shortage_at is not None and self._shortage_at > last.at:
+            return self._shortage_at
+        if self._rates(now).commits_per_s == 0:
+            return now - (last.at - first.at) / (last.commits - first.commits)
+        return None
+
+    def _record_stall(self, until: float) -> None:
+        """Give the stall its own row, so that it is not averaged with the work around it."""
+        history, last = self._history, self._window[-1]
+        if len(history) > 1 and not self._ends_in_stall():
+            history[-1] = last
+        elif last.at - history[-1].at >= SPACING_S:
+            history.append(last)
+        if until > history[-1].at:
+            history.append(history[-1]._replace(at=until))
+
+    def _ends_in_stall(self) -> bool:
+        return len(self._history) > 1 and self._history[-1].commits == self._history[-2].commits
+
     def _spans(self, first: CommitMark, last: CommitMark, seconds: float, *, cycles: int) -> bool:
         """Fragments may commit in bursts, so a rate needs at least one commit of each."""
         return last.at - first.at >= seconds and last.commits - first.commits >= cycles * self._fragments
 
     def activity(self, now: float) -> ActivityInfo:
+        age = None if self._shortage_at is None else round(now - self._shortage_at, 3)
+        return self._rates(now).model_copy(update={"shortage_age_s": age})
+
+    def _rates(self, now: float) -> ActivityInfo:
         if not self._window:
             return ActivityInfo(idle_s=round(now - self._started_at, 3))
         first, last = self._window[0], self._window[-1]
@@ -96,8 +143,14 @@ class ActivityMeter:
             (round(now - after.at, 1), round((after.tokens - before.tokens) / (after.at - before.at), 2))
             for before, after in pairwise(self._history)
         ]
-        return [*rows, (0.0, 0.0)] if self.activity(now).tokens_per_s == 0 else rows
+        return rows if self._stall_end(now) is None else [*rows, (0.0, 0.0)]
 
     def commit_ages(self, now: float) -> dict[int, float]:
         """Map the seqs of recent commits to their ages."""
         return {seq: round(now - at, 3) for seq, at in self._seen_at.items()}
+
+
+def _has_quorum(status: PeerStatus) -> bool:
+    """A silent learner counts, because it may be in a long step."""
+    training = sum(each.connected and each.doing.startswith(("training", "silent")) for each in status.learners)
+    return training >= status.rules.sync.quorum

@@ -88,6 +88,7 @@ class ActivityInfo(_StatusModel):
     commits_per_s: float | None = None
     commit_age_s: float | None = None
     idle_s: float = 0.0  # since the last commit, or else since the process started
+    shortage_age_s: float | None = None  # on the syncer: since it last had too few learners for the quorum
 
 
 class ScheduleInfo(_StatusModel):
@@ -347,7 +348,7 @@ def build_status(
         tokens_total=core.tokens_total,
         served_by=None if core.election is None else _served_by(core.election),
         commits=core.num_commits,
-        progress=core.progress,
+        progress=core.progress if core.finished is None else 1.0,
         rules=_rules(core),
         amended=[AmendmentInfo(number=each.number, seq=each.seq, order=each.order) for each in core.amended],
         learners=[_learner(each, merged.get(each.peer)) for each in core.learners],

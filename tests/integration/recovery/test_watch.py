@@ -33,6 +33,8 @@ def test_watch_follows_a_change_of_syncer_to_the_end(tmp_path, request):
         until(lambda: last().commits and assess(last()).state == "stalled")
         before = last()
         assert assess(before).problems[0].code == "no_learners"
+        until(lambda: (seen := last().activity).shortage_age_s and seen.shortage_age_s < seen.commit_age_s)
+        assert last().throughput[-1] == (0, 0)
         founder.close()
         until(lambda: (last().peer, last().role) == (standby.status()["peer"], "syncer"))
         after = last()
@@ -42,7 +44,7 @@ def test_watch_follows_a_change_of_syncer_to_the_end(tmp_path, request):
         args = ["amend", str(owner.folder), "--set", "commits=1", "--contact", after.served_by.address]
         assert CliRunner().invoke(app, args, catch_exceptions=False).exit_code == 0
         standby.wait_finished(90)
-    assert watch.wait(90) == 0 and last().finished
+    assert watch.wait(90) == 0 and last().finished and last().progress == 1
     ended = RunStatus.parse(folder_status(tmp_path / "standby"))
     assert ended.curve[-1][1:3] == (ended.commits, ended.tokens_total) and ended.contributors == after.contributors
     own = json.loads((tmp_path / "learner" / "summary.json").read_text())

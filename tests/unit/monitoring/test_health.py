@@ -65,6 +65,8 @@ def status(changes):
         ({"schedule": {"quorum": 2}}, "stalled below_quorum"),
         (learner("training, uploading fragment 0") | waited(90), "degraded slow_uploads"),
         (learner("training, uploading fragment 0") | waited(4000), "stalled slow_uploads"),
+        (waited(900) | {"activity": {"idle_s": 900, "shortage_age_s": 5}}, "healthy"),
+        (waited(900) | {"activity": {"idle_s": 900, "shortage_age_s": 90}}, "stalled round_overdue"),
         (waited(90, "merging"), "stalled round_overdue"),
         (waited(90) | {"election": election(append="electors behind")}, "stalled commits_blocked"),
         ({"election": election(electors=ALONE)}, "stalled no_majority"),
@@ -93,6 +95,7 @@ def test_the_guide_lists_every_code():
 def test_the_trend_ignores_noise_and_losses_before_a_rollback():
     cases = losses(5), losses(5, 4), losses(*[2] * 8, 2.1), losses(1, 1, 1, 1, 3, 2) | {"rollback": 4}
     assert [assess(status(each)).learning.state for each in cases] == ["unknown", "improving", "flat", "improving"]
+    assert assess(status(losses(5, 5))).learning.state == "unknown"
 
 
 def test_the_nearest_limit_ends_the_run_and_only_minutes_pass_in_a_stall():

@@ -54,3 +54,9 @@ def test_a_bad_folder_and_a_missing_extra_are_explained(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "tensorboard.summary.writer.record_writer", None)
     with pytest.raises(ConfigError, match="pip install tensorboard"):
         TensorBoardLog(tmp_path)
+
+
+def test_a_run_that_ends_without_another_commit_is_complete(tmp_path):
+    for finished in (False, True, True):
+        TensorBoardLog(tmp_path).write(status(1, progress=0.25, finished=finished))
+    assert read(tmp_path / "abc", "run/progress") == [(100, 0.25), (101, 1)]

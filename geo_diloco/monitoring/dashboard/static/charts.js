@@ -7,10 +7,10 @@ const ROUNDS_SHOWN = 32;
 const drawn = new Map();
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
-export function showCharts(status, isStale) {
+export function showCharts(status, isStale, isStalled) {
   const origin = status.finished || isStale ? "before the last status" : "ago";
   showLoss(status);
-  showThroughput(status, origin);
+  showThroughput(status, origin, isStalled);
   showRounds(status, origin);
 }
 
@@ -66,15 +66,16 @@ function showLoss({ curve, heldout }) {
   });
 }
 
-function showThroughput({ throughput, finished }, origin) {
+function showThroughput({ throughput, finished }, origin, isStalled) {
   if (!throughput.length) {
     return plot("throughput", finished ? "This peer did not record the throughput." : "No measurement yet.");
   }
   const [unit, xaxis] = timeAxis(throughput[0][0], origin);
-  const trace = line(throughput.map(([age, rate]) => [age / unit, rate]), "%{y:,.0f} tokens/s");
+  const rows = isStalled ? [...throughput, [0, 0]] : throughput; // the verdict is ahead of the averages
+  const trace = line(rows.map(([age, rate]) => [age / unit, rate]), "%{y:,.0f} tokens/s");
   const description = `Merged tokens per second: latest ${compact(trace.y.at(-1))}, peak ${compact(Math.max(...trace.y))}.`;
   trace.line.shape = "vh"; // each rate is the average since the previous point
-  trace.mode = throughput.length > 1 ? "lines" : "markers";
+  trace.mode = rows.length > 1 ? "lines" : "markers";
   plot("throughput", description, [{ ...trace, fill: "tozeroy", fillcolor: `${color("accent")}22` }], {
     xaxis,
     yaxis: { rangemode: "tozero" },

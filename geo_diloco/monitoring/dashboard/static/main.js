@@ -60,7 +60,7 @@ function showHealth({ state, summary, problems }) {
   byId("problems").hidden = !problems.length;
 }
 
-function showProgress(status, { learning, eta_s: eta, eta_text: etaText }, isStale) {
+function showProgress(status, { state, learning, eta_s: eta, eta_text: etaText }, isStale) {
   const [present, tone, past] = TRENDS[learning.state];
   answer("trend", status.finished || isStale ? past : present, tone);
   fill("trend-text", sentence(learning.text));
@@ -74,7 +74,7 @@ function showProgress(status, { learning, eta_s: eta, eta_text: etaText }, isSta
   const isLive = !status.finished && !isStale;
   fill("tokens", compact(status.tokens_total));
   fill("commits", integer(status.commits));
-  fill("rate", isLive ? compact(status.activity?.tokens_per_s) : NONE);
+  fill("rate", isLive ? compact(state === "stalled" ? 0 : status.activity?.tokens_per_s) : NONE);
   fill("connected", isLive ? integer(status.learners.filter((each) => each.connected).length) : NONE);
 }
 
@@ -125,7 +125,7 @@ function show() {
   showLearners(status);
   fill("waiting", ...status.waiting.map((each) => element("li", {}, `Fragment ${each.fragment}: ${each.reason}`)));
   byId("waits").hidden = status.finished || !status.waiting.length;
-  showCharts(status, isStale);
+  showCharts(status, isStale, latest.health.state === "stalled");
 }
 
 async function poll() {

@@ -11,12 +11,14 @@ from tests.support.protocol.chains import ANN, ChainBuilder, participant
 from tests.unit.protocol.chain.test_base import churn
 
 
-def metered(times, backlog=0):
+def metered(times, backlog=0, shortage_at=None):
     """Commit 100 tokens to two fragments in turn."""
     chain, meter = ChainBuilder.opened(), ActivityMeter(0.0)
     ledger = chain.ledger()
     meter.backlog_seq = ledger.seq + backlog
     for n, at in enumerate(times):
+        if shortage_at and shortage_at < at:
+            meter.observe_shortage(shortage_at)
         event = chain.commit(n % 2, participant(ANN, chain.bases[n % 2], n // 2, n, n + 1))
         ledger.apply(event.entry, event.digest)
         meter.observe(ledger, at)
@@ -32,6 +34,17 @@ def test_catching_up_is_not_throughput():
 def test_a_stall_has_no_rate_and_does_not_lower_the_next():
     assert metered([10, 20, 30]).throughput(500) == [(470, 5), (0, 0)]
     assert metered([10, 20, 30, 9000, 9010, 9020]).activity(9020).tokens_per_s == 5
+
+
+def test_a_past_stall_stays_in_the_history():
+    assert metered([10, 20, 30, 40, 120, 130]).throughput(130) == [(90, 5.83), (20, 0), (0, 5)]  # unequal fragments
+
+
+def test_a_pause_shorter_than_a_round_is_a_stall():
+    meter = metered([100, 200, 300, 470, 570], shortage_at=370)
+    assert meter.throughput(570) == [(270, 0.5), (200, 0), (0, 0.5)]
+    meter.observe_shortage(575)
+    assert meter.throughput(576)[-1] == (0, 0) and meter.activity(576).shortage_age_s == 1
 
 
 def test_history_spans_a_long_run():
