@@ -190,7 +190,7 @@ def _standby_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
         return [f"{'standby' if len(found) == 1 else 'standbys'} ready to take over: {names}"]
     if election.standbys is None or election.role != "syncer":
         return []
-    return ["no standby: nobody can take over from the syncer (join ... --announce HOST:PORT adds one)"]
+    return ["no standby: nobody can take over from the syncer (join ... --host 0.0.0.0 --announce HOST adds one)"]
 
 
 def _unreachable_lines(election: ElectionInfo) -> list[str]:

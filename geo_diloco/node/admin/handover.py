@@ -54,7 +54,7 @@ async def _hand_over(root: Path, identity: Identity, url: str, run: RunId, *, to
         target = _named(to, status)
         if status.election and status.election.standbys == []:
             raise ConfigError(
-                "no standby is online to take over: start one (join --no-train --announce HOST:PORT); this "
+                "no standby is online to take over: start one (join --no-train --host 0.0.0.0 --announce HOST); this "
                 "peer remains the syncer"
             )
 

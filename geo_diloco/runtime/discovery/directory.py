@@ -330,7 +330,7 @@ class DirectoryRules:
             self._tell(f"joining again: {error}")
             return False
         if of_bootstraps:
-            of = f"{len(of_bootstraps)} of {len(self._bootstraps)} bootstraps"
+            of = f"{len(of_bootstraps)} of {len(self._bootstraps)} DHT addresses"  # an invite also lists its author
             self._tell(f"joined through {of}{'; ' if reasons else ''}{reasons}")
         else:
             self._tell(f"joined through {len(answers)} other peers{'; ' if reasons else ''}{reasons}")

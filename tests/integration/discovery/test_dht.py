@@ -282,7 +282,7 @@ def test_one_dead_bootstrap_among_two_costs_nothing_and_is_named(tmp_path: Path)
         (alive,) = bootstrap.visible_maddrs
         dead = f"/ip4/127.0.0.1/tcp/{free_port()}/p2p/{alive.rpartition('/')[2]}"
         await site.start(dead, alive)
-        assert site.told[-1].startswith(f"joined through 1 of 2 bootstraps; {dead}: ")
+        assert site.told[-1].startswith(f"joined through 1 of 2 DHT addresses; {dead}: ")
 
     run(scenario, tmp_path)
 

@@ -141,7 +141,7 @@ def test_dead_bootstraps_are_tried_until_one_answers_and_each_reason_is_told_onc
     assert told == [
         f"no bootstrap answers, trying again: {ONE}: connection refused; {TWO}: no answer",
         f"no bootstrap answers, trying again: {ONE}: wrong identity; {TWO}: no answer",
-        f"joined through 1 of 2 bootstraps; {TWO}: no answer",
+        f"joined through 1 of 2 DHT addresses; {TWO}: no answer",
     ]
     assert overlay.opened == [False]
 
@@ -150,7 +150,7 @@ def test_a_bootstrap_that_libp2p_no_longer_dials_is_dialled_by_a_fresh_p2pd_at_o
     overlay, told = FakeOverlay(one=[DirectoryError("failed to dial: dial backoff"), FINE]), []
     asyncio.run(directory_on(overlay, ONE, told=told).join())
     assert overlay.opened == [False, False]
-    assert told == ["joined through 1 of 1 bootstraps"]
+    assert told == ["joined through 1 of 1 DHT addresses"]
 
 
 def test_a_peer_that_nobody_can_call_joins_as_a_client() -> None:
@@ -181,7 +181,7 @@ def test_a_bootstrap_that_lies_about_the_time_is_not_used(lie: float) -> None:
     overlay, told = FakeOverlay(one=[dataclasses.replace(FINE, clock_s=lie)]), []
     asyncio.run(directory_on(overlay, ONE, TWO, told=told).join())
     assert overlay.now == 1000.0
-    assert told == [f"joined through 1 of 2 bootstraps; {ONE}: its clock makes no sense"]
+    assert told == [f"joined through 1 of 2 DHT addresses; {ONE}: its clock makes no sense"]
 
 
 def test_a_small_difference_of_clocks_is_left_alone() -> None:
@@ -363,7 +363,7 @@ def test_that_no_bootstrap_answers_is_said_once_and_that_one_is_back(monkeypatch
 
     asyncio.run(scenario())
     assert told == [
-        "joined through 1 of 1 bootstraps",
+        "joined through 1 of 1 DHT addresses",
         silence_text(2000.0),
         "this machine's clock is 100 s behind the directory's; its records allow for it",
         "a bootstrap answers again",
