@@ -28,7 +28,7 @@ from geo_diloco.config import (
 from geo_diloco.errors import ConfigError, ManifestError
 from geo_diloco.manifest import FORMAT_VERSION, CodecSpec, ModelSpec, PeerId, RunManifest
 
-TEMPLATE = manifest_template()
+TEMPLATE = manifest_template().replace("# eta = ", "eta = ").replace("# up_choices = []", "up_choices = []")
 ADDRESS = "/ip4/192.0.2.1/tcp/1/p2p/QmSoLnSGccFuZQJzRadHn95W2CrSFmZuTdDWP8HXaHca9z"
 
 
@@ -133,7 +133,7 @@ def test_an_empty_manifest_lacks_only_a_model() -> None:
             "up_choices = []",
             'up_choices = [{ name = "int5" }]',
             'codec.up_choices[0] = "int5"; allowed is up to 8 codecs such as { name = "int8", block = 64 }: none, '
-            "bf16, int8 or int4",
+            "bf16, int8, int4 or sparse",
         ),
         ("0.95]", "1.0]", "inner.betas[1] = 1.0; allowed is a number that is at least 0 and below 1"),
         ("0.95]", '"x"]', 'inner.betas[1] = "x"; allowed is two numbers, each at least 0 and below 1'),
