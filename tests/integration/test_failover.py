@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from geo_diloco.bench.harness.files import toml_from_manifest
-from geo_diloco.config import load_manifest
+from geo_diloco.config import changed_manifest, load_manifest
 from geo_diloco.errors import ConfigError, RunDirError, TransferError
 from geo_diloco.manifest import ElectionSpec
 from geo_diloco.node import export, hand_over, replay
@@ -153,7 +153,12 @@ def run(tmp_path: Path) -> Iterator[ElectedRun]:
     made.close()
 
 
-def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back_as_a_peer(run: ElectedRun) -> None:
+@pytest.mark.parametrize("codec", ["int4", "sparse"])
+def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back_as_a_peer(
+    run: ElectedRun, codec: str
+) -> None:
+    path, legs = run.root / "run.toml", {"codec_up": {"name": codec}, "codec_down": {"name": codec}}
+    path.write_text(toml_from_manifest(changed_manifest(load_manifest(path), legs, source="test")), "utf-8")
     run.begin()
     run.founder.kill()
     run.founder.wait()

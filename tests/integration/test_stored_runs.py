@@ -15,11 +15,13 @@ from transformers import AutoModelForCausalLM
 import geo_diloco
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import RefusedError
+from geo_diloco.manifest import InnerSpec
 from geo_diloco.node import export, replay
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.training.loop import make_optimizer
 from tests.fixtures.generate import COMPACTED_COMMITS, PORT
 from tests.support.owner import Owner, roster, until
 from tests.support.stored_runs import NAMES, ROLES, copy_run
@@ -30,6 +32,11 @@ pytestmark = pytest.mark.integration
 @pytest.fixture(params=NAMES)
 def root(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return copy_run(request.param, tmp_path)
+
+
+def stored_optimizer(model: torch.nn.Module, inner: InnerSpec) -> torch.optim.Optimizer:
+    """The AdamW fixtures were written with a single parameter group."""
+    return make_optimizer(model, inner) if inner.optimizer == "muon" else torch.optim.AdamW(model.parameters())
 
 
 @pytest.mark.parametrize("role", ROLES)
@@ -60,7 +67,7 @@ def test_resume_with_the_stored_invite(root: Path) -> None:
         geo_diloco.join(invite, run_dir=root / "learner", pace_ms=20, elector=False) as peer,
     ):
         model = peer.build_model()
-        optimizer = torch.optim.AdamW(model.parameters())
+        optimizer = stored_optimizer(model, peer.manifest.inner)
         learner = peer.learner(model, optimizer)
         assert learner.num_steps == before["step"] and optimizer.state
         for batch in peer.data():
@@ -108,7 +115,7 @@ def test_a_full_restart_continues_the_data(root: Path) -> None:
             geo_diloco.join(founder.invite, run_dir=root / "learner", elector=False) as peer,
         ):
             model = peer.build_model()
-            learner = peer.learner(model, torch.optim.AdamW(model.parameters()))
+            learner = peer.learner(model, stored_optimizer(model, peer.manifest.inner))
             seen = set()
             for batch in itertools.islice(peer.data(), 10):
                 seen.add(batch.numpy().tobytes())

@@ -263,3 +263,14 @@ def test_a_fragment_rests_for_three_quarters_of_its_turn() -> None:
     assert it.turn() == 4 and it.text() == "takes part in 1 of 4 rounds: 1.2 s per upload", "1201 ms"
     assert it.rests(17) and not it.rests(18)
     assert not uplink(rate=2000).rests(0) and uplink(rate=2000).text() == ""
+
+
+def test_the_density_falls_with_the_rate_and_recovers() -> None:
+    first, *choices = (CodecSpec(name="sparse", density=1 / n) for n in (16, 64, 32))
+    choice, taken = None, []
+    for rate in (100_000, 40_000, 25_000, *[100_000] * STREAK):
+        estimate = LinkEstimate(bytes_per_s=rate, interval_ms=1000, num_elements=1_000_000)
+        choice = choose(choice, first, choices, estimate)
+        assert estimate.upload_ms(choice.codec) <= 1000
+        taken.append(1 / choice.codec.density)
+    assert taken == [16, 32, *[64] * STREAK, 16]

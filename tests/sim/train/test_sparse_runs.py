@@ -1,0 +1,33 @@
+"""Simulated training with sparse frames of mixed densities."""
+
+from dataclasses import replace
+
+from geo_diloco.config import changed_manifest
+from geo_diloco.manifest import StopSpec
+from geo_diloco.sim.train.arms import Arm
+from geo_diloco.sim.train.behaviour import parse_behaviour
+from geo_diloco.sim.train.comparison import run_arm
+from geo_diloco.sim.train.results import ArmResult
+from tests.sim.train.runs import fleet, small_manifest
+
+THIN_MBIT = 0.005
+
+
+def trained(*traits: str, **changes: object) -> ArmResult:
+    """Train with two fast links, a thin one, and a further learner for each of `traits`."""
+    base = replace(small_manifest(tokens=1), stop=StopSpec(minutes=0.12))
+    legs = {leg: {"name": "sparse"} for leg in ("codec_up", "codec_down")}
+    arm = Arm(text="decoupled", kind="decoupled", manifest=changed_manifest(base, legs | changes, source="test"))
+    honest = fleet(100, 100)
+    thin = replace(honest.machines[0], up_mbit=THIN_MBIT)
+    bad = tuple(replace(honest.machines[0], behaviour=parse_behaviour(each)) for each in traits)
+    return run_arm(arm, replace(honest, machines=(*honest.machines, thin, *bad)), 0, num_points=1)
+
+
+def test_a_thin_uplink_stays_in_the_rounds_and_a_bad_learner_does_not() -> None:
+    alone, fixed, defended = trained(), trained(codec_up_choices=[]), trained("flip,tokens=8")
+    assert alone.participants_mean > fixed.participants_mean
+    assert alone.tokens_dropped < 0.05 * alone.tokens_trained
+    assert alone.heldout and defended.heldout and defended.heldout < 1.02 * alone.heldout
+    assert defended.rejected[:3] == alone.rejected == (0, 0, 0) and defended.rejected[3] > 0
+    assert alone.tokens_balance and defended.tokens_balance
