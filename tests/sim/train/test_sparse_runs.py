@@ -27,7 +27,7 @@ def trained(*traits: str, **changes: object) -> ArmResult:
 def test_a_thin_uplink_stays_in_the_rounds_and_a_bad_learner_does_not() -> None:
     alone, fixed, defended = trained(), trained(codec_up_choices=[]), trained("flip,tokens=8")
     assert alone.participants_mean > fixed.participants_mean
-    assert alone.tokens_dropped < 0.05 * alone.tokens_trained
+    assert alone.tokens_dropped < 0.01 * alone.tokens_trained
     assert alone.heldout and defended.heldout and defended.heldout < 1.02 * alone.heldout
     assert defended.rejected[:3] == alone.rejected == (0, 0, 0) and defended.rejected[3] > 0
     assert alone.tokens_balance and defended.tokens_balance
