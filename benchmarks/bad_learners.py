@@ -27,6 +27,8 @@ from geo_diloco.sim.train.result_store import ResultStore
 from geo_diloco.sim.train.results import ArmResult
 
 SECONDS = 32
+THIN_MBIT = 0.002
+"""Makes a learner of a sparse run lower its density."""
 PLAIN = TrainingMachine(step_ms=160, up_mbit=100, down_mbit=100, delay_ms=20)
 FAULTS = ("lr=100", "ascent,tokens=8", "flip", "noise", "garbage", "tokens=8", "ascent,after=0.5")
 ON, OFF = "decoupled", "decoupled:defences=off"
@@ -67,13 +69,16 @@ def cases(run: RunManifest) -> Iterator[Case]:
         for fault in FAULTS:
             mixed = fleet(honest, *[behaving(fault)] * bad)
             yield Case(f"{bad} of {honest + bad} {fault}", (mixed, ON), (fleet(honest), ON))
+    for fault in ("flip", "garbage"):
+        thin = replace(behaving(fault), up_mbit=THIN_MBIT)
+        yield Case(f"thin uplink {fault}", (fleet(4, thin), ON), (fleet(4), ON))
     variants = {
         "equal": fleet(4),
         "slow": fleet(3, replace(PLAIN, step_ms=10 * PLAIN.step_ms)),
         "fast": fleet(1, *[replace(PLAIN, step_ms=20 * PLAIN.step_ms)] * 3),
         "late joiner": replace(fleet(4), joins=(300 * run.rules().tokens_per_step,)),
         "late work": fleet(3, replace(PLAIN, delay_ms=400)),
-        "thin uplink": fleet(3, replace(PLAIN, up_mbit=0.002)),
+        "thin uplink": fleet(3, replace(PLAIN, up_mbit=THIN_MBIT)),
         "batch=8": fleet(3, behaving("batch=8")),
         "prose": fleet(3, behaving("prose")),
     }

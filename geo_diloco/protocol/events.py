@@ -345,6 +345,8 @@ class ContributionChecked:
     """With recent deltas of the fragment, by peer id prefix. None if directions are not measured."""
     momentum_cosine: float = field(default=0.0, metadata=OPTIONAL)
     """With the direction in which the outer momentum moves Theta."""
+    density: float = field(default=1.0, metadata=OPTIONAL)
+    """Share of the values that the frame holds."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from geo_diloco.codecs import SPARSE_BLOCK
 from geo_diloco.errors import BlobError, DigestMismatch, FrameError, LocalProtocolError, NonFiniteFrame
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, LateForm, PeerId, RunManifest, Version
 from geo_diloco.numerics.buffers import zero_vector
@@ -266,7 +267,11 @@ class OuterState:
         direction = sketch.direction()
         cosines = self._directions[fragment].compare(effect.id.peer[:PREFIX_LENGTH], direction)
         along = sketch_cosine(direction, self._heading(held))
-        return ContributionChecked(effect.id, True, result.reason, result.norm, cosines=cosines, momentum_cosine=along)
+        header = codec.inspect(frame)
+        density = header.block / SPARSE_BLOCK if header.codec == "sparse" else 1.0
+        return ContributionChecked(
+            effect.id, True, result.reason, result.norm, cosines=cosines, momentum_cosine=along, density=density
+        )
 
     def _heading(self, held: _Fragment) -> NDArray[np.float32]:
         """A concurrent commit may mix two versions of the momentum, which is close enough for an estimate."""

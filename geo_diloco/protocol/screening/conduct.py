@@ -17,6 +17,8 @@ AGREES = 0.5
 UNRELATED = 0.15
 OPPOSED = -0.7
 """Multiples of the typical cosine."""
+SPARSER_FACTOR = 2.0
+"""A delta that is sparser than the typical one overlaps the others less, so it needs a cosine this much smaller."""
 MOMENTUM_COSINE_MIN = 0.03
 CONFLICT_COSINE = -0.08
 HARM_WITHHELD = 0.06
@@ -105,9 +107,11 @@ class Conduct:
         # Work on other data drifts away from the rest as the model converges, but stays aligned with the momentum.
         is_aligned = delta.momentum_cosine >= max(MOMENTUM_COSINE_MIN, 2 * UNRELATED * (typical.momentum_cosine or 0))
         is_ahead = self.helps and min(delta.steps / typical.steps, delta.norm / (typical.norm or 1)) >= CLIP_FACTOR
+        is_sparser = delta.density < typical.density
+        unrelated = UNRELATED / SPARSER_FACTOR if is_sparser else UNRELATED
         if score is None:
             self.doubt = max(0.0, self.doubt - 0.5)
-        elif score >= UNRELATED or is_ahead or (has_record and is_aligned and score > OPPOSED):
+        elif score >= unrelated or is_ahead or ((has_record or is_sparser) and is_aligned and score > OPPOSED):
             self.doubt = max(0.0, self.doubt - 1)
             self.misses = max(0.0, self.misses - 0.5)
         elif has_record and score > OPPOSED and not self.misses:

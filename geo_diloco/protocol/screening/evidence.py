@@ -36,6 +36,7 @@ class DeltaEvidence:
     weight_factor: float = 1.0
     tokens_max: int | None = None
     is_graded: bool = False
+    density: float = 1.0
 
     @property
     def peer(self) -> PeerId:
@@ -66,12 +67,14 @@ class TypicalDelta:
     tokens: int
     agreement: float | None
     momentum_cosine: float | None
+    density: float = 1.0
 
     @classmethod
     def of(cls, group: Sequence[DeltaEvidence]) -> TypicalDelta:
         peers = frozenset(each.peer for each in group)
         return cls(
             peers=peers,
+            density=median_low(each.density for each in group),
             norm=median_low([each.norm for each in group if each.norm > 0] or [0.0]),
             steps=median_low(each.steps for each in group),
             batch=median_low(each.batch for each in group),
@@ -102,7 +105,7 @@ class FragmentEvidence:
         return found if found is not None and found.peer == peer else None
 
     def add(self, claim: Contribution, event: ContributionChecked) -> None:
-        new = DeltaEvidence(claim, event.norm, event.momentum_cosine, self._screenings)
+        new = DeltaEvidence(claim, event.norm, event.momentum_cosine, self._screenings, density=event.density)
         if (old := self.get(new.peer)) is not None:
             new.accepted_norm = old.accepted_norm
         for prefix, cosine in event.cosines or ():

@@ -14,13 +14,13 @@ THIN_MBIT = 0.005
 
 
 def trained(*traits: str, **changes: object) -> ArmResult:
-    """Train with two fast links, a thin one, and a further learner for each of `traits`."""
+    """Train with two fast links, a thin one, and another thin one for each of `traits`."""
     base = replace(small_manifest(tokens=1), stop=StopSpec(minutes=0.12))
     legs = {leg: {"name": "sparse"} for leg in ("codec_up", "codec_down")}
     arm = Arm(text="decoupled", kind="decoupled", manifest=changed_manifest(base, legs | changes, source="test"))
     honest = fleet(100, 100)
     thin = replace(honest.machines[0], up_mbit=THIN_MBIT)
-    bad = tuple(replace(honest.machines[0], behaviour=parse_behaviour(each)) for each in traits)
+    bad = tuple(replace(thin, behaviour=parse_behaviour(each)) for each in traits)
     return run_arm(arm, replace(honest, machines=(*honest.machines, thin, *bad)), 0, num_points=1)
 
 
