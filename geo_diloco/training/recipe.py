@@ -24,6 +24,9 @@ from geo_diloco.training.models.pretrained import context_length, resolve_manife
 
 TOKENS_PER_PARAMETER = 20
 LORA_RATE_FACTOR = 10
+MUON_RATE_FACTOR = 3
+MUON_PARAMETERS_MAX = 1_000_000
+"""Muon's gain is measured only for a small model from scratch, and its cost on a CPU grows with the width."""
 STEPS_MIN = 100
 """A small corpus gets smaller steps, and then more passes, so that a run has this many."""
 MERGES_MIN = 12
@@ -102,12 +105,16 @@ def choose_settings(base: RunManifest, parameters: int, corpus_tokens: int, *, o
         rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
     if base.model.lora is not None:
         rate *= LORA_RATE_FACTOR
+    use_muon = not continues and parameters <= MUON_PARAMETERS_MAX
+    if use_muon:
+        rate *= MUON_RATE_FACTOR
     interval = min(96 if on_gpu else 24, steps // MERGES_MIN)
     return replace(
         base,
         data=replace(base.data, sequence_length=length, batch_size=batch),
         inner=replace(
             base.inner,
+            optimizer="muon" if use_muon else "adamw",
             learning_rate=_rounded(rate, 1),
             warmup_steps=min(steps // 10, 100 if on_gpu else 5 if continues else 20),
             final_share=0.5 if steps < 2000 else 0.1,
@@ -163,7 +170,8 @@ def to_toml(recipe: Recipe) -> str:
         _line("sequence_length", m.data.sequence_length),
         _line("batch_size", m.data.batch_size, "per learner and step; `join --micro-batch` splits it to save memory"),
         "\n[inner]",
-        _line("learning_rate", m.inner.learning_rate, "of AdamW, with cosine decay"),
+        _line("optimizer", m.inner.optimizer, f'"muon" takes about {MUON_RATE_FACTOR} times the rate of "adamw"'),
+        _line("learning_rate", m.inner.learning_rate, "with cosine decay"),
         _line("warmup_steps", m.inner.warmup_steps),
         _line("final_share", m.inner.final_share, "last learning rate, as a share of the peak"),
         "\n[sync]",

@@ -51,6 +51,7 @@ def test_either_flag_works_alone_and_no_weights_are_read() -> None:
     assert continued.inner.learning_rate <= 4e-5  # steps on a CPU are small
     scratch, _ = init("--model", "tiny", "--from-scratch")
     assert scratch.model.from_scratch and scratch.inner.learning_rate > continued.inner.learning_rate
+    assert (scratch.inner.optimizer, continued.inner.optimizer) == ("muon", "adamw")
     assert init("--data", CORPUS)[0].data.tokenizer == "bytes"
 
 
