@@ -138,6 +138,16 @@ def _codecs() -> tuple[Cell, ...]:
     return to_a_tenth(2, EQUAL, "decoupled", *(f"decoupled:codec_up={up},codec_down={down}" for up, down in legs))
 
 
+def sparse(eta: float, up: int = 16, down: int = 8) -> str:
+    """Return an arm that sends one in `up` values and receives one in `down`. With `down=0` it receives int4."""
+    arm = f"decoupled:eta={eta},codec_up=sparse,density_up={1 / up}"
+    return f"{arm},codec_down=sparse,density_down={1 / down}" if down else arm
+
+
+EIGHT = Fleet(learners=8)
+MUON = "optimizer=muon,lr=6e-3"
+CONTINUING = "H=8,lr=3e-5,batch_size=1,warmup_steps=5,links=100"
+
 PARTS: dict[str, Part] = {
     "a1": Part(
         question="eta, mu, H and kappa: where is it good at all?",
@@ -302,5 +312,41 @@ PARTS: dict[str, Part] = {
         cells=cells(20, EQUAL, *by_fall("decoupled", falls=FALLS[:2]), by_fall("data-parallel")[0], model="dense-1M"),
         seeds=(0,),
         against=by_fall("data-parallel")[:1],
+    ),
+    "sparse": Part(
+        question="Four learners: is the sparse codec within 1% of int4, each at its best eta?",
+        cells=cells(4, EQUAL, "decoupled", sparse(0.6), sparse(0.8), "decoupled:eta=0.6"),
+    ),
+    "sparse8": Part(
+        question="Eight learners: is the sparse codec within 2% of int4 at a third of its bytes?",
+        cells=cells(4, EIGHT, "decoupled", sparse(0.5, 8, 4), sparse(0.7, 8, 4)),
+    ),
+    "causes": Part(
+        question="Does the sparse codec's cost come from the downlink, the length of the run or a tight carry cap?",
+        cells=(
+            *cells(4, EIGHT, "decoupled", sparse(0.7, 8, 0), sparse(0.7, 8, 4), f"{sparse(0.7, 8, 4)},cap=0.70710678"),
+            *cells(4, EQUAL, "decoupled", sparse(0.8), f"{sparse(0.8)},cap=0.5"),
+            *cells(8, EIGHT, "decoupled", sparse(0.7, 8, 4)),
+        ),
+        seeds=(0,),
+    ),
+    "muon": Part(
+        question="Does Muon bring eight learners within 3% of data-parallel AdamW?",
+        cells=cells(
+            4,
+            EIGHT,
+            "decoupled",
+            "data-parallel:schedule=constant",
+            *(joined(arm, MUON) for arm in ("decoupled:eta=0.6", "data-parallel", sparse(0.7, 8, 4))),
+        ),
+        against=("decoupled", "data-parallel:schedule=constant", f"data-parallel:{MUON}"),
+    ),
+    "hub": Part(
+        question="Do the sparse codec and Muon suit continued training of a hub model?",
+        cells=tuple(
+            Cell(arm=arm, tokens=60_000, pretrained="EleutherAI/pythia-14m", common=CONTINUING)
+            for arm in ("decoupled", sparse(0.8), "decoupled:eta=0.8", "decoupled:optimizer=muon")
+        ),
+        seeds=(0,),
     ),
 }
