@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import ast
+import math
 import os
-import pickle
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -28,7 +29,7 @@ RESTART_ADVICE = "Restart all ranks to resume from the last checkpoint, or let t
 
 
 class _MessageSlot:
-    """A buffer of fixed size, so that a small object needs no collective to announce its length."""
+    """A buffer of fixed size, so that a small literal needs no collective to announce its length."""
 
     def __init__(self) -> None:
         self._bytes = bytearray(SLOT_BYTES)
@@ -37,15 +38,22 @@ class _MessageSlot:
 
     @property
     def overflows(self) -> bool:
-        """Whether the object did not fit. No pickle starts with a zero."""
+        """Whether the object is too large or no literal, and must go through torch's object collectives."""
         return self._bytes[0] == 0
 
     def write(self, value: object) -> None:
-        data = pickle.dumps(value)
+        data = ascii(value).encode() if _is_literal(value) else b""
         self._bytes[:] = (data if len(data) <= SLOT_BYTES else b"").ljust(SLOT_BYTES, b"\0")
 
     def read(self) -> Any:
-        return pickle.loads(self._bytes)
+        return ast.literal_eval(self._bytes.rstrip(b"\0").decode())
+
+
+def _is_literal(value: Any) -> bool:
+    kind = type(value)
+    if kind in (tuple, list):
+        return len(value) < SLOT_BYTES and all(map(_is_literal, value))
+    return value is None or kind in (bool, int, str) or (kind is float and math.isfinite(value))
 
 
 class RankGroup:
