@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 
 from geo_diloco.errors import FrameError
@@ -71,7 +72,7 @@ def length_max(theta: Tensor) -> float:
 
 def cosine(first: Tensor, second: Tensor) -> float | None:
     """Cosine of the angle between two vectors, in [-1, 1]; None if one is zero or not finite."""
-    return _cosine(first, second.split(CHUNK_ELEMENTS))
+    return _cosine(first, torch.split(second, CHUNK_ELEMENTS))
 
 
 def cosine_with_frame(vector: Tensor, frame: Bytes, *, layout_digest: Digest, fragment: int) -> float | None:
@@ -87,7 +88,7 @@ def _chunks(frame: Bytes, num_elements: int, layout_digest: Digest, fragment: in
 
 def _cosine(first: Tensor, chunks: Iterable[Tensor | SparseVector]) -> float | None:
     dot = first_squares = second_squares = 0.0
-    for piece, chunk in zip(first.detach().split(CHUNK_ELEMENTS), chunks, strict=True):
+    for piece, chunk in zip(torch.split(first.detach(), CHUNK_ELEMENTS), chunks, strict=True):
         a = piece.numpy()
         first_squares += quick_dot(a, a)
         if isinstance(chunk, SparseVector):

@@ -11,8 +11,8 @@ import asyncio
 import json
 import random
 import resource
-import signal
 import secrets
+import signal
 import time
 from collections import Counter, deque
 from collections.abc import Sequence

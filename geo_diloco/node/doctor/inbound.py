@@ -13,9 +13,10 @@ from geo_diloco.config import PeerConfig, is_loopback
 from geo_diloco.node.doctor.probes import ProbeFailure, Prober, endpoint_of
 from geo_diloco.node.doctor.report import CheckResult, finding, passed, skipped
 from geo_diloco.node.host.settings import http_address
-from geo_diloco.runtime.bootstrap.client import ReachabilityResult, check_reachability
+from geo_diloco.runtime.bootstrap.client import check_reachability
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.net.client import Session, read_small
+from geo_diloco.runtime.wire.bootstrap import ReachabilityResult
 from geo_diloco.runtime.wire.urls import host_port, url_from_address
 
 BOOTSTRAPS_ASKED = 3

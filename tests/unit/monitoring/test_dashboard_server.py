@@ -9,13 +9,13 @@ import socket
 from contextlib import closing
 
 import pytest
-from geo_diloco.monitoring.health import Observation
 from yarl import URL
 
 from geo_diloco.cli.monitor.dashboard import dashboard, optional_dashboard
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.monitoring.dashboard import server
 from geo_diloco.monitoring.dashboard.payload import SHOWN_FIELDS, page_json
+from geo_diloco.monitoring.health import Observation
 from geo_diloco.node.admin.dashboard import Dashboard
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.support.waiting import wait_until
