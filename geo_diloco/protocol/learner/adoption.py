@@ -159,7 +159,7 @@ class Adoptions:
             return self.heads[fragment]
         return ordered[-1].head if ordered[-1].head.rollback == self.heads[fragment].rollback else self.heads[fragment]
 
-    def reached(self, step: Step, contribution: Contribution | None, carry_factor: float = 1.0) -> list[Effect]:
+    def reached(self, step: Step, contribution: Contribution | None) -> list[Effect]:
         """The outer state reached a version: order its adoption. `contribution`: the one in our books."""
         fragment = step.fragment
         mine = tuple(taken for commit in step.commits for taken in commit.participants if taken.peer == self._peer)
@@ -175,7 +175,7 @@ class Adoptions:
         if not step.commits:
             return [Adopt(fragment, step.version, None, CARRY_ALL), *discard]
         blob = contribution.blob if mine and contribution is not None else None
-        return [Adopt(fragment, step.version, blob, carry_factor * step.commits[-1].rbar), *discard]
+        return [Adopt(fragment, step.version, blob, step.commits[-1].rbar), *discard]
 
     def done(self, fragment: FragmentId, version: Version) -> Adoption | None:
         """The training thread adopted that version; none if it was not the next one ordered."""

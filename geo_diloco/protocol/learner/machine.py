@@ -470,8 +470,7 @@ class LearnerMachine:
     def reached(self, step: Step) -> list[Effect]:
         """The fold reached a version: order its adoption."""
         undecided = self.accounts[step.fragment].undecided
-        factor = self._uplink.carry_factor(rules_at(self._rules, self._ledger.amended))
-        return self._adoptions.reached(step, None if undecided is None else undecided.contribution, factor)
+        return self._adoptions.reached(step, None if undecided is None else undecided.contribution)
 
     def adopted(self, event: Adopted) -> list[Effect]:
         adoption = self._adoptions.done(event.fragment, event.version)

@@ -10,7 +10,6 @@ for the acknowledgement would idle the link for a round trip.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -192,11 +191,6 @@ class Uplink:
         choices = () if self._sync.lockstep else rules.codec_up_choices
         self._choice = choose(self._choice, rules.codec_up, choices, self._link())
         return self._choice.codec
-
-    def carry_factor(self, rules: RunRules) -> float:
-        """Widen the carry cap for a sparse codec: the unsent values outweigh the sent ones by about this factor."""
-        codec = rules.codec_up if self._choice is None else self._choice.codec
-        return 1 / math.sqrt(codec.density) if codec.name == "sparse" else 1.0
 
     def has_room(self, uploads: UploadQueue, *, being_encoded: int) -> bool:
         """Whether a fragment may be sampled at the next boundary. Where uploads keep up with the schedule, always.

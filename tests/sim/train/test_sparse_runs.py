@@ -27,7 +27,13 @@ def trained(*traits: str, **changes: object) -> ArmResult:
 def test_a_thin_uplink_stays_in_the_rounds_and_a_bad_learner_does_not() -> None:
     alone, fixed, defended = trained(), trained(codec_up_choices=[]), trained("flip,tokens=8")
     assert alone.participants_mean > fixed.participants_mean
-    assert alone.tokens_dropped < 0.01 * alone.tokens_trained
+    assert set(alone.dropped_by_reason) <= {"shrunk"} and alone.tokens_dropped < 0.1 * alone.tokens_trained
     assert alone.heldout and defended.heldout and defended.heldout < 1.02 * alone.heldout
     assert defended.rejected[:3] == alone.rejected == (0, 0, 0) and defended.rejected[3] > 0
     assert alone.tokens_balance and defended.tokens_balance
+
+
+def test_without_the_carry_cap_no_honest_work_is_dropped() -> None:
+    """The thin learner's large carry also puts its positions out of step with the others'."""
+    result = trained(sync={"carry_cap": 100.0})
+    assert result.rejected == (0, 0, 0) and result.tokens_dropped == 0
