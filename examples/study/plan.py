@@ -326,6 +326,7 @@ PARTS: dict[str, Part] = {
         cells=(
             *cells(4, EIGHT, "decoupled", sparse(0.7, 8, 0), sparse(0.7, 8, 4), f"{sparse(0.7, 8, 4)},cap=0.70710678"),
             *cells(4, EQUAL, "decoupled", sparse(0.8), f"{sparse(0.8)},cap=0.5"),
+            *cells(2, EIGHT, "decoupled", sparse(0.7, 8, 0), sparse(0.7, 8, 4), sparse(0.5, 8, 4)),
             *cells(8, EIGHT, "decoupled", sparse(0.7, 8, 4)),
         ),
         seeds=(0,),
