@@ -324,9 +324,9 @@ PARTS: dict[str, Part] = {
     "causes": Part(
         question="Does the sparse codec's cost come from the downlink, the length of the run or a tight carry cap?",
         cells=(
-            *cells(4, EIGHT, "decoupled", sparse(0.7, 8, 0), sparse(0.7, 8, 4), f"{sparse(0.7, 8, 4)},cap=0.70710678"),
-            *cells(4, EQUAL, "decoupled", sparse(0.8), f"{sparse(0.8)},cap=0.5"),
-            *cells(2, EIGHT, "decoupled", sparse(0.7, 8, 0), sparse(0.7, 8, 4), sparse(0.5, 8, 4)),
+            *cells(4, EIGHT, "decoupled", sparse(0.7, 8, 0), sparse(0.7, 8, 4)),
+            *cells(4, EQUAL, "decoupled", sparse(0.8), f"{sparse(0.8)},cap=8"),
+            *cells(2, EIGHT, "decoupled", *(f"{sparse(0.7, 8, down)},cap=5.656854" for down in (0, 4))),
             *cells(8, EIGHT, "decoupled", sparse(0.7, 8, 4)),
         ),
         seeds=(0,),
@@ -346,7 +346,13 @@ PARTS: dict[str, Part] = {
         question="Do the sparse codec and Muon suit continued training of a hub model?",
         cells=tuple(
             Cell(arm=arm, tokens=60_000, pretrained="EleutherAI/pythia-14m", common=CONTINUING)
-            for arm in ("decoupled", sparse(0.8), "decoupled:eta=0.8", "decoupled:optimizer=muon")
+            for arm in (
+                "decoupled",
+                sparse(0.8),
+                f"{sparse(0.8)},cap=8",
+                "decoupled:eta=0.8",
+                "decoupled:optimizer=muon",
+            )
         ),
         seeds=(0,),
     ),
