@@ -19,8 +19,8 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 
+from geo_diloco.codec_defaults import with_codec_defaults
 from geo_diloco.codecs import CODEC_NAMES_TEXT, DENSITY_MAX, DENSITY_MIN
-from geo_diloco.config.codec_defaults import with_codec_defaults
 from geo_diloco.config.validation import FILE_BYTES_MAX, named, parse_toml, read_toml, sentence, shown
 from geo_diloco.errors import ManifestError
 from geo_diloco.manifest import (

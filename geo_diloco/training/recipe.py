@@ -12,8 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from urllib.parse import unquote
 
+from geo_diloco.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
 from geo_diloco.codecs import typical_bits
-from geo_diloco.config.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
 from geo_diloco.manifest import CodecSpec, DataSpec, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.training.data.index import BYTES_PER_TOKEN
 from geo_diloco.training.data.sources import Location, discover, is_remote

@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
 from geo_diloco.codecs import DENSITY_MAX, DENSITY_MIN
 from geo_diloco.config import changed_manifest
-from geo_diloco.config.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
 from geo_diloco.config.validation import named as printable
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, RunManifest

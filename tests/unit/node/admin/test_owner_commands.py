@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from geo_diloco.config.codec_defaults import SPARSE_DOWN, SPARSE_ETA, SPARSE_UP, fallbacks
+from geo_diloco.codec_defaults import SPARSE_DOWN, SPARSE_ETA, SPARSE_UP, fallbacks
 from geo_diloco.errors import ConfigError, InviteError, ManifestError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import CodecSpec, PeerId, RunId, RunManifest
 from geo_diloco.node.admin import handover, locate, owner
