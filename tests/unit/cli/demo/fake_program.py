@@ -85,7 +85,7 @@ def join(invite: str, run_dir: Path, stopped: threading.Event, misdeed: str) -> 
     while not (Path(invite) / "finish").exists() and not stopped.is_set() and time.monotonic() < deadline:
         if misdeed != "run goes on" and (misdeed != "restart ends the run" or again):
             (Path(invite) / "finish").touch()
-        stopped.wait(0.02)
+        time.sleep(0.02)  # Event.wait holds a lock that the signal handler needs
     return 0
 
 
