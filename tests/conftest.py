@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 import tempfile
@@ -80,10 +81,14 @@ def repository() -> Path:
 
 
 @pytest.fixture
-def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def virtual_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Put `asyncio.run` and `time.monotonic` on a clock that ignores machine load."""
+    gc.freeze()  # a finalizer left by an earlier test may block until a deadline, which this clock would never reach
     monkeypatch.setattr(virtual, "now", time.monotonic())
     monkeypatch.setattr("asyncio.events.new_event_loop", virtual.VirtualTimeLoop)
+    yield
+    virtual.now = None
+    gc.unfreeze()
 
 
 @pytest.fixture

@@ -156,13 +156,17 @@ def test_a_demo_trains_its_summary_is_what_the_disk_says_and_a_killed_learner_re
     run_dir = tmp_path / "demo"
     victim = run_dir / "learner-2"
 
+    def has_saved_steps() -> bool:
+        saved = load_learner(victim / "checkpoint")
+        return saved is not None and saved.step > 0
+
     def stop_after(more: int) -> None:
         commits = sum(entry.kind == "commit" for entry in read_entries(run_dir / "chain.jsonl"))
         amend(str(run_dir), [f"stop.commits={commits + more}"])
 
     with Demo(run_dir, "--minutes", "60", "--learners", "2", "--chaos") as demo:
         demo.wait_for(r"  training .*commits [1-9]")
-        wait_until(lambda: load_learner(victim / "checkpoint"), "a checkpoint")
+        wait_until(has_saved_steps, "a checkpoint after the one at step 0")
         stop_after(40)  # the kill comes halfway
         demo.wait_for("chaos: killed")
         stop_after(10_000)

@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -61,7 +61,7 @@ class Echo:
             threading.Thread(target=self._echo, args=(link,), daemon=True).start()
 
     def _echo(self, link: socket.socket) -> None:
-        with link:
+        with link, suppress(OSError):  # the network may be cut or deleted under an open connection
             while data := link.recv(1 << 16):
                 self.num_bytes += len(data)
                 link.sendall(data)

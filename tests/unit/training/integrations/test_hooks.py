@@ -155,7 +155,9 @@ def test_the_dataset_continues_inside_a_batch() -> None:
 
 @pytest.mark.filterwarnings("ignore")
 def test_the_dataset_refuses_workers_and_other_ranks() -> None:
+    batches = iter(DataLoader(PeerDataset(lambda: iter([BATCH])), num_workers=1, multiprocessing_context="fork"))
     with pytest.raises(UserError, match="num_workers=0"):
-        list(DataLoader(PeerDataset(lambda: iter([BATCH])), num_workers=1, multiprocessing_context="fork"))
+        next(batches)
+    assert list(batches) == []  # reading to the end stops the worker
     with pytest.raises(UserError, match="dispatch_batches"):
         list(PeerDataset(None))
