@@ -114,8 +114,8 @@ def restore(
     else:
         say("the run's token could not be recovered and was replaced: every peer needs a new invite")
     say(
-        "resume with this command, plus this machine's --host, --announce and --bootstrap, and any --port and "
-        f"--dht-port that the run had\n  geo-diloco start {folder}"
+        "resume with this command, plus this machine's --host, --announce and --bootstrap, and any --port "
+        f"that the run had\n  geo-diloco start {folder}"
     )
 
 

@@ -254,10 +254,11 @@ class Node(ABC):
         while self.core.election.stranded is None:
             await self.driver.wait_until(lambda: self.core.election.stranded is not None)
             await asyncio.sleep(STRANDED_S)
-        folder = self.ctx.run_dir.root
+        advice = f"move everything but its key (identity.key or key.pem) out of {self.ctx.run_dir.root} and join again"
+        if not self.ctx.may_serve:
+            advice = f"join again to continue from the run's weights. If this error returns, {advice}"
         raise RunDirError(
-            f"{self.core.election.stranded}: this peer joined after that; move everything but the keys out of {folder} "
-            "and join again"
+            f"{self.core.election.stranded}: the run was restored or reformed from before this peer's state; {advice}"
         )
 
     async def _seek(self) -> None:

@@ -24,6 +24,7 @@ from geo_diloco.node.host.hardware import hello_facts
 from geo_diloco.node.host.memory import available_memory
 from geo_diloco.node.host.settings import limits_text
 from geo_diloco.node.roles.base import LEAVE_S, UPDATES_BYTES_KEPT, Node, directory_status
+from geo_diloco.node.startup.abandoned import set_aside_if_abandoned
 from geo_diloco.node.startup.join import (
     JoinContext,
     blobs_at_hand,
@@ -74,11 +75,14 @@ class OutboundNode(Node):
     async def start(self, layout: Layout, *, trains: bool, device: str | None = None) -> InitialState:
         """Restore or download the state, then connect. Raises RefusedError, RunDirError or LayoutError."""
         join, place = self.join, None
+        saved = load_learner(join.run_dir.checkpoint) if trains else None
+        accounts = _accounts_of(saved, join.identity.peer_id)
+        kept = [] if trains else snapshots_in(join.run_dir.state)
+        at = accounts.resume_at if accounts is not None else kept[-1] if kept else None
+        if at is not None and await set_aside_if_abandoned(join, at.lineage, at.seq):
+            saved, accounts, kept = None, None, []
         ctx = join.open_node("learner" if trains else "follower", layout, self._config)
         try:
-            saved = load_learner(ctx.run_dir.checkpoint) if trains else None
-            accounts = _accounts_of(saved, ctx.identity.peer_id)
-            kept = [] if trains else snapshots_in(ctx.run_dir.state)
             _sweep(ctx, accounts, kept)
             if saved is not None and accounts is not None:
                 await self._restore_checkpoint(ctx, saved, accounts.resume_at)

@@ -6,6 +6,7 @@ import io
 import json
 import random
 import shutil
+import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -203,6 +204,42 @@ def test_a_run_with_a_served_corpus_survives_a_failover_and_all_its_machines(tmp
         with pytest.raises(RefusedError, match="revoked"):
             geo_diloco.join(revoked, run_dir=tmp_path / "eve", **settings)
     assert replay(owner.folder / "tape.jsonl").divergence is None
+
+
+@pytest.mark.parametrize("trains", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_a_peer_whose_saved_state_is_newer_than_the_backup_joins_again(tmp_path, trains):
+    location, folder = tmp_path / "location", tmp_path / ("learner" if trains else "follower")
+
+    def stop_when_connected(peer):
+        until(lambda: peer.status()["connected"])
+        peer.request_stop("test")
+
+    def take_part(founder, invite, commits):
+        settings = {"contacts": founder.info.http, "pace_ms": 50, "elector": False}
+        with ExitStack() as stack:
+            peer = stack.enter_context(geo_diloco.join(invite, run_dir=tmp_path / "learner", **settings))
+            train(steps(peer), founder, commits)
+            if not trains:
+                peer = stack.enter_context(geo_diloco.join(invite, run_dir=folder, **settings))
+                threading.Thread(target=stop_when_connected, args=[peer]).start()
+                with pytest.raises(SystemExit):
+                    peer.follow()
+            assert peer.status()["connected"]
+            return peer.status()["peer"]
+
+    with found(tmp_path, location.as_uri()) as founder:
+        invite = founder.invite
+    shutil.copytree(location, tmp_path / "older")
+    with geo_diloco.found(founder.run_dir) as resumed:
+        identity = take_part(resumed, invite, 6)
+    result = restore(tmp_path / "older", keep_only_the_key(tmp_path), run_dir=tmp_path / "new")
+    with geo_diloco.found(result.run_dir) as restored:
+        assert take_part(restored, invite, 2) == identity
+        kept = sorted((folder / "abandoned" / ("checkpoint" if trains else "state")).iterdir())
+        assert kept
+        take_part(restored, invite, 2)  # resumes, and sets nothing more aside
+        assert sorted(kept[0].parent.iterdir()) == kept
+    assert replay(folder / "tape.jsonl").divergence is None
 
 
 @pytest.mark.slow
