@@ -17,6 +17,7 @@ from geo_diloco.node.api.founder import ListeningPeer
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
+from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.host.disk import keeps_history
 from geo_diloco.node.host.preflight import checked_layout
 from geo_diloco.node.host.resources import check_resources, estimate
@@ -88,7 +89,9 @@ async def _join(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventL
         ctx = await asyncio.to_thread(join.open_node, "syncer", layout, config)
         on_failure.push_async_callback(ctx.close)
         await _copy_corpus(join, ctx.assets, config, estimate(join.manifest, layout, "syncer").disk_bytes)
-        place = (None, join.url) if await ctx.worker.call(restore_state, ctx) else await catch_up(join, ctx)
+        place: Place | None = (None, join.url) if join.url else None
+        if not await ctx.worker.call(restore_state, ctx):
+            place = await catch_up(join, ctx)
         on_failure.pop_all()
     await join.bulk.close()
     return ListeningNode(ctx, directory=join.directory, first=place)

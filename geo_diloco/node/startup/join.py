@@ -81,7 +81,7 @@ OVER_S = 10.0
 HEAD_START_S = 3.0
 """Of bootstraps, before contacts are asked; and of the directory, once it is open."""
 ALONE_S = 8.0
-"""How long a learner with a checkpoint looks for peers before it resumes without them."""
+"""How long a learner or standby with stored state looks for peers before it resumes without them."""
 REASONS_MAX = 3
 
 
@@ -98,7 +98,7 @@ class JoinContext:
     book: ContactBook
     manifest: RunManifest = field(default_factory=RunManifest)
     url: str = ""
-    """Where the run was found; empty if a learner resumes while no peer answers."""
+    """Where the run was found; empty if this peer resumes while no other answers."""
 
     @property
     def session(self) -> Session:
@@ -184,7 +184,7 @@ async def enter(
     join = JoinContext(invite, run_dir, identity, log, directory, bulk_of(config, run_dir), book)
     try:
         async with join.until_refused():
-            await _find_run_or_its_end(join)
+            await _find_run_or_its_end(join, serves=serves)
             save_credential(run_dir, join.principal)
             check_download(
                 "the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk
@@ -210,11 +210,11 @@ def _proxy_to(addresses: tuple[str, ...]) -> Proxy | None:
     return None
 
 
-async def _find_run_or_its_end(join: JoinContext) -> None:
+async def _find_run_or_its_end(join: JoinContext, *, serves: bool) -> None:
     run = join.invite.run
     message = await asyncio.to_thread(finished_message, run, [join.run_dir, *folders_of(run)])
     if not message:
-        return await _find_run(join, stored=await asyncio.to_thread(_checkpoint_manifest, join))
+        return await _find_run(join, stored=await asyncio.to_thread(_resumable_manifest, join, serves=serves))
     try:
         async with asyncio.timeout(OVER_S):
             await _find_run(join)
@@ -222,11 +222,16 @@ async def _find_run_or_its_end(join: JoinContext) -> None:
         raise RunOverError(message) from exc
 
 
-def _checkpoint_manifest(join: JoinContext) -> bytes:
-    """Return the stored manifest if this peer has a checkpoint of the run, and otherwise nothing."""
+def _resumable_manifest(join: JoinContext, *, serves: bool) -> bytes:
+    """Return the stored manifest if this peer has state of the run to resume from, and otherwise nothing.
+
+    A standby must not wait for others: it may be the only peer left that can serve.
+    """
+    folder = join.run_dir
     with suppress(OSError):
-        stored = join.run_dir.manifest.read_bytes()
-        if run_id_from_bytes(stored) == join.invite.run and any(join.run_dir.checkpoint.glob("save-*")):
+        stored = folder.manifest.read_bytes()
+        has_state = folder.joined.exists() if serves else any(folder.checkpoint.glob("save-*"))
+        if run_id_from_bytes(stored) == join.invite.run and has_state:
             return stored
     return b""
 
@@ -304,7 +309,7 @@ def _take_manifest(join: JoinContext, canonical: bytes, url: str) -> None:
     except ManifestError as exc:
         raise RefusedError(f"this software can't take part in the run: {exc}") from exc
     if not url:
-        join.log.note("join", "no peer of the run answers; resuming from this peer's checkpoint")
+        join.log.note("join", "no peer of the run answers; resuming from this peer's own state")
         return
     atomic_write(join.run_dir.manifest, canonical)
     join.url = url
