@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -27,6 +28,25 @@ class CommitMark(NamedTuple):
     at: float
     commits: int
     tokens: int
+    tokens_at: float | None = None
+    """The mean time of the fragments' last commits, weighted by size like `tokens`. None until each has committed."""
+    commits_at: float | None = None
+    """The same mean without weights."""
+
+
+def _rates_between(first: CommitMark, last: CommitMark) -> tuple[float, float]:
+    """Return commits and tokens per second, timing each fragment from one of its own commits to another.
+
+    Fragments differ in size and commit in bursts, so a rate by the clock depends on where in a cycle the marks fall.
+    """
+
+    def seconds(start: float | None, end: float | None) -> float:
+        return end - start if start is not None and end is not None and end > start else last.at - first.at
+
+    return (
+        (last.commits - first.commits) / seconds(first.commits_at, last.commits_at),
+        (last.tokens - first.tokens) / seconds(first.tokens_at, last.tokens_at),
+    )
 
 
 class ActivityMeter:
@@ -42,6 +62,7 @@ class ActivityMeter:
         self._spacing_s = SPACING_S
         self._shortage_at: float | None = None
         self._seen_at: dict[int, float] = {}
+        self._fragment_at: dict[int, float] = {}
 
     async def run(self, driver: Driver) -> None:
         core, seen = driver.core, driver.core.ledger.num_commits
@@ -71,7 +92,7 @@ class ActivityMeter:
         mark, window = CommitMark(now, ledger.num_commits, ledger.tokens_total()), self._window
         if window and (mark.commits < window[-1].commits or mark.tokens < window[-1].tokens):  # a reform
             window.clear()
-            self._history, self._seen_at, self.backlog_seq = [], {}, ledger.seq
+            self._history, self._seen_at, self._fragment_at, self.backlog_seq = [], {}, {}, ledger.seq
         backlog, known = self.backlog_seq, self._seen_at
         if backlog is None or not ledger.timeline or ledger.timeline[-1].seq <= backlog:
             return
@@ -82,7 +103,11 @@ class ActivityMeter:
             self._record_stall(resumed_at)
         if self._rates(now).commits_per_s == 0:  # a stall says nothing about the rate after it
             window.clear()
-        window.append(mark)
+            self._fragment_at.clear()
+        self._fragment_at |= {
+            each.fragment: now for each in ledger.timeline if each.seq > backlog and each.seq not in known
+        }
+        window.append(mark := self._timed(mark, ledger.num_elements))
         while len(window) > 2 and self._spans(window[1], mark, WINDOW_S, cycles=2):
             window.popleft()
         spacing_s = SPACING_S if self._ends_in_stall() else self._spacing_s
@@ -92,6 +117,12 @@ class ActivityMeter:
             self._history = self._history[::2]
             gaps = sorted(after.at - before.at for before, after in pairwise(self._history))
             self._spacing_s = gaps[len(gaps) // 2]
+
+    def _timed(self, mark: CommitMark, sizes: Sequence[int]) -> CommitMark:
+        if len(times := self._fragment_at) < len(sizes):
+            return mark
+        weighted = sum(sizes[fragment] * at for fragment, at in times.items())
+        return mark._replace(tokens_at=weighted / max(1, sum(sizes)), commits_at=sum(times.values()) / len(times))
 
     def _stall_end(self, now: float) -> float | None:
         """If the run has stalled since the last commit, estimate when work on a commit at `now` began."""
@@ -112,7 +143,7 @@ class ActivityMeter:
         elif last.at - history[-1].at >= SPACING_S:
             history.append(last)
         if until > history[-1].at:
-            history.append(history[-1]._replace(at=until))
+            history.append(CommitMark(until, history[-1].commits, history[-1].tokens))
 
     def _ends_in_stall(self) -> bool:
         return len(self._history) > 1 and self._history[-1].commits == self._history[-2].commits
@@ -132,15 +163,16 @@ class ActivityMeter:
         age = round(now - last.at, 3)
         if not self._spans(first, last, 0.001, cycles=1):
             return ActivityInfo(idle_s=age, commit_age_s=age)
-        span = last.at - first.at
-        commits, tokens = (last.commits - first.commits) / span, (last.tokens - first.tokens) / span
-        if age > max(IDLE_S, 3 * self._fragments / commits):
+        cycle_s = self._fragments * (last.at - first.at) / (last.commits - first.commits)
+        timed = next((each for each in self._window if each.tokens_at is not None and each.at < last.at), first)
+        commits, tokens = _rates_between(timed, last)
+        if age > max(IDLE_S, 3 * cycle_s):
             commits = tokens = 0.0
         return ActivityInfo(idle_s=age, commit_age_s=age, commits_per_s=commits, tokens_per_s=round(tokens, 3))
 
     def throughput(self, now: float) -> list[tuple[float, float]]:
         rows = [
-            (round(now - after.at, 1), round((after.tokens - before.tokens) / (after.at - before.at), 2))
+            (round(now - after.at, 1), round(_rates_between(before, after)[1], 2))
             for before, after in pairwise(self._history)
         ]
         return rows if self._stall_end(now) is None else [*rows, (0.0, 0.0)]

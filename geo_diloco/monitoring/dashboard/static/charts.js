@@ -73,7 +73,7 @@ function showThroughput({ throughput, finished }, origin, isStalled) {
   const [unit, xaxis] = timeAxis(throughput[0][0], origin);
   const rows = isStalled ? [...throughput, [0, 0]] : throughput; // the verdict is ahead of the averages
   const trace = line(rows.map(([age, rate]) => [age / unit, rate]), "%{y:,.0f} tokens/s");
-  const description = `Merged tokens per second: latest ${compact(trace.y.at(-1))}, peak ${compact(Math.max(...trace.y))}.`;
+  const description = `Merged tokens per second in each interval. The peak is ${compact(Math.max(...trace.y))}.`;
   trace.line.shape = "vh"; // each rate is the average since the previous point
   trace.mode = rows.length > 1 ? "lines" : "markers";
   plot("throughput", description, [{ ...trace, fill: "tozeroy", fillcolor: `${color("accent")}22` }], {

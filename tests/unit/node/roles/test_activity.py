@@ -1,5 +1,7 @@
 """Rates and histories stay correct and bounded over bursts, stalls, long runs and compaction."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from geo_diloco.node.roles.activity import HISTORY_MAX, ActivityMeter
@@ -37,7 +39,7 @@ def test_a_stall_has_no_rate_and_does_not_lower_the_next():
 
 
 def test_a_past_stall_stays_in_the_history():
-    assert metered([10, 20, 30, 40, 120, 130]).throughput(130) == [(90, 5.83), (20, 0), (0, 5)]  # unequal fragments
+    assert metered([10, 20, 30, 40, 120, 130]).throughput(130) == [(90, 5.83), (20, 0), (0, 5)]  # before each was timed
 
 
 def test_a_pause_shorter_than_a_round_is_a_stall():
@@ -45,6 +47,24 @@ def test_a_pause_shorter_than_a_round_is_a_stall():
     assert meter.throughput(570) == [(270, 0.5), (200, 0), (0, 0.5)]
     meter.observe_shortage(575)
     assert meter.throughput(576)[-1] == (0, 0) and meter.activity(576).shortage_age_s == 1
+
+
+def test_rates_are_steady_with_unequal_fragments_that_commit_in_bursts_and_out_of_order():
+    sizes, tokens, timeline, meter = [6_400_000] * 2 + [65_000] * 22, [0] * 24, [], ActivityMeter(0.0)
+    meter.backlog_seq, rates = 0, []
+    for cycle in range(12):
+        order = [0, 2, 3, 4, 1, *range(5, 24)] if cycle % 2 else range(24)
+        for place, fragment in enumerate(order):
+            now = 50.0 * cycle + place / 2
+            tokens[fragment] = int(200 * now)
+            timeline.append(SimpleNamespace(seq=len(timeline) + 1, fragment=fragment))
+            total = sum(size * count for size, count in zip(sizes, tokens, strict=True)) // sum(sizes)
+            facts = {"num_commits": len(timeline), "timeline": timeline[-64:], "heads": sizes, "num_elements": sizes}
+            meter.observe(SimpleNamespace(tokens_total=lambda total=total: total, **facts), now)
+            rates.append(meter.activity(now))
+    assert [each.tokens_per_s for each in rates[24:]] == pytest.approx([200] * 264, rel=0.01)
+    assert [each.commits_per_s for each in rates[24:]] == pytest.approx([24 / 50] * 264, rel=0.01)
+    assert [rate for _, rate in meter.throughput(now)][1:] == pytest.approx([200] * 10, rel=0.01)
 
 
 def test_history_spans_a_long_run():
