@@ -42,8 +42,12 @@ def loss_trend(status: RunStatus) -> Trend:
     """Compare the medians of the last two groups of evaluations since the last rollback."""
     if status.loss_warning:
         return Trend("rising", f"{status.loss_warning.partition(';')[0][:200].capitalize()}.")
-    rows = [(row[0], row[3]) for row in status.curve] or [(row[0], row[1]) for row in status.heldout]
-    losses = [loss for seq, loss in rows if seq >= status.rollback and math.isfinite(loss)]
+    rows = [(seq, commits, loss) for seq, commits, _, loss in status.curve]
+    rows = rows or [(seq, seq, loss) for seq, loss, _ in status.heldout]
+    # A new syncer evaluates the same weights again, which says nothing about the trend.
+    losses = [
+        *{commits: loss for seq, commits, loss in rows if seq >= status.rollback and math.isfinite(loss)}.values()
+    ]
     if not losses:
         return Trend("unknown", "No held-out loss has been recorded.")
     if len(losses) == 1:
@@ -54,6 +58,8 @@ def loss_trend(status: RunStatus) -> Trend:
         before, after = losses[0], losses[-1]
     if after > before + RISING * abs(before):
         return Trend("rising", f"Held-out loss rose from {before:.4f} to {after:.4f}.")
+    if len(losses) < FLAT_ROWS_MIN:
+        before = max(before, losses[0])  # too early to call a plateau
     if after < before - IMPROVING * abs(before):
         first, last = (losses[0], losses[-1]) if losses[-1] < losses[0] else (before, after)
         return Trend("improving", f"Held-out loss fell from {first:.4f} to {last:.4f}.")

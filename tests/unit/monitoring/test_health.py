@@ -98,6 +98,14 @@ def test_the_trend_ignores_noise_and_losses_before_a_rollback():
     assert assess(status(losses(5, 5))).learning.state == "unknown"
 
 
+def test_a_falling_loss_stays_falling_when_a_new_syncer_repeats_an_evaluation():
+    curve = [(1, 0, 0, 3.1337), (5, 1, 468, 3.1335), (37, 31, 13060, 3.07), (79, 71, 24576, 3.0661)]
+    for repeats in range(6):
+        again = [(82 + n, 71, 24576, 3.0661) for n in range(repeats)]
+        assert assess(status({"curve": curve + again})).learning.state == "improving"
+    assert assess(status(losses(3.1, 3.0, 2.9999))).learning.state == "improving"
+
+
 def test_the_nearest_limit_ends_the_run_and_only_minutes_pass_in_a_stall():
     rule = {"schedule": {"stop_tokens": 2000, "stop_commits": 500, "stop_minutes": 9, "deadline_s": 300}}
     assert [assess(status(each)).eta_s for each in ({}, rule, rule | learner("away"))] == [None, 100, 300]
