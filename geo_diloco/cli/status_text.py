@@ -124,7 +124,7 @@ def _election_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
         return lines
     if election.role == "syncer" and election.roster_plan and not election.append:
         lines[-1] += f"; {plain_text(election.roster_plan)}"
-    return [*lines, *_missing_lines(election), *_standby_lines(status, election), *_unreachable_lines(election)]
+    return [*lines, *_missing_lines(status, election), *_standby_lines(status, election), *_unreachable_lines(election)]
 
 
 def _served_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
@@ -154,8 +154,10 @@ def _at(address: str) -> str:
     return f" at {plain_text(address)}" if address else ""
 
 
-def _missing_lines(election: ElectionInfo) -> list[str]:
+def _missing_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
     """List the electors that are offline. A follower does not hear from electors, so it can't tell."""
+    from geo_diloco.monitoring.problems import is_election_overdue
+
     seats = election.electors
     if not seats or (election.role != "syncer" and election.follows is not None):
         return []
@@ -165,7 +167,7 @@ def _missing_lines(election: ElectionInfo) -> list[str]:
     if not gone:
         return []
     said = f"electors that do not answer: {', '.join(gone)}"
-    if len(seats) - len(gone) >= needed:
+    if len(seats) - len(gone) >= needed or not is_election_overdue(status):
         return [said]
     back = needed - (len(seats) - len(gone))
     return [

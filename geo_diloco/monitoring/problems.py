@@ -28,7 +28,7 @@ REMEDIES = {
     "no_syncer": "Wait for the election. If it does not end, restart the founder or a standby in its folder.",
     "new_syncer": "Wait; running learners reconnect by themselves.",
     "no_majority": "Restart the missing electors. If they are lost: `geo-diloco reform RUN_DIR --electors all-live`.",
-    "disconnected": "The peer reconnects by itself. If it does not, run `geo-diloco doctor INVITE` on its machine.",
+    "disconnected": "Wait; the syncer may be changing. If this lasts, run `geo-diloco doctor INVITE` on that machine.",
     "commits_blocked": "Check the disks and links of the syncer and the other electors.",
     "disk_full": "Free space on that peer's disk; it continues by itself.",
     "no_learners": "Start a learner with `geo-diloco join INVITE`.",
@@ -53,8 +53,14 @@ class Problem:
     remedy: str
 
 
-def problem(code: str, severity: Severity, cause: str) -> Problem:
-    return Problem(code, severity, printable(cause[:400]), REMEDIES[code])
+def problem(code: str, severity: Severity, cause: str, remedy: str = "") -> Problem:
+    return Problem(code, severity, printable(cause[:400]), remedy or REMEDIES[code])
+
+
+def is_election_overdue(status: RunStatus) -> bool:
+    """Whether electors have had time to find each other. Until then, one that seems missing may be reconnecting."""
+    activity = status.activity  # earlier releases report only the idle time
+    return (activity.idle_s if activity.no_syncer_s is None else activity.no_syncer_s) >= PATIENCE_S
 
 
 def find_problems(status: RunStatus) -> Iterator[Problem]:
@@ -89,18 +95,23 @@ def _majority_problem(status: RunStatus) -> Problem | None:
     if not missing or 2 * len(missing) < len(electors):
         return None
     cause = f"The electors have no majority: {len(missing)} of {len(electors)} missing ({', '.join(missing)})."
-    return problem("no_majority", "stalled", cause)
+    remedy = "" if is_election_overdue(status) else "Wait a minute; electors that are running reconnect by themselves."
+    return problem("no_majority", "stalled", cause, remedy)
 
 
 def _follower_problem(status: RunStatus) -> Problem | None:
     if not status.role:
         return problem("starting", "starting", "The peer is still starting.")
     if (election := status.election) and election.follows is None:
-        is_recent = status.activity.idle_s < PATIENCE_S  # electors may still be finding each other
-        if is_recent and status.activity.commit_age_s is None:
+        is_recent = not is_election_overdue(status)
+        if status.activity.idle_s < PATIENCE_S and status.activity.commit_age_s is None:
             return problem("no_syncer", "starting", f"Standby {status.peer[:8]} is looking for the syncer.")
         electing = problem("no_syncer", "stalled", f"The run has no syncer: {election.candidacy}.")
         return electing if is_recent else _majority_problem(status) or electing
+    if status.connected is False and election and election.follows:
+        cause = f"Syncer {election.follows[:8]} does not answer standby {status.peer[:8]}."
+        remedy = "Wait. If the syncer is down, an election begins when its lease expires."
+        return problem("disconnected", "degraded", cause, remedy)
     if status.connected is False:
         return problem("disconnected", "degraded", f"Peer {status.peer[:8]} is not connected to the syncer.")
     if status.activity.commits_per_s == 0 and status.activity.idle_s > PATIENCE_S:

@@ -71,6 +71,7 @@ class StatusWatcher:
         self._target = StatusTarget.of(place, contacts)
         self._status: RunStatus | None = None
         self._received_at = time.monotonic()
+        self._next_at = 0.0
         self._url = self._error = ""
         self._has_read_chain = False
         self._updated = asyncio.Event()
@@ -92,12 +93,15 @@ class StatusWatcher:
         return Observation(self._status, time.monotonic() - self._received_at, stale, self._error if stale else "")
 
     async def next(self) -> Observation:
-        """Wait for a new status, or until one is overdue."""
+        """Wait for a new status, or until one is overdue. Return at most once in each interval."""
         if self._task.done():
             self._task.result()
         with suppress(TimeoutError):
             async with asyncio.timeout(1.5 * self._interval_s):
                 await self._updated.wait()
+        if not self._is_finished:
+            await asyncio.sleep(self._next_at - time.monotonic())
+        self._next_at = time.monotonic() + self._interval_s
         return self.latest()
 
     @property

@@ -18,7 +18,7 @@ WINDOW_S = 120.0
 IDLE_S = 30.0
 """Rates drop to zero after this time without a commit, or after three rounds of every fragment if that is longer."""
 SAMPLE_S = 5.0
-"""While nothing is committed, the syncer counts its learners this often."""
+"""While nothing is committed, a peer checks for a syncer, and the syncer counts its learners, this often."""
 SPACING_S = 2.0
 MARKS_MAX = 4096
 HISTORY_MAX = 256
@@ -61,6 +61,7 @@ class ActivityMeter:
         self._history: list[CommitMark] = []
         self._spacing_s = SPACING_S
         self._shortage_at: float | None = None
+        self._no_syncer_at: float | None = None
         self._seen_at: dict[int, float] = {}
         self._fragment_at: dict[int, float] = {}
 
@@ -77,8 +78,14 @@ class ActivityMeter:
                 async with asyncio.timeout(SAMPLE_S):
                     await driver.wait_until(has_changed)
             except TimeoutError:
-                if core.serves and core.ledger.finished is None and not _has_quorum(core.status(driver.now())):
-                    self.observe_shortage(driver.now() / 1000)
+                now = driver.now()
+                status = core.status(now)
+                if core.serves and core.ledger.finished is None and not _has_quorum(status):
+                    self.observe_shortage(now / 1000)
+                if core.serves:
+                    self.observe_syncer((core.election.lease_until(now) or 0) > now, now / 1000)
+                elif status.election is not None:
+                    self.observe_syncer(status.election.follows is not None, now / 1000)
             else:
                 seen = core.ledger.num_commits
                 self.observe(core.ledger, driver.now() / 1000)
@@ -87,8 +94,16 @@ class ActivityMeter:
         """Record that too few learners are training for the quorum."""
         self._shortage_at = now
 
+    def observe_syncer(self, has_syncer: bool, now: float) -> None:
+        """Record whether this peer follows a syncer or holds the lease."""
+        if has_syncer:
+            self._no_syncer_at = None
+        elif self._no_syncer_at is None:
+            self._no_syncer_at = now
+
     def observe(self, ledger: Ledger, now: float) -> None:
         """Record that the number of commits has changed."""
+        self._no_syncer_at = None
         mark, window = CommitMark(now, ledger.num_commits, ledger.tokens_total()), self._window
         if window and (mark.commits < window[-1].commits or mark.tokens < window[-1].tokens):  # a reform
             window.clear()
@@ -154,7 +169,8 @@ class ActivityMeter:
 
     def activity(self, now: float) -> ActivityInfo:
         age = None if self._shortage_at is None else round(now - self._shortage_at, 3)
-        return self._rates(now).model_copy(update={"shortage_age_s": age})
+        no_syncer_s = 0.0 if self._no_syncer_at is None else round(now - self._no_syncer_at, 3)
+        return self._rates(now).model_copy(update={"shortage_age_s": age, "no_syncer_s": no_syncer_s})
 
     def _rates(self, now: float) -> ActivityInfo:
         if not self._window:

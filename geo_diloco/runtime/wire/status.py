@@ -89,6 +89,7 @@ class ActivityInfo(_StatusModel):
     commit_age_s: float | None = None
     idle_s: float = 0.0  # since the last commit, or else since the process started
     shortage_age_s: float | None = None  # on the syncer: since it last had too few learners for the quorum
+    no_syncer_s: float | None = None  # how long this peer has neither followed a syncer nor held the lease
 
 
 class ScheduleInfo(_StatusModel):

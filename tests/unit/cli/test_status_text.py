@@ -47,6 +47,7 @@ def election(**changed: Any) -> dict[str, Any]:
 
 
 SERVED = STATUS | {"served_by": {"peer": A, "address": "192.0.2.1:31340"}}
+OVERDUE = {"activity": {"no_syncer_s": 90.0}}
 
 
 def said(status: dict[str, Any], **changed: Any) -> list[str]:
@@ -116,7 +117,7 @@ def test_electors_that_are_missing_are_named_and_a_reform_only_where_a_majority_
     named = "electors that do not answer: efefefef (no contact for 42 s, was at 192.0.2.2:31340)"
     assert named in lines and not any("reform" in line for line in lines)
     both = [seat(A), seat(B, heard_ms=None, here=False), gone]
-    lines = said(SERVED, electors=both, append="no lease for 9 s", lease_ms=-9000)
+    lines = said(SERVED | OVERDUE, electors=both, append="no lease for 9 s", lease_ms=-9000)
     assert "served by abababab at 192.0.2.1:31340: term 1, no lease for 9.0 s, durable up to entry 84" in lines
     assert "commits are paused: no lease for 9 s" in lines
     assert "cdcdcdcd (no contact in this term), efefefef (no contact for 42 s" in "\n".join(lines)
@@ -129,7 +130,7 @@ def test_a_standby_says_whom_it_follows_or_that_nobody_serves() -> None:
     assert "served by abababab at 192.0.2.1:31340, according to efefefef, a standby that follows it" in "\n".join(lines)
     assert not any("do not answer" in line or "no learners" in line for line in lines), "it can't know"
     gone = [seat(A, heard_ms=None, here=False), seat(B, heard_ms=None, here=False), seat(C)]
-    lines = said(standby | {"served_by": None}, role="peer", electors=gone, standbys=[seat(C)])
+    lines = said(standby | OVERDUE | {"served_by": None}, role="peer", electors=gone, standbys=[seat(C)])
     assert "the run has no syncer, according to efefefef, a standby: 1 of the 2 electors needed are here" in lines
     assert any("geo-diloco reform" in line for line in lines)
 

@@ -87,6 +87,22 @@ def test_verdict(changes, expected):
     assert [health.state, *(each.code for each in health.problems)] == expected.split()
 
 
+@pytest.mark.parametrize("role", ["follower", "syncer"])
+def test_reform_is_advised_only_after_an_election_had_time(role):
+    def text(no_syncer_s):
+        activity = {"idle_s": 180.0, "commit_age_s": 180.0, "no_syncer_s": no_syncer_s}
+        changes = {"role": role, "election": election(role=role, electors=ALONE), "activity": activity}
+        return screen_text(Observation(status(changes))).plain
+
+    assert "reform" not in text(2.0) and "reform" in text(90.0)
+
+
+def test_a_standby_that_lost_the_syncer_is_not_blamed():
+    changes = {"role": "follower", "peer": C, "connected": False, "election": election(role="peer", follows=A)}
+    (found,) = assess(status(changes)).problems
+    assert found.cause == "Syncer abababab does not answer standby efefefef." and "doctor" not in found.remedy
+
+
 def test_the_guide_lists_every_code():
     guide = (Path(__file__).parents[3] / "docs/guides/health.md").read_text()
     assert [code for code in CODES if f"`{code}`" not in guide] == []

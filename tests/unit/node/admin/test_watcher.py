@@ -1,9 +1,11 @@
 """The watcher leaves a deposed syncer and marks its data as stale when nobody answers."""
 
 import asyncio
+import time
 
 from geo_diloco.node.admin import watch
 from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url
 from tests.unit.cli.test_status_text import C, election, seat
 from tests.unit.node.admin.test_status import LOCAL
@@ -35,4 +37,23 @@ def test_a_deposed_syncer_and_an_outage(tmp_path, monkeypatch, closed_port):
                 new.port.more_status = {"run": RUN, "term": 3}
                 await until(watcher, lambda seen: seen.status.term == 3 and not seen.stale)
 
+    asyncio.run(go())
+
+
+def test_frequent_answers_do_not_speed_up_the_updates(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+
+    async def search(watcher):
+        while True:
+            watcher._publish(RunStatus())
+            await asyncio.sleep(0.001)
+
+    async def go():
+        async with watch.StatusWatcher(LOCAL, interval_s=0.1) as watcher:
+            began = time.monotonic()
+            for _ in range(4):
+                await watcher.next()
+            assert time.monotonic() - began > 0.29  # a busy machine only adds to it
+
+    monkeypatch.setattr(watch.StatusWatcher, "_run", search)
     asyncio.run(go())

@@ -67,6 +67,13 @@ def test_rates_are_steady_with_unequal_fragments_that_commit_in_bursts_and_out_o
     assert [rate for _, rate in meter.throughput(now)][1:] == pytest.approx([200] * 10, rel=0.01)
 
 
+def test_the_time_without_a_syncer_does_not_include_the_idle_time_before_it():
+    meter = metered([10, 20, 30])
+    for has_syncer, now in ((False, 40), (True, 45), (False, 200), (False, 205)):
+        meter.observe_syncer(has_syncer, now)
+    assert (meter.activity(207).idle_s, meter.activity(207).no_syncer_s) == (177, 7)
+
+
 def test_history_spans_a_long_run():
     rows = metered(range(0, 600_000, 200)).throughput(600_000)
     assert len(rows) <= HISTORY_MAX and rows[0][0] > 590_000 and rows[-1][0] < 10_000
