@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from geo_diloco.monitoring.outlook import Failover, Trend, duration_text, failover, loss_trend, time_left
-from geo_diloco.monitoring.problems import REMEDIES, Problem, Severity, find_problems, problem
+from geo_diloco.monitoring.problems import REMEDIES, Problem, Severity, StoppedRole, find_problems, problem, resume_text
 from geo_diloco.observability import printable
 from geo_diloco.runtime.wire.status import RunStatus
 
@@ -41,6 +41,8 @@ class Observation:
     age_s: float = 0.0
     stale: bool = False
     error: str = ""
+    stopped: StoppedRole | None = None
+    """Set if the status is stale and the peer whose folder is watched is not running."""
 
     @property
     def health(self) -> Health:
@@ -48,10 +50,26 @@ class Observation:
             return assess(self.status)
         if not (self.stale or self.error):
             return Health("unknown", "Looking for the run.")
+        last = None if self.status is None else assess(self.status)
         cause = f"No status for {duration_text(self.age_s)}" + (f": {self.error}." if self.error else ".")
-        if self.status is not None and (eta_s := assess(self.status).eta_s) is not None and eta_s < self.age_s:
+        if self.stopped:
+            cause = f"{stopped_text(self.stopped, self.status)} {cause}"
+        if last is not None and last.eta_s is not None and last.eta_s < self.age_s:
             cause = f"The run was due to end and may have finished. {cause}"
-        return _unknown("unreachable", cause)
+        health = (
+            _unknown("peer_stopped", cause, resume_text(self.stopped))
+            if self.stopped
+            else _unknown("unreachable", cause)
+        )
+        return health if last is None else replace(health, learning=last.learning)
+
+
+def stopped_text(role: StoppedRole, last: RunStatus | None) -> str:
+    """Describe a stopped peer, given the last status that is known."""
+    text = f"This folder's {role} is stopped, and no other peer answers."
+    if last is not None and (syncer := last.served_by):
+        text += f" The last syncer was {syncer.peer[:8]}{f' at {syncer.address[:100]}' if syncer.address else ''}."
+    return printable(text)
 
 
 def assess(status: RunStatus) -> Health:
@@ -62,8 +80,8 @@ def assess(status: RunStatus) -> Health:
         return _unknown("invalid_status", "The peer's status contains numbers that are out of range.")
 
 
-def _unknown(code: str, cause: str) -> Health:
-    found = problem(code, "unknown", cause)
+def _unknown(code: str, cause: str, remedy: str = "") -> Health:
+    found = problem(code, "unknown", cause, remedy)
     return Health("unknown", found.cause, (found,))
 
 

@@ -13,6 +13,7 @@ from geo_diloco.observability import printable
 from geo_diloco.runtime.wire.status import RunStatus
 
 Severity = Literal["stalled", "unknown", "degraded", "starting"]
+StoppedRole = Literal["founder", "standby", "peer"]
 
 PATIENCE_S = 60.0
 """The shortest wait that counts as too long. Slow steps and slow rounds extend it."""
@@ -23,6 +24,7 @@ UPLOAD_S = 3600.0
 
 REMEDIES = {
     "unreachable": "Check that the founder or a standby is running; `geo-diloco doctor INVITE` tests the connection.",
+    "peer_stopped": "Start the peer again in its folder.",
     "invalid_status": "Run the same release of geo-diloco here and on the syncer.",
     "starting": "Loading a large model or corpus takes minutes; if it takes longer, check the logs.",
     "no_syncer": "Wait for the election. If it does not end, restart the founder or a standby in its folder.",
@@ -55,6 +57,15 @@ class Problem:
 
 def problem(code: str, severity: Severity, cause: str, remedy: str = "") -> Problem:
     return Problem(code, severity, printable(cause[:400]), remedy or REMEDIES[code])
+
+
+def resume_text(role: StoppedRole, folder: str = "RUN_DIR") -> str:
+    """Say how to start a stopped peer again."""
+    if role == "founder":
+        return f"Resume it with `geo-diloco start {folder}`."
+    if role == "standby":
+        return f"Resume it with `geo-diloco join INVITE --no-train --announce HOST --run-dir {folder}`."
+    return f"Once the founder or a standby is running, rejoin with `geo-diloco join INVITE --run-dir {folder}`."
 
 
 def is_election_overdue(status: RunStatus) -> bool:

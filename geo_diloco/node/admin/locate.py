@@ -29,7 +29,7 @@ from geo_diloco.runtime.discovery.records import by_claim, maddr_of, tcp_of_madd
 from geo_diloco.runtime.net.client import Session, fetch_manifest, fetch_proof, fetch_status
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, read_proof
-from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo
 from geo_diloco.runtime.wire.urls import address_from_url, pinned, url_from_address, url_from_host
 
 T = TypeVar("T")
@@ -62,10 +62,16 @@ class PeerFinder:
         self._urls = dict.fromkeys(url for url in urls if url)
         self._silent_until: dict[str, float] = {}
         self._in_run: set[str] = set()
+        self._failures: dict[str, str] = {}
+        self._refusal = ""
 
     def learn(self, address: str, peer: PeerId | None = None) -> None:
         with suppress(RemoteProtocolError):
             self._urls[url_from_address(address, peer=peer)] = None
+
+    def why_not_from(self, syncer: SyncerInfo | None) -> str:
+        """Like `why_not`, but prefer a refusal, then the last syncer's failure: other peers may be long gone."""
+        return self._refusal or self._failures.get(syncer.address if syncer else "", self.why_not)
 
     def read_status(self, url: str, raw: Mapping[str, Any]) -> RunStatus:
         """Parse a peer's status. A subclass may raise RemoteProtocolError to skip the peer."""
@@ -83,6 +89,8 @@ class PeerFinder:
                 raw = await fetch_status(self.session, url)
                 status = self.read_status(address_from_url(url), raw)
                 peer = LocatedPeer(url=pinned(url, status.peer), status=status, raw_status=raw)
+                self._refusal = ""
+                self._failures.pop(address_from_url(url), None)
                 for address in _addresses_in(raw):
                     if self.peers_max is None or len(self._urls) < self.peers_max:
                         self.learn(address)
@@ -92,6 +100,9 @@ class PeerFinder:
             self._silent_until[url] = time.monotonic() + SILENT_S
         except (TransferError, RefusedError, RemoteProtocolError) as exc:
             self.why_not = str(exc)
+            if isinstance(exc, RefusedError):
+                self._refusal = self.why_not
+        self._failures[address_from_url(url)] = self.why_not
         return None
 
     async def first(self, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,7 +14,10 @@ from typing import Any
 from geo_diloco.config import checked_contacts
 from geo_diloco.errors import DirectoryError, InviteError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import RunId
+from geo_diloco.monitoring.health import stopped_text
+from geo_diloco.monitoring.problems import resume_text
 from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder, known_contacts, likely_urls, visited_directory
+from geo_diloco.node.admin.stopped import last_known, stopped_role
 from geo_diloco.node.host.credentials import folder_principal
 from geo_diloco.node.host.finished import ended_status, folders_of
 from geo_diloco.node.host.rundir import RunDir, read_manifest
@@ -115,10 +119,23 @@ async def _fetch(target: StatusTarget) -> dict[str, Any]:
         except DirectoryError as exc:
             if ended is not None:
                 return ended.to_json()
-            hint = "if the run has finished, use `geo-diloco status RUN_DIR` on a machine that took part"
-            if folders:
-                hint = f"{folders[0].root} has no record that the run finished"
-            raise DirectoryError(f"{exc}; {hint}") from exc
+            raise DirectoryError(await asyncio.to_thread(_explain, str(exc), finder, folders)) from exc
+
+
+def _explain(failure: str, finder: PeerFinder, folders: Sequence[RunDir]) -> str:
+    """Say why no peer answers, and what the folder last knew."""
+    last = last_known(folders[0]).status if folders else None
+    if (why_not := finder.why_not_from(last.served_by if last else None)) not in failure:
+        failure = f"{failure}; {why_not}"
+    if not folders:
+        return f"{failure}; if the run has finished, use `geo-diloco status RUN_DIR` on a machine that took part"
+    root = shlex.quote(str(folders[0].root))
+    held = f"{root} has no record that the run finished"
+    if last is not None:
+        held += f"; `geo-diloco dashboard {root}` shows its last state, at {last.progress:.0%} done"
+    if role := stopped_role(folders[0]):
+        return f"{stopped_text(role, last)} {resume_text(role, root)} {held} ({failure})"
+    return f"{failure}; {held}"
 
 
 async def _keep_searching(finder: PeerFinder, known: Contacts) -> dict[str, Any]:
@@ -126,12 +143,10 @@ async def _keep_searching(finder: PeerFinder, known: Contacts) -> dict[str, Any]
     standbys = list[dict[str, Any]]()
     try:
         found = await first_answer([finder.first(partial(_if_syncer, standbys)), _from_directory(finder, known, None)])
-    except DirectoryError as exc:
+    except DirectoryError:
         if standbys:
             return standbys[0]
-        if finder.why_not in str(exc):
-            raise
-        raise DirectoryError(f"{exc}; {finder.why_not}") from exc
+        raise
     assert found is not None
     return found
 

@@ -6,13 +6,16 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.monitoring.health import Observation
+from geo_diloco.monitoring.problems import StoppedRole
 from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder
 from geo_diloco.node.admin.status import LIMIT_S, StatusTarget
+from geo_diloco.node.admin.stopped import last_known, stopped_role
 from geo_diloco.node.host.finished import ended_status, folders_of, left_at_the_end
 from geo_diloco.runtime.net.client import Session
 from geo_diloco.runtime.net.signing import signed_session
@@ -25,6 +28,8 @@ STALE_S = 10.0
 """A status is stale once its successor is this late."""
 DISCOVER_S = 3.0
 RETRY_S = 30.0
+PROBE_S = 5.0
+"""How often the folder's lock is tested during an outage."""
 ADDRESSES_MAX = 48
 
 
@@ -74,6 +79,10 @@ class StatusWatcher:
         self._next_at = 0.0
         self._url = self._error = ""
         self._has_read_chain = False
+        self._stored: Observation | None = None
+        """What the folder holds, with its age when this watcher began. It is shown until a peer answers."""
+        self._stopped: StoppedRole | None = None
+        self._probe_at = 0.0
         self._updated = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -90,7 +99,10 @@ class StatusWatcher:
     def latest(self) -> Observation:
         """Return what is known now. The status of a finished run never becomes stale."""
         stale = self._is_late(STALE_S) and not self._is_finished
-        return Observation(self._status, time.monotonic() - self._received_at, stale, self._error if stale else "")
+        status, age_s = self._status, time.monotonic() - self._received_at
+        if status is None and self._stored and self._stored.status and (stale or self._stopped):
+            status, age_s, stale = self._stored.status, age_s + self._stored.age_s, True
+        return Observation(status, age_s, True, self._error, self._stopped) if stale else Observation(status, age_s)
 
     async def next(self) -> Observation:
         """Wait for a new status, or until one is overdue. Return at most once in each interval."""
@@ -149,7 +161,21 @@ class StatusWatcher:
                 poller.poll([self._url, *self._target.urls()], everyone=True)
                 await self._read_folders()
                 await asyncio.sleep(min(self._interval_s, LATE_S / 2))
-                self._error = poller.why_not
+                await self._inspect_own_folder()
+                last = self._status or (self._stored.status if self._stored else None)
+                self._error = poller.why_not_from(last.served_by if last else None)
+
+    async def _inspect_own_folder(self) -> None:
+        """While no peer answers, check whether the folder's peer is running, and read its last state once."""
+        silent_s = time.monotonic() - self._received_at
+        if not self._target.folders or silent_s < LATE_S or (self._status is not None and not self._is_late(LATE_S)):
+            return
+        folder = self._target.folders[0]
+        if time.monotonic() >= self._probe_at:
+            self._stopped, self._probe_at = stopped_role(folder), time.monotonic() + PROBE_S
+        if self._status is None and self._stored is None and (self._stopped or self._is_late(STALE_S)):
+            stored = await asyncio.to_thread(last_known, folder)
+            self._stored = replace(stored, age_s=stored.age_s - (time.monotonic() - self._received_at))
 
     async def _read_folders(self) -> None:
         """Look for the end of the run. Reading a chain is slow, so without a summary do it once for each outage."""

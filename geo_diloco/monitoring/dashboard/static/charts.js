@@ -10,7 +10,7 @@ const color = (name) => getComputedStyle(document.documentElement).getPropertyVa
 export function showCharts(status, isStale, isStalled) {
   const origin = status.finished || isStale ? "before the last status" : "ago";
   showLoss(status);
-  showThroughput(status, origin, isStalled);
+  showThroughput(status, origin, isStale, isStalled);
   showRounds(status, origin);
 }
 
@@ -66,9 +66,9 @@ function showLoss({ curve, heldout }) {
   });
 }
 
-function showThroughput({ throughput, finished }, origin, isStalled) {
+function showThroughput({ throughput, finished }, origin, isStale, isStalled) {
   if (!throughput.length) {
-    return plot("throughput", finished ? "This peer did not record the throughput." : "No measurement yet.");
+    return plot("throughput", finished || isStale ? "This peer did not record the throughput." : "No measurement yet.");
   }
   const [unit, xaxis] = timeAxis(throughput[0][0], origin);
   const rows = isStalled ? [...throughput, [0, 0]] : throughput; // the verdict is ahead of the averages

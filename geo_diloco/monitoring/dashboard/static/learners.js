@@ -22,9 +22,9 @@ const COLUMNS = [
   ["upload_bytes_per_s", "Uplink", (row) => [bitRate(row.upload_bytes_per_s), detail(row.uplink)]],
 ];
 const collator = new Intl.Collator(undefined, { numeric: true });
-const view = { rows: [], key: "share", descending: true, page: 0 };
+const view = { rows: [], empty: "", key: "share", descending: true, page: 0 };
 
-export function showLearners(status) {
+export function showLearners(status, isStale) {
   const peers = [...status.learners, ...status.contributors];
   const standings = new Map(status.standings.map((each) => [each.peer, each]));
   const listed = peers.reduce((sum, each) => sum + each.tokens_merged, 0) || 1;
@@ -32,18 +32,20 @@ export function showLearners(status) {
   const largest = peers.reduce((most, each) => Math.max(most, each.tokens_merged), 1);
   view.rows = peers.map((each) => ({
     ...each,
-    ...stateOf(each, standings.get(each.peer), status.finished),
+    ...stateOf(each, standings.get(each.peer), status.finished, isStale),
     name: each.host || shortId(each.peer),
     share: each.tokens_merged / total,
     relative: each.tokens_merged / largest,
   }));
+  view.empty = status.tokens_total ? "This peer has no list of learners." : "No learner has joined.";
   draw();
 }
 
-function stateOf(learner, standing, finished) {
+function stateOf(learner, standing, finished, isStale) {
   const reason = standing && `${standing.rejected} rejected: ${standing.reason}`;
   if (standing?.state === "excluded") return { state: "excluded", tone: "bad", reason };
-  if (finished || learner.connected === undefined) return { state: finished ? "finished" : "left", tone: "", reason };
+  if (finished) return { state: "finished", tone: "", reason };
+  if (learner.connected === undefined) return { state: isStale ? "unknown" : "left", tone: "", reason };
   if (!learner.connected) return { state: "disconnected", tone: "warn", reason };
   return { state: learner.doing || "connected", tone: standing ? "warn" : "", reason };
 }
@@ -63,7 +65,7 @@ function draw() {
   const shown = rows.sort(compare).slice(start, start + PAGE_SIZE);
   const cells = (row) => COLUMNS.map(([, , cell]) => element("td", {}, ...cell(row)));
   fill("rows", ...shown.map((row) => element("tr", {}, ...cells(row))));
-  const empty = view.rows.length ? "No learner matches the filter." : "No learner has joined.";
+  const empty = view.rows.length ? "No learner matches the filter." : view.empty;
   fill("range", rows.length ? `${integer(start + 1)}–${integer(start + shown.length)} of ${integer(rows.length)}` : empty);
   byId("learners").hidden = !rows.length;
   byId("filter").hidden = !view.rows.length;

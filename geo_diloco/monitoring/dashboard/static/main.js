@@ -19,6 +19,7 @@ const STATES = {
   finished: ["Finished", "info"],
   unknown: ["Unknown", "warn"],
   unreachable: ["Unreachable", "warn", "The current state of the run is unknown."],
+  stopped: ["Peer stopped", "warn", "This is the last known state of the run. It is not live."],
   offline: ["Dashboard offline", "warn"],
 };
 const TRENDS = {
@@ -105,7 +106,9 @@ function currentHealth() {
   if (latest?.status?.finished) return latest.health;
   if (isOffline) return OFFLINE;
   if (!latest || latest.connecting) return { state: "connecting", summary: "looking for the run's peers", problems: [] };
-  return latest.stale || !latest.status ? { ...latest.health, state: "unreachable" } : latest.health;
+  if (latest.status && !latest.stale) return latest.health;
+  const isStopped = latest.health.problems.some((each) => each.code === "peer_stopped");
+  return { ...latest.health, state: isStopped ? "stopped" : "unreachable" };
 }
 
 function show() {
@@ -114,7 +117,7 @@ function show() {
   if (!status) return;
   const isStale = !status.finished && (isOffline || latest.stale);
   const age = latest.age_s + (Date.now() - receivedAt) / 1000;
-  const freshness = isPaused ? "Updates paused" : isStale ? `Data from ${duration(age)} ago` : "Live";
+  const freshness = isPaused ? "Updates paused" : isStale ? `Not live. Data from ${duration(age)} ago` : "Live";
   document.body.classList.toggle("stale", isStale);
   byId("details").hidden = false;
   fill("name", status.name || "Unnamed run");
@@ -122,7 +125,7 @@ function show() {
   fill("updated", status.finished && !isPaused ? "Final result" : freshness);
   showProgress(status, latest.health, isStale);
   showElection(status, latest.health.failover, isStale);
-  showLearners(status);
+  showLearners(status, isStale);
   fill("waiting", ...status.waiting.map((each) => element("li", {}, `Fragment ${each.fragment}: ${each.reason}`)));
   byId("waits").hidden = status.finished || !status.waiting.length;
   showCharts(status, isStale, latest.health.state === "stalled");

@@ -1,0 +1,72 @@
+"""Read what a peer's folder last knew about an unfinished run, for when no peer answers."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import asdict
+
+from geo_diloco.errors import RunDirError
+from geo_diloco.monitoring.health import Observation
+from geo_diloco.monitoring.problems import StoppedRole
+from geo_diloco.node.host.finished import _last_status, _partial_ledger, _whole_ledger
+from geo_diloco.node.host.rundir import RunDir, _is_held, joined_snapshot, read_manifest
+from geo_diloco.protocol.amendments import rules_at
+from geo_diloco.protocol.chain.series import loss_curve
+from geo_diloco.protocol.messages import Commit, Finished, Open
+from geo_diloco.runtime.storage.chain import counting_chain, read_log
+from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo, TimedRoundInfo, schedule_info, top_contributors
+
+
+def stopped_role(folder: RunDir) -> StoppedRole | None:
+    """Return the role of the folder's peer, or None while a process holds the folder."""
+    if _is_held(folder.root):
+        return None
+    return "founder" if folder.key.exists() else "standby" if folder.vote.exists() and folder.ports.exists() else "peer"
+
+
+def last_known(folder: RunDir) -> Observation:
+    """Return the folder's state as a stale observation. It has no status if the chain is unreadable or finished."""
+    with suppress(RunDirError, OSError):
+        if folder.chain.exists() and (status := _unfinished_status(folder)):
+            written = max(each.stat().st_mtime for each in (folder.chain, folder.summary) if each.exists())
+            return Observation(status, max(0.0, time.time() - written), stale=True)
+    return Observation(None, stale=True)
+
+
+def _unfinished_status(folder: RunDir) -> RunStatus | None:
+    """Build the status from the chain, because a peer that was killed leaves no summary or an old one."""
+    manifest, chain = read_manifest(folder), counting_chain(read_log(folder.chain))
+    entries = [entry for _, entry in chain]
+    if not entries or any(isinstance(each, Finished) for each in entries):
+        return None
+    run, head, summary = manifest.run_id(), entries[-1].header, _last_status(folder)
+    current = summary if summary.seq == head.seq else RunStatus(commits=None)
+    whole = _whole_ledger(run, folder, chain)
+    ledger = whole or _partial_ledger(entries)
+    commit = next((each for each in reversed(entries) if isinstance(each, Commit)), None)
+    opened = next((each for each in reversed(entries) if isinstance(each, Open)), None)
+    if opened is None and (snapshot := joined_snapshot(folder)) and snapshot.term == head.term:
+        syncer = snapshot.opened and SyncerInfo(peer=snapshot.opened.syncer, address=snapshot.opened.address)
+    else:
+        syncer = opened and SyncerInfo(peer=opened.syncer, address=opened.address)
+    ages = {each.seq: each.age_s for each in current.timeline}
+    return RunStatus(
+        run=run,
+        name=manifest.name,
+        term=head.term,
+        seq=head.seq,
+        served_by=syncer or current.served_by,
+        commits=whole.num_commits if whole else current.commits,
+        tokens_total=whole.tokens_total() if whole else commit.tokens_total if commit else current.tokens_total,
+        progress=commit.progress if commit else current.progress,
+        heldout=[(seq, loss, 0.0) for seq, loss in ledger.heldout],
+        curve=loss_curve(ledger.heldout, ledger.totals) if whole or ledger.totals else [],
+        rollback=summary.rollback,
+        throughput=current.throughput,
+        timeline=[TimedRoundInfo(**asdict(each), age_s=ages.get(each.seq)) for each in ledger.timeline],
+        contributors=top_contributors(
+            ledger.contributors.values(), {each.peer: each.host for each in summary.learners}
+        ),
+        schedule=schedule_info(rules_at(manifest.rules(), whole.amended)) if whole else summary.schedule,
+    )
