@@ -47,6 +47,8 @@ def verdict_lines(health: Health) -> list[str]:
     if health.state != "unknown":
         lines += [] if health.learning.text in (each.cause for each in health.problems) else [health.learning.text]
         lines += [] if health.state == "finished" else [health.eta_text]
+    if health.failover.possible is False and health.failover.is_expected:
+        lines.append(f"Failover is not possible. {health.failover.text}")
     return list(map(printable, lines))
 
 

@@ -28,6 +28,8 @@ class Failover:
     possible: bool | None
     """None if this peer cannot tell, or the run is over."""
     text: str
+    is_expected: bool = False
+    """Whether the run has a standby, or shows signs of an earlier one: other electors, or a change of term."""
 
 
 def duration_text(seconds: float) -> str:
@@ -105,12 +107,11 @@ def failover(status: RunStatus) -> Failover:
         return Failover(None, "Only the syncer can tell whether failover is possible.")
     standbys = [each for each in election.standbys if each.peer != election.seat.peer]
     if not standbys:
-        return Failover(
-            False, "No standby can take over; add one with `geo-diloco join INVITE --host 0.0.0.0 --announce HOST`."
-        )
+        text = "No standby can take over; add one with `geo-diloco join INVITE --host 0.0.0.0 --announce HOST`."
+        return Failover(False, text, len(election.electors) > 1 or bool(election.unreachable) or election.term > 1)
     voters = [each for each in election.electors if each.here and each.peer != election.seat.peer]
     if len(voters) <= len(election.electors) // 2:
         return Failover(
-            False, "The electors have no majority without the syncer; failover needs three machines online."
+            False, "The electors have no majority without the syncer; failover needs three machines online.", True
         )
-    return Failover(True, f"{len(standbys)} standby{'s' * (len(standbys) > 1)} can take over from the syncer.")
+    return Failover(True, f"{len(standbys)} standby{'s' * (len(standbys) > 1)} can take over from the syncer.", True)

@@ -24,6 +24,7 @@ from tests.fixtures.generate import MANIFEST
 from tests.support.browser import check_layout, expect, needs_chromium, open_page
 from tests.support.owner import Owner
 from tests.support.waiting import LIMIT_S, wait_until
+from tests.unit.cli.test_status_text import election
 
 pytestmark = [pytest.mark.integration, needs_chromium]
 MARKUP = "<img src=x><b>name</b>"
@@ -50,6 +51,14 @@ def test_a_private_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         assert not [each for each in ("gd1-", Invite.parse(founder.invite).token, str(tmp_path)) if each in document]
         monkeypatch.setattr(dashboard, "IDLE_S", 0)
         wait_until(lambda: served._watcher is None, "polling to stop")
+    with dashboard.Dashboard(ANY_PORT) as served:
+        served.watch(owner.folder)
+        with open_page(served.server.url) as page:
+            expect(page.locator("#state")).to_have_text("Peer stopped")
+            expect(page.locator("#problems code")).to_have_text("geo-diloco start RUN_DIR")
+            expect(page.locator("#updated")).to_contain_text("Not live")
+            expect(page.locator("#rows")).to_contain_text("100%")
+            check_layout(page, "stopped")
 
 
 def printed_url(child: Child) -> str:
@@ -184,6 +193,18 @@ def test_a_large_run_and_stale_data() -> None:
         expect(page.locator("#eta")).to_have_text("No estimate")
         expect(page.locator("#rows bdi")).to_have_text(["node-777"])
         check_layout(page, "stale")
+
+        def change(**fields: object) -> None:
+            observed.append(Observation(RunStatus.model_validate(dict(large_status()) | fields)))
+
+        change(election=election(standbys=[]))
+        expect(page.locator("#health")).to_contain_text("Failover is not possible")
+        change(learners=[])
+        expect(page.locator("#state")).to_have_text("Stalled")
+        expect(page.locator("#trend")).not_to_have_attribute("data-tone", "good")
+        change(finished=True)
+        expect(page.locator("#health code")).to_contain_text("geo-diloco export")
+        expect(page.locator("#pause")).to_be_hidden()
 
         earlier_release = {"role": "syncer", "heldout": [[1, 5.0, 1.0], [9, math.inf, 2.0]], "rounds": [{}]}
         observed.append(Observation(RunStatus.parse(earlier_release)))

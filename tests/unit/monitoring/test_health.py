@@ -132,6 +132,12 @@ def test_failover_needs_a_standby_and_a_majority_without_the_syncer():
     assert [assess(status({"election": each})).failover.possible for each in cases] == [True, False, False, None]
 
 
+def test_the_verdict_names_lost_failover_but_not_in_a_run_without_standbys():
+    cases = election(), election(standbys=[]), election(standbys=[], electors=[seat(A)])
+    lines = [log_line(Observation(status({"election": each}))) for each in cases]
+    assert ["Failover is not possible" in line for line in lines] == [False, True, False]
+
+
 def test_a_stale_status_is_never_shown_as_healthy():
     seen = Observation(status({}), age_s=40, stale=True, error="refused")
     assert screen_text(seen).plain.startswith("unknown (unreachable): No status for 40 s: refused.")

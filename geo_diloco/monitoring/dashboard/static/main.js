@@ -28,6 +28,7 @@ const TRENDS = {
   rising: ["Loss is rising", "bad", "Loss rose"],
   unknown: ["Not known yet", "", "Unknown"],
 };
+const EXPORT_HINT = "Save the model with `geo-diloco export RUN_DIR --to my-model`.";
 const OFFLINE = {
   state: "offline",
   summary: "the run itself may be training or finished",
@@ -63,7 +64,8 @@ function showHealth({ state, summary, problems }) {
 
 function showProgress(status, { state, learning, eta_s: eta, eta_text: etaText }, isStale) {
   const [present, tone, past] = TRENDS[learning.state];
-  answer("trend", status.finished || isStale ? past : present, tone);
+  const isHalted = isStale || state === "stalled"; // an earlier fall is no good news now
+  answer("trend", status.finished || isHalted ? past : present, isHalted && tone === "good" ? "" : tone);
   fill("trend-text", sentence(learning.text));
   const hasEta = eta !== null && !isStale && !status.finished;
   fill("eta", status.finished ? "Done" : hasEta ? `About ${duration(eta)}` : "No estimate");
@@ -102,6 +104,14 @@ function showElection({ served_by: syncer, election, term, finished }, failover,
   fill("electors", ...items);
 }
 
+// What the first screen must say besides the state.
+function showHint({ finished }, { failover }, isStale) {
+  const isAtRisk = !isStale && failover.possible === false;
+  const text = finished ? EXPORT_HINT : isAtRisk ? "Failover is not possible: the run stops if the syncer does." : "";
+  fill("hint", ...withCode(text));
+  byId("hint").dataset.tone = isAtRisk && failover.is_expected ? "warn" : "";
+}
+
 function currentHealth() {
   if (latest?.status?.finished) return latest.health;
   if (isOffline) return OFFLINE;
@@ -124,6 +134,8 @@ function show() {
   fill("run", `Run ${shortId(status.run)} ·`);
   fill("updated", status.finished && !isPaused ? "Final result" : freshness);
   showProgress(status, latest.health, isStale);
+  showHint(status, latest.health, isStale);
+  byId("pause").hidden = status.finished && !isPaused;
   showElection(status, latest.health.failover, isStale);
   showLearners(status, isStale);
   fill("waiting", ...status.waiting.map((each) => element("li", {}, `Fragment ${each.fragment}: ${each.reason}`)));
