@@ -12,6 +12,7 @@ import typer
 
 from geo_diloco.cli import options
 from geo_diloco.cli.join import join
+from geo_diloco.errors import UserError
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, INVITE_VARIABLE, invite_text
 
 if TYPE_CHECKING:
@@ -42,12 +43,18 @@ def doctor(
     from geo_diloco.node.doctor.diagnose import diagnose
     from geo_diloco.runtime.wire.invite import Invite
 
-    options.check_number("--timeout", timeout, 0.1, 600)
     if invite is None and os.environ.get(INVITE_VARIABLE):
         invite = FROM_ENVIRONMENT
-    parsed = None if invite is None else Invite.parse(invite_text(invite))
-    settings = {name: value for name, value in flags.items() if name in PeerConfig.model_fields}
-    config = options.peer_config(flags["config"], **settings)
+    try:
+        options.check_number("--timeout", timeout, 0.1, 600)
+        parsed = None if invite is None else Invite.parse(invite_text(invite))
+        settings = {name: value for name, value in flags.items() if name in PeerConfig.model_fields}
+        config = options.peer_config(flags["config"], **settings)
+    except UserError as exc:
+        if as_json:
+            error = {"code": exc.code, "message": str(exc)}
+            options.answer(json.dumps({"ok": False, "findings": [], "checks": [], "error": error}))
+        raise
     with wait_notices("the bootstraps to answer") as on_wait:
         diagnosis = diagnose(parsed, config, trains=not flags["no_train"], timeout_s=timeout, on_wait=on_wait)
     options.answer(json.dumps(diagnosis.to_json(strict=strict)) if as_json else _text(diagnosis))

@@ -43,12 +43,15 @@ class SyncerSearch:
         """Peer ids by address, from the directory's signed records."""
         self._dht_problem = ""
         self._has_contacts = False
+        self._local_addresses: set[str] = set()
+        """Where this run's peers on this machine listened last."""
         self.manifest_bytes = b""
 
     async def run(self, contacts: Sequence[str], folder: RunDir) -> None:
         """Try the given contacts, the HTTP directory, saved contacts and the DHT, in that order."""
         named, run = [*self._invite.contacts, *contacts], self._invite.run
         self._has_contacts = bool(named)
+        self._local_addresses = {address_from_url(read_ports(each).url) for each in (folder, *folders_of(run))}
         if not named:  # older invites have no contacts
             named = [host_port(each.host, DEFAULT_HTTP_PORT) for each in self._bootstraps if each.host]
         await self._ask_all(named)
@@ -201,13 +204,20 @@ class SyncerSearch:
             return finding("syncer-port-closed", f"{detail}; the invite suggests that it listens on {own[0]} only", fix)
         if alive:
             return finding("syncer-address-wrong", f"{detail}, although the peer's DHT port answers at {min(alive)}")
-        if is_loopback(address) and not all(is_loopback(each.host) for each in self._bootstraps):
-            return finding("syncer-address-wrong", f"{detail}; this address works only on the syncer's own machine")
+        local = self._loopback_note(address)
+        if local and not all(is_loopback(each.host) for each in self._bootstraps):
+            return finding("syncer-address-wrong", detail + local)
         if not self._peers and address in self._referrals():
             detail += "; the directory still lists it, so it has just stopped or can't be reached at that address"
         detail += self._dht_problem
         if failure.kind == "refused":
-            local = "; this address works only on the syncer's own machine" if is_loopback(address) else ""
             return finding("syncer-down", detail + local)
         private = "; a private address works only inside its own network or VPN" if is_private(address) else ""
         return finding("syncer-unreachable", detail + private)
+
+    def _loopback_note(self, address: str) -> str:
+        """Warn about a loopback address, unless a folder or a bootstrap shows that the run is on this machine."""
+        has_local_bootstrap = any(is_loopback(each.host) and not each.failure for each in self._bootstraps)
+        if not is_loopback(address) or address in self._local_addresses or has_local_bootstrap:
+            return ""
+        return "; if the syncer is on another machine, this loopback address cannot reach it"

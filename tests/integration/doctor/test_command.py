@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -14,8 +15,14 @@ import pytest
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import RunId
+from geo_diloco.node.doctor.bootstraps import BootstrapProbe
+from geo_diloco.node.doctor.probes import Prober
 from geo_diloco.node.doctor.report import CHECKS, FIXES, Diagnosis, finding
+from geo_diloco.node.doctor.syncer import SyncerSearch
 from geo_diloco.node.doctor.worker import check_machine
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.host.settings import write_ports
+from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.invite import Invite
 
 pytestmark = pytest.mark.integration
@@ -57,6 +64,32 @@ def test_an_import_that_hangs_is_ended(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.syspath_prepend(tmp_path)
     (result,) = check_machine(PeerConfig(), b"", tmp_path, trains=True, timeout_s=1)
     assert result.code == "install-timeout"
+
+
+@pytest.mark.parametrize("arguments", [["gd1-garbage"], ["--timeout", "0"]])
+def test_invalid_input_is_reported_as_json(tmp_path: Path, arguments: list[str]) -> None:
+    done = doctor(tmp_path, "", *arguments, "--json")
+    report = json.loads(done.stdout)
+    assert (done.returncode, report["ok"]) == (2, False) and report["error"]["code"] in done.stderr
+
+
+def test_a_loopback_address_is_not_blamed_on_the_syncers_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closed_port: int
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    invite = Invite(run=RunId("a" * 40), bootstraps=(), contacts=(f"127.0.0.1:{closed_port}",))
+
+    async def detail(*bootstraps: BootstrapProbe) -> str:
+        async with make_session() as session:
+            search = SyncerSearch(Prober(10, lambda what: None), session, invite, bootstraps)
+            await search.run((), RunDir(tmp_path))
+        assert search.syncer_result().code == "syncer-down"
+        return search.syncer_result().detail
+
+    assert "another machine" in asyncio.run(detail())
+    assert "machine" not in asyncio.run(detail(BootstrapProbe("http://127.0.0.1:1")))
+    write_ports(RunDir(tmp_path), http=closed_port, host="127.0.0.1", maddrs=(), peer="ab" * 32)
+    assert "machine" not in asyncio.run(detail(BootstrapProbe("http://192.0.2.1:1")))
 
 
 def test_warnings_fail_only_when_strict() -> None:
