@@ -46,17 +46,15 @@ def _unfinished_status(folder: RunDir) -> RunStatus | None:
     ledger = whole or _partial_ledger(entries)
     commit = next((each for each in reversed(entries) if isinstance(each, Commit)), None)
     opened = next((each for each in reversed(entries) if isinstance(each, Open)), None)
-    if opened is None and (snapshot := joined_snapshot(folder)) and snapshot.term == head.term:
-        syncer = snapshot.opened and SyncerInfo(peer=snapshot.opened.syncer, address=snapshot.opened.address)
-    else:
-        syncer = opened and SyncerInfo(peer=opened.syncer, address=opened.address)
+    snapshot = joined_snapshot(folder)
+    opening = opened or (snapshot.opened if snapshot and snapshot.term == head.term else None)
     ages = {each.seq: each.age_s for each in current.timeline}
     return RunStatus(
         run=run,
         name=manifest.name,
         term=head.term,
         seq=head.seq,
-        served_by=syncer or current.served_by,
+        served_by=SyncerInfo(peer=opening.syncer, address=opening.address) if opening else current.served_by,
         commits=whole.num_commits if whole else current.commits,
         tokens_total=whole.tokens_total() if whole else commit.tokens_total if commit else current.tokens_total,
         progress=commit.progress if commit else current.progress,

@@ -21,6 +21,7 @@ from geo_diloco.runtime.net.client import Session
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.urls import address_from_url
 
 LATE_S = 2.0
 """Other peers are asked once the syncer's answer is this late."""
@@ -49,6 +50,7 @@ class PeerPoller(PeerFinder):
             del self._urls[url]
             self._silent_until.pop(url, None)
             self._in_run.discard(url)
+            self._failures.pop(address_from_url(url), None)
         for url in (*urls, *(self._urls if everyone else ())):
             if url and url not in self._requests:
                 self._requests[url] = asyncio.create_task(self.ask(url, self._accept))
