@@ -9,8 +9,8 @@ from dataclasses import asdict
 from geo_diloco.errors import RunDirError
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.monitoring.problems import StoppedRole
-from geo_diloco.node.host.finished import _last_status, _partial_ledger, _whole_ledger
-from geo_diloco.node.host.rundir import RunDir, _is_held, joined_snapshot, read_manifest
+from geo_diloco.node.host.finished import last_status, partial_ledger, whole_ledger
+from geo_diloco.node.host.rundir import RunDir, is_held, joined_snapshot, read_manifest
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.messages import Commit, Finished, Open
@@ -20,7 +20,7 @@ from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo, TimedRoundInfo
 
 def stopped_role(folder: RunDir) -> StoppedRole | None:
     """Return the role of the folder's peer, or None while a process holds the folder."""
-    if _is_held(folder.root):
+    if is_held(folder.root):
         return None
     return "founder" if folder.key.exists() else "standby" if folder.vote.exists() and folder.ports.exists() else "peer"
 
@@ -40,10 +40,10 @@ def _unfinished_status(folder: RunDir) -> RunStatus | None:
     entries = [entry for _, entry in chain]
     if not entries or any(isinstance(each, Finished) for each in entries):
         return None
-    run, head, summary = manifest.run_id(), entries[-1].header, _last_status(folder)
+    run, head, summary = manifest.run_id(), entries[-1].header, last_status(folder)
     current = summary if summary.seq == head.seq else RunStatus(commits=None)
-    whole = _whole_ledger(run, folder, chain)
-    ledger = whole or _partial_ledger(entries)
+    whole = whole_ledger(run, folder, chain)
+    ledger = whole or partial_ledger(entries)
     commit = next((each for each in reversed(entries) if isinstance(each, Commit)), None)
     opened = next((each for each in reversed(entries) if isinstance(each, Open)), None)
     snapshot = joined_snapshot(folder)

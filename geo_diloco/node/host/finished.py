@@ -64,8 +64,8 @@ def _of_folder(run: RunId, folder: RunDir) -> RunStatus | None:
     finished = next((each for _, each in reversed(chain) if isinstance(each, Finished)), None)
     if manifest.run_id() != run or finished is None:
         return None
-    whole, last = _whole_ledger(run, folder, chain), _last_status(folder)
-    ledger = whole or _partial_ledger([entry for _, entry in chain])
+    whole, last = whole_ledger(run, folder, chain), last_status(folder)
+    ledger = whole or partial_ledger([entry for _, entry in chain])
     measured = max((seq for seq, _ in ledger.heldout), default=-1)
     heldout = [*ledger.heldout, *((seq, loss) for seq, loss, _ in last.heldout if last.finished and seq > measured)]
     ages = {each.seq: each.age_s for each in last.timeline}
@@ -96,7 +96,7 @@ def _of_folder(run: RunId, folder: RunDir) -> RunStatus | None:
     )
 
 
-def _whole_ledger(run: RunId, folder: RunDir, chain: Sequence[tuple[Digest, Entry]]) -> Ledger | None:
+def whole_ledger(run: RunId, folder: RunDir, chain: Sequence[tuple[Digest, Entry]]) -> Ledger | None:
     """Replay the chain, or return None if the folder has neither its start nor a base."""
     stored = read_base(folder.chain, run)
     if stored is None and not isinstance(chain[0][1], Found):
@@ -108,7 +108,7 @@ def _whole_ledger(run: RunId, folder: RunDir, chain: Sequence[tuple[Digest, Entr
     return ledger
 
 
-def _partial_ledger(entries: Sequence[Entry]) -> Ledger:
+def partial_ledger(entries: Sequence[Entry]) -> Ledger:
     """Collect the series from the end of a chain, which is all that a learner stores."""
     commits = [each for each in entries if isinstance(each, Commit)]
     first = sum({each.fragment: each.version for each in commits}.values()) - len(commits) + 1
@@ -119,7 +119,7 @@ def _partial_ledger(entries: Sequence[Entry]) -> Ledger:
     )
 
 
-def _last_status(folder: RunDir) -> RunStatus:
+def last_status(folder: RunDir) -> RunStatus:
     """Read the status that the peer wrote when it left. It has what the chain lacks: times and host names."""
     with suppress(OSError, ValueError, RecursionError):
         if isinstance(summary := json.loads(folder.summary.read_bytes()), dict):
@@ -129,4 +129,4 @@ def _last_status(folder: RunDir) -> RunStatus:
 
 def left_at_the_end(folder: RunDir) -> bool:
     """Whether the run had finished when the folder's peer last left."""
-    return _last_status(folder).finished
+    return last_status(folder).finished

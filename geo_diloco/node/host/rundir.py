@@ -337,12 +337,12 @@ def wait_until_free(roots: Iterable[Path], limit_s: float, on_wait: Callable[[],
     """Wait up to `limit_s` for other processes to release these folders. `hold` reports any remaining problem."""
     deadline = time.monotonic() + limit_s
     for root in roots:
-        while _is_held(root) and time.monotonic() < deadline:
+        while is_held(root) and time.monotonic() < deadline:
             on_wait()
             time.sleep(0.2)
 
 
-def _is_held(root: Path) -> bool:
+def is_held(root: Path) -> bool:
     try:
         with (root / "lock").open("r+b") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

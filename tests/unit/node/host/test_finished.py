@@ -116,7 +116,7 @@ def test_who_would_join_a_run_that_is_over_and_finds_nobody_is_told_so(
 
     def look(root: Path) -> None:
         lobby: Any = SimpleNamespace(invite=LOCAL, run_dir=RunDir(root))
-        asyncio.run(join._find_run_or_its_end(lobby))
+        asyncio.run(join._find_run_or_its_end(lobby, serves=False))
 
     with pytest.raises(
         RunOverError, match=r"finished \(12 commits\), and nobody serves it any more; the model: geo-diloco export"
