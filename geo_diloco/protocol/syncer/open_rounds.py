@@ -210,6 +210,7 @@ class OpenRounds:
             estimates=self._estimates,
             ending=ending,
             plain_median_us=self._membership.median_us(told=True) if self._membership.cadence else None,
+            awaits_uploads=self.rules.revision >= 2,
         )
         pace_us = self._membership.pace_us()
         is_new, self._outlook = outlook != self._outlook, outlook

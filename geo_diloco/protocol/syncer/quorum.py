@@ -4,6 +4,7 @@ Quorum counts *fresh* contributions only; late ones ride along. After the quorum
 who are about to deliver, as long as that costs nobody an inner step (Decoupled DiLoCo, arXiv 2604.21428, Eq. 3: slack =
 tau * step_time - (time_to_quorum + time_to_sync)). Where transfers don't fit into tau steps Eq. 3 gives zero and every
 round would merge one learner; there the window closes when everyone *expected* has delivered (docs/design/numerics.md).
+Where only some uplinks are slow, the window stays open for uploads that are under way and about to end.
 """
 
 from __future__ import annotations
@@ -41,6 +42,9 @@ class RoundFacts:
     """When the fragment's next turn comes at the present pace; none if unknown."""
     was_due: bool
     """Whether it had come before the quorum was there, because of a slow uplink."""
+    uploading: int = 0
+    """Learners that have sampled, and whose past uploads predict delivery within `upload_wait_ms` of the quorum."""
+    upload_wait_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +68,8 @@ def decide(facts: RoundFacts, sync: SyncSpec) -> QuorumDecision:
         return _window(facts, facts.quorum_at + facts.cap_ms, f"grace {facts.cap_ms} ms, no estimates yet")
     if facts.slack_ms > 0:
         grace_ms = min(int(sync.grace_gamma * facts.slack_ms), facts.cap_ms)
+        if facts.uploading and facts.upload_wait_ms > grace_ms and facts.now >= facts.quorum_at + grace_ms:
+            return _window(facts, facts.quorum_at + facts.upload_wait_ms, f"{facts.uploading} still uploading")
         return _window(facts, facts.quorum_at + grace_ms, f"grace {grace_ms} ms of {facts.slack_ms} ms slack")
     return _slow_links(facts, facts.quorum_at, sync)
 

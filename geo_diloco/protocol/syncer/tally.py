@@ -141,6 +141,8 @@ class Outlook:
     """Why the run is over."""
     plain_median_us: int | None = None
     """Bounds the wait for learners that claim to be faster."""
+    awaits_uploads: bool = True
+    """False only in the replay of an older tape."""
 
 
 @dataclass(slots=True)
@@ -229,6 +231,9 @@ class Tally:
         sync: SyncSpec,
     ) -> RoundFacts:
         """Everything `quorum.decide` asks for."""
+        latest_ms = window_ms(opened_at, quorum_at, due_again_at, sync, was_due=was_due)
+        quorum_ms = 0 if quorum_at is None else quorum_at - opened_at
+        wait_ms = min(_turn_ms(outlook, sync), 0 if latest_ms is None else latest_ms - quorum_ms)
         return RoundFacts(
             now=now,
             opened_at=opened_at,
@@ -238,13 +243,13 @@ class Tally:
             live=outlook.live,
             missing=self._missing,
             given_up=self._given_up,
-            expected_missing=self._expected(
-                window_ms(opened_at, quorum_at, due_again_at, sync, was_due=was_due), was_due=was_due
-            ),
+            expected_missing=self._expected(latest_ms, was_due=was_due),
             slack_ms=_slack_ms(outlook, sync),
             cap_ms=self._fresh_us[-1] // 1000 if self._fresh_us else 0,
             due_again_at=due_again_at,
             was_due=was_due,
+            uploading=bisect_right(self._coming_ms, quorum_ms + wait_ms) - bisect_right(self._coming_ms, NO_HABIT_MS),
+            upload_wait_ms=wait_ms,
         )
 
     def _expected(self, latest_ms: int | None, *, was_due: bool) -> int:
@@ -262,6 +267,13 @@ def _put(numbers: list[int], number: int, one: Literal[1, -1]) -> None:
         insort(numbers, number)
     else:
         del numbers[bisect_left(numbers, number)]
+
+
+def _turn_ms(outlook: Outlook, sync: SyncSpec) -> int:
+    """How far an uplink that keeps up can be behind a fast one: one step until it samples, and H/P steps to send."""
+    if outlook.median_us is None or not outlook.awaits_uploads:
+        return 0
+    return (sync.interval_steps + sync.num_fragments) * outlook.median_us // (1000 * sync.num_fragments)
 
 
 def _slack_ms(outlook: Outlook, sync: SyncSpec) -> int | None:

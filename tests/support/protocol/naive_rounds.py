@@ -126,6 +126,8 @@ class Naive:
         quorum_ms = 0 if quorum_at is None else quorum_at - round_.opened_at
         step_times_us = {each.peer: each.step_time_us for each in here}
         median_us = slower_median([us for peer, us in step_times_us.items() if peer in awaited])
+        wait_ms = self._upload_wait_ms(round_, median_us, due_again_at, quorum_ms)
+        sending = [each for each in missing if each.peer in round_.sampled and each.takes_ms is not None]
         return RoundFacts(
             now=now,
             opened_at=round_.opened_at,
@@ -142,7 +144,17 @@ class Naive:
             cap_ms=max((step_times_us.get(peer, 0) for peer in fresh if peer in awaited), default=0) // 1000,
             due_again_at=due_again_at,
             was_due=round_.was_due,
+            uploading=sum(round_.sampled[each.peer] + each.takes_ms <= quorum_ms + wait_ms for each in sending),
+            upload_wait_ms=wait_ms,
         )
+
+    def _upload_wait_ms(self, round_: Round, median_us: int | None, due_again_at: MonoMs | None, quorum_ms: int) -> int:
+        sync = self._sync
+        if median_us is None or due_again_at is None:
+            return 0
+        left_ms = quorum_ms if round_.was_due else max(0, due_again_at - round_.opened_at - quorum_ms)
+        turn_us = median_us + sync.interval_steps * median_us // sync.num_fragments
+        return min(turn_us // 1000, int(sync.grace_gamma * left_ms))
 
     def tally(self, round_: Round) -> Tally:
         """From everybody's standing, one by one."""

@@ -34,6 +34,16 @@ def test_below_the_quorum_a_round_waits_and_says_for_how_many() -> None:
     assert (decision.close, decision.reason, decision.until) == (False, "quorum: 1 of 2 fresh, 3 live", None)
 
 
+def test_an_upload_under_way_extends_the_grace_window_but_not_for_ever() -> None:
+    facts = replace(FACTS, slack_ms=100, uploading=1, upload_wait_ms=600)
+    assert decide(replace(facts, now=MonoMs(940)), SYNC).until == 950
+    waiting = decide(facts, SYNC)
+    assert (waiting.close, waiting.reason, waiting.until) == (False, "1 still uploading", 1_500)
+    assert decide(replace(facts, now=MonoMs(1_500)), SYNC).close
+    assert decide(replace(facts, uploading=0), SYNC).close
+    assert decide(facts, replace(SYNC, grace=False)).close
+
+
 def test_late_work_never_makes_the_quorum_while_a_live_learner_could_deliver() -> None:
     facts = replace(FACTS, fresh=0, late=2, quorum_at=None, now=MonoMs(10**9))
     assert not decide(facts, SYNC).close
