@@ -48,7 +48,9 @@ from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.wire.signed import Signed
 
 FETCHES_MAX = 4
-"""Updates fetched at once."""
+"""Small updates fetched at once."""
+LARGE_FETCHES_MAX, LARGE_BYTES = 2, 64 << 10
+"""Two keep a link busy. More would share it, so that all arrive late, and overflow its queue."""
 ENTRIES_PER_FETCH = 256
 BACKOFF_S = 0.2
 BACKOFF_S_MAX = 5.0
@@ -76,6 +78,7 @@ class FollowerHandler:
     def __init__(self, ctx: NodeContext, driver: Driver, sources: Donor, resync: FragmentSource) -> None:
         self._ctx, self._driver, self._sources, self._resync = ctx, driver, sources, resync
         self._slots = asyncio.Semaphore(FETCHES_MAX)
+        self._large_slots = asyncio.Semaphore(LARGE_FETCHES_MAX)
         self._wanted_from: int | None = None
         self._is_fetching = False
         self._asked = asyncio.Event()
@@ -202,7 +205,7 @@ class FollowerHandler:
         backoff = Backoff()
         while not self._ctx.store.has(update):
             try:
-                async with self._slots:
+                async with self._large_slots if update.size >= LARGE_BYTES else self._slots:
                     await self._sources.blob(update)
             except TransferRefused:
                 raise

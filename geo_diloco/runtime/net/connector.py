@@ -69,6 +69,15 @@ class PeerConnector(TunnelConnector):
     authorizer: Authorizer | None = None
     middlewares: tuple[aiohttp.ClientMiddlewareType, ...] = ()
 
+    def _release(self, key: ConnectionKey, protocol: ResponseHandler, *, should_close: bool = False) -> None:
+        """Reuse the newest connection first, where aiohttp takes the oldest.
+
+        Rotating through the pool keeps every connection of a past burst open, each with an outdated bandwidth estimate.
+        """
+        super()._release(key, protocol, should_close=should_close)
+        if (idle := self._conns.get(key)) and idle[-1][0] is protocol:
+            idle.rotate()
+
     async def _create_connection(
         self,
         req: aiohttp.ClientRequest,

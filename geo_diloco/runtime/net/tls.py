@@ -22,6 +22,8 @@ HANDSHAKES_AT_ONCE = 4
 """Per event loop iteration. Each takes milliseconds, and all learners connect when a round opens."""
 RECORD_BYTES = 4 << 10
 """A receiver sees progress only in whole records. At 16 KiB, the maximum, a slow stream would appear stalled."""
+BATCH_S, BATCH_BYTES = 0.01, 32 << 10
+"""After a shorter read in the middle of a message, wait this long. Reading packet by packet costs more than merging."""
 _FEED_BYTES = 16 << 10
 """OpenSSL's memory buffers never shrink, so input is passed to them in slices."""
 _HANDSHAKE_RECORD = b"\x16"
@@ -52,6 +54,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._info: dict[str, Any] = {"sslcontext": context, "ssl_object": self._tls}
         self._is_established = False
         self._failure: ssl.SSLError | None = None
+        self._is_paused = self._is_batching = False
         raw.set_protocol(self)
         if not is_server:
             self.data_received(b"")  # sends the ClientHello
@@ -77,6 +80,15 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if not is_open:
             self.eof_received()
             self.close()
+        elif len(data) < BATCH_BYTES and records and len(records[-1]) == RECORD_BYTES:
+            self._is_batching = True
+            self._raw.pause_reading()
+            asyncio.get_running_loop().call_later(BATCH_S, self._end_batch)
+
+    def _end_batch(self) -> None:
+        self._is_batching = False
+        if not self._is_paused:
+            self._raw.resume_reading()
 
     def _decrypt(self, records: list[bytes]) -> bool:
         """Advance the handshake and append all complete records. Return False once the other end has closed."""
@@ -154,13 +166,16 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._protocol = cast(asyncio.Protocol, protocol)
 
     def is_reading(self) -> bool:
-        return self._raw.is_reading()
+        return not self._is_paused and not self._raw.is_closing()
 
     def pause_reading(self) -> None:
+        self._is_paused = True
         self._raw.pause_reading()
 
     def resume_reading(self) -> None:
-        self._raw.resume_reading()
+        self._is_paused = False
+        if not self._is_batching:
+            self._raw.resume_reading()
 
     def get_write_buffer_size(self) -> int:
         return self._raw.get_write_buffer_size()

@@ -152,6 +152,8 @@ class Route:
     """The congestion control that this address sends with; empty if unknown."""
     upload_over_at: float = 0.0
     """When the last upload there had its answer."""
+    queue_s: float = 0.0
+    """How long an upload's last byte waits in queues on the way there; a moving average."""
     grace_s: float = 0.0
     """No younger request is taken over. Grows when a transfer fails after dropping this address as silent, and shrinks
     with faster responses."""
@@ -163,6 +165,14 @@ class Route:
     def answered(self, took_s: float) -> None:
         """A small question, or the last word on bytes that were all written so long ago."""
         self.round_trip_s = min(self.round_trip_s or took_s, took_s)
+
+    def confirmed(self, took_s: float) -> None:
+        """An upload was confirmed this long after its last byte was written."""
+        self.queue_s = (3 * self.queue_s + max(0.0, took_s - self.round_trip_s)) / 4
+
+    @property
+    def is_congested(self) -> bool:
+        return self.queue_s > self.round_trip_s
 
     def streams_max(self) -> int:
         """Of one more transfer: those to one address share what is of use there."""

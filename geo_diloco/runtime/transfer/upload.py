@@ -48,18 +48,23 @@ async def upload_blob(
     """Push a held blob to a peer that has heard its announcement; returns once every piece is confirmed. `there`:
     whether the peer has some of it. What is likely there is asked for first, even where one request would do. `on_sent`
     is called when all that was missing is on its way, so that the next upload may begin, and again if some of it has to
-    be sent again.
+    be sent again. It is not called on a congested route, where an overlapping upload would only slow both.
 
     Returns the rate in bytes per second. Raises TransferRefused or TransferError.
     """
-    transfer = Transfer(bulk, ref, store, stall_s, Missing(ref.size, [(0, ref.size)]), on_sent=on_sent)
+    route = bulk.routes.to(base_url)
+    transfer = Transfer(bulk, ref, store, stall_s, Missing(ref.size, [(0, ref.size)]))
+    if not route.is_congested:
+        transfer.on_sent = on_sent
     way = _Upload(transfer, base_url, there)
     for _ in range(ROUNDS_MAX):
         failures = await transfer.run([(way, 0.0)], "up", what)
         for failure in failures.values():
             raise final(failure)
         if way.is_complete:
-            return transfer.upload_bytes_per_s(bulk.routes.to(base_url))
+            if transfer.sent_at:
+                route.confirmed(monotonic() - transfer.sent_at)
+            return transfer.upload_bytes_per_s(route)
     raise TransferError(
         f"{address_from_url(transfer.url(base_url))} was sent all of it {ROUNDS_MAX} times and is not complete"
     )

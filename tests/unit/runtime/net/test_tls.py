@@ -19,7 +19,7 @@ from geo_diloco.bench.harness.relay import Flow, Relay
 from geo_diloco.config import peer_config_from
 from geo_diloco.errors import ConfigError, RemoteProtocolError, TransferError
 from geo_diloco.node.host.settings import address_warning, http_address
-from geo_diloco.runtime.net import tls
+from geo_diloco.runtime.net import connector, tls
 from geo_diloco.runtime.net.client import fetch_status, read_small, set_authorizer
 from geo_diloco.runtime.net.control import connect_control, greeting
 from geo_diloco.runtime.server import app
@@ -227,3 +227,50 @@ def test_blob_status_requests_share_one_handshake(tmp_path, monkeypatch):
         assert handshake.call_count == 2  # one at each end
 
     with_server(tmp_path, scenario)
+
+
+def test_the_connection_used_last_is_reused_first(tmp_path):
+    async def scenario(it, port):
+        it.port.manifest = bytes(1_000_000)
+
+        async def local_port():
+            async with it.session.get(f"{it.url}/v1/run") as response:
+                address = response.connection.transport.get_extra_info("sockname")
+                await response.read()
+                return address[1]
+
+        assert len(set(await asyncio.gather(*(local_port() for _ in range(4))))) == 4
+        assert len({await local_port() for _ in range(4)}) == 1
+
+    with_server(tmp_path, scenario)
+
+
+def test_reads_are_batched_within_a_message_without_overriding_backpressure(monkeypatch):
+    monkeypatch.setattr(tls, "BATCH_S", 0)
+
+    async def scenario():
+        server_raw, client_raw = Mock(), Mock()
+        server_raw.is_closing.return_value = client_raw.is_closing.return_value = False
+        server = tls.TlsTransport(server_raw, OTHER.tls_context(), Mock())
+        client = tls.TlsTransport(client_raw, connector._pinning_context(), Mock())
+
+        def deliver(raw, to):
+            data = b"".join(call.args[0] for call in raw.write.call_args_list)
+            raw.write.reset_mock()
+            to.data_received(data)
+
+        for _ in range(2):
+            deliver(client_raw, server)
+            deliver(server_raw, client)
+        for size, is_held, pauses, resumes in [(5000, False, 0, 0), (4096, False, 1, 1), (4096, True, 2, 0)]:
+            client_raw.reset_mock()
+            server.write(bytes(size))
+            deliver(server_raw, client)
+            if is_held:
+                client.pause_reading()
+            await asyncio.sleep(0.001)
+            assert (client_raw.pause_reading.call_count, client_raw.resume_reading.call_count) == (pauses, resumes)
+        client.resume_reading()
+        client_raw.resume_reading.assert_called_once()
+
+    asyncio.run(scenario())

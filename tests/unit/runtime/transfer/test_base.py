@@ -436,7 +436,7 @@ def test_an_upload_just_ahead_of_its_announcement_is_sent_once(
     with_server(tmp_path, talk)
 
 
-@pytest.mark.parametrize(("congestion", "wanted"), [("bbr", {2}), ("cubic", {8, 9})])
+@pytest.mark.parametrize(("congestion", "wanted"), [("bbr", {1}), ("cubic", {8, 9})])
 def test_a_one_piece_blob_takes_fewer_requests_with_bbr(
     tmp_path: Path, mine: BlobStore, monkeypatch: pytest.MonkeyPatch, congestion: str, wanted: set[int]
 ) -> None:
@@ -453,6 +453,23 @@ def test_a_one_piece_blob_takes_fewer_requests_with_bbr(
         mine.delete(ref)
         await fetch_blob(it.bulk, [Source(it.url)], ref, mine)
         assert mine.get(ref) == data and {len(sent), len(fetched)} <= wanted
+
+    with_server(tmp_path, talk)
+
+
+@pytest.mark.parametrize(("answer_s", "overlaps"), [(1.5, True), (4.0, False)])
+def test_uploads_overlap_unless_the_route_is_congested(
+    tmp_path: Path, mine: BlobStore, answer_s: float, overlaps: bool
+) -> None:
+    async def talk(it: Served) -> None:
+        route = it.bulk.routes.to(it.url)
+        route.answered(1.0)
+        for _ in range(8):
+            route.confirmed(answer_s)
+        told, before = [], route.queue_s
+        it.port.announce(mine.put(SMALL))
+        await upload_blob(it.bulk, it.url, SMALL_REF, mine, on_sent=lambda: told.append(True))
+        assert bool(told) == overlaps and route.queue_s != before
 
     with_server(tmp_path, talk)
 
