@@ -1,7 +1,7 @@
 """Compute comparable round times from the records of both sides of the averaging race.
 
 A *round* is, on either side, all parameters averaged once over all peers and held by all. Theirs is one all-reduce;
-ours is a sweep, the same version of every fragment, since fragments are merged one after the other.
+ours is a sweep, one merge of every fragment, since fragments are merged one after the other.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ class LearnerTimes:
 
 @dataclass(frozen=True, kw_only=True)
 class Sweep:
-    """One version of all fragments."""
+    """One merge of every fragment."""
 
     version: int
+    """Of its last merge."""
     began_ms: int
     """When the first learner sampled the first of its fragments."""
     ended_ms: int
@@ -50,22 +51,24 @@ class Sweep:
 
 
 def sweeps_of(merges: Iterable[Merge], learners: Sequence[LearnerTimes], *, num_fragments: int) -> list[Sweep]:
-    """Those that all learners were in, with fresh work, in every fragment, and that all have adopted."""
-    spans: dict[int, list[tuple[int, int]]] = {}
+    """Split merges into consecutive sweeps, each ending when it covers every fragment.
+
+    Versions do not delimit sweeps, because a fragment that lost a turn stays a version behind the others. A merge that
+    lacks a learner's fresh work or adoption discards the sweep under way.
+    """
+    sweeps: list[Sweep] = []
+    spans: dict[int, tuple[int, int]] = {}
     for merge in merges:
-        span = _span(merge, learners)
-        if span is not None:
-            spans.setdefault(merge.version, []).append(span)
-    return [
-        Sweep(
-            version=version,
-            began_ms=min(begin for begin, _ in each),
-            ended_ms=max(end for _, end in each),
-            fragment_s=statistics.median((end - begin) / 1000 for begin, end in each),
-        )
-        for version, each in sorted(spans.items())
-        if len(each) == num_fragments
-    ]
+        if (span := _span(merge, learners)) is None:
+            spans = {}
+            continue
+        spans.setdefault(merge.fragment, span)
+        if len(spans) == num_fragments:
+            begins, ends = zip(*spans.values(), strict=True)
+            fragment_s = statistics.median((end - begin) / 1000 for begin, end in spans.values())
+            sweeps.append(Sweep(version=merge.version, began_ms=min(begins), ended_ms=max(ends), fragment_s=fragment_s))
+            spans = {}
+    return sweeps
 
 
 def _span(merge: Merge, learners: Sequence[LearnerTimes]) -> tuple[int, int] | None:
