@@ -7,11 +7,11 @@ from dataclasses import replace
 
 from geo_diloco.manifest import CodecSpec, OuterSpec, RunManifest
 
-SPARSE_UP = CodecSpec(name="sparse", density=1 / 16)
-SPARSE_DOWN = CodecSpec(name="sparse", density=1 / 8)
-SPARSE_ETA = 0.8
-"""A sparse contribution holds only part of the delta, so it needs a larger outer step."""
-FALLBACK_DENSITIES = (1 / 4, 1 / 8, 1 / 16, 1 / 32, 1 / 64)
+SPARSE_UP = CodecSpec(name="sparse", density=1 / 12)
+SPARSE_DOWN = CodecSpec(name="sparse", density=1 / 5)
+SPARSE_ETA = 0.55
+"""A sparse contribution holds only part of the delta, so it takes a slightly larger outer step."""
+FALLBACK_DENSITIES = (1 / 2, 1 / 4, 1 / 8, 1 / 16, 1 / 32, 1 / 64)
 
 
 def fallbacks(codec: CodecSpec) -> tuple[CodecSpec, ...]:
@@ -34,7 +34,10 @@ def with_codec_defaults(before: RunManifest, after: RunManifest, given: Collecti
         becomes_sparse = up.name == "sparse" != before.codec_up.name
         if choices == fallbacks(before.codec_up) or (becomes_sparse and not choices):
             choices = fallbacks(up)
-    return replace(after, codec_up=up, codec_down=down, codec_up_choices=choices, outer=outer)
+    sync = after.sync
+    if "sync.merge_embeddings" not in given and up.name == "sparse" != before.codec_up.name:
+        sync = replace(sync, merge_embeddings="rda")  # learners send different positions, so a mean is too short
+    return replace(after, codec_up=up, codec_down=down, codec_up_choices=choices, outer=outer, sync=sync)
 
 
 def _with_density(before: CodecSpec, after: CodecSpec, default: CodecSpec, is_given: bool) -> CodecSpec:

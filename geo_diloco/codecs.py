@@ -14,6 +14,8 @@ CodecName = Literal["none", "bf16", "int8", "int4", "sparse"]
 DEFAULT_CODEC: Final = "int4"
 SPARSE_BLOCK: Final = 4096
 """The sparse codec keeps the largest values of every so many."""
+SPARSE_VALUE_BITS: Final = 1.1
+"""Typical for a compressed code. Learners choose by it, so tapes depend on it."""
 DENSITY_MIN: Final = 1 / 1024
 DENSITY_MAX: Final = 1 / 2
 
@@ -44,7 +46,7 @@ CODECS: Final[dict[str, Codec]] = {
     "bf16": Codec(frame_id=1, parts=2, bits=16.0, typical_bits=11.0, millibits=11_100),
     "int8": Codec(frame_id=2, parts=3, bits=8.0, typical_bits=7.5, millibits=7_400, qmax=127),
     "int4": Codec(frame_id=3, parts=2, bits=4.0, typical_bits=3.7, millibits=3_200, qmax=7),
-    "sparse": Codec(frame_id=4, parts=3, bits=0.625, typical_bits=0.47, millibits=470),
+    "sparse": Codec(frame_id=4, parts=3, bits=0.625, typical_bits=0.41, millibits=410),
 }
 """Least lossy first. The sizes of `sparse` are for a density of 1/16; see `typical_bits` for others."""
 
@@ -56,11 +58,11 @@ def kept_per_block(density: float) -> int:
     return round(density * SPARSE_BLOCK)
 
 
-def sparse_millibits(density: float) -> int:
-    """Thousandths of a bit per element: the entropy of the positions, two bits per value, and the magnitudes."""
+def sparse_millibits(density: float, value_bits: float = SPARSE_VALUE_BITS) -> int:
+    """Thousandths of a bit per element: the entropy of the positions, the values' codes, and the magnitudes."""
     share = kept_per_block(density) / SPARSE_BLOCK
     positions = -share * math.log2(share) - (1 - share) * math.log2(1 - share)
-    return round(1000 * (positions + 2 * share + 32 / SPARSE_BLOCK))
+    return round(1000 * (positions + value_bits * share + 32 / SPARSE_BLOCK))
 
 
 def typical_bits(name: str, density: float) -> float:

@@ -20,6 +20,7 @@ from geo_diloco.bench.harness.processes import Children
 from geo_diloco.bench.harness.runs import tape_events
 from geo_diloco.bench.star.plan import RigPlan, StarPlan, rig_plan
 from geo_diloco.bench.star.rig import SYNCER, StarRig
+from geo_diloco.codec_defaults import SPARSE_DOWN, SPARSE_UP
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.manifest import CodecSpec, Digest
 from geo_diloco.numerics.codecs.frame import decode, encode
@@ -36,7 +37,7 @@ SETTLE_SWEEPS = 3
 """Until the run goes at its pace: while all join, links are wide."""
 PATIENCE = 20
 """A turn may last so many times as long as its sweeps are apart; a busy machine needs that."""
-BYTES_PER_PARAM = {"int4": 0.47, "int8": 0.95, "bf16": 1.40, "sparse": 0.10}
+BYTES_PER_PARAM = {"int4": 0.47, "int8": 0.95, "bf16": 1.40, "sparse": 0.12}
 """Of this benchmark's noise on the heavier leg, to find an interval."""
 ERROR_ELEMENTS = 1 << 18
 
@@ -70,8 +71,8 @@ class Ours:
     @property
     def codecs(self) -> tuple[CodecSpec, CodecSpec]:
         """Up and down."""
-        up = CodecSpec(name=self.codec, block=256 if self.codec == "int8" else 64)
-        return up, replace(up, density=1 / 8) if self.codec == "sparse" else up
+        dense = CodecSpec(name=self.codec, block=256 if self.codec == "int8" else 64)
+        return (SPARSE_UP, SPARSE_DOWN) if self.codec == "sparse" else (dense, dense)
 
     @property
     def sweep_s(self) -> float:

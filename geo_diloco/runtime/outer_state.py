@@ -21,7 +21,7 @@ from torch import Tensor
 
 from geo_diloco.codecs import SPARSE_BLOCK
 from geo_diloco.errors import BlobError, DigestMismatch, FrameError, LocalProtocolError, NonFiniteFrame
-from geo_diloco.manifest import CodecSpec, Digest, FragmentId, LateForm, PeerId, RunManifest, Version
+from geo_diloco.manifest import CORE_REVISION, CodecSpec, Digest, FragmentId, LateForm, PeerId, RunManifest, Version
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import Layout, bytes_from_vector, fragment_digest, vector_from_bytes
@@ -282,7 +282,7 @@ class OuterState:
             held.heading = -sketch.direction()
         return held.heading
 
-    def merge(self, order: Merge, read: ReadBlob, manifest: RunManifest) -> MergeOutcome:
+    def merge(self, order: Merge, read: ReadBlob, manifest: RunManifest, revision: int = CORE_REVISION) -> MergeOutcome:
         """Merge, outer step, encoding; the result is staged. Raises MergeError and changes nothing if it can't be done.
 
         Memory is O(fragment): contributions are decoded one at a time, in the order given.
@@ -301,7 +301,9 @@ class OuterState:
             merged.gradient, momentum_N, held.residual_N, eta=order.eta, mu=order.mu, out=merged.gradient
         )
         try:
-            frame = codec.encode(update_N, order.codec, layout_digest=self._digest, fragment=order.fragment)
+            frame = codec.encode(
+                update_N, order.codec, layout_digest=self._digest, fragment=order.fragment, revision=revision
+            )
         except NonFiniteFrame as exc:
             raise MergeError("the outer step is not finite", longest) from exc
         update_hat_N = self._decode(frame, order.fragment, out=room_N)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from urllib.parse import unquote
 
-from geo_diloco.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
+from geo_diloco.codec_defaults import SPARSE_DOWN, SPARSE_UP, fallbacks, with_codec_defaults
 from geo_diloco.codecs import typical_bits
 from geo_diloco.manifest import CodecSpec, DataSpec, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.training.data.index import BYTES_PER_TOKEN
@@ -124,6 +124,7 @@ def choose_settings(base: RunManifest, parameters: int, corpus_tokens: int, *, o
             interval_steps=interval,
             num_fragments=min(base.sync.num_fragments, 4 if is_small else interval),
         ),
+        codec_up_choices=fallbacks(base.codec_up),
         stop=replace(base.stop, tokens=int(_rounded(steps * batch * length, 2))),
         evaluation=replace(
             base.evaluation,
@@ -189,10 +190,11 @@ def to_toml(recipe: Recipe) -> str:
 
 def _codec_lines(manifest: RunManifest) -> list[str]:
     if manifest.codec_up.name != "sparse":
-        return []
+        choices = [f'    {{ name = "sparse", density = {each.density} }},' for each in manifest.codec_up_choices]
+        return ["\n[codec]", "up_choices = [  # for learners whose uplink can't keep up", *choices, "]"]
     return [
         "\n[codec.up]",
-        _line("name", "sparse", f"also sets outer.eta to {manifest.outer.eta}"),
+        _line("name", "sparse", f"also sets outer.eta to {manifest.outer.eta}, and the merge rule of embeddings"),
         _line("density", manifest.codec_up.density, "share of the values sent; learners on slower links lower it"),
         "\n[codec.down]",
         _line("name", "sparse"),

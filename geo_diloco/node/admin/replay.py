@@ -242,8 +242,10 @@ class MergeReplay:
         self._made.pop(made_at, None)
         if not self._is_ready(order) or not all(self._update_replay.store.has(each.blob) for each in order.inputs):
             return
+        assert self._part is not None
+        revision = self._part.boot.rules.revision
         try:
-            self._made[made_at] = self._outer.merge(order, self._update_replay.store.get, self._manifest)
+            self._made[made_at] = self._outer.merge(order, self._update_replay.store.get, self._manifest, revision)
         except MergeError as exc:
             self._made[made_at] = exc
 

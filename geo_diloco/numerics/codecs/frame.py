@@ -45,7 +45,7 @@ from geo_diloco.errors import (
     OversizedFrame,
     TruncatedFrame,
 )
-from geo_diloco.manifest import CodecSpec, Digest
+from geo_diloco.manifest import CORE_REVISION, CodecSpec, Digest
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import quantize, sparse
 from geo_diloco.numerics.codecs.quantize import (
@@ -94,11 +94,14 @@ class _Section:
     """Decompressed length."""
 
 
-def encode(vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: int) -> bytes:
+def encode(
+    vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: int, revision: int = CORE_REVISION
+) -> bytes:
     """The frame of a flat float32 CPU vector. NonFiniteFrame if a value is NaN or infinite: it can't be sent.
 
     Largest error: none 0; bf16 2^-8 of the value; int8 and int4 half a scale, scale <= (1 + 2^-7) * absmax / qmax of
     the block. Blocks whose scale would be subnormal become 0. `sparse` only bounds the error's norm, by the vector's.
+    A replay passes its tape's `revision` to get the bytes of that release.
     """
     _check_spec(spec)
     if vector.dtype != torch.float32 or vector.device.type != "cpu" or vector.dim() != 1 or not len(vector):
@@ -116,7 +119,7 @@ def encode(vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: 
     frame.write(header + bytes(4 * num_parts))
     part_bytes: list[int] = []
     for start in range(0, len(values), CHUNK_ELEMENTS):
-        for plane, compressor in _planes(values[start : start + CHUNK_ELEMENTS], spec):
+        for plane, compressor in _planes(values[start : start + CHUNK_ELEMENTS], spec, revision):
             part_bytes.append(frame.write(compressor.compress(plane.data) if len(plane) else _EMPTY_PART))
     frame.seek(len(header))
     frame.write(struct.pack(f"<{num_parts}I", *part_bytes))
@@ -236,7 +239,7 @@ def _sparse_chunk(opened: _Opened, index: int) -> SparseVector:
     return sparse.decode_chunk(magnitudes, _decompress(gaps), _decompress(codes), size, opened.header.block)
 
 
-def _planes(values: Floats, spec: CodecSpec) -> Iterator[tuple[NDArray[Any], zstandard.ZstdCompressor]]:
+def _planes(values: Floats, spec: CodecSpec, revision: int) -> Iterator[tuple[NDArray[Any], zstandard.ZstdCompressor]]:
     """What the parts of a chunk hold, uncompressed, and what is to compress it; each is good until the next is asked
     for."""
     compressor = _zstd.compressor
@@ -247,7 +250,8 @@ def _planes(values: Floats, spec: CodecSpec) -> Iterator[tuple[NDArray[Any], zst
         for plane in quantize.planes_from_values(values, _scratch):
             yield plane, compressor
     elif spec.name == "sparse":
-        for plane in sparse.encode_chunk(values, kept_per_block(spec.density), _scratch):
+        split = sparse.split_outliers if revision >= 2 else sparse.split_lloyd
+        for plane in sparse.encode_chunk(values, kept_per_block(spec.density), _scratch, split):
             yield plane, _zstd.few_repeats
     else:
         scales, codes = quantize.codes_from_values(values, CODECS[spec.name].qmax, spec.block, _scratch)

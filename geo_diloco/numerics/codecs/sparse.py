@@ -12,6 +12,7 @@ Gaps are nearly geometric, so zstd's Huffman stage codes them close to their ent
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -23,6 +24,9 @@ from geo_diloco.errors import FrameError, FrameLengthError, NonFiniteFrame
 from geo_diloco.numerics.codecs.quantize import Floats, Octets, Scratch, num_blocks
 
 Indices = NDArray[np.intp]
+Mask = NDArray[np.bool_]
+Splitter = Callable[[Floats, Mask, Floats], Mask]
+"""Marks the values that get the larger magnitude, given magnitudes with a peak of 1, those sent and their count."""
 
 _GAP_MAX: Final = 255
 _INDEX_MASK: Final = SPARSE_BLOCK - 1
@@ -32,7 +36,9 @@ _TIE_INVERSE: Final = pow(_TIE_STRIDE, -1, SPARSE_BLOCK)
 _TIE_RANKS: Final = (np.arange(SPARSE_BLOCK, dtype=np.uint32) * _TIE_STRIDE) & _INDEX_MASK
 _NORMAL_MIN: Final = np.finfo(np.float32).smallest_normal
 _BF16_BITS_MAX: Final = 0x7F7F
-_LLOYD_STEPS: Final = 3
+_HIGH_OUTLIER: Final = 2.0
+_LOW_OUTLIER: Final = 0.25
+"""Multiples of the mean magnitude that a block sends."""
 _UNPACKED: Final = ((np.arange(256)[:, None] >> np.arange(0, 8, 2)) & 3).astype(np.uint8).view(np.uint32).ravel()
 """The four codes of every byte, one per byte of a word."""
 
@@ -62,14 +68,32 @@ def part_sizes(size: int, kept: int) -> list[tuple[int, int]]:
     return [(magnitudes, magnitudes), (0, count + size // _GAP_MAX), (0, num_blocks(count, 4))]
 
 
-def encode_chunk(values: Floats, kept: int, scratch: Scratch) -> tuple[Octets, Octets, Octets]:
+def split_outliers(sizes: Floats, sent: Mask, count: Floats) -> Mask:
+    """Separate high outliers, or else low ones. They are rare, so a code compresses to little more than its sign."""
+    mean = sizes.sum(axis=1) / np.maximum(count, 1)
+    has_high = _HIGH_OUTLIER * mean < 1
+    has_low = np.where(sent, sizes, 1).min(axis=1) < _LOW_OUTLIER * mean
+    larger: Mask = sizes > (np.where(has_low & ~has_high, _LOW_OUTLIER, _HIGH_OUTLIER) * mean)[:, None]
+    return larger
+
+
+def split_lloyd(sizes: Floats, sent: Mask, count: Floats) -> Mask:
+    """Take three steps of Lloyd's algorithm. Used only to replay the merges of core revision 1."""
+    low = high = sizes.sum(axis=1) / np.maximum(count, 1)
+    for _ in range(3):
+        larger: Mask = sizes > ((low + high) / 2)[:, None]
+        low, high = _group_means(sizes, larger, count)
+    return larger
+
+
+def encode_chunk(values: Floats, kept: int, scratch: Scratch, split: Splitter) -> tuple[Octets, Octets, Octets]:
     """Return the uncompressed parts. Zeros and subnormals are never sent. Raises NonFiniteFrame."""
     whole = len(values) - len(values) % SPARSE_BLOCK
     pieces = []
     for start, rows in ((0, values[:whole].reshape(-1, SPARSE_BLOCK)), (whole, values[None, whole:])):
         if rows.size:
             selected = _select(rows, values_max(rows.shape[1], kept), start, scratch)
-            pieces.append(_quantize(selected, values.take(selected)))
+            pieces.append(_quantize(selected, values.take(selected), split))
     magnitudes, indices, codes = (np.concatenate(each) for each in zip(*pieces, strict=True))
     return _pack_magnitudes(magnitudes), _pack_gaps(indices), _pack_codes(codes)
 
@@ -107,11 +131,10 @@ def _select(rows: Floats, count: int, start: int, scratch: Scratch) -> Indices:
     return columns + np.arange(start, start + rows.size, width)[:, None]
 
 
-def _quantize(indices: Indices, values: Floats) -> tuple[Floats, Indices, Octets]:
+def _quantize(indices: Indices, values: Floats, split: Splitter) -> tuple[Floats, Indices, Octets]:
     """Return two magnitudes per row, and the flat indices and codes of the values to send.
 
-    Lloyd's algorithm splits each row in two. Each group decodes to its mean, so the error is shorter than the input,
-    which error feedback needs.
+    Each of a row's two groups decodes to its mean, so the error is shorter than the input, which error feedback needs.
     """
     sizes = np.abs(values)
     peaks = sizes.max(axis=1, keepdims=True)
@@ -120,20 +143,22 @@ def _quantize(indices: Indices, values: Floats) -> tuple[Floats, Indices, Octets
     sent = sizes >= _NORMAL_MIN
     sizes *= sent
     sizes /= np.maximum(peaks, _NORMAL_MIN)  # sums cannot overflow
-    count, total = sent.sum(axis=1, dtype=np.float32), sizes.sum(axis=1)
-    low = high = total / np.maximum(count, 1)
-    for _ in range(_LLOYD_STEPS):
-        larger = sizes > ((low + high) / 2)[:, None]
-        mask = larger.astype(np.float32)
-        num_larger = np.einsum("ij->i", mask)
-        high = np.einsum("ij,ij->i", sizes, mask) / np.maximum(num_larger, 1)
-        low = np.einsum("ij,ij->i", sizes, 1 - mask) / np.maximum(count - num_larger, 1)
-        high = np.maximum(low, high)
+    count = sent.sum(axis=1, dtype=np.float32)
+    larger = split(sizes, sent, count)
+    low, high = _group_means(sizes, larger, count)
     magnitudes = np.maximum(np.stack((low, high), axis=1) * peaks, _NORMAL_MIN) * (count > 0)[:, None]
     codes = (values < 0).view(np.uint8) * np.uint8(2) + larger
     if not sent.all():
         indices, codes = indices[sent], codes[sent]
     return magnitudes.ravel(), indices.ravel(), codes.ravel()
+
+
+def _group_means(sizes: Floats, larger: Mask, count: Floats) -> tuple[Floats, Floats]:
+    mask = larger.astype(np.float32)
+    num_larger = np.einsum("ij->i", mask)
+    high = np.einsum("ij,ij->i", sizes, mask) / np.maximum(num_larger, 1)
+    low = np.einsum("ij,ij->i", sizes, 1 - mask) / np.maximum(count - num_larger, 1)
+    return low, np.maximum(low, high)
 
 
 def _pack_magnitudes(magnitudes: Floats) -> Octets:

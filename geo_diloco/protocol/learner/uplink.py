@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from geo_diloco.codecs import CODECS, SCALE_MILLIBITS, kept_per_block, sparse_millibits
-from geo_diloco.manifest import CodecSpec, FragmentId, MonoMs, RunRules
+from geo_diloco.manifest import CORE_REVISION, CodecSpec, FragmentId, MonoMs, RunRules
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.events import UploadDone
 from geo_diloco.protocol.messages import BlobRef, Contribution
@@ -42,10 +42,11 @@ class LinkEstimate:
     """Of a fragment, on average."""
     measured: Mapping[CodecSpec, int] = field(default_factory=dict)
     """Thousandths of a bit that an element took, of codecs used before."""
+    revision: int = CORE_REVISION
 
     def upload_ms(self, codec: CodecSpec) -> int:
         """How long a fragment takes."""
-        millibits = self.measured.get(codec) or typical_millibits(codec)
+        millibits = self.measured.get(codec) or typical_millibits(codec, self.revision)
         return -(-self.num_elements * millibits // (8 * self.bytes_per_s))
 
     @property
@@ -100,10 +101,10 @@ def _loss(codec: CodecSpec) -> tuple[int, int]:
     return list(CODECS).index(codec.name), -kept_per_block(codec.density) if codec.name == "sparse" else codec.block
 
 
-def typical_millibits(codec: CodecSpec) -> int:
+def typical_millibits(codec: CodecSpec, revision: int = CORE_REVISION) -> int:
     """Thousandths of a bit that an element takes as a rule."""
     if codec.name == "sparse":
-        return sparse_millibits(codec.density)
+        return sparse_millibits(codec.density) if revision >= 2 else sparse_millibits(codec.density, 2.0)
     row = CODECS[codec.name]
     return row.millibits + (SCALE_MILLIBITS // codec.block if row.qmax else 0)
 
@@ -143,7 +144,7 @@ class Uplink:
     """Measures upload rates and frame sizes."""
 
     def __init__(self, rules: RunRules, ledger: Ledger) -> None:
-        self._sync = rules.sync
+        self._sync, self._revision = rules.sync, rules.revision
         self._ledger = ledger
         self._choice: Choice | None = None
         self._millibits: dict[CodecSpec, int] = {}
@@ -240,6 +241,7 @@ class Uplink:
             interval_ms=interval_us // 1000,
             num_elements=sum(self._ledger.num_elements) // num_fragments,
             measured=self._millibits,
+            revision=self._revision,
         )
 
     def _times(self) -> tuple[int, int]:

@@ -61,7 +61,7 @@ def test_a_sweep_lasts_from_the_first_sample_to_the_last_adoption() -> None:
 def test_a_sweep_that_somebody_was_not_in_is_none() -> None:
     times = {(fragment, version): (version * 1_000, version * 1_000 + 500) for fragment in (0, 1) for version in (1, 2)}
     hands = [hand("a", times), hand("b", times)]
-    whole = [merge(fragment, version, "a", "b") for fragment in (0, 1) for version in (1, 2)]
+    whole = [merge(fragment, version, "a", "b") for version in (1, 2) for fragment in (0, 1)]
     assert [each.version for each in sweeps_of(whole, hands, num_fragments=2)] == [1, 2]
     without_ben = [*whole[:-1], merge(1, 2, "a")]
     assert [each.version for each in sweeps_of(without_ben, hands, num_fragments=2)] == [1]
@@ -71,6 +71,13 @@ def test_a_sweep_that_somebody_was_not_in_is_none() -> None:
         "of one fragment it is missing"
     )
     assert sweeps_of(whole, [], num_fragments=2) == []
+
+
+def test_a_fragment_that_is_a_version_behind_does_not_lengthen_sweeps() -> None:
+    order = [(0, 2), (1, 1), (0, 3), (1, 2)]
+    times = {key: (turn * 1_000, turn * 1_000 + 500) for turn, key in enumerate(order)}
+    sweeps = sweeps_of([merge(*key, "a") for key in order], [hand("a", times)], num_fragments=2)
+    assert [each.took_s for each in sweeps] == [1.5, 1.5]
 
 
 def test_only_sweeps_that_lie_within_count() -> None:
@@ -130,7 +137,7 @@ def test_sparse_has_a_density_for_each_leg_and_a_minimum_interval(tmp_path: Path
     manifest = plan_for(replace(OURS, codec="sparse", interval_min_s=1.4)).run
     (tmp_path / "run.toml").write_text(toml_from_manifest(manifest), encoding="utf-8")
     read = load_manifest(tmp_path / "run.toml")
-    assert (read.codec_up.density, read.codec_down.density, read.sync.interval_steps) == (1 / 16, 1 / 8, 48)
+    assert (read.codec_up.density, read.codec_down.density, read.sync.interval_steps) == (1 / 12, 1 / 5, 48)
 
 
 def test_fewer_bytes_give_a_less_exact_mean() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -60,7 +61,9 @@ def test_a_thinner_uplink_changes_the_codec_and_then_the_interval() -> None:
         init("--device", "cpu", "--uplink", rate) for rate in ("5mbit", "500kbit", "100kbit")
     )
     assert fast == init("--device", "cpu")[0]
-    assert (thin.codec_up.name, thin.codec_down.name, thin.sync) == ("sparse", "sparse", fast.sync)
+    sync = replace(fast.sync, merge_embeddings="rda")
+    assert (thin.codec_up.name, thin.codec_down.name, thin.sync) == ("sparse", "sparse", sync)
+    assert [each.name for each in fast.codec_up_choices] == ["sparse"] * 6
     assert thin.outer.eta > fast.outer.eta and thin.codec_up_choices
     assert thinner.sync.interval_steps > thin.sync.interval_steps
     assert "needs 0.05 Mbit/s up" in said and "warning" not in said

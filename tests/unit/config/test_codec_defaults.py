@@ -19,6 +19,8 @@ def test_sparse_sets_eta_densities_and_fallbacks() -> None:
     assert plain == RunManifest(model=plain.model)
     assert (sparse.outer.eta, sparse.codec_up, sparse.codec_down) == (SPARSE_ETA, SPARSE_UP, SPARSE_DOWN)
     assert sparse.codec_up_choices and all(each.density < SPARSE_UP.density for each in sparse.codec_up_choices)
+    assert sparse.sync.merge_embeddings == "rda"
+    assert manifest_from_toml(SPARSE + 'sync.merge_embeddings = "mean"').sync == plain.sync
     legs = {leg: {"name": "sparse"} for leg in ("codec_up", "codec_down")}
     assert changed_manifest(plain, legs, source="test") == sparse
     assert manifest_from_toml(SPARSE + "sync.lockstep = true").codec_up_choices == ()

@@ -5,6 +5,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from geo_diloco.codec_defaults import SPARSE_DOWN, SPARSE_UP
 from geo_diloco.codecs import typical_bits
 from geo_diloco.errors import FrameError, ManifestError, NonFiniteFrame
 from geo_diloco.manifest import CodecSpec
@@ -41,7 +42,7 @@ def crafted(magnitudes: str = MAGNITUDES, gaps: str = GAPS, codes: str = CODES, 
 def test_the_stored_format_decodes_to_exact_bits() -> None:
     vector = torch.zeros(5000)
     vector[list(VALUES)] = torch.tensor(list(VALUES.values()))
-    for frame in (GOLDEN, crafted(), encode(vector, CodecSpec(name="sparse"), **WHERE)):
+    for frame in (GOLDEN, crafted()):
         assert decode(frame, num_elements=5000, **WHERE).numpy().tobytes() == vector.numpy().tobytes()
 
 
@@ -64,6 +65,18 @@ def test_long_gaps_and_empty_chunks_survive(gap: int) -> None:
     vector = torch.zeros(gap + 100)
     vector[0], vector[gap] = 1.0, -(2.0**-40)
     assert torch.equal(round_trip(vector), vector)
+
+
+@pytest.mark.parametrize("num_large", [1, 100, 200, 255])
+def test_small_values_do_not_dilute_large_ones(num_large: int) -> None:
+    vector = noise(4096) * 1e-6
+    vector[:num_large] = 1.0
+    assert (round_trip(vector) - vector).norm() < 1e-3
+
+
+def test_the_default_frames_stay_below_their_budgets() -> None:
+    up, down = (len(encode(noise(4 * CHUNK), spec, **WHERE)) / (4 * CHUNK) for spec in (SPARSE_UP, SPARSE_DOWN))
+    assert up <= 0.07 and down <= 0.12
 
 
 def test_ties_are_spread_across_the_block() -> None:
