@@ -83,7 +83,8 @@ def test_the_template_shows_every_key_and_its_default_unless_marked() -> None:
         del defaults["model"][key]
     assert config["model_type"] == "llama"
     assert shown.pop("stop") == defaults.pop("stop") | {"minutes": 10.0}
-    assert shown.pop("sync") == defaults.pop("sync") | {"num_fragments": 4, "grace_gamma": 1.0, "defences": True}
+    sync = shown.pop("sync") | {"merge_embeddings": "mean"}  # commented out, because it follows the codec
+    assert sync == defaults.pop("sync") | {"num_fragments": 4, "grace_gamma": 1.0, "defences": True}
     assert shown.pop("inner") == defaults.pop("inner") | {"learning_rate": 0.002, "optimizer": "adamw"}
     assert shown | {f"codec_{leg}": codec[leg] for leg in codec} == defaults
 
