@@ -90,7 +90,7 @@ class Race:
     """That are counted in each turn."""
     fragments: int = 8
     room: float = 1.5
-    interval_min_s: float = 1.4
+    interval_min_s: float = 1.8
     part_kb: int = 512
 
     def check(self) -> None:
