@@ -37,7 +37,7 @@ from geo_diloco.numerics.parameters import unwrap as unwrap
 BYTES_PER_ELEMENT = 4
 """Fragments are float32, whatever the model's own dtype."""
 
-LARGE_TENSOR = 1 << 24
+LARGE_TENSOR = 1 << 20
 """By default, a model is split only if it has a tensor with more elements than this."""
 
 

@@ -98,6 +98,13 @@ def test_rows_must_cover_the_tensor(rows: object) -> None:
         Layout.from_json(json.dumps(document))
 
 
+def test_embeddings_of_a_few_million_elements_are_spread_over_the_fragments() -> None:
+    with torch.device("meta"):
+        model = nn.Sequential(nn.Embedding(50_304, 128), *(nn.Linear(128, 512) for _ in range(24)))
+    sizes = layout_for_run(model, RunManifest()).num_elements
+    assert max(sizes) < 1.5 * min(sizes)
+
+
 def test_small_models_stay_whole_and_parts_are_bounded() -> None:
     assert not any(spec.rows for spec in layout_for_run(tied(), factory_run()).tensors)
     assert len(layout_from_module(nn.Embedding(16000, 1), num_fragments=2, split_above=1).tensors) == 16
