@@ -122,18 +122,19 @@ def _fitted_manifest(
     if mbit:
         seconds = step_seconds or recipe.guess_step_seconds()
         recipe = fit_uplink(recipe, mbit, seconds)
-        link = _link_summary(recipe, mbit, seconds)
+        link = _link_summary(recipe, mbit, seconds, is_guess=not step_seconds)
     text = to_toml(recipe)
     manifest_from_toml(text, source="init")
     return text, _summary(recipe) + link
 
 
-def _link_summary(recipe: Recipe, mbit: float, step_seconds: float) -> str:
+def _link_summary(recipe: Recipe, mbit: float, step_seconds: float, *, is_guess: bool) -> str:
     manifest = recipe.manifest
     up, down = (recipe.mbit(codec, step_seconds) for codec in (manifest.codec_up, manifest.codec_down))
+    origin = " (a guess; set --step-seconds)" if is_guess else ""
     text = (
         f"uplink: {manifest.codec_up.name} codec, merged every {manifest.sync.interval_steps} steps. With steps of "
-        f"{step_seconds:g} s (--step-seconds),\na learner needs {up:,.2f} Mbit/s up and {down:,.2f} down.\n"
+        f"{step_seconds:g} s{origin},\na learner needs {up:,.2f} Mbit/s up and {down:,.2f} down.\n"
     )
     if up > mbit:
         text += (

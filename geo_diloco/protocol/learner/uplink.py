@@ -25,6 +25,8 @@ ROOM = 0.8
 STREAK = 4
 """So many samples in a row there must be room."""
 
+RATE_UPLOADS_MIN = 5
+
 STEPS_AHEAD = 2
 """What is asked for after one boundary is sampled at the next: with less the link would stand idle. More, where it
 takes longer until a sample is encoded."""
@@ -159,6 +161,8 @@ class Uplink:
         self._ahead_ms = 0
         """From such an order until there is something to upload, moving average; a machine that sleeps in between
         makes it long for a while."""
+        self._sent_millibytes = self._sent_ns = 0
+        """Decaying sums over about one upload of each fragment."""
         self.bytes_per_s = 0
         """Moving average; 0 while nothing is measured."""
 
@@ -184,8 +188,16 @@ class Uplink:
         self._began_at = self._now
 
     def done(self, event: UploadDone) -> None:
-        if event.bytes_per_s > 0:
+        """Divide recent bytes by their time. A mean of rates would follow small uploads, which fit into buffers."""
+        if event.bytes_per_s <= 0:
+            return
+        if self._revision < 2:
             self.bytes_per_s = moving_average(self.bytes_per_s or None, event.bytes_per_s)
+            return
+        count, size = max(RATE_UPLOADS_MIN, len(self._ledger.num_elements)), max(1, event.blob.size)
+        self._sent_millibytes += 1000 * size - self._sent_millibytes // count
+        self._sent_ns += -(-size * 10**9 // event.bytes_per_s) - self._sent_ns // count
+        self.bytes_per_s = max(1, (10**6 * self._sent_millibytes + self._sent_ns // 2) // self._sent_ns)
 
     def take_codec(self, rules: RunRules) -> CodecSpec:
         """For the sample that was taken just now. In lockstep nothing that is measured decides anything."""

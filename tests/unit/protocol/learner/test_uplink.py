@@ -212,12 +212,19 @@ def busy(*waiting: int) -> UploadQueue:
     return uploads
 
 
-@pytest.mark.parametrize(("rates", "known"), [((), 0), ((0,), 0), ((100,), 100), ((100, 200), 120), ((100, 0), 100)])
+@pytest.mark.parametrize(("rates", "known"), [((), 0), ((0,), 0), ((100,), 100), ((100, 200), 138), ((100, 0), 100)])
 def test_the_rate_of_the_link_is_smoothed_and_never_unknown_again(rates: tuple[int, ...], known: int) -> None:
     it = uplink()
     for rate in rates:
         it.done(UploadDone(BlobRef(Digest("b" * 64), 1), rate))
     assert it.bytes_per_s == known
+
+
+def test_small_uploads_that_fit_into_buffers_do_not_hide_a_slow_link() -> None:
+    it = uplink()
+    for size, rate in [(350_000, 15_000), *[(4_000, 300_000)] * 4] * 3:
+        it.done(UploadDone(BlobRef(Digest("b" * 64), size), rate))
+        assert 15_000 <= it.bytes_per_s < 17_000
 
 
 def test_until_a_rate_is_measured_there_is_room_for_one() -> None:
@@ -243,7 +250,7 @@ def test_where_they_do_not_there_is_when_all_is_through_but_for_two_steps() -> N
 
 
 def test_what_takes_longer_to_encode_than_two_steps_is_sampled_that_much_earlier() -> None:
-    """A moving average, as of rates: 1, 1 and then 1501 ms are 301 ms."""
+    """A moving average: 1, 1 and then 1501 ms are 301 ms."""
     it, uploads = uplink(rate=800), busy()
     it.stepped(100_000, MonoMs(500))
     it.ordered(FragmentId(0))
