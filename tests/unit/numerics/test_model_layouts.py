@@ -99,8 +99,7 @@ def test_rows_must_cover_the_tensor(rows: object) -> None:
 
 
 def test_embeddings_of_a_few_million_elements_are_spread_over_the_fragments() -> None:
-    with torch.device("meta"):
-        model = nn.Sequential(nn.Embedding(50_304, 128), *(nn.Linear(128, 512) for _ in range(24)))
+    model = nn.Sequential(nn.Embedding(50_304, 128), *(nn.Linear(128, 512) for _ in range(24)))
     sizes = layout_for_run(model, RunManifest()).num_elements
     assert max(sizes) < 1.5 * min(sizes)
 
