@@ -138,12 +138,15 @@ def _codecs() -> tuple[Cell, ...]:
     return to_a_tenth(2, EQUAL, "decoupled", *(f"decoupled:codec_up={up},codec_down={down}" for up, down in legs))
 
 
-def sparse(eta: float, up: int = 16, down: int = 8) -> str:
+def sparse(eta: float, up: float, down: float) -> str:
     """Return an arm that sends one in `up` values and receives one in `down`. With `down=0` it receives int4."""
     arm = f"decoupled:eta={eta},codec_up=sparse,density_up={1 / up}"
     return f"{arm},codec_down=sparse,density_down={1 / down}" if down else arm
 
 
+SPARSE = sparse(0.55, 12, 5)
+DENSER = sparse(0.5, 4, 3.2)
+"""A third of int4's bytes."""
 EIGHT = Fleet(learners=8)
 MUON = "optimizer=muon,lr=6e-3"
 CONTINUING = "H=8,lr=3e-5,batch_size=1,warmup_steps=5,links=100"
@@ -314,21 +317,21 @@ PARTS: dict[str, Part] = {
         against=by_fall("data-parallel")[:1],
     ),
     "sparse": Part(
-        question="Four learners: is the sparse codec within 1% of int4, each at its best eta?",
-        cells=cells(4, EQUAL, "decoupled", sparse(0.6), sparse(0.8), "decoupled:eta=0.6"),
+        question="Four learners: is the sparse codec within 1% of int4?",
+        cells=cells(4, EQUAL, "decoupled", SPARSE, DENSER),
     ),
     "sparse8": Part(
         question="Eight learners: is the sparse codec within 2% of int4 at a third of its bytes?",
-        cells=cells(4, EIGHT, "decoupled", sparse(0.5, 8, 4), sparse(0.7, 8, 4)),
+        cells=cells(4, EIGHT, "decoupled", DENSER),
+    ),
+    "etas": Part(
+        question="Would int4 be a stronger reference at another eta?",
+        cells=(*cells(4, EQUAL, "decoupled", "decoupled:eta=0.65"), *cells(4, EIGHT, "decoupled", "decoupled:eta=0.4")),
+        seeds=(0,),
     ),
     "causes": Part(
-        question="Does the sparse codec's cost come from the downlink, the length of the run or a tight carry cap?",
-        cells=(
-            *cells(4, EIGHT, "decoupled", sparse(0.7, 8, 0), sparse(0.7, 8, 4)),
-            *cells(4, EQUAL, "decoupled", sparse(0.8), f"{sparse(0.8)},cap=8"),
-            *cells(2, EIGHT, "decoupled", *(f"{sparse(0.7, 8, down)},cap=5.656854" for down in (0, 4))),
-            *cells(8, EIGHT, "decoupled", sparse(0.7, 8, 4)),
-        ),
+        question="Does the sparse codec's cost come from the downlink or from the length of the run?",
+        cells=(*cells(4, EIGHT, "decoupled", DENSER, sparse(0.5, 4, 0)), *cells(8, EIGHT, "decoupled", DENSER)),
         seeds=(0,),
     ),
     "muon": Part(
@@ -338,21 +341,15 @@ PARTS: dict[str, Part] = {
             EIGHT,
             "decoupled",
             "data-parallel:schedule=constant",
-            *(joined(arm, MUON) for arm in ("decoupled:eta=0.6", "data-parallel", sparse(0.7, 8, 4))),
+            *(joined(arm, MUON) for arm in ("decoupled:eta=0.6", "data-parallel")),
         ),
         against=("decoupled", "data-parallel:schedule=constant", f"data-parallel:{MUON}"),
     ),
     "hub": Part(
-        question="Do the sparse codec and Muon suit continued training of a hub model?",
+        question="Does the sparse codec suit continued training of a hub model?",
         cells=tuple(
-            Cell(arm=arm, tokens=60_000, pretrained="EleutherAI/pythia-14m", common=CONTINUING)
-            for arm in (
-                "decoupled",
-                sparse(0.8),
-                f"{sparse(0.8)},cap=8",
-                "decoupled:eta=0.8",
-                "decoupled:optimizer=muon",
-            )
+            Cell(arm=arm, tokens=150_000, pretrained="EleutherAI/pythia-14m", common=CONTINUING)
+            for arm in ("decoupled", SPARSE)
         ),
         seeds=(0,),
     ),

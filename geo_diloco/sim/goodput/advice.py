@@ -73,7 +73,7 @@ def advise(fleet: Fleet, outcome: FleetOutcome, surely: FleetOutcome) -> tuple[F
             value=str(overlap),
             reason=f"a fragment of {slowest.name} is up and down in {_short(transfer_s)} s, {transfer_steps:,} "
             f"{'step' if transfer_steps == 1 else 'steps'}, and {STEPS_IN_HAND} are in hand{less}; a round that has "
-            "its quorum waits for others only with what is left of tau, and a step at most",
+            "its quorum waits for others with what is left of tau, a step at most, and briefly for uploads under way",
         ),
         Advice(
             rule="codec",

@@ -77,12 +77,12 @@ def test_rounds_are_due_by_the_token_weighted_median() -> None:
     assert timing.participants == sum(timing.joins)
 
 
-def test_rounds_wait_longer_for_those_on_thin_lines_where_tau_allows_it() -> None:
+def test_rounds_wait_for_thin_uplinks_that_keep_up_whatever_tau_is() -> None:
     """An upload takes them three quarters of a step."""
     thin = replace(GOOD, up_mbit=MODEL_MBIT / 8 / 0.3)
     fleet = replace(EQUAL, machines=(GOOD, GOOD, thin, thin), interval_steps=96)
     hasty, patient = (timed(replace(fleet, overlap_steps=steps)) for steps in (2, 6))
-    assert sum(patient.fresh[2:]) > 2 * sum(hasty.fresh[2:])
+    assert min(*hasty.fresh[2:], *patient.fresh[2:]) > 0.85
 
 
 def test_equal_learners_that_are_not_in_step_are_not_all_in_every_round() -> None:
@@ -123,8 +123,8 @@ def test_what_is_short_beside_a_step_keeps_nobody_out_of_a_round() -> None:
     in_haste, quick_shell, long_steps = (
         timed(fleet, seeds=(0, 1)).participants for fleet in (hasty, replace(hasty, shell=SHELL), patient)
     )
-    assert in_haste < quick_shell - 0.1
-    assert in_haste < long_steps - 0.2
+    assert min(quick_shell, long_steps) > 3.8
+    assert in_haste > 3.7, "rounds wait for work that is being encoded and sent"
 
 
 def test_of_very_many_machines_some_stand_for_all() -> None:
