@@ -23,6 +23,7 @@ from geo_diloco.bench.cases.deltas import TRAINING_BYTES, TrainedDeltas, one_thr
 from geo_diloco.bench.cases.hivemind_codecs import FLOAT16, QUANTILE_8BIT, UNIFORM_8BIT, HivemindCodec
 from geo_diloco.bench.harness.connection import Wire, wire
 from geo_diloco.bench.harness.usage import check_memory
+from geo_diloco.codec_defaults import SPARSE_DOWN, SPARSE_UP
 from geo_diloco.manifest import CodecSpec
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.gate import cosine
@@ -33,8 +34,8 @@ CODECS = (
     CodecSpec(name="int8", block=256),
     CodecSpec(name="int4", block=64),
     CodecSpec(name="int4", block=256),
-    CodecSpec(name="sparse", density=1 / 8),
-    CodecSpec(name="sparse", density=1 / 16),
+    SPARSE_DOWN,
+    SPARSE_UP,
     CodecSpec(name="sparse", density=1 / 64),
 )
 HIVEMINDS = (FLOAT16, UNIFORM_8BIT, QUANTILE_8BIT)

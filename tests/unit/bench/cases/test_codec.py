@@ -71,7 +71,7 @@ def test_the_command_sets_hivemind_beside_ours(monkeypatch: pytest.MonkeyPatch) 
     done = CliRunner().invoke(app, asked, catch_exceptions=False)
     said = json.loads(done.stdout.splitlines()[-1])
     rows = {row["codec"]: row for row in said["rows"]}
-    ours = {"none", "bf16", "int8/256", "int4/64", "int4/256", "sparse/8", "sparse/16", "sparse/64"}
+    ours = {"none", "bf16", "int8/256", "int4/64", "int4/256", "sparse/5", "sparse/12", "sparse/64"}
     assert set(rows) == ours | {f"hivemind {name}" for name in HIVEMINDS}
     assert said["link_mbit"] == 20.0 and said["link_rtt_ms"] == 1.0
     for row in rows.values():
