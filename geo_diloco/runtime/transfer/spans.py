@@ -14,6 +14,8 @@ from geo_diloco.runtime.storage.pieces import PIECE_BYTES, Range, joined, num_by
 SPAN_BYTES_MAX = 16 << 20
 SPAN_BYTES_MIN = 64 << 10
 """Shorter ones would cost more in requests than they gain."""
+BBR_SPAN_BYTES = 640 << 10
+"""BBR tolerates loss without many streams, so a one-piece blob is split evenly into spans of at most this size."""
 UNEVEN = 4
 """So many times slower than the mean a stream may be and yet end with the others: under BBR some are."""
 SPAN_S = 2.0
@@ -99,7 +101,7 @@ class Missing:
         most = min(SPAN_BYTES_MAX, share // (UNEVEN if num_streams > 1 else 2))
         most = min(most, int(SPAN_S * bytes_per_s) if bytes_per_s else PIECE_BYTES)
         if congestion == "bbr" and self._size <= PIECE_BYTES:
-            most = self._size  # BBR tolerates loss, and several streams would lower each other's bandwidth estimates
+            most = max(most, self._size // -(-self._size // BBR_SPAN_BYTES))
         begin, end = first
         if not self._alone.intersection(Span(begin, end).pieces()):
             end = _end_of(begin, end, max(SPAN_BYTES_MIN, min(at_least, share), most))
