@@ -114,9 +114,9 @@ def decode(frame: Bytes, kind: str) -> Tensor:
 def take_the_place_of_int8(kind: str) -> None:
     """Wherever this process encodes, decodes or looks at a frame."""
 
-    def encoding(vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: int) -> bytes:
+    def encoding(vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: int, **more: int) -> bytes:
         if spec.name != "int8":
-            return REAL["encode"](vector, spec, layout_digest=layout_digest, fragment=fragment)
+            return REAL["encode"](vector, spec, layout_digest=layout_digest, fragment=fragment, **more)
         return encode(vector, kind, spec.block, layout_digest=layout_digest, fragment=fragment)
 
     def decoding(frame: Bytes, *, out: Tensor | None = None, **wanted: Any) -> Tensor:

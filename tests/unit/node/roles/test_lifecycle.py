@@ -16,11 +16,13 @@ import torch
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import LayoutError
 from geo_diloco.manifest import RunManifest, SyncSpec
+from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.roles import outbound
 from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.roles.outbound import OutboundNode
 from geo_diloco.numerics.fragments import fragment_digest, layout_from_module
 from geo_diloco.protocol.identity import HelloFacts
+from geo_diloco.runtime.wire.identity import Identity
 from tests.unit.node.contexts import node_context
 
 MANIFEST = RunManifest(sync=SyncSpec(num_fragments=1))
@@ -91,7 +93,11 @@ def test_a_failed_start_keeps_no_tensors(tmp_path: Path, monkeypatch: pytest.Mon
         raise LayoutError("another model")
 
     monkeypatch.setattr(outbound, "catch_up", catch_up)
-    node = outbound_node(open_node=lambda kind, layout, config: node_context(kind, tmp_path, MANIFEST, layout))
+    node = outbound_node(
+        run_dir=RunDir(tmp_path),
+        identity=Identity.generate(),
+        open_node=lambda kind, layout, config: node_context(kind, tmp_path, MANIFEST, layout),
+    )
     with pytest.raises(LayoutError):
         asyncio.run(node.start(LAYOUT, trains=True))
     gc.collect()
