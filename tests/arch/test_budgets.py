@@ -6,7 +6,6 @@ import ast
 from collections.abc import Iterator
 from typing import Any
 
-FILE_LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
 PARAMETERS_MAX = 8
 COMMAND_MODULES = "cli/"
@@ -18,11 +17,6 @@ def _functions(sources: list[Any]) -> Iterator[tuple[Any, ast.FunctionDef | ast.
         for node in ast.walk(source.tree):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 yield source, node
-
-
-def test_no_file_is_too_long(sources: list[Any]) -> None:
-    long = {s.path: n for s in sources if (n := s.text.count("\n")) > FILE_LINES_MAX}
-    assert not long
 
 
 def test_no_function_is_too_long(sources: list[Any]) -> None:

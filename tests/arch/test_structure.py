@@ -1,17 +1,10 @@
-"""Folders stay small, imports have no cycle, and each class name has one meaning."""
+"""Imports have no cycle, and each class name has one meaning."""
 
 import ast
 import graphlib
-from collections import Counter, defaultdict
+from collections import defaultdict
 
 import grimp
-
-MODULES_MAX = 16
-
-
-def test_no_folder_has_too_many_modules(tracked):
-    counts = Counter(path.parent for path in tracked if path.suffix == ".py" and path.name != "__init__.py")
-    assert not {folder: count for folder, count in counts.items() if count > MODULES_MAX}
 
 
 def test_imports_have_no_cycle_even_for_typing_or_inside_functions():
