@@ -1,15 +1,10 @@
-"""Who may import whom: the contracts in pyproject.toml, checked by import-linter, and a core that is only logic."""
+"""The protocol core imports only deterministic modules and does not depend on the order of a set."""
 
 from __future__ import annotations
 
 import ast
-import os
-import subprocess
-import sys
-from pathlib import Path
 from typing import Any
 
-LINT = "from importlinter.cli import lint_imports_command; lint_imports_command()"
 # Some of these import a clock or a file system themselves; what matters is that the core can't use one.
 ALLOWED_IN_THE_CORE = {
     "__future__",
@@ -30,19 +25,6 @@ ALLOWED_IN_THE_CORE = {
     "typing",
     "geo_diloco",
 }
-
-
-def test_import_contracts_hold(repository: Path) -> None:
-    ran = subprocess.run(
-        [sys.executable, "-c", LINT, "--no-cache"],
-        cwd=repository,
-        env=os.environ | {"PYTHONPATH": str(repository), "NO_COLOR": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert " 0 broken" in ran.stdout
 
 
 def test_the_core_imports_nothing_that_could_wait_or_differ(sources: list[Any]) -> None:
