@@ -29,7 +29,6 @@ from geo_diloco.training.distributed.files import RankFiles
 from geo_diloco.training.distributed.gradients import GradientAverager
 from geo_diloco.training.distributed.group import RankGroup, is_connection_error, rank_failures
 from geo_diloco.training.distributed.learner import DistributedLearner
-from geo_diloco.training.distributed.shards import reshard
 from geo_diloco.training.distributed.state import DistributedState
 from geo_diloco.training.distributed.watchdog import RankWatchdog
 from geo_diloco.training.learner import Learner
@@ -111,15 +110,10 @@ class DistributedPeer(Peer):
         self._config = self._config.model_copy(update={"micro_batch": micro_batch})
 
     def learner(self, model: nn.Module, optimizer: Optimizers, *, sets_learning_rate: bool = True) -> Learner:
-        def check() -> Layout:
-            if isinstance(model, nn.Module):
-                reshard(model)
-            return self._check_model(model, optimizer)
-
         def start(_: object) -> None:
             self._start_learner(model, optimizer, layout, sets_learning_rate, state)
 
-        layout = self._call("peer.learner", lambda layouts: layouts[0], check)
+        layout = self._call("peer.learner", lambda layouts: layouts[0], lambda: self._check_model(model, optimizer))
         self._calls.gather("peer.learner", lambda: len(layout.bind(model)))
         assert self._files is not None
         self._averager = GradientAverager(model, optimizer, self._group, lambda text: learner.warn("ranks", text))

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from torch import Tensor, nn
-from torch.distributed.fsdp import FSDPModule
+from torch import Tensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from geo_diloco.errors import ModelError
@@ -11,16 +10,6 @@ from geo_diloco.training.lifecycle.memory import local_part
 
 Region = tuple[range, ...]
 """A block of a tensor: one range of indices per dimension."""
-
-
-def reshard(model: nn.Module) -> None:
-    """Free the gathered parameters that FSDP keeps after a forward pass without a backward pass.
-
-    Until then the model lists those copies as its parameters, and its next forward pass ignores changes to the shards.
-    """
-    for module in model.modules():
-        if isinstance(module, FSDPModule):
-            module.reshard()
 
 
 def shard_region(tensor: Tensor) -> Region:

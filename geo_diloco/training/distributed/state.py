@@ -15,8 +15,8 @@ from geo_diloco.training.checkpoint import LearnerCheckpoint, open_checkpoint
 from geo_diloco.training.distributed.calls import RankCalls, mark_shared
 from geo_diloco.training.distributed.checkpoint import write_shards
 from geo_diloco.training.distributed.files import RankFiles
-from geo_diloco.training.distributed.shards import reshard
 from geo_diloco.training.distributed.weights import DistributedWeights
+from geo_diloco.training.state.fsdp import reshard
 from geo_diloco.training.state.local import Optimizers, TrainingState
 from geo_diloco.training.state.masters import MasterWeights
 from geo_diloco.training.state.streams import Wait

@@ -10,7 +10,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.fsdp import FSDPModule
 
 from geo_diloco.errors import ModelError
 from geo_diloco.numerics.buffers import zero_vector
@@ -36,13 +35,12 @@ class DistributedWeights:
     def __init__(self, model: nn.Module, group: RankGroup, masters: MasterWeights, layout: Layout) -> None:
         """Raises ModelError if the shards do not add up to the model."""
         self._layout, self._rank = layout, group.rank
-        self._sharded = [module for module in model.modules() if isinstance(module, FSDPModule)]
         self._regions = {name: shard_region(tensor) for name, tensor in masters.parameters.items()}
         regions = group.all_gather(self._regions)
         self._pieces = [[_pieces(layout.of(f), each) for each in regions] for f in range(layout.num_fragments)]
         """By fragment and rank."""
         self._sources = [_sources(layout.of(f), by_rank) for f, by_rank in enumerate(self._pieces)]
-        self._local = LocalWeights(masters, self._views)
+        self._local = LocalWeights(masters, self._views, model)
         self.device = self._local.device
         sizes = [sum(self._sizes(f)) for f in range(layout.num_fragments) if not self._is_direct(f)]
         self._buffer = host_buffer(max(sizes, default=0), self.device)
@@ -92,8 +90,6 @@ class DistributedWeights:
 
     def _scatter(self, fragment: int, vector: Tensor | None) -> Tensor:
         """Distribute rank 0's vector, and return this rank's pieces of it."""
-        for module in self._sharded:  # `shards.reshard` without its walk through the model
-            module.reshard()
         self._wait_for_buffer()
         by_rank = self._pieces[fragment]
         own = vector if vector is not None and self._is_direct(fragment) else self._staged(fragment)

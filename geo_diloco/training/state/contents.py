@@ -67,13 +67,15 @@ class StateReader:
         self.is_resized = len(self.ranks) != world_size
         self._whole = checkpoint.tensors
         self._sharded = {} if shards is None else shards.tensors
+        self._dtensors = {name for name, stored in self._sharded.items() if stored.is_dtensor}
+        self._dtensors.update(checkpoint.extra.get("dtensors", ()))
         self._files: dict[int, TensorFile] = {}
         if shards is not None and checkpoint.path is not None:
             self._files = {number: TensorFile(checkpoint.path / name) for number, name in enumerate(shards.files)}
         self.names = dict.fromkeys([*self._whole, *self._sharded]).keys()
 
     def was_dtensor(self, name: str) -> bool:
-        return name in self._sharded and self._sharded[name].is_dtensor
+        return name in self._dtensors
 
     def keep_only(self, names: Iterable[str]) -> None:
         """Read these tensors into host memory and close the files."""

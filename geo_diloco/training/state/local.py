@@ -17,6 +17,7 @@ from geo_diloco.training.lifecycle.divergence import is_finite
 from geo_diloco.training.lifecycle.memory import Offload
 from geo_diloco.training.nested import tensors_in
 from geo_diloco.training.schedule import LearningRates
+from geo_diloco.training.state.fsdp import reshard
 from geo_diloco.training.state.masters import MasterWeights
 from geo_diloco.training.state.saving import SavedState, Stateful
 from geo_diloco.training.state.weights import Weights, local_weights
@@ -33,14 +34,14 @@ class TrainingState:
         optimizers: Optimizers,
         layout: Layout,
         *,
-        weights: Callable[[MasterWeights, Layout], Weights] = local_weights,
+        weights: Callable[[MasterWeights, Layout], Weights] | None = None,
     ) -> None:
         """Raises LayoutError if the model is not the run's."""
         self.model, self.layout = model, layout
         self.optimizers = tuple(optimizers) if isinstance(optimizers, Sequence) else (optimizers,)
         self.masters = MasterWeights(layout.bind(model), self.optimizers)
         self.tensors = self.masters.tensors
-        self.weights = weights(self.masters, layout)
+        self.weights = local_weights(self.masters, layout, model) if weights is None else weights(self.masters, layout)
         self.saved = SavedState(model, self.optimizers, self.masters)
         self.has_own_schedule = False
         """Whether the script has taken over a learning rate."""
@@ -64,6 +65,7 @@ class TrainingState:
     @torch.no_grad()
     def reset(self) -> None:
         """Clear gradients and optimizer state, and restore the buffers that are not finite."""
+        reshard(self.model)
         self.model.zero_grad(set_to_none=True)
         for optimizer in self._with_lazy_state:
             optimizer.state.clear()
@@ -150,6 +152,7 @@ def check_given(model: object, optimizer: object) -> None:
     call = "peer.learner(model, optimizer)"
     if not isinstance(model, nn.Module):
         raise UserError(f"{call}: the model is a {type(model).__name__}, not a torch.nn.Module")
+    reshard(model)  # makes the model list its real parameters
     optimizers = optimizer if isinstance(optimizer, Sequence) and optimizer else [optimizer]
     trained: set[int] = set()
     for each in optimizers:

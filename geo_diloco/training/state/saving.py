@@ -40,6 +40,8 @@ class SavedState:
         if self._world_size > 1:
             return {}, {"not_saved": []}
         tensors, extra = self.capture_rank()
+        if dtensors := [name for name, tensor in tensors.items() if is_dtensor(tensor)]:
+            extra["dtensors"] = dtensors  # on one rank, a shard is the whole tensor
         return {name: local_part(t) if is_dtensor(t) else t for name, t in tensors.items()}, extra
 
     def capture_rank(self) -> tuple[dict[str, Tensor], dict[str, Any]]:

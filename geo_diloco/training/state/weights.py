@@ -6,11 +6,13 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from geo_diloco.errors import LayoutError
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import Layout
+from geo_diloco.training.lifecycle.memory import local_part
+from geo_diloco.training.state.fsdp import fsdp_modules
 from geo_diloco.training.state.masters import MasterWeights, refresh_master_
 from geo_diloco.training.state.streams import Wait, add_from_host, copy_to_host
 
@@ -41,8 +43,10 @@ class Weights(Protocol):
 class LocalWeights:
     """`Weights` for the tensors or shards of this process."""
 
-    def __init__(self, masters: MasterWeights, views: Views) -> None:
+    def __init__(self, masters: MasterWeights, views: Views, model: nn.Module | None = None) -> None:
+        """Given the `model`, every write first frees FSDP's gathered parameters, which would hide the new values."""
         self._masters, self._views = masters, views
+        self._sharded = [] if model is None else fsdp_modules(model)
         self.device = next(iter(masters.parameters.values())).device
         self._has_masters = any(masters.tensors[name] is not each for name, each in masters.parameters.items())
 
@@ -63,6 +67,7 @@ class LocalWeights:
         return copy_to_host(zip(views, _split(out, views), strict=True))
 
     def write(self, fragment: int, vector: Tensor, *, plus: Tensor | None = None) -> None:
+        self._reshard()
         views = self._views(self._masters.tensors, fragment)
         others = [None] * len(views) if plus is None else _split(plus, views)
         for view, part, other in zip(views, _split(vector, views), others, strict=True):
@@ -75,10 +80,15 @@ class LocalWeights:
         self._publish(fragment, views)
 
     def add(self, fragment: int, vector: Tensor) -> Wait:
+        self._reshard()
         views = self._refreshed(fragment)
         wait = add_from_host(zip(views, _split(vector, views), strict=True))
         self._publish(fragment, views)
         return wait
+
+    def _reshard(self) -> None:
+        for module in self._sharded:
+            module.reshard()
 
     def _refreshed(self, fragment: int) -> Sequence[Tensor]:
         views = self._views(self._masters.tensors, fragment)
@@ -98,13 +108,13 @@ class LocalWeights:
         return [(master, parameter) for master, parameter in pairs if master.dtype != parameter.dtype]
 
 
-def local_weights(masters: MasterWeights, layout: Layout) -> Weights:
-    """Return the weights of a model that is not sharded."""
+def local_weights(masters: MasterWeights, layout: Layout, model: nn.Module | None = None) -> Weights:
+    """Return the weights of a model that is whole in this process, which includes FSDP2 on one rank."""
 
     def views(tensors: Mapping[str, Tensor], fragment: int) -> list[Tensor]:
-        return [spec.select(tensors[spec.name].detach()) for spec in layout.of(fragment)]
+        return [spec.select(local_part(tensors[spec.name])) for spec in layout.of(fragment)]
 
-    return LocalWeights(masters, views)
+    return LocalWeights(masters, views, model)
 
 
 def _split(vector: Tensor, views: Sequence[Tensor]) -> list[Tensor]:

@@ -70,6 +70,14 @@ def test_example_on_two_ranks(name: str, tokens_per_step: int, repository: Path,
         check_example(founder, job.output, tokens_per_step)
 
 
+@pytest.mark.slow
+def test_fsdp2_example_on_one_rank(repository: Path, founder: Founder) -> None:
+    example = repository / "examples" / "06_fsdp2.py"
+    with Torchrun(example, founder.invite, ranks=1, env={"CUDA_VISIBLE_DEVICES": ""}) as job:
+        assert job.wait() == 0
+        check_example(founder, job.output, 512)
+
+
 def test_ctrl_c_ends_an_endless_loop_and_saves_its_scheduler(invite: str, tmp_path: Path) -> None:
     batch = torch.arange(16).reshape(2, 8)
     for start in (0, 3):
