@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -31,8 +31,19 @@ def unwrap_optimizers(optimizer: Any) -> list[Any]:
     return [optimizer]
 
 
+def was_skipped(optimizer: Optimizer, kwargs: Mapping[str, Any]) -> bool:
+    """Return whether the `step` that has just run changed nothing, because a gradient scaler found an overflow.
+
+    For a post-step hook. A scaler does not call `step` after an overflow, except on a fused optimizer: that is given
+    `found_inf`, or by an older convention the scaler itself, and skips the update on the device. Waits for the device.
+    """
+    if (scaler := kwargs.get("grad_scaler")) is not None:
+        return any(scaler._found_inf_per_device(optimizer).values())
+    return bool(getattr(optimizer, "found_inf", False))
+
+
 class StepHooks:
-    """Reports a step to the learner whenever the last optimizer has stepped.
+    """Reports a step to the learner whenever the last optimizer has updated its parameters.
 
     When training is over, the current iteration still completes, so the last checkpoint includes its scheduler step.
     The next iteration raises `TrainingFinished` before it changes any weight.
@@ -75,7 +86,11 @@ class StepHooks:
             raise TrainingFinished
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if self._is_stepping and not _is_nested_step(optimizer):
+        if not self._is_stepping or _is_nested_step(optimizer):
+            return
+        if was_skipped(optimizer, kwargs):
+            self._is_over = self._learner.should_stop()
+        else:
             tokens, loss = self._meter.take()
             self._is_over = self._learner.step(tokens, loss if self._loss is None else self._loss())
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from geo_diloco.errors import UserError
 from geo_diloco.training.integrations.dataset import PeerDataset
-from geo_diloco.training.integrations.hooks import TrainingFinished, unwrap_optimizers
+from geo_diloco.training.integrations.hooks import TrainingFinished, unwrap_optimizers, was_skipped
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount
 from geo_diloco.training.learner import Learner
 
@@ -24,6 +25,7 @@ class LearnerCallback(TrainerCallback):  # type: ignore[misc]
         self._handles: list[RemovableHandle] = []
         self._learner: Learner | None = None
         self._loss: float | None = None
+        self._was_skipped = False
 
     @property
     def learner(self) -> Learner:
@@ -42,15 +44,19 @@ class LearnerCallback(TrainerCallback):  # type: ignore[misc]
         if self._should_stop(state):
             raise TrainingFinished  # Trainer checks `should_training_stop` only after a step
         self._handles = self._meter.watch(kw["model"])
+        self._handles.append(self._learner.optimizers[-1].register_step_post_hook(self._after_step))
 
     def on_substep_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         if self._should_stop(state):
             control.should_training_stop = True
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
-        tokens, _ = self._meter.take()
-        loss, self._loss = self._loss, None
-        if self.learner.step(tokens, loss) or self._should_stop(state):
+        # Accelerate notices only the skipped steps of optimizers that are not fused.
+        if not (self._was_skipped or getattr(kw["optimizer"], "step_was_skipped", False)):
+            tokens, _ = self._meter.take()
+            loss, self._loss = self._loss, None
+            self.learner.step(tokens, loss)
+        if self._should_stop(state):
             control.should_training_stop = True
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
@@ -60,6 +66,9 @@ class LearnerCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         while self._handles:
             self._handles.pop().remove()
+
+    def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._was_skipped = was_skipped(optimizer, kwargs)
 
     def _should_stop(self, state: TrainerState) -> bool:
         """Apply `max_steps` across restarts, like the restored scheduler does. `global_step` starts at 0 again."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -54,14 +55,41 @@ def test_micro_batches_add_up_and_evaluation_is_not_counted() -> None:
     assert loop.port.steps[0][:3] == (1, 15, pytest.approx(mean))
 
 
-def test_a_skipped_step_is_reported_with_the_next() -> None:
-    loop, scaler = Loop(), torch.amp.GradScaler("cpu")
-    for factor, counts in [(torch.inf, (0, 0)), (1.0, (1, 20))]:
+class TakesScaler(torch.optim.Optimizer):
+    """Is given the scaler itself, like Apex's fused optimizers."""
+
+    _step_supports_amp_scaling = True
+
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters, {"lr": 0.1})
+
+    def step(self, closure: Any = None, grad_scaler: Any = None) -> None:
+        grad_scaler._check_inf_per_device(self)
+
+
+@pytest.mark.filterwarnings("ignore:GradScaler is going to stop passing itself")
+@pytest.mark.parametrize(
+    "optimizer",
+    [torch.optim.AdamW, partial(torch.optim.AdamW, fused=True), partial(torch.optim.SGD, fused=True), TakesScaler],
+)
+def test_a_skipped_step_is_reported_with_the_next(optimizer: Any) -> None:
+    loop, scaler = Loop(optimizer), torch.amp.GradScaler("cpu")
+    for factor, counts in [(torch.inf, (0, 0)), (1.0, (1, 20)), (torch.nan, (1, 20)), (1.0, (2, 40))]:
         loop.optimizer.zero_grad()
         scaler.scale(loop.model(BATCH, BATCH).loss * factor).backward()
         scaler.step(loop.optimizer)
         scaler.update()
         assert loop.counts == counts
+
+
+def test_a_loop_whose_fused_steps_are_all_skipped_still_ends_with_the_run() -> None:
+    loop, scaler = Loop(partial(torch.optim.AdamW, fused=True)), torch.amp.GradScaler("cpu")
+    loop.port.is_over = True
+    scaler.scale(loop.model(BATCH, BATCH).loss * torch.inf).backward()
+    scaler.step(loop.optimizer)
+    with pytest.raises(TrainingFinished):
+        loop.backward()
+    assert loop.counts == (0, 0)
 
 
 def test_the_last_optimizer_of_a_container_ends_the_step() -> None:
