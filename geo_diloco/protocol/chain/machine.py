@@ -176,6 +176,9 @@ class Chain:
         tail, entry = self._tail, event.entry
         if event.digest in tail or self.election.knows(event.digest):
             return []
+        rules = self.election.rules
+        if rules.revision >= 3 and isinstance(entry, Reform) and event.signer != rules.owner:
+            return []
         if not tail.wants(entry, durable=self._durable_seq, floor=self._history.floor):
             return []
         reforms = tail.goes_before(entry)

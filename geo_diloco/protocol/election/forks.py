@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from geo_diloco.manifest import BranchId, Digest, PeerId, Seq, Term
+from geo_diloco.manifest import CORE_REVISION, BranchId, Digest, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import NO_HEAD, EntryFacts, EntryKind, Head, Opened, Rank, Root, Roster, Use
 from geo_diloco.protocol.election.validity import Before, why_not_next
 
@@ -58,8 +58,9 @@ class Taken:
 class Forks:
     """The tree and its two ends."""
 
-    def __init__(self, owner: PeerId) -> None:
+    def __init__(self, owner: PeerId, revision: int = CORE_REVISION) -> None:
         self._owner = owner
+        self._revision = revision
         self._nodes: dict[Digest, _Node] = {}
         self._by_place: dict[tuple[BranchId, Term, Seq], _Node] = {}
         self._terms: dict[tuple[BranchId, Term], Opened] = {}
@@ -158,6 +159,17 @@ class Forks:
         kinds = (node.entry.kind for node in reversed(self._chain))
         return next((kind for kind in kinds if kind != "open"), None) == "finished"
 
+    def roster_at(self, seq: Seq) -> Roster:
+        """Return the roster in force after that entry of the chain, or nothing if the entry is not in memory."""
+        node = self._at(seq)
+        return () if node is None else node.roster
+
+    @property
+    def first_missing(self) -> EntryFacts | None:
+        """The entry whose missing data ends the complete part of the chain."""
+        node = self._at(Seq(self.whole.rank.seq + 1))
+        return None if node is None or node.stored else node.entry
+
     def last_syncer(self) -> PeerId | None:
         """Who appended the highest complete entry."""
         return None if self._best is None else self._best.entry.signer
@@ -231,9 +243,11 @@ class Forks:
         return signed and entry.prev not in self._nodes and entry.lineage > later_than
 
     def _refuse(self, double: _Node | None) -> None:
-        if double is not None:
-            double.refused = True
-            self._spoil(double)
+        """Stop acknowledging an entry that has a twin, unless a later term has replaced its signer."""
+        if double is None or (self._revision >= 3 and double.head.rank[:2] < self.head.rank[:2]):
+            return
+        double.refused = True
+        self._spoil(double)
 
     def why_not(self, entry: EntryFacts) -> str | None:
         """Why this entry can't follow the one it names; none if it can."""
@@ -384,7 +398,7 @@ class Forks:
                 waiting += each.children
 
     def lost(self, digest: Digest) -> None:
-        """Its bytes are gone; what comes after it is no longer complete."""
+        """Mark an entry's update as gone. It and its successors are incomplete, up to the next snapshot."""
         node = self._nodes.get(digest)
         if node is not None:
             self._spoil(node)
@@ -394,6 +408,8 @@ class Forks:
         waiting = [node]
         while waiting:
             each = waiting.pop()
+            if self._revision >= 3 and each.entry.digest in self._states:
+                continue
             each.complete = False
             waiting += each.children
         complete = [each for each in self._nodes.values() if each.complete]

@@ -89,6 +89,10 @@ class Election:
         return "candidate" if self._candidacy.asking is not None else "peer"
 
     @property
+    def rules(self) -> ElectionRules:
+        return self._books.rules
+
+    @property
     def record(self) -> VoteRecord:
         return self._books.record
 

@@ -116,7 +116,7 @@ class ElectionState:
     def __init__(self, me: ElectionIdentity, rules: ElectionRules, record: VoteRecord | None, jitter: int) -> None:
         self.me = me
         self.rules = rules
-        self.forks = Forks(rules.owner)
+        self.forks = Forks(rules.owner, rules.revision)
         self.jitter = Jitter(jitter)
         self.record = record or VoteRecord(
             branch=BranchId(""),
