@@ -99,7 +99,7 @@ class BlobPeer:
     def contacts(self) -> Contacts:
         return Contacts()
 
-    def accepts(self, digest: Digest) -> BlobRef | None:
+    def accepts(self, digest: Digest, uploader: PeerId | None) -> BlobRef | None:
         return self.announced.get(digest)
 
     def must_last(self, digest: Digest) -> bool:

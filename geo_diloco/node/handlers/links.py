@@ -16,6 +16,7 @@ from geo_diloco.errors import LocalProtocolError, RefusedError, RemoteProtocolEr
 from geo_diloco.manifest import BootId, PeerId, RunId
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.access import Rights
+from geo_diloco.protocol.ballots import Need
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Received
 from geo_diloco.protocol.messages import Envelope, Hello, Message
@@ -33,6 +34,9 @@ DIALED_MAX = 64
 """Links that we dial for ballots, at once."""
 DIAL_PAUSE_S = 1.0
 """After a dial that failed, nobody is dialed again sooner."""
+ASKED_MS = 600_000
+"""How long after a `Need` its recipient may push updates."""
+ASKED_MAX = 4096
 
 
 class Sealer:
@@ -93,6 +97,8 @@ class Links:
         self._held: set[PeerId] = set()
         """Whom we have dialed."""
         self._not_before: dict[PeerId, float] = {}
+        self._asked_at: dict[PeerId, int] = {}
+        """When each peer was last sent `Need`, oldest first."""
 
     def interpreters(self) -> Mapping[type, Interpreter]:
         return {Send: self._send, CloseConnection: self._close}
@@ -109,6 +115,10 @@ class Links:
     def rights(self) -> list[Rights]:
         """Return the verified rights of each connected peer."""
         return [link.rights for peer in self._links if (link := self._open_link(peer)) is not None]
+
+    def was_asked(self, peer: PeerId) -> bool:
+        """Whether this node recently sent `Need` to the peer, which allows it to push the updates that are awaited."""
+        return peer in self._asked_at and self._driver.now() - self._asked_at[peer] < ASKED_MS
 
     def broadcast(self, line: str | bytes) -> None:
         for peer in list(self._links):
@@ -277,6 +287,11 @@ class Links:
                 self._driver.fail(exc)
                 raise
 
+        if isinstance(effect.message, Need):
+            self._asked_at.pop(effect.to, None)
+            self._asked_at[effect.to] = self._driver.now()
+            if len(self._asked_at) > ASKED_MAX:
+                del self._asked_at[next(iter(self._asked_at))]
         link.send_sealed(seal)
 
     def _close(self, effect: CloseConnection) -> None:

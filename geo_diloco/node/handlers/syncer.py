@@ -63,7 +63,8 @@ class SyncerHandler:
         """`on_sealed` is told every entry that is on disk."""
         self._ctx, self._driver, self._links, self._counters = ctx, driver, links, counters
         self._on_sealed = on_sealed
-        self._accepted: dict[Digest, BlobRef] = {}
+        self._accepted: dict[Digest, dict[PeerId, BlobRef]] = {}
+        """Who announced each digest, and with what size. Peers may name each other's digests."""
         self._sealed: OrderedDict[Seq, str | bytes] = OrderedDict()
         """As sent to everybody."""
         self._updates: set[Digest] = set()
@@ -142,9 +143,17 @@ class SyncerHandler:
         if isinstance(entry, Commit):
             self._merged.update(each.contribution.digest for each in entry.participants)
 
-    def accepts(self, digest: Digest) -> BlobRef | None:
-        """The announced blob of that digest, if its pieces may come."""
-        return None if digest in self._to_delete else self._accepted.get(digest)
+    def accepts(self, digest: Digest, uploader: PeerId | None = None) -> BlobRef | None:
+        """Return the blob that `uploader` announced with this digest, if its pieces may come.
+
+        Without an uploader, any announcement counts. That admits unsigned uploads in an open run, where anyone could
+        announce the digest too.
+        """
+        claims = self._accepted.get(digest, {})
+        blob = claims.get(uploader) if uploader else next(iter(claims.values()), None)
+        if blob is None or digest in self._to_delete:
+            return None
+        return None if self._is_ours(blob) and not self._ctx.store.has(blob) else blob
 
     def blob_arrived(self, blob: BlobRef) -> None:
         """Every piece of it is here; said by the HTTP side, possibly more than once."""
@@ -152,29 +161,37 @@ class SyncerHandler:
             self._driver.feed(BlobArrived(blob))
 
     def _accept(self, effect: AcceptBlob) -> None:
-        self._accepted[effect.blob.digest] = effect.blob
+        self._accepted.setdefault(effect.blob.digest, {})[effect.peer] = effect.blob
         if effect.blob.digest not in self._to_delete and self._ctx.store.has(effect.blob):
             self._driver.feed(BlobArrived(effect.blob))
 
     def _forget(self, effect: ForgetBlob) -> None:
         """A commit lets go of a thousand at once, and each takes the disk a while."""
-        self._accepted.pop(effect.blob.digest, None)
-        if effect.blob.digest in self._merged or self._is_ours(effect.blob):
+        blob = effect.blob
+        others = {peer: other for peer, other in self._accepted.pop(blob.digest, {}).items() if other != blob}
+        if others:
+            self._accepted[blob.digest] = others
+        if blob.digest in self._merged or self._is_ours(blob):
+            return
+        if others or self._to_delete.get(blob.digest, blob) != blob:  # the files are named by the digest alone
+            self._ctx.store.release(blob)
             return
         if not self._to_delete:
             self._driver.start(self._delete_all(), name="forget")
-        self._to_delete[effect.blob.digest] = effect.blob
+        self._to_delete[blob.digest] = blob
 
     async def _delete_all(self) -> None:
         while batch := list(self._to_delete.values()):
             gone = [blob for blob in batch if blob.digest not in self._accepted]
             await asyncio.to_thread(self._delete, gone)
             for blob in batch:
-                is_wanted = blob.digest in self._accepted
-                if is_wanted or blob in gone:
+                wanted = set(self._accepted.get(blob.digest, {}).values())
+                if wanted or blob in gone:
                     del self._to_delete[blob.digest]
-                if is_wanted and self._ctx.store.has(blob):
-                    self._driver.feed(BlobArrived(blob))
+                if wanted and blob not in wanted:
+                    self._ctx.store.release(blob)
+                for each in filter(self._ctx.store.has, wanted):
+                    self._driver.feed(BlobArrived(each))
 
     def _delete(self, blobs: list[BlobRef]) -> None:
         for blob in blobs:

@@ -212,10 +212,13 @@ class Endpoints:
 
     # ---- blobs
 
-    def accepts(self, digest: Digest) -> BlobRef | None:
+    def accepts(self, digest: Digest, uploader: PeerId | None) -> BlobRef | None:
+        """Take an awaited update from a peer that was sent `Need`, and a contribution from one that announced it."""
         if not self.has_begun:
             return None
-        return self._syncer.accepts(digest) or self._node.follower.accepts(digest)
+        if (update := self._node.follower.accepts(digest)) is not None:
+            return update if uploader is None or self._node.links.was_asked(uploader) else None
+        return self._syncer.accepts(digest, uploader)
 
     def must_last(self, digest: Digest) -> bool:
         return not self.has_begun or self._node.follower.accepts(digest) is not None

@@ -94,8 +94,11 @@ class ServerPort(Protocol):
     def contacts(self) -> Contacts:
         """Of this peer and of others, for one to whom no bootstrap answers."""
 
-    def accepts(self, digest: Digest) -> BlobRef | None:
-        """The announced blob of that digest, if its bytes may come now."""
+    def accepts(self, digest: Digest, uploader: PeerId | None) -> BlobRef | None:
+        """Return the blob of that digest if `uploader` may send it now, or with None, if anyone may.
+
+        `uploader` is empty for an unsigned request, which only an open run admits.
+        """
 
     def must_last(self, digest: Digest) -> bool:
         """Whether an announced blob has to outlive a crash of the machine: an update has to, and is waited for on the
@@ -143,7 +146,7 @@ class HttpServer:
         self._turns = RequestQueue()
         self._blobs = BlobRoutes(
             [store] if assets is None else [store, assets],
-            accepts=lambda digest: self._port.accepts(digest),
+            accepts=lambda digest, uploader: self._port.accepts(digest, uploader),
             must_last=lambda digest: self._port.must_last(digest),
             arrived=lambda ref: self._port.blob_arrived(ref),
             why_not=lambda: self._port.why_no_mirror(),

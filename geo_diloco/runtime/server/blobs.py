@@ -1,7 +1,7 @@
 """Serve and accept blobs by piece or range, from any offset.
 
-Only announced blobs can be written. Incomplete blobs are served too, so a peer can be a source
-while it is still downloading.
+A blob can be written only by a peer from which the node expects it. Incomplete blobs are served too, so a peer can be a
+source while it is still downloading.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import aclosing, contextmanager
 from aiohttp import web
 
 from geo_diloco.errors import BlobError, RemoteProtocolError
-from geo_diloco.manifest import Digest
+from geo_diloco.manifest import Digest, PeerId
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import ByteCounters, Deadline
 from geo_diloco.runtime.net.limits import RequestQueue, address_of
@@ -29,7 +29,7 @@ from geo_diloco.runtime.server.responses import (
 )
 from geo_diloco.runtime.server.uploads import RELEASE_S, UploadReservations
 from geo_diloco.runtime.storage.disk import DiskError, StoreFullError
-from geo_diloco.runtime.storage.partial import BuffersFullError, Sender
+from geo_diloco.runtime.storage.partial import BuffersFullError
 from geo_diloco.runtime.storage.pieces import (
     COMPLETE_HEADER,
     CONGESTION_HEADER,
@@ -68,7 +68,7 @@ class BlobRoutes:
         self,
         stores: Sequence[BlobStore],
         *,
-        accepts: Callable[[Digest], BlobRef | None],
+        accepts: Callable[[Digest, PeerId | None], BlobRef | None],
         must_last: Callable[[Digest], bool],
         arrived: Callable[[BlobRef], None],
         why_not: Callable[[], str],
@@ -76,9 +76,7 @@ class BlobRoutes:
         lanes: BandwidthLimits,
         turns: RequestQueue,
     ) -> None:
-        """`accepts`: the announced blob of a digest, if its bytes may come now; `must_last`: whether it has to outlive
-        a crash of the machine; `arrived` is told of a complete one; `why_not`: why blobs are not given to others now,
-        empty if they are. Every request takes a turn. Uploads go to the first of `stores`."""
+        """The callbacks are `ServerPort`'s. Every request takes a turn. Uploads go to the first of `stores`."""
         self._stores = stores
         self._store = stores[0]
         self._accepts = accepts
@@ -88,7 +86,9 @@ class BlobRoutes:
         self._counters = counters
         self._lanes = lanes
         self._turns = turns
-        self._reservations = UploadReservations(self._store.free_bytes, lambda ref: accepts(ref.digest) == ref)
+        self._reservations = UploadReservations(
+            self._store.free_bytes, lambda ref, peer: accepts(ref.digest, PeerId(peer)) == ref
+        )
 
     def routes(self) -> list[web.RouteDef]:
         blob = "/v1/blobs/{digest}"
@@ -110,7 +110,7 @@ class BlobRoutes:
     async def _status(self, request: web.Request) -> web.StreamResponse:
         ref, store = self._readable(request)
         with _not_taken():
-            status = await asyncio.to_thread(store.status, ref)
+            status = await asyncio.to_thread(store.status, ref, _sender(request))
         # The length that GET would send. Without one, the client does not reuse the connection.
         length = {"Content-Length": str(num_pieces(ref.size) * PIECE_DIGEST_BYTES)}
         return web.Response(headers=headers_from_status(ref, status) | length)
@@ -205,9 +205,10 @@ class BlobRoutes:
         async with aclosing(read_body(request, wanted, came=self._came)) as chunks:
             index = b"".join([chunk async for chunk in chunks])
         with _not_taken():
-            await asyncio.to_thread(self._store.set_index, ref, index)
-            status = await asyncio.to_thread(self._store.status, ref)
-        return self._taken(ref, headers_from_status(ref, status))
+            if self._is_wanted(request, ref):
+                await asyncio.to_thread(self._store.set_index, ref, index)
+            status = await asyncio.to_thread(self._store.status, ref, _sender(request))
+        return self._taken(request, ref, headers_from_status(ref, status))
 
     async def _put_pieces(self, request: web.Request) -> web.StreamResponse:
         ref = await self._wait_writable(request)
@@ -218,7 +219,7 @@ class BlobRoutes:
             raise Refusal(416, "bad-range", f"Content-Range wanted within {size} bytes")
         at, length = int(match[1]), int(match[2]) - int(match[1]) + 1
         check_length(request, length)
-        if (index := request.headers.get(INDEX_BROUGHT_HEADER)) is not None:
+        if (index := request.headers.get(INDEX_BROUGHT_HEADER)) is not None and self._is_wanted(request, ref):
             await self._take_index(ref, index)
         whom, board = address_of(request.transport), self._lanes.board
         line = board.served(f"blob {ref.digest[:12]}", "down", ref.size, whom)
@@ -226,12 +227,12 @@ class BlobRoutes:
             async with aclosing(read_body(request, length, came=self._came)) as chunks:
                 async for chunk in chunks:
                     board.moved(line, len(chunk), whom)
-                    await self._keep(ref, span.begin + at, chunk, _sender(request))
+                    await self._keep(request, ref, span.begin + at, chunk)
                     at += len(chunk)
         except Refusal:
             line.has_broken = True
             raise
-        return self._taken(ref)
+        return self._taken(request, ref)
 
     async def _wait_writable(self, request: web.Request) -> BlobRef:
         """An upload may overtake its announcement. Refusing it would cost its bytes and two more round trips."""
@@ -253,11 +254,14 @@ class BlobRoutes:
         with _not_taken():
             await asyncio.to_thread(self._store.set_index, ref, index)
 
-    async def _keep(self, ref: BlobRef, at: int, chunk: bytes, sender: Sender) -> None:
+    async def _keep(self, request: web.Request, ref: BlobRef, at: int, chunk: bytes) -> None:
         """Bytes from `at` within the blob on, into the pieces they belong to."""
+        sender = _sender(request)
         for i, offset, part in by_piece(ref.size, at, chunk):
+            if not self._is_wanted(request, ref):
+                return
             with _not_taken():
-                if self._store.is_piece_filled_by(ref, i, offset, len(part)):  # no work for the event loop
+                if self._store.is_piece_filled_by(ref, i, offset, len(part), sender):  # no work for the event loop
                     syncs = self._must_last(ref.digest)
                     await asyncio.to_thread(self._store.append_piece, ref, i, offset, part, syncs=syncs, sender=sender)
                 else:
@@ -267,9 +271,24 @@ class BlobRoutes:
         self._counters.bulk_in += size
         await self._lanes.down.take(size)
 
-    def _taken(self, ref: BlobRef, headers: dict[str, str] | None = None) -> web.Response:
+    def _expected(self, request: web.Request) -> BlobRef | None:
+        """Return the requested blob if this client may upload it now."""
+        return self._accepts(Digest(request.match_info["digest"]), PeerId(_sender(request)[1]))
+
+    def _is_wanted(self, request: web.Request, ref: BlobRef) -> bool:
+        """Whether to store the next bytes of a request, or only read them because the blob is complete.
+
+        Raises Refusal if it was withdrawn meanwhile: nothing would delete what is written after that.
+        """
+        if self._expected(request) == ref:
+            return True
+        if self._store.has(ref):
+            return False
+        raise Refusal(404, "unannounced", f"blob {ref.digest[:12]} is no longer expected")
+
+    def _taken(self, request: web.Request, ref: BlobRef, headers: dict[str, str] | None = None) -> web.Response:
         is_complete = self._store.has(ref)
-        if is_complete:
+        if is_complete and self._expected(request) == ref:
             self._arrived(ref)
         return web.Response(headers={COMPLETE_HEADER: str(int(is_complete)), **(headers or {})})
 
@@ -277,27 +296,27 @@ class BlobRoutes:
         """Held or announced. Who pushes an announced one may always ask how much of it is here."""
         digest = request.match_info["digest"]
         why_not = self._why_not()
-        if why_not and not (request.method == "HEAD" and self._accepts(Digest(digest))):
+        if why_not and not (request.method == "HEAD" and self._expected(request)):
             raise Refusal(404, "no-mirror", f"this peer is not mirroring now: {why_not}")
         for store in self._stores:
             if ref := store.find(digest):
                 return ref, store
-        ref = self._accepts(Digest(digest))
+        ref = self._expected(request) or self._accepts(Digest(digest), None)
         if ref is None:
             raise Refusal(404, "unknown-blob", f"blob {digest[:12]} is neither held nor announced")
         return ref, self._store
 
     def _writable(self, request: web.Request) -> BlobRef:
-        """Announced, or complete already, when a repeat does no harm."""
+        """Expected from this client, or complete already, when a repeat does no harm."""
         digest = request.match_info["digest"]
-        ref = self._accepts(Digest(digest)) or self._store.find(digest)
+        ref = self._expected(request) or self._store.find(digest)
         if ref is None:
-            raise Refusal(404, "unannounced", f"blob {digest[:12]} is not announced")
+            raise Refusal(404, "unannounced", f"blob {digest[:12]} is not expected from this client")
         if "Content-Encoding" in request.headers:
             raise Refusal(415, "encoded", "Content-Encoding is not supported")
         with _not_taken():
             is_exempt = self._must_last(ref.digest) or self._store.has(ref)
-            if not is_exempt and not self._reservations.reserve(ref, _sender(request)[0]):
+            if not is_exempt and not self._reservations.reserve(ref, *_sender(request)):
                 detail = "undecided contributions from this address have used up their share of the syncer's disk"
                 raise Refusal(507, "over-quota", detail, retry_after_s=RELEASE_S)
         return ref
@@ -312,7 +331,7 @@ class BlobRoutes:
         return Span(first * PIECE_BYTES, piece_range(ref.size, last)[1])
 
 
-def _sender(request: web.Request) -> Sender:
+def _sender(request: web.Request) -> tuple[str, str]:
     meter = request.get(METER)
     return ("", "") if meter is None else (meter.requester.network, meter.requester.peer)
 

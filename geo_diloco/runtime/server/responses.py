@@ -97,8 +97,11 @@ async def read_body(
     taken = 0
     try:
         while taken < length:
-            async with asyncio.timeout(STALL_S):
-                chunk = await request.content.readany()
+            try:
+                async with asyncio.timeout(STALL_S):
+                    chunk = await request.content.readany()
+            except RuntimeError:  # aiohttp's error if the connection was closed before this read
+                chunk = b""
             if not chunk:
                 raise Refusal(400, "truncated", f"{taken} bytes came, {length} were declared")
             taken += len(chunk)

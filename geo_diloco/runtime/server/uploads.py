@@ -24,28 +24,31 @@ class UploadReservations:
     def __init__(
         self,
         free_bytes: Callable[[], int],
-        is_undecided: Callable[[BlobRef], bool],
+        is_undecided: Callable[[BlobRef, str], bool],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._free_bytes, self._is_undecided, self._clock = free_bytes, is_undecided, clock
-        self._networks: dict[BlobRef, str] = {}
+        self._senders: dict[BlobRef, tuple[str, str]] = {}
+        """The network and the peer that began each upload."""
         self._reserved: Counter[str] = Counter()
         self._released_at = -math.inf
 
-    def reserve(self, ref: BlobRef, network: str) -> bool:
+    def reserve(self, ref: BlobRef, network: str, peer: str = "") -> bool:
         """Return whether the blob may be written."""
-        if ref in self._networks:
+        if ref in self._senders:
             return True
         if self._clock() - self._released_at >= RELEASE_S:
             self._release_decided()
         own, total = self._reserved[network] + ref.size, self._reserved.total() + ref.size
-        if self._networks and total > UNCHECKED_BYTES and own > self._free_bytes() - total:
+        if self._senders and total > UNCHECKED_BYTES and own > self._free_bytes() - total:
             return False
-        self._networks[ref], self._reserved[network] = network, own
+        self._senders[ref], self._reserved[network] = (network, peer), own
         return True
 
     def _release_decided(self) -> None:
         self._released_at = self._clock()
-        for ref in [ref for ref in self._networks if not self._is_undecided(ref)]:
-            self._reserved[self._networks.pop(ref)] -= ref.size
+        for ref, (network, peer) in list(self._senders.items()):
+            if not self._is_undecided(ref, peer):
+                del self._senders[ref]
+                self._reserved[network] -= ref.size
         self._reserved = +self._reserved

@@ -1,7 +1,8 @@
 """Assemble a blob from pieces that arrive in any order.
 
 Only verified pieces are written to disk; an unfinished piece stays in memory. After a restart, the pieces on disk are
-found again by hashing them.
+found again by hashing them. Each uploader has its own unfinished pieces, and so do this peer's downloads, so wrong
+bytes cost only their sender.
 """
 
 from __future__ import annotations
@@ -39,6 +40,12 @@ RANGES_MAX = 256
 
 Sender = tuple[str, ...]
 """An uploader's network and peer id; empty for this peer's own downloads."""
+_Slot = tuple[int, Sender]
+
+
+def _slot(i: int, sender: Sender) -> _Slot:
+    """Name a sender's buffer for piece `i`. An authenticated peer keeps it when its address changes."""
+    return i, sender[1:] if any(sender[1:]) else sender
 
 
 class BuffersFullError(StoreFullError):
@@ -78,7 +85,12 @@ class OpenBudget:
         return piece
 
     def _hoarded(self, sender: Sender, size: int) -> list[OpenPiece]:
-        """Return, stalest first, the pieces of a peer or network with a quarter of the budget more than `sender`."""
+        """Return, stalest first, the pieces of a peer or network with a quarter of the budget more than `sender`.
+
+        Any upload gives way to this peer's own download.
+        """
+        if not sender:
+            return sorted((piece for piece, owner in self._open.items() if owner), key=lambda piece: piece.touched_at)
         for depth in (2, 1):
             held: Counter[Sender] = Counter()
             for piece, owner in self._open.items():
@@ -141,20 +153,25 @@ class PartialBlob:
         self._index: bytes | None = None
         self._held: set[int] | None = None
         self._is_complete = False
-        self._open: dict[int, OpenPiece] = {}
-        self._closing: set[int] = set()
+        self._open: dict[_Slot, OpenPiece] = {}
+        self._closing: set[_Slot] = set()
         """Full pieces that a thread is hashing and writing, outside the lock."""
+        self._writing: set[int] = set()
+        """Those of them that are verified. Only one sender's copy is written."""
 
-    def status(self) -> BlobStatus:
-        """Waits for pieces that are being written: else a whole one would be asked for again."""
+    def status(self, sender: Sender = ()) -> BlobStatus:
+        """Return the held pieces and this sender's unverified bytes.
+
+        Waits for its pieces that are being written: else a whole one would be asked for again.
+        """
         with self._lock:
             held = self._load()
-            closing = set(self._closing)
+            closing = {slot for slot in self._closing if slot == _slot(slot[0], sender)}
             self._lock.wait_for(lambda: not closing & self._closing)
             unverified = [
                 (i * PIECE_BYTES + begin, i * PIECE_BYTES + end)
-                for i, piece in sorted(self._open.items())
-                if not piece.is_given_up
+                for (i, owner), piece in self._open.items()
+                if (i, owner) == _slot(i, sender) and not piece.is_given_up
                 for begin, end in piece.came
             ]
             return BlobStatus(self._is_complete, self._index is not None, frozenset(held), tuple(joined(unverified)))
@@ -179,17 +196,19 @@ class PartialBlob:
                 self._index = index
                 self._complete_if_all(held)
 
-    def has_begun(self, i: int) -> bool:
+    def has_begun(self, i: int, sender: Sender = ()) -> bool:
         """Whether room for piece `i` is taken."""
+        slot = _slot(i, sender)
         with self._lock:
-            return i in self._load() or i in self._open or i in self._closing
+            return i in self._load() or slot in self._open or slot in self._closing
 
-    def is_filled_by(self, i: int, offset: int, size: int) -> bool:
+    def is_filled_by(self, i: int, offset: int, size: int, sender: Sender = ()) -> bool:
         """Whether `append` of so many bytes from `offset` on waits for the disk."""
+        slot = _slot(i, sender)
         with self._lock:
-            if i in self._closing:
+            if slot in self._closing:
                 return offset + size == piece_size(self.ref.size, i)
-            piece = self._open.get(i)
+            piece = self._open.get(slot)
             if piece is None or piece.is_given_up:
                 return size == piece_size(self.ref.size, i)
             return piece.is_filled_by(offset, size)
@@ -199,33 +218,33 @@ class PartialBlob:
     ) -> bool:
         """True once piece `i` is held. Waits for the disk only with a chunk that fills the piece, or that reaches its
         end while it is written. `syncs`: once complete the blob outlives a crash of the machine."""
-        size = piece_size(self.ref.size, i)
+        size, slot = piece_size(self.ref.size, i), _slot(i, sender)
         with self._lock:
             held = self._load()
-            if i in self._closing and offset + len(chunk) == size:
-                self._lock.wait_for(lambda: i not in self._closing)
+            if slot in self._closing and offset + len(chunk) == size:
+                self._lock.wait_for(lambda: slot not in self._closing)
             if i in held:
                 return True
-            if i in self._closing:
+            if slot in self._closing:
                 return False
             self._check_alive()
             if self._index is None and num_pieces(self.ref.size) > 1:
                 raise IndexMissingError(f"index of blob {self.ref.digest[:12]} is wanted before its pieces")
-            piece = self._open.get(i)
+            piece = self._open.get(slot)
             if piece is None or piece.is_given_up:
-                piece = self._open[i] = self._budget.open_piece(size, sender)
+                piece = self._open[slot] = self._budget.open_piece(size, sender)
             if len(piece.came) > RANGES_MAX:
-                self._close(i)
+                self._close(slot)
                 raise BlobError(f"piece {i} came in over {RANGES_MAX} separate ranges and begins again")
             if not piece.put(offset, chunk):
                 return False
-            self._close(i)
-            self._closing.add(i)
+            self._close(slot)
+            self._closing.add(slot)
         try:
             self._hold(i, piece.buffer, held, syncs=syncs)
         finally:
             with self._lock:
-                self._closing.discard(i)
+                self._closing.discard(slot)
                 self._lock.notify_all()
         return True
 
@@ -242,16 +261,21 @@ class PartialBlob:
             return data
 
     def drop_open(self, i: int) -> None:
-        """What came of an unfinished piece is forgotten."""
+        """Forget what was downloaded of an unfinished piece."""
         with self._lock:
-            self._close(i)
+            self._close(_slot(i, ()))
+
+    def release(self) -> None:
+        """Free its buffers and take no more bytes. The files stay."""
+        with self._lock:
+            self.is_over = True
+            for slot in list(self._open):
+                self._close(slot)
 
     def discard(self) -> None:
         """Remove all that is held of it, unless it is complete."""
         with self._lock:
-            self.is_over = True
-            for i in list(self._open):
-                self._close(i)
+            self.release()
             with disk_errors():
                 self._part.unlink(missing_ok=True)
                 self._index_path.unlink(missing_ok=True)
@@ -264,6 +288,19 @@ class PartialBlob:
             index = digest
         if index is None or digest != digest_in_index(index, i):
             raise BlobError(f"piece {i} of blob {self.ref.digest[:12]} has a wrong digest and begins again")
+        with self._lock:
+            self._lock.wait_for(lambda: i not in self._writing)
+            if i in held:
+                return
+            self._writing.add(i)
+        try:
+            self._write(i, data, index, held, syncs=syncs)
+        finally:
+            with self._lock:
+                self._writing.discard(i)
+                self._lock.notify_all()
+
+    def _write(self, i: int, data: bytearray, index: bytes, held: set[int], *, syncs: bool) -> None:
         self._take_space(len(data))
         with disk_errors():
             write_at(self._part, i * PIECE_BYTES, memoryview(data))
@@ -275,6 +312,8 @@ class PartialBlob:
             self._index = index
             self._complete_if_all(held | {i}, syncs=syncs)
             held.add(i)
+            for slot in [slot for slot in self._open if slot[0] == i]:
+                self._close(slot)
 
     # Below: with the lock held.
 
@@ -296,8 +335,7 @@ class PartialBlob:
         index = read_at(self._index_path, 0, num_pieces(self.ref.size) * PIECE_DIGEST_BYTES + 1)
         try:
             check_index(self.ref, index)
-        except BlobError:
-            self._index_path.unlink(missing_ok=True)
+        except BlobError:  # the file stays: `ref` may be a false claim about another upload's digest
             return None
         return index
 
@@ -325,7 +363,7 @@ class PartialBlob:
         if self.is_over:
             raise BlobError(f"blob {self.ref.digest[:12]} was forgotten meanwhile")
 
-    def _close(self, i: int) -> None:
-        piece = self._open.pop(i, None)
+    def _close(self, slot: _Slot) -> None:
+        piece = self._open.pop(slot, None)
         if piece is not None:
             self._budget.close_piece(piece)

@@ -68,7 +68,8 @@ class BlobStore:
         self._is_read_only = is_read_only
         self._budget = budget or OpenBudget()
         self._lock = threading.Lock()
-        self._partials: dict[Digest, PartialBlob] = {}
+        self._partials: dict[BlobRef, PartialBlob] = {}
+        """By digest and size: a peer may announce another's digest with a false size."""
         self._indexes: dict[Digest, bytes] = {}
         if is_read_only:
             return
@@ -146,19 +147,28 @@ class BlobStore:
         with disk_errors():
             self._path(ref).unlink(missing_ok=True)
 
+    def release(self, ref: BlobRef) -> None:
+        """Forget the unfinished pieces in memory, and keep the files for a blob of the same digest and another size."""
+        with self._lock:
+            partial = self._partials.pop(ref, None)
+        if partial is not None:
+            partial.release()
+
     def sweep(self, keep: Collection[str]) -> int:
         """Delete every blob, complete or partial, whose digest is not in `keep`; returns how many."""
         with disk_errors():
             found = {path.name.removesuffix(PART_SUFFIX).removesuffix(INDEX_SUFFIX) for path in self._root.iterdir()}
         unwanted = sorted(name for name in found if _DIGEST.fullmatch(name) and name not in keep)
-        for name in unwanted:
-            self.delete(BlobRef(Digest(name), 0))
+        with self._lock:
+            begun = {ref.digest: ref for ref in self._partials}
+        for digest in map(Digest, unwanted):
+            self.delete(begun.get(digest, BlobRef(digest, 0)))
         return len(unwanted)
 
-    def status(self, ref: BlobRef) -> BlobStatus:
+    def status(self, ref: BlobRef, sender: Sender = ()) -> BlobStatus:
         if self.has(ref):
             return BlobStatus(True, True, frozenset(range(num_pieces(ref.size))))
-        return self._partial(ref).status()
+        return self._partial(ref).status(sender)
 
     def index(self, ref: BlobRef) -> bytes:
         """The joined digests of its pieces. Raises BlobError if not known."""
@@ -198,37 +208,37 @@ class BlobStore:
         """Add bytes of piece `i` from `offset` on; True once the piece is held. Without `syncs` the disk is not waited
         for: what a crash of the machine leaves of the blob may be broken, which is found when it is read.
 
-        Bytes may come in any order and more than once, from any number of writers. When all of the piece is there its
-        digest is checked: if it is wrong the piece begins again and BlobError is raised.
+        Bytes may come in any order and more than once, from any number of threads. When one sender has sent all of the
+        piece its digest is checked: if it is wrong that sender's copy begins again and BlobError is raised.
         """
         size = piece_size(ref.size, i)
         if offset < 0 or offset + len(chunk) > size:
             raise BlobError(f"bytes {offset} to {offset + len(chunk)} of a piece of {size}")
-        partial = self._receiving(ref, i)
+        partial = self._receiving(ref, i, sender)
         if partial is None:
             if self.has(ref):
                 return True
             partial = self._partial(ref)
             if self.has(ref):  # another writer has just completed it, so `partial` may be a new, empty one
                 with self._lock:
-                    self._partials.pop(ref.digest, None)
+                    self._partials.pop(ref, None)
                 return True
-            if not partial.has_begun(i):
+            if not partial.has_begun(i, sender):
                 self._check_space(size)
         is_held = partial.append(i, offset, chunk, syncs=syncs, sender=sender)
         self._drop_if_over(partial)
         return is_held
 
-    def is_piece_filled_by(self, ref: BlobRef, i: int, offset: int, size: int) -> bool:
+    def is_piece_filled_by(self, ref: BlobRef, i: int, offset: int, size: int, sender: Sender = ()) -> bool:
         """Whether `append_piece` with so many bytes would have to hash piece `i` and wait for the disk."""
-        if (partial := self._receiving(ref, i)) is not None:
-            return partial.is_filled_by(i, offset, size)
-        return not self.has(ref) and self._partial(ref).is_filled_by(i, offset, size)
+        if (partial := self._receiving(ref, i, sender)) is not None:
+            return partial.is_filled_by(i, offset, size, sender)
+        return not self.has(ref) and self._partial(ref).is_filled_by(i, offset, size, sender)
 
-    def _receiving(self, ref: BlobRef, i: int) -> PartialBlob | None:
+    def _receiving(self, ref: BlobRef, i: int, sender: Sender) -> PartialBlob | None:
         """Return the partial blob if piece `i` has begun. Saves a `stat` for each chunk from the network."""
-        partial = self._partials.get(ref.digest)
-        if partial is None or partial.ref != ref or not partial.has_begun(i) or partial.is_over:
+        partial = self._partials.get(ref)
+        if partial is None or not partial.has_begun(i, sender) or partial.is_over:
             return None
         return partial
 
@@ -259,21 +269,21 @@ class BlobStore:
         path = self._path(ref)
         check_size(ref)
         with self._lock:
-            partial = self._partials.get(ref.digest)
-            if partial is None or partial.ref != ref or partial.is_over:
-                partial = self._partials[ref.digest] = PartialBlob(ref, path, self._budget, self._take_space)
+            partial = self._partials.get(ref)
+            if partial is None or partial.is_over:
+                partial = self._partials[ref] = PartialBlob(ref, path, self._budget, self._take_space)
         return partial
 
     def _drop_if_over(self, partial: PartialBlob) -> None:
         if partial.is_over:
             with self._lock:
-                if self._partials.get(partial.ref.digest) is partial:
-                    self._partials.pop(partial.ref.digest)
+                if self._partials.get(partial.ref) is partial:
+                    self._partials.pop(partial.ref)
 
     def _discard_partial(self, ref: BlobRef) -> None:
         path = self._path(ref)
         with self._lock:
-            partial = self._partials.pop(ref.digest, None) or PartialBlob(ref, path, self._budget)
+            partial = self._partials.pop(ref, None) or PartialBlob(ref, path, self._budget)
             partial.discard()
 
     def _damaged(self, ref: BlobRef) -> BlobError:

@@ -222,7 +222,7 @@ class RememberingPort:
         self.orders.append(order)
         return "done"
 
-    def accepts(self, digest: Digest) -> BlobRef | None:
+    def accepts(self, digest: Digest, uploader: PeerId | None) -> BlobRef | None:
         return self.announced.get(digest)
 
     def must_last(self, digest: Digest) -> bool:

@@ -363,7 +363,7 @@ def test_a_body_cut_off_leaves_what_came_and_nothing_is_merged(tmp_path: Path) -
         it.port.announce(SMALL_REF)
         head = f"PUT /v1/blobs/{SMALL_REF.digest}/0 HTTP/1.1\r\nHost: x\r\nContent-Length: 12\r\n\r\n"
         await cut_off(it, head.encode() + SMALL[:7])
-        assert it.store.status(SMALL_REF).unverified == ((0, 7),)
+        assert it.store.status(SMALL_REF, ("127.0.0.1", "")).unverified == ((0, 7),)
         assert it.port.arrived == []
         rest = {"Content-Range": "bytes 7-11/12"}
         assert (await ask(it, "PUT", f"/v1/blobs/{SMALL_REF.digest}/0", SMALL[7:], rest))[0] == 200
@@ -425,7 +425,7 @@ def test_a_body_that_stands_still_is_given_up_without_harm(tmp_path: Path, monke
         it.port.announce(SMALL_REF)
         head = f"PUT /v1/blobs/{SMALL_REF.digest}/0 HTTP/1.1\r\nHost: x\r\nContent-Length: 12\r\n\r\n"
         assert b" 408 " in await raw(it, head.encode() + SMALL[:3])
-        assert it.store.status(SMALL_REF).unverified == ((0, 3),)
+        assert it.store.status(SMALL_REF, ("127.0.0.1", "")).unverified == ((0, 3),)
 
     with_server(tmp_path, talk)
 

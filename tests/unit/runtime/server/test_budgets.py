@@ -160,3 +160,10 @@ def test_signed_requests_count_against_their_peer(tmp_path: Path, monkeypatch: p
             assert (statuses[0], statuses[-1]) == (200, 429)
 
     with_server(tmp_path, talk)
+
+
+def test_uploads_from_many_addresses_give_way_to_a_download() -> None:
+    budget = OpenBudget(bytes_max=1600)
+    uploads = [budget.open_piece(100, (f"network {i}", str(i))) for i in range(16)]
+    budget.open_piece(100)
+    assert [piece.is_given_up for piece in uploads] == [True] + [False] * 15

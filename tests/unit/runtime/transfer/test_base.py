@@ -118,11 +118,10 @@ def test_one_small_blob_is_one_request(tmp_path: Path, mine: BlobStore, monkeypa
         it.port.announce(SMALL_REF)
         asked: list[str] = []
 
-        def accepts(digest: Digest) -> BlobRef | None:
-            asked.append(digest)
-            return SMALL_REF
+        async def take_turn() -> None:
+            asked.append(SMALL_REF.digest)
 
-        monkeypatch.setattr(it.port, "accepts", accepts)
+        monkeypatch.setattr(it.server._turns, "take", take_turn)
         await upload_blob(it.bulk, it.url, SMALL_REF, mine)
         assert asked == [SMALL_REF.digest]
 
@@ -410,7 +409,7 @@ def test_an_upload_waits_until_its_announcement_is_heard(
     async def talk(it: Served) -> None:
         asked = 0
 
-        def accepts(digest: Digest) -> BlobRef | None:
+        def accepts(digest: Digest, uploader: str | None) -> BlobRef | None:
             nonlocal asked
             asked += 1
             return SMALL_REF if asked > 7 else None
@@ -429,7 +428,7 @@ def test_an_upload_just_ahead_of_its_announcement_is_sent_once(
 
     async def talk(it: Served) -> None:
         early = iter([None, None])
-        monkeypatch.setattr(it.port, "accepts", lambda digest: next(early, SMALL_REF))
+        monkeypatch.setattr(it.port, "accepts", lambda digest, uploader: next(early, SMALL_REF))
         await upload_blob(it.bulk, it.url, SMALL_REF, mine)
         assert it.store.get(SMALL_REF) == SMALL and it.bulk.counters.bulk_out == len(SMALL)
 
