@@ -317,10 +317,13 @@ async def fetch_proof(
 
 
 async def fetch_base(
-    session: Session, base_url: str, next_seq: int, state_seq: int, *, counters: ByteCounters | None = None
+    session: Session, base_url: str, next_seq: int, state_seq: int | None, *, counters: ByteCounters | None = None
 ) -> Signed | None:
-    """Return an unverified chain base, or None if the peer's entries from `next_seq` on are enough to catch up."""
-    url = f"{base_url}/v1/base?from={next_seq:d}&state={state_seq:d}"
+    """Return an unverified chain base, or None if the peer's entries from `next_seq` on are enough to catch up.
+
+    Without `state_seq`, return the peer's current ledger.
+    """
+    url = f"{base_url}/v1/base?from={next_seq:d}" + ("" if state_seq is None else f"&state={state_seq:d}")
     body = await _ask(session, url, bytes_max=LINE_BYTES_MAX, counters=counters)
     return Signed.from_line(body) if body else None
 
