@@ -202,6 +202,8 @@ class SyncSpec:
     """Screen contributions and keep bad ones out of merges. Has no effect in lockstep."""
     split_above: int | None = field(default=None, metadata=OPTIONAL)
     """Split tensors with more elements than this across fragments; 0: never. If unset, founding decides."""
+    buffers: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL)
+    """Buffers to synchronise, by name or last parts. If unset, founding looks for those that training changes."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -89,6 +89,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "interval_steps": {"ge": 1, "le": 1_000_000},
         "num_fragments": {"ge": 1, "le": 1024},
         "split_above": {"ge": 0, "le": _COUNT_MAX},
+        "buffers": {"description": 'a list of buffer names such as "running_mean"; leave it out to detect them'},
         "overlap_steps": {"ge": 0, "le": 1_000_000},
         "quorum": {"ge": 1, "le": 1024},
         "grace_gamma": _SHARE,
@@ -119,6 +120,8 @@ def _section(spec: type) -> type[BaseModel]:
     types = typing.get_type_hints(spec)
     if spec is ModelSpec:
         types["lora"] = _section(LoraSpec)
+    if spec is SyncSpec:
+        types["buffers"] = typing.Annotated[tuple[str, ...], Field(strict=False)] | None
     fields: dict[str, Any] = {}
     for field in dataclasses.fields(spec):
         limit = _LIMITS[spec].get(field.name, {})

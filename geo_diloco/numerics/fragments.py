@@ -6,14 +6,15 @@ unlike numbers and notice nothing, so the layout is hashed, the hash is part of 
 by the name of its first tensor. Here also are the only two byte forms of a fragment: its vector as little-endian
 float32, and the digest of those bytes.
 
-A run may split very large tensors into ranges of rows, which are packed and merged like tensors of their own.
+A run may split very large tensors into ranges of rows, which are packed and merged like tensors of their own. Buffers
+that it synchronises follow the parameters of their fragment.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
@@ -27,7 +28,14 @@ from torch import Tensor, nn
 from geo_diloco.errors import BlobError, LayoutError, ModelError
 from geo_diloco.manifest import Digest, RunManifest
 from geo_diloco.numerics.buffers import zero_vector
-from geo_diloco.numerics.parameters import COMPILED, distinct_trainable, embedding_keys, plain_name, tie_key
+from geo_diloco.numerics.parameters import (
+    COMPILED,
+    distinct_trainable,
+    embedding_keys,
+    matching_buffers,
+    plain_name,
+    tie_key,
+)
 from geo_diloco.numerics.parameters import named_trainable as named_trainable
 from geo_diloco.numerics.parameters import plain_buffers as plain_buffers
 from geo_diloco.numerics.parameters import plain_modules as plain_modules
@@ -43,13 +51,13 @@ LARGE_TENSOR = 1 << 20
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """The position of a parameter, or of a range of its rows."""
+    """The position of a parameter or buffer, or of a range of its rows."""
 
     name: str
     shape: tuple[int, ...]
     """Of the whole parameter."""
     dtype: str
-    """Of the run's weights: `float32`, whatever a learner trains in."""
+    """Of the run's weights: `float32`, whatever a learner trains in. `int64` for a buffer of integers or flags."""
     fragment: int
     offset: int
     """Elements from the start of the fragment."""
@@ -58,6 +66,7 @@ class TensorSpec:
     """Input or output embedding: merged by plain mean."""
     rows: tuple[int, int] | None = None
     """Start and stop along dimension 0, or None for the whole parameter. `num_elements` counts these rows only."""
+    is_buffer: bool = False
 
     @property
     def part_shape(self) -> tuple[int, ...]:
@@ -74,7 +83,7 @@ class TensorSpec:
 
 @dataclass(frozen=True)
 class Layout:
-    """All trainable tensors, sorted by (fragment, offset). Validated at construction: LayoutError."""
+    """All trainable tensors and synchronised buffers, sorted by (fragment, offset). Raises LayoutError if invalid."""
 
     tensors: tuple[TensorSpec, ...]
 
@@ -92,6 +101,11 @@ class Layout:
         return tuple(sum(spec.num_elements for spec in part) for part in self._parts)
 
     @cached_property
+    def num_buffer_elements(self) -> tuple[int, ...]:
+        """Per fragment, how many of its last elements belong to buffers."""
+        return tuple(sum(spec.num_elements for spec in part if spec.is_buffer) for part in self._parts)
+
+    @cached_property
     def digest(self) -> Digest:
         """BLAKE3 of the canonical JSON."""
         return Digest(blake3(self.to_json().encode()).hexdigest())
@@ -99,7 +113,31 @@ class Layout:
     @cached_property
     def parameters(self) -> dict[str, TensorSpec]:
         """One spec for each parameter, for its name, shape and kind. A split parameter has more in `tensors`."""
-        return {spec.name: spec for spec in self.tensors}
+        return {spec.name: spec for spec in self.tensors if not spec.is_buffer}
+
+    @cached_property
+    def buffers(self) -> dict[str, TensorSpec]:
+        """Like `parameters`, for the synchronised buffers."""
+        return {spec.name: spec for spec in self.tensors if spec.is_buffer}
+
+    def without_buffers(self) -> Layout:
+        """Return the layout of the parameters alone, in which they keep their positions."""
+        return Layout(tuple(spec for spec in self.tensors if not spec.is_buffer)) if self.buffers else self
+
+    def split(self, fragment: int, vector: Tensor) -> tuple[Tensor, Tensor]:
+        """Return views of the parameters and of the buffers in a fragment's vector."""
+        edge = len(vector) - self.num_buffer_elements[fragment]
+        return vector[:edge], vector[edge:]
+
+    def buffer_slices(self, fragment: int) -> list[tuple[TensorSpec, slice]]:
+        """Return a fragment's buffers, each with its place in the second view of `split`."""
+        edge = self.num_elements[fragment] - self.num_buffer_elements[fragment]
+        specs = (spec for spec in self.of(fragment) if spec.is_buffer)
+        return [(spec, slice(spec.offset - edge, spec.offset - edge + spec.num_elements)) for spec in specs]
+
+    def tensors_of(self, model: nn.Module) -> dict[str, Tensor]:
+        """Return the model's trainable parameters and synchronised buffers, for `gather` and `scatter_`."""
+        return named_trainable(model) | _named_buffers(model, list(self.buffers))
 
     def bind(self, model: nn.Module) -> dict[str, Tensor]:
         """Return the model's parameters under this layout's names, sorted. Raises LayoutError if they do not fit."""
@@ -119,6 +157,10 @@ class Layout:
             raise LayoutError(
                 f"this model is not the run's (here: this model; there: the run): tensor {name!r} {difference}"
             )
+        for name, buffer in _named_buffers(model, list(self.buffers)).items():
+            if buffer.shape != self.buffers[name].shape:
+                shapes_text = f"{tuple(buffer.shape)} here and {self.buffers[name].shape} in the run"
+                raise LayoutError(f"this model is not the run's: buffer {name!r} has shape {shapes_text}")
         return {name: tensors[plain_name(name)] for name in sorted(self.parameters)}
 
     def of(self, fragment: int) -> tuple[TensorSpec, ...]:
@@ -139,6 +181,7 @@ class Layout:
                 "embedding": spec.embedding,
             }
             | ({} if spec.rows is None else {"rows": list(spec.rows)})
+            | ({"buffer": True} if spec.is_buffer else {})
             for spec in self.tensors
         ]
         return json.dumps({"tensors": rows}, sort_keys=True, separators=(",", ":"), ensure_ascii=True)
@@ -158,13 +201,13 @@ class Layout:
         """What differs first, named for people: `self` is "here", `other` is "there". None if the layouts are equal."""
         if self.tensors == other.tensors:
             return None
-        here, there = self.parameters, other.parameters
+        here, there = self.parameters | self.buffers, other.parameters | other.buffers
         for name in sorted(here.keys() | there.keys()):
             if name not in there:
                 return f"tensor {name!r} is here but not there"
             if name not in here:
                 return f"tensor {name!r} is there but not here"
-        for field in ("shape", "dtype", "embedding"):
+        for field in ("shape", "dtype", "embedding", "is_buffer"):
             for name in sorted(here):
                 mine, theirs = getattr(here[name], field), getattr(there[name], field)
                 if mine != theirs:
@@ -186,26 +229,30 @@ class Layout:
         return tuple(tuple(part) for part in parts)
 
 
-def layout_from_module(module: nn.Module, *, num_fragments: int, split_above: int = 0) -> Layout:
-    """Pack the trainable tensors into fragments. Wrappers, sharding, dtype and device make no difference.
+def layout_from_module(
+    module: nn.Module, *, num_fragments: int, split_above: int = 0, buffers: Sequence[str] = ()
+) -> Layout:
+    """Pack the trainable tensors and named buffers. Wrappers, sharding, dtype and device make no difference.
 
     Tensors with more than `split_above` elements are split by rows; 0 keeps all whole. Raises ModelError if there is
     nothing to train, a trainable tensor is not floating point, or there are more fragments than tensors.
     """
     embeddings = embedding_keys(unwrap(module), plain_modules(module))
-    return _build(named_trainable(module), embeddings, num_fragments, split_above)
+    return _build(named_trainable(module), _named_buffers(module, buffers), embeddings, num_fragments, split_above)
 
 
 def layout_for_run(model: nn.Module, manifest: RunManifest) -> Layout:
     """Return the run's layout, given the model as the manifest builds it."""
     num_fragments, split_above = manifest.sync.num_fragments, split_threshold(model, manifest) or 0
+    names = matching_buffers(model, manifest.sync.buffers or ())
     if manifest.model.factory is None:
-        return layout_from_module(model, num_fragments=num_fragments, split_above=split_above)
+        return layout_from_module(model, num_fragments=num_fragments, split_above=split_above, buffers=names)
     # Checkpoint wrappers that the factory itself applies are part of the names, which stored digests cover.
     model = unwrap(model)
     named = model.named_parameters(remove_duplicate=False)
     tensors = distinct_trainable((name.replace(f"{COMPILED}.", ""), tensor) for name, tensor in named)
-    return _build(tensors, embedding_keys(model, model.named_modules()), num_fragments, split_above)
+    embeddings = embedding_keys(model, model.named_modules())
+    return _build(tensors, _named_buffers(model, names), embeddings, num_fragments, split_above)
 
 
 def split_threshold(model: nn.Module, manifest: RunManifest) -> int | None:
@@ -217,8 +264,20 @@ def split_threshold(model: nn.Module, manifest: RunManifest) -> int | None:
     return mean // 2 if max(sizes, default=0) > max(mean, LARGE_TENSOR) else None
 
 
+def _named_buffers(model: nn.Module, names: Sequence[str]) -> dict[str, Tensor]:
+    buffers = plain_buffers(model) if names else {}
+    for name in names:
+        if name not in buffers:
+            raise LayoutError(f"this model is not the run's: it lacks the buffer {name!r}, which the run synchronises")
+    return {name: buffers[name] for name in sorted(names)}
+
+
 def _build(
-    tensors: Mapping[str, Tensor], embeddings: set[tuple[Any, ...]], num_fragments: int, split_above: int
+    tensors: Mapping[str, Tensor],
+    buffers: Mapping[str, Tensor],
+    embeddings: set[tuple[Any, ...]],
+    num_fragments: int,
+    split_above: int,
 ) -> Layout:
     if not tensors:
         raise ModelError("the model has no trainable parameters: at least one must have requires_grad=True")
@@ -239,11 +298,17 @@ def _build(
             f"num_fragments is {num_fragments}: this model has {len(tensors)} trainable tensors, which are packed "
             f"{packed}, so 1 to {len(parts)} are possible"
         )
+    buffer_parts = []
+    for name, tensor in buffers.items():
+        dtype = "float32" if tensor.is_floating_point() else "int64"
+        whole = TensorSpec(name, tuple(tensor.shape), dtype, 0, 0, tensor.numel(), False, is_buffer=True)
+        buffer_parts += _split(whole, split_above)
     offsets = [0] * num_fragments
     specs = []
-    for part, fragment in zip(parts, _pack([part.num_elements for part in parts], num_fragments), strict=True):
-        specs.append(replace(part, fragment=fragment, offset=offsets[fragment]))
-        offsets[fragment] += part.num_elements
+    for group in (parts, buffer_parts):
+        for part, fragment in zip(group, _pack([part.num_elements for part in group], offsets), strict=True):
+            specs.append(replace(part, fragment=fragment, offset=offsets[fragment]))
+            offsets[fragment] += part.num_elements
     return Layout(tuple(sorted(specs, key=lambda spec: (spec.fragment, spec.offset))))
 
 
@@ -342,11 +407,11 @@ def _split(whole: TensorSpec, limit: int) -> list[TensorSpec]:
     return [replace(whole, rows=(a, b), num_elements=(b - a) * row_size) for a, b in pairwise(edges)]
 
 
-def _pack(sizes: list[int], num_fragments: int) -> list[int]:
+def _pack(sizes: list[int], filled: list[int]) -> list[int]:
     """Return each item's fragment by greedy LPT. Ties go to the first item and the lowest fragment."""
-    loads, placed = [0] * num_fragments, [0] * len(sizes)
+    loads, placed = list(filled), [0] * len(sizes)
     for index in sorted(range(len(sizes)), key=lambda index: -sizes[index]):
-        placed[index] = min(range(num_fragments), key=loads.__getitem__)
+        placed[index] = min(range(len(loads)), key=loads.__getitem__)
         loads[placed[index]] += sizes[index]
     return placed
 
@@ -393,7 +458,7 @@ _ROW_KEYS = {"name", "shape", "dtype", "fragment", "offset", "embedding"}
 
 
 def _spec_from_row(row: object) -> TensorSpec:
-    if not isinstance(row, dict) or set(row) - {"rows"} != _ROW_KEYS:
+    if not isinstance(row, dict) or set(row) - {"rows", "buffer"} != _ROW_KEYS:
         raise LayoutError(f"a tensor of a layout has the keys {sorted(_ROW_KEYS)}")
     shape = row["shape"]
     if not isinstance(shape, list) or not all(type(side) is int and side > 0 for side in shape):
@@ -412,6 +477,7 @@ def _spec_from_row(row: object) -> TensorSpec:
         num_elements=math.prod(shape) if rows is None else (rows[1] - rows[0]) * math.prod(shape[1:]),
         embedding=row["embedding"],
         rows=None if rows is None else (rows[0], rows[1]),
+        is_buffer=row.get("buffer") is True,
     )
 
 
@@ -419,7 +485,7 @@ def _validate(tensors: tuple[TensorSpec, ...]) -> None:
     """Fragments count up from 0, and each fragment is filled without a gap or an overlap."""
     if not tensors:
         raise LayoutError("a layout without tensors")
-    fragment, offset = 0, 0
+    fragment, offset, follows_buffer = 0, 0, False
     for spec in tensors:
         if type(spec.name) is not str or type(spec.dtype) is not str or type(spec.embedding) is not bool:
             raise LayoutError(f"tensor {spec.name!r}: name and dtype are strings, embedding is true or false")
@@ -434,7 +500,9 @@ def _validate(tensors: tuple[TensorSpec, ...]) -> None:
                 f"tensor {spec.name!r} lies at (fragment, offset) {(spec.fragment, spec.offset)}: "
                 f"{(fragment, offset)} is next"
             )
-        offset += spec.num_elements
+        if (spec.is_buffer and not offset) or (follows_buffer and offset and not spec.is_buffer):
+            raise LayoutError(f"tensor {spec.name!r}: a fragment's buffers must follow its parameters")
+        offset, follows_buffer = offset + spec.num_elements, spec.is_buffer
 
 
 def _validate_coverage(tensors: tuple[TensorSpec, ...]) -> None:
@@ -444,7 +512,7 @@ def _validate_coverage(tensors: tuple[TensorSpec, ...]) -> None:
         by_name.setdefault(spec.name, []).append(spec)
     for name, parts in by_name.items():
         ranges = sorted(part.rows for part in parts if part.rows is not None)
-        kinds = {(part.shape, part.dtype, part.embedding) for part in parts}
+        kinds = {(part.shape, part.dtype, part.embedding, part.is_buffer) for part in parts}
         if len(parts) > 1 and (len(ranges) < len(parts) or len(kinds) > 1):
             raise LayoutError(f"tensor {name!r} is there twice")
         if ranges and [0, *(stop for _, stop in ranges)] != [*(start for start, _ in ranges), *parts[0].shape[:1]]:

@@ -109,11 +109,20 @@ def _row_dot(first: Floats, second: Floats) -> float:
 class StreamingMerge:
     """One fragment's merge. Add each contribution in sorted order of peer id, then take `result` once."""
 
-    def __init__(self, layout: Layout, fragment: int, rule: MergeRule, *, embeddings: EmbeddingRule = "mean") -> None:
-        """Starts from nothing; takes one vector of the fragment's size."""
+    def __init__(
+        self,
+        layout: Layout,
+        fragment: int,
+        rule: MergeRule,
+        *,
+        embeddings: EmbeddingRule = "mean",
+        out: Tensor | None = None,
+    ) -> None:
+        """All vectors hold the fragment's parameters without its buffers. `out`: zeros that take the running sum."""
         self._digest, self._fragment = layout.digest, fragment
         self._parts = _parts(layout, fragment, rule, embeddings)
-        self._sums = zero_vector(layout.num_elements[fragment])
+        size = layout.num_elements[fragment] - layout.num_buffer_elements[fragment]
+        self._sums = zero_vector(size) if out is None else out
         self._norms = [0.0] * len(self._parts)
         self._weights = 0.0
         self._unit: float | None = None
@@ -235,7 +244,7 @@ class _Part:
 def _parts(layout: Layout, fragment: int, rule: MergeRule, embeddings: EmbeddingRule) -> list[_Part]:
     """Of a fragment, in its order; with `rda-fragment`, what is no mean is the last part."""
     parts, together = [], []
-    for spec in layout.of(fragment):
+    for spec in (each for each in layout.of(fragment) if not each.is_buffer):
         where = slice(spec.offset, spec.offset + spec.num_elements)
         by_mean = rule == "mean" or (spec.embedding and embeddings == "mean")
         if rule == "rda-fragment" and not by_mean:

@@ -13,6 +13,8 @@ decodes to, u_hat, is what counts for all, the syncer included:
 The last line recovers mu*b + G exactly when encoding is exact. Its constants are computed in float64 and rounded once
 to float32; every operation is a pass of its own with a single rounding: no fused multiply-add, no `alpha=`. The passes
 are made chunk by chunk in buffers that stay in cache, so a large fragment costs no large temporary.
+
+The last `num_buffers` elements of an update are the new values of the fragment's buffers. Their momentum stays zero.
 """
 
 from __future__ import annotations
@@ -102,12 +104,15 @@ class Foreseen:
 
 
 @_with_subnormals()
-def foresee_update(theta: Tensor, momentum: Tensor, update_hat: Tensor, *, eta: float, mu: float) -> Foreseen:
+def foresee_update(
+    theta: Tensor, momentum: Tensor, update_hat: Tensor, *, eta: float, mu: float, num_buffers: int = 0
+) -> Foreseen:
     """The digests that `apply_update` will lead to, without room for another Theta and b."""
     _check(eta, mu, theta, momentum, update_hat)
     theta_next, momentum_next, work = (_scratch(len(theta)) for _ in range(3))
     states, momenta, is_finite = FragmentDigest(), FragmentDigest(), True
-    for chunk in _chunks(len(theta)):
+    edge = len(theta) - num_buffers
+    for chunk in _chunks(edge):
         count = chunk.stop - chunk.start
         t, b, u = theta_next[:count], momentum_next[:count], _view(update_hat, chunk)
         np.subtract(_view(theta, chunk), u, out=t)
@@ -115,6 +120,9 @@ def foresee_update(theta: Tensor, momentum: Tensor, update_hat: Tensor, *, eta: 
         is_finite = is_finite and bool(np.isfinite(t).all() and np.isfinite(b).all())
         states.add(torch.from_numpy(t))
         momenta.add(torch.from_numpy(b))
+    if num_buffers:
+        states.add(update_hat[edge:])
+        momenta.add(zero_vector(num_buffers))
     return Foreseen(states.result(), momenta.result(), is_finite)
 
 
@@ -128,6 +136,7 @@ def apply_update(
     mu: float,
     theta_out: Tensor | None = None,
     momentum_out: Tensor | None = None,
+    num_buffers: int = 0,
 ) -> tuple[Tensor, Tensor | None]:
     """(Theta, b) after the decoded update; the same bits on every machine. b stays None if it is.
 
@@ -138,11 +147,14 @@ def apply_update(
     _check(eta, mu, theta, momentum, update_hat, theta_out, momentum_out)
     theta_next = zero_vector(len(theta)) if theta_out is None else theta_out
     momentum_next = zero_vector(len(momentum)) if momentum is not None and momentum_out is None else momentum_out
+    parameters, buffers = slice(len(theta) - num_buffers), slice(len(theta) - num_buffers, None)
+    np.copyto(_view(theta_next, buffers), _view(update_hat, buffers))
     if momentum is None or momentum_next is None:
-        np.subtract(_view(theta), _view(update_hat), out=_view(theta_next))
+        np.subtract(_view(theta, parameters), _view(update_hat, parameters), out=_view(theta_next, parameters))
         return theta_next, None
+    _view(momentum_next, buffers).fill(0.0)
     work = _scratch(len(theta))
-    for chunk in _chunks(len(theta)):
+    for chunk in _chunks(parameters.stop):
         u = _view(update_hat, chunk)
         _next_momentum(_view(momentum, chunk), u, _view(momentum_next, chunk), work[: len(u)], eta=eta, mu=mu)
         np.subtract(_view(theta, chunk), u, out=_view(theta_next, chunk))

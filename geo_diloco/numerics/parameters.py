@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor, nn, strided
 
 from geo_diloco.errors import ModelError
 
@@ -51,6 +51,25 @@ def plain_buffers(model: nn.Module) -> dict[str, Tensor]:
         for name, buffer in module.named_buffers(prefix, recurse=False):
             first.setdefault(id(buffer), (name, buffer))
     return dict(first.values())
+
+
+def persistent_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """Return the dense buffers that the state dict holds."""
+    buffers = plain_buffers(model)
+    saved = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()} if buffers else set()
+    return {name: buffer for name, buffer in buffers.items() if id(buffer) in saved and buffer.layout == strided}
+
+
+def matching_buffers(model: nn.Module, names: Sequence[str]) -> list[str]:
+    """Return the full names of buffers given by name, or else by their last parts. Raises ModelError."""
+    buffers, found = persistent_buffers(model) if names else {}, set[str]()
+    for name in names:
+        matches = [name] if name in buffers else [each for each in buffers if each.endswith(f".{name}")]
+        if not matches:
+            known = ", ".join(sorted({each.rpartition(".")[2] for each in buffers})[:20]) or "none"
+            raise ModelError(f"sync.buffers names {name!r:.100}, which the model lacks; its saved buffers: {known}")
+        found.update(matches)
+    return sorted(found)
 
 
 def named_trainable(module: nn.Module) -> dict[str, Tensor]:

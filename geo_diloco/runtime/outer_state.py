@@ -14,6 +14,7 @@ import secrets
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,9 +25,11 @@ from geo_diloco.errors import BlobError, DigestMismatch, FrameError, LocalProtoc
 from geo_diloco.manifest import CORE_REVISION, CodecSpec, Digest, FragmentId, LateForm, PeerId, RunManifest, Version
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import frame as codec
+from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment, split_encoded
 from geo_diloco.numerics.fragments import Layout, bytes_from_vector, fragment_digest, vector_from_bytes
 from geo_diloco.numerics.gate import check_contribution, cosine_with_frame, length_max
 from geo_diloco.numerics.merge import StreamingMerge, outer_gradient, quick_norm
+from geo_diloco.numerics.model_buffers import BufferMerge, check_buffers
 from geo_diloco.numerics.outer import apply_update, foresee_update, outer_update, residual_after
 from geo_diloco.numerics.sketch import RecentDirections, Sketch, sketch_cosine
 from geo_diloco.protocol.chain.plausibility import PREFIX_LENGTH
@@ -214,7 +217,13 @@ class OuterState:
             theta_N, momentum_N = update_N, zero_vector(len(update_N)) if self.with_momentum else None
         else:
             theta_N, momentum_N = apply_update(
-                held.theta_N, held.momentum_N, update_N, eta=update.eta, mu=update.mu, theta_out=update_N
+                held.theta_N,
+                held.momentum_N,
+                update_N,
+                eta=update.eta,
+                mu=update.mu,
+                theta_out=update_N,
+                num_buffers=self.layout.num_buffer_elements[update.fragment],
             )
         _require(theta_N, update.state_digest, f"fragment {update.fragment} after version {update.version}")
         if momentum_N is not None:
@@ -226,13 +235,10 @@ class OuterState:
         return theta_N
 
     def _decode(self, frame: bytes, fragment: FragmentId, *, out: Tensor | None = None) -> Tensor:
-        return codec.decode(
-            frame,
-            num_elements=self.layout.num_elements[fragment],
-            layout_digest=self._digest,
-            fragment=fragment,
-            out=zero_vector(self.layout.num_elements[fragment]) if out is None else out,
-        )
+        return decode_fragment(frame, self.layout, fragment, out=out)
+
+    def _parameters(self, fragment: FragmentId, vector_N: Tensor) -> Tensor:
+        return self.layout.split(fragment, vector_N)[0]
 
     def _advance(self, fragment: FragmentId, new: _Fragment) -> None:
         if new.recent is not None and new.last_frame is not None:
@@ -249,13 +255,18 @@ class OuterState:
         thread; takes the memory of a chunk."""
         fragment = effect.id.fragment
         held = self._held(fragment)
-        longest = held.length_max
+        longest, parameters_N = held.length_max, self._parameters(fragment, held.theta_N)
         if longest is None:  # two threads may find it at once, and the same
-            longest = held.length_max = length_max(held.theta_N)
+            longest = held.length_max = length_max(parameters_N)
+        try:  # norms and directions are those of the parameters alone
+            delta, buffers = split_encoded(frame, self.layout, fragment)
+            check_buffers(buffers, self.layout, fragment)
+        except FrameError as exc:
+            return ContributionChecked(effect.id, False, f"{exc.code} {exc}", 0.0)
         sketch = Sketch(self.sketch_seed)
         result = check_contribution(
-            frame,
-            num_elements=self.layout.num_elements[fragment],
+            delta,
+            num_elements=len(parameters_N),
             layout_digest=self._digest,
             fragment=fragment,
             specs=codecs,
@@ -267,7 +278,7 @@ class OuterState:
         direction = sketch.direction()
         cosines = self._directions[fragment].compare(effect.id.peer[:PREFIX_LENGTH], direction)
         along = sketch_cosine(direction, self._heading(held))
-        header = codec.inspect(frame)
+        header = codec.inspect(delta)
         density = header.block / SPARSE_BLOCK if header.codec == "sparse" else 1.0
         return ContributionChecked(
             effect.id, True, result.reason, result.norm, cosines=cosines, momentum_cosine=along, density=density
@@ -290,31 +301,34 @@ class OuterState:
         held = self._held(order.fragment)
         if order.version != held.version + 1:
             raise MergeError(f"fragment {order.fragment} is at version {held.version}, not {order.version - 1}")
-        momentum_N = self.momentum(order.fragment)
-        sync = manifest.sync
-        merging = StreamingMerge(self.layout, order.fragment, sync.merge, embeddings=sync.merge_embeddings)
-        room_N = zero_vector(len(held.theta_N))
-        norms = [self._add(merging, order, each, read, sync.late_form, room_N) for each in order.inputs]
+        fragment, layout, sync = order.fragment, self.layout, manifest.sync
+        momentum_N, parameters = self.momentum(fragment), partial(self._parameters, fragment)
+        update_N, room_N = zero_vector(len(held.theta_N)), zero_vector(len(held.theta_N))
+        gradient_N, new_buffers = layout.split(fragment, update_N)
+        merging = StreamingMerge(layout, fragment, sync.merge, embeddings=sync.merge_embeddings, out=gradient_N)
+        buffers = BufferMerge(layout, fragment)
+        norms = [self._add(merging, buffers, order, each, read, sync.late_form, room_N) for each in order.inputs]
         longest = max(zip(norms, order.inputs, strict=True), key=lambda pair: pair[0])[1].peer if norms else None
         merged = merging.result(portion=order.portion)
-        update_N = outer_update(
-            merged.gradient, momentum_N, held.residual_N, eta=order.eta, mu=order.mu, out=merged.gradient
-        )
+        lost_N = None if held.residual_N is None else parameters(held.residual_N)
+        outer_update(gradient_N, parameters(momentum_N), lost_N, eta=order.eta, mu=order.mu, out=gradient_N)
+        new_buffers.copy_(buffers.result(layout.split(fragment, held.theta_N)[1], portion=order.portion))
         try:
-            frame = codec.encode(
-                update_N, order.codec, layout_digest=self._digest, fragment=order.fragment, revision=revision
-            )
+            frame = encode_fragment(update_N, order.codec, layout, fragment, revision=revision)
         except NonFiniteFrame as exc:
             raise MergeError("the outer step is not finite", longest) from exc
         update_hat_N = self._decode(frame, order.fragment, out=room_N)
-        foreseen = foresee_update(held.theta_N, momentum_N, update_hat_N, eta=order.eta, mu=order.mu)
+        foreseen = foresee_update(
+            held.theta_N, momentum_N, update_hat_N, eta=order.eta, mu=order.mu, num_buffers=len(new_buffers)
+        )
         if not foreseen.is_finite:
             raise MergeError("the outer step is not finite", longest)
         residual_N = residual_after(update_N, update_hat_N, out=update_N)
         self._staged[order.fragment] = _Staged(order.version, residual_N, frame, order.eta, order.mu)
         rho = None
         if held.last_frame is not None:
-            rho = cosine_with_frame(update_hat_N, held.last_frame, layout_digest=self._digest, fragment=order.fragment)
+            last, _ = split_encoded(held.last_frame, layout, fragment)
+            rho = cosine_with_frame(parameters(update_hat_N), last, layout_digest=self._digest, fragment=fragment)
         return MergeOutcome(
             frame=frame,
             state_digest=foreseen.state_digest,
@@ -327,6 +341,7 @@ class OuterState:
     def _add(
         self,
         merging: StreamingMerge,
+        buffers: BufferMerge,
         order: Merge,
         each: MergeInput,
         read: ReadBlob,
@@ -338,11 +353,14 @@ class OuterState:
         Whether its codec was agreed is known since `check`.
         """
         try:
-            frame = read(each.blob)
+            data, delta_N = read(each.blob), self._parameters(order.fragment, room_N)
+            frame, values = split_encoded(data, self.layout, order.fragment)
+            buffers.add(values, each.weight * min(each.scale, 1.0))
             if late_form == "base-relative":
-                return merging.add_frame(frame, each.weight, scale=each.scale, room=room_N)
-            delta_N = self._decode(frame, order.fragment, out=room_N).mul_(each.scale)
-            merging.add(outer_gradient(delta_N, form="paper", drift=self._drift(each, order)), each.weight)
+                return merging.add_frame(frame, each.weight, scale=each.scale, room=delta_N)
+            self._decode(data, order.fragment, out=room_N).mul_(each.scale)
+            drift_N = self._parameters(order.fragment, self._drift(each, order))
+            merging.add(outer_gradient(delta_N, form="paper", drift=drift_N), each.weight)
         except (FrameError, BlobError) as exc:
             raise MergeError(f"contribution of {each.peer[:8]}: {exc}", each.peer) from exc
         return quick_norm(delta_N)
@@ -378,6 +396,7 @@ class OuterState:
             mu=staged.mu,
             theta_out=update_N,
             momentum_out=None if held.is_shared else held.momentum_N,
+            num_buffers=self.layout.num_buffer_elements[fragment],
         )
         self._advance(fragment, _Fragment(version, theta_N, momentum_N, staged.residual_N, staged.frame, held.recent))
 
@@ -396,10 +415,11 @@ def audit_losses(
         return ()
     trial_N = zero_vector(len(theta_N))
     for each, frame in zip(audit.inputs, frames, strict=True):
-        codec.decode(
-            frame, num_elements=len(theta_N), layout_digest=layout.digest, fragment=audit.fragment, out=trial_N
-        )
-        load(trial_N.mul_(each.scale).add_(theta_N))
+        delta_N, buffers = layout.split(audit.fragment, decode_fragment(frame, layout, audit.fragment, out=trial_N))
+        parameters_N, current = layout.split(audit.fragment, theta_N)
+        delta_N.mul_(each.scale).add_(parameters_N)
+        buffers.lerp_(current, 1.0 - min(each.scale, 1.0))
+        load(trial_N)
         losses.append(measure())
     return tuple(losses)
 

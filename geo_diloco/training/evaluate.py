@@ -2,13 +2,14 @@
 
 Mean nats per predicted token over fixed sequences that nobody trains on. A factory's model that isn't a causal
 language model has a method `training_loss(batch)`, and may bring its own measure as `heldout_loss() -> float`; without
-one nothing is measured and the chain carries no records.
+one nothing is measured and the chain carries no records. Every measure runs in evaluation mode.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.manifest import RunManifest
+from geo_diloco.numerics.parameters import persistent_buffers
 from geo_diloco.training.data.tokens import heldout_batches
 
 TOKENS_MAX = 4096
@@ -29,20 +31,35 @@ _POSITIONS_MIN = 64
 """Fewer positions in a slice would leave the output layer waiting for memory."""
 
 
+@contextmanager
+def evaluation_mode(model: nn.Module) -> Iterator[None]:
+    """Switch to evaluation mode. Afterwards, restore each module's mode and any buffer that the body changed."""
+    modes = [(module, module.training) for module in model.modules()]
+    saved = {id(buffer): buffer.clone() for buffer in persistent_buffers(model).values()}
+    slots = [(module, *named) for module, _ in modes for named in module.named_buffers(recurse=False)] if saved else []
+    model.eval()
+    try:
+        yield
+    finally:
+        model.train(modes[0][1])
+        for module, mode in modes:
+            module.training = mode
+        for module, name, buffer in slots:
+            if id(buffer) in saved:
+                setattr(module, name, buffer)
+                if not torch.equal(buffer, saved[id(buffer)]):
+                    buffer.data = saved[id(buffer)]
+
+
 def heldout_loss(model: nn.Module, batches: Iterable[Tensor]) -> float:
     """Mean nats per predicted token over int64 [batch, sequence] batches. The model's mode is put back as it was."""
-    was_training = model.training
-    model.eval()
     total, count = 0.0, 0
-    try:
-        device = next(model.parameters()).device
-        with torch.inference_mode():
-            for batch in (part for whole in batches for part in _split(whole, TOKENS_MAX)):
-                predicted = batch.shape[0] * (batch.shape[1] - 1)
-                total += _prediction_loss(model, batch.to(device)) * predicted
-                count += predicted
-    finally:
-        model.train(was_training)
+    device = next(model.parameters()).device
+    with evaluation_mode(model), torch.inference_mode():
+        for batch in (part for whole in batches for part in _split(whole, TOKENS_MAX)):
+            predicted = batch.shape[0] * (batch.shape[1] - 1)
+            total += _prediction_loss(model, batch.to(device)) * predicted
+            count += predicted
     return total / count if count else math.nan
 
 
@@ -98,7 +115,10 @@ def causal_loss(model: nn.Module, batch: Tensor) -> Tensor:
 def heldout_accuracy(model: nn.Module) -> float | None:
     """Share of the held-out examples that a model with a `heldout_accuracy()` of its own tells right."""
     own = getattr(model, "heldout_accuracy", None)
-    return float(own()) if callable(own) else None
+    if not callable(own):
+        return None
+    with evaluation_mode(model):
+        return float(own())
 
 
 def can_measure(model: nn.Module) -> bool:
@@ -130,7 +150,8 @@ class Evaluator:
         own = getattr(model, "heldout_loss", None)
         if callable(own):
             before_pass()
-            loss = float(own())
+            with evaluation_mode(model):
+                loss = float(own())
         elif not can_measure(model):
             return None
         else:

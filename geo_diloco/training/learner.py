@@ -29,6 +29,7 @@ from geo_diloco.training.executor import OrderExecutor, StepCounts
 from geo_diloco.training.lifecycle.control import TrainingControl
 from geo_diloco.training.lifecycle.deadline import plan_leave
 from geo_diloco.training.lifecycle.divergence import DivergenceGuard
+from geo_diloco.training.models.buffers import unsynchronised_warning
 from geo_diloco.training.port import Accept as Accept
 from geo_diloco.training.port import AdoptOrder as AdoptOrder
 from geo_diloco.training.port import CatchUpOrder as CatchUpOrder
@@ -40,6 +41,7 @@ from geo_diloco.training.port import ResetOrder as ResetOrder
 from geo_diloco.training.port import SampleOrder as SampleOrder
 from geo_diloco.training.replica import Replica
 from geo_diloco.training.schedule import schedule_factor as schedule_factor
+from geo_diloco.training.state.buffers import FixedBufferWatch
 from geo_diloco.training.state.local import Optimizers, TrainingState
 from geo_diloco.training.state.local import check_given as check_given
 from geo_diloco.training.state.saving import Stateful
@@ -119,6 +121,7 @@ class Learner:
         self._first_tokens = self.num_tokens
         self._first_step = self.num_steps
         self._num_saves = 0
+        self._buffer_watch = FixedBufferWatch(model, setup.layout)
         self._guard = DivergenceGuard(self.state.find_nonfinite, setup.manifest)
         self._executor = OrderExecutor(
             self.replica, port, setup.manifest.sync, self._counts, self._recover, setup.background
@@ -208,6 +211,7 @@ class Learner:
         self.num_tokens += tokens
         step_time_us = round((entered - self._left_at + self._orders_s) * 1e6)
         self._executor.report_step(step_time_us, self._loss)
+        self._warn_of_changed_buffers()
         if diverged and not self._executor.finish():
             self._recover("the loss")
         if self._setup.manifest.sync.lockstep:
@@ -223,6 +227,11 @@ class Learner:
         self._left_at = self._setup.clock()
         self.seconds_inside += self._left_at - entered
         return self.finished
+
+    def _warn_of_changed_buffers(self) -> None:
+        """Checks after 1, 2, 4, 8 and so on steps of this process, because it reads the buffers."""
+        if (self.num_steps - self._first_step).bit_count() == 1 and (changed := self._buffer_watch.newly_changed()):
+            self.warn("buffers", unsynchronised_warning(changed))
 
     def _keep_pace(self) -> None:
         """A step that was too quick goes on for a while. Nothing is held meanwhile, and leaving ends it; orders wait

@@ -4,12 +4,15 @@ A fragment's **anchor** is the float32 value of Theta at the version last adopte
 is now minus its anchor. Both are exact copies on the CPU, whatever device and dtype the model has. Nothing is locked:
 `OrderExecutor` lets one thread at a time use a replica. Formulas are in docs/design/numerics.md.
 
+Buffers, at the end of a fragment, are the exception: a delta holds their values (`numerics/model_buffers.py`).
+
 Anchors are never written to: a new Theta replaces the old one, so a vector may be shared with whoever sent it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +22,8 @@ from geo_diloco.numerics.adopt import carry_scale_ppm, shrink_to_carry_
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.numerics.merge import quick_norm
+from geo_diloco.numerics.model_buffers import adopt_buffers
+from geo_diloco.training.state.buffers import ModelBuffers, WeightsWithBuffers
 from geo_diloco.training.state.masters import MasterWeights
 from geo_diloco.training.state.weights import Weights, local_weights
 
@@ -35,7 +40,10 @@ class Replica:
         """Raises LayoutError, naming the first difference, if the module has another layout than the run."""
         self.layout = layout
         self.tensors = layout.bind(model)
-        self.weights = weights or local_weights(MasterWeights(self.tensors), layout)
+        if weights is None:
+            parameters = local_weights(MasterWeights(self.tensors), layout.without_buffers())
+            weights = WeightsWithBuffers(parameters, ModelBuffers(model, layout), layout)
+        self.weights = weights
         self._anchors: list[Tensor | None] = [None] * layout.num_fragments
         usual_size = 2 * sum(layout.num_elements) // layout.num_fragments
         self.buffer_size = max(size for size in layout.num_elements if size <= usual_size)
@@ -101,30 +109,40 @@ class Replica:
 
         Given a `copy` of the weights, this leaves the model alone and turns `copy` into the correction to add to it.
         """
-        size = self.layout.num_elements[fragment]
-        carry = self._delta(fragment, copy, self._room[:size] if size <= len(self._room) else zero_vector(size))
+        size, split = self.layout.num_elements[fragment], partial(self.layout.split, fragment)
+        vector = self._delta(fragment, copy, self._room[:size] if size <= len(self._room) else zero_vector(size))
+        carry, buffers = split(vector)
+        known = split(self.anchor(fragment))[1]  # the values of the buffers that the run has seen
         factor, norm = 1.0, None  # the carry so far is `factor * carry`
         undecided = self.undecided_scale[fragment]
         scales = []
         for merge in merges:
             if merge is None:
-                scale_ppm, factor, undecided = 0, 0.0, 1.0
+                scale_ppm, factor, undecided, known = 0, 0.0, 1.0, buffers
             elif merge[0] is None:
                 norm = quick_norm(carry) if norm is None else norm
                 scale_ppm = carry_scale_ppm(norm * factor if factor else 0.0, kappa=kappa, rbar=merge[1], cap=cap)
                 factor *= scale_ppm / SCALE_ONE
                 undecided *= scale_ppm / SCALE_ONE
             else:
-                d_hat = merge[0] if undecided == 1.0 else merge[0] * undecided
+                d_hat, sent = split(merge[0])
+                known = known if known is buffers else sent.clone()
+                d_hat = d_hat if undecided == 1.0 else d_hat * undecided
                 scale_ppm = shrink_to_carry_(_scale_(carry, factor), d_hat, kappa=kappa, rbar=merge[1], cap=cap)
                 factor, norm, undecided = (1.0 if scale_ppm else 0.0), None, 1.0
             scales.append(scale_ppm)
+        parameters, merged = split(theta)
+        if len(buffers):
+            buffers.copy_(adopt_buffers(buffers, known, merged))
         if copy is not None:
-            torch.sub(_scale_(carry, factor).add_(theta), copy, out=copy)
-        elif factor == 0.0:
+            correction, targets = split(copy)
+            torch.sub(_scale_(carry, factor).add_(parameters), correction, out=correction)
+            targets.copy_(buffers)
+        elif factor == 0.0 and not len(buffers):
             self.weights.write(fragment, theta)
         else:
-            self.weights.write(fragment, _scale_(carry, factor), plus=theta)
+            _scale_(carry, factor)
+            self.weights.write(fragment, vector, plus=theta)
         self._anchors[fragment] = theta
         self.undecided_scale[fragment] = undecided
         return scales
@@ -132,7 +150,9 @@ class Replica:
     def _delta(self, fragment: int, copy: Tensor | None, out: Tensor) -> Tensor:
         if copy is None:
             return self.weights.read(fragment, minus=self.anchor(fragment), out=out)
-        return torch.sub(copy, self.anchor(fragment), out=out)
+        torch.sub(copy, self.anchor(fragment), out=out)
+        self.layout.split(fragment, out)[1].copy_(self.layout.split(fragment, copy)[1])
+        return out
 
 
 def _scale_(vector: Tensor, factor: float) -> Tensor:

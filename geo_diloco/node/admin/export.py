@@ -32,6 +32,7 @@ from geo_diloco.observability import EventLog, stderr_log
 from geo_diloco.runtime.storage.assets import file_ref
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
+from geo_diloco.training.models.buffers import unsynchronised_statistics
 from geo_diloco.training.models.builder import build_model, build_skeleton
 from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
 from geo_diloco.training.models.tokenizer_files import open_tokenizer
@@ -75,6 +76,8 @@ def export(
         manifest = read_manifest(weights.folder)
         if not model_assets(manifest):
             _add_local_files(manifest, weights.folder, draft, log)
+        if warning := unsynchronised_statistics(model, manifest):
+            log.note("buffers", warning, level="warning")
         facts = {"commit": weights.commit, "final": weights.is_final}
         write_model(model, manifest, draft, assets=weights.folder.assets, dtype=dtype, facts=facts, merge=merge)
     if snapshot is None:

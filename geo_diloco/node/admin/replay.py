@@ -18,7 +18,7 @@ from geo_diloco.errors import BlobError, DigestMismatch, FrameError, ModelError,
 from geo_diloco.manifest import Digest, FragmentId, RunManifest, Seq, Term, Version
 from geo_diloco.node.handlers.resync import apply_of
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot, read_manifest
-from geo_diloco.numerics.fragments import Layout, fragment_digest, gather, named_trainable
+from geo_diloco.numerics.fragments import Layout, fragment_digest, gather
 from geo_diloco.protocol.effects import Effect, Merge, Seal
 from geo_diloco.protocol.events import Applied, FoundRun, FragmentReplaced, Merged, MergeFailed, Sealed, SnapshotLoaded
 from geo_diloco.protocol.messages import Commit, Found, Snapshot
@@ -88,7 +88,7 @@ class UpdateReplay:
     def _initial_weights(self) -> dict[str, Tensor] | None:
         """Theta_0, if it can be rebuilt. Only the founder reads the pretrained model that the manifest names."""
         try:
-            return named_trainable(build_model(self._spec, with_weights=self._folder.key.exists()))
+            return self.layout.tensors_of(build_model(self._spec, with_weights=self._folder.key.exists()))
         except ModelError:
             return None
 

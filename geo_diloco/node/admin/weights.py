@@ -9,14 +9,13 @@ from dataclasses import dataclass
 from torch import Tensor, nn
 
 from geo_diloco.errors import DigestMismatch, LayoutError, RunDirError, TapeError
-from geo_diloco.manifest import Digest, FragmentId
+from geo_diloco.manifest import Digest
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot, read_manifest
-from geo_diloco.numerics.codecs import frame as codec
+from geo_diloco.numerics.codecs.fragment import decode_fragment
 from geo_diloco.numerics.fragments import (
     fragment_digest,
     gather,
     layout_for_run,
-    named_trainable,
     scatter_,
     vector_from_bytes,
 )
@@ -59,15 +58,15 @@ class StoredWeights:
         """Write the weights into the model, one fragment at a time. Raises BlobError, FrameError, DigestMismatch."""
         layout = layout_for_run(model, read_manifest(self.folder))
         check_layout(layout.digest, self.layout_digest)
-        tensors, store = named_trainable(model), BlobStore(self.folder.blobs, is_read_only=True)
-        for p, size in enumerate(layout.num_elements):
+        tensors, store = layout.tensors_of(model), BlobStore(self.folder.blobs, is_read_only=True)
+        for p, num_buffers in enumerate(layout.num_buffer_elements):
             theta = gather(tensors, layout, p) if self.read is None else self.read(p)
             for commit in (each for each in self.updates if each.fragment == p):
-                frame = store.get(commit.update)
-                update = codec.decode(frame, num_elements=size, layout_digest=layout.digest, fragment=FragmentId(p))
-                theta = (
-                    update if commit.restores else apply_update(theta, None, update, eta=commit.eta, mu=commit.mu)[0]
-                )
+                update = decode_fragment(store.get(commit.update), layout, p)
+                if commit.restores:
+                    theta = update
+                else:
+                    theta, _ = apply_update(theta, None, update, eta=commit.eta, mu=commit.mu, num_buffers=num_buffers)
             if fragment_digest(theta) != self.digests[p]:
                 raise DigestMismatch(f"fragment {p} is not the one that was committed")
             scatter_(theta, tensors, layout, p)

@@ -22,7 +22,7 @@ from geo_diloco.manifest import CodecSpec, Digest, FragmentId
 from geo_diloco.node.handlers.follower import Backoff, FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.node.host.context import NodeContext
-from geo_diloco.numerics.codecs import frame as codec
+from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment
 from geo_diloco.numerics.merge import quick_norm
 from geo_diloco.protocol.effects import (
     Adopt,
@@ -170,13 +170,7 @@ class LearnerHandler:
             return None
 
     def _decode(self, blob: BlobRef, fragment: FragmentId) -> Tensor:
-        layout = self._ctx.outer.layout
-        return codec.decode(
-            self._ctx.store.get(blob),
-            num_elements=layout.num_elements[fragment],
-            layout_digest=layout.digest,
-            fragment=fragment,
-        )
+        return decode_fragment(self._ctx.store.get(blob), self._ctx.outer.layout, fragment)
 
     def _run_finished(self, effect: RunFinished) -> None:
         async def finish() -> None:
@@ -217,9 +211,8 @@ class LearnerHandler:
         ctx, layout = self._ctx, self._ctx.outer.layout
 
         def encode() -> tuple[BlobRef, float]:
-            frame = codec.encode(delta, spec, layout_digest=layout.digest, fragment=event.fragment)
-            blob = ctx.store.put(frame)
-            return blob, quick_norm(delta)
+            blob = ctx.store.put(encode_fragment(delta, spec, layout, event.fragment))
+            return blob, quick_norm(layout.split(event.fragment, delta)[0])
 
         backoff = Backoff()
         while True:

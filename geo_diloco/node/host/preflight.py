@@ -46,7 +46,9 @@ def learner_layout(model: nn.Module, manifest: RunManifest, known: Layout | None
             known = checked_layout(manifest)  # tells the script's changes from the run's own
     try:
         sync = manifest.sync
-        layout = known or layout_from_module(model, num_fragments=sync.num_fragments, split_above=sync.split_above or 0)
+        layout = known or layout_from_module(
+            model, num_fragments=sync.num_fragments, split_above=sync.split_above or 0, buffers=sync.buffers or ()
+        )
         layout.bind(model)
     except ModelError as error:
         raise LayoutError(f"this model is not the run's: {error}") from error

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.numerics.fragments import Layout
+from geo_diloco.numerics.fragments import Layout, plain_buffers
 
 
 class MappedWeights:
@@ -22,7 +22,7 @@ class MappedWeights:
     """
 
     def __init__(self, model: nn.Module, layout: Layout, folder: Path) -> None:
-        self._layout, tensors = layout, layout.bind(model)
+        self._model, self._layout, tensors = model, layout, layout.bind(model)
         # The file is ordered by parameter, so that one that spans fragments is still a single view.
         *starts, total = accumulate((tensor.numel() for tensor in tensors.values()), initial=0)
         self._starts = dict(zip(tensors, starts, strict=True))
@@ -37,7 +37,11 @@ class MappedWeights:
 
     def load(self, fragment: int, theta: Tensor) -> None:
         """Set one fragment. Raises OSError on a full disk, where writing to the mapping would kill the process."""
+        buffers = plain_buffers(self._model) if self._layout.buffers else {}
         for spec in self._layout.of(fragment):
+            if spec.is_buffer:
+                spec.select(buffers[spec.name].detach()).copy_(spec.view(theta))
+                continue
             skipped = spec.rows[0] * math.prod(spec.shape[1:]) if spec.rows else 0
             self._file.seek(4 * (self._starts[spec.name] + skipped))
             data = spec.view(theta).view(-1).numpy().data.cast("B")

@@ -18,11 +18,12 @@ from torch import Tensor, nn
 from geo_diloco.errors import ConfigError, LayoutError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
-from geo_diloco.numerics.parameters import plain_name
+from geo_diloco.numerics.parameters import plain_buffers, plain_name
 from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, set_balancing_loss
 from geo_diloco.training.models.hub import no_progress_bar
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
+_BUFFERS_FILE = "buffers.safetensors"
 _TOKENIZER_SUFFIXES = (".json", ".jinja", ".txt", ".model", ".spm", ".codes", ".tiktoken")
 _NOT_TOKENIZER_PREFIXES = ("model.", "pytorch_model", "adapter_")
 
@@ -33,9 +34,9 @@ def export_model(
     """Write the model of the user's own manifest with the weights `theta`, one float32 vector per fragment."""
     with staged_folder(to_dir) as draft:
         model = build_model(manifest.model, with_weights=True)
-        tensors = named_trainable(model)
-        if set(tensors) != set(map(plain_name, layout.parameters)):
+        if set(named_trainable(model)) != set(map(plain_name, layout.parameters)):
             raise LayoutError("the manifest builds another model than the one that was trained")
+        tensors = layout.tensors_of(model)
         for fragment in range(layout.num_fragments):
             scatter_(theta[fragment], tensors, layout, fragment)
         write_model(model, manifest, draft)
@@ -90,6 +91,7 @@ def write_model(
     is_pretrained = callable(getattr(model, "save_pretrained", None))
     if is_adapter:
         _save_adapter(model, manifest.model, folder)
+        _save_buffers(model, manifest.sync.buffers or (), folder)
     elif is_pretrained:
         _save_pretrained(model, folder, assets)
     else:
@@ -128,6 +130,13 @@ def _save_adapter(model: Any, spec: ModelSpec, folder: Path) -> None:
     model.save_pretrained(str(folder), save_embedding_layers=False)  # "auto" reads the path or hub that the spec names
 
 
+def _save_buffers(model: nn.Module, names: Sequence[str], folder: Path) -> None:
+    """peft saves the adapter alone, but training has also changed these buffers of the base model."""
+    buffers = plain_buffers(model)
+    if tensors := {name: buffers[name].clone(memory_format=torch.contiguous_format) for name in names}:
+        save_file(tensors, folder / _BUFFERS_FILE)
+
+
 def _save_pretrained(model: Any, folder: Path, assets: Path | None) -> None:
     set_balancing_loss(model, enabled=False)
     generation = assets / GENERATION_CONFIG if assets and (assets / GENERATION_CONFIG).exists() else None
@@ -151,6 +160,8 @@ def _copy_tokenizer(manifest: RunManifest, assets: Path, folder: Path) -> None:
 def _model_card(manifest: RunManifest, folder: Path, *, is_pretrained: bool) -> str:
     if (folder / "adapter_config.json").exists():
         load = 'model = peft.AutoPeftModelForCausalLM.from_pretrained("this folder")'
+        if (folder / _BUFFERS_FILE).exists():
+            load += f'\nmodel.load_state_dict(safetensors.torch.load_file("{_BUFFERS_FILE}"), strict=False)'
     elif is_pretrained:
         load = 'model = transformers.AutoModelForCausalLM.from_pretrained("this folder")'
     else:
