@@ -33,7 +33,6 @@ from geo_diloco.numerics.fragments import (
     fragment_digest,
     gather,
     layout_for_run,
-    named_trainable,
     split_threshold,
 )
 from geo_diloco.observability import EventLog, stderr_log
@@ -305,7 +304,7 @@ def _read_token(run_dir: RunDir) -> str:
 
 
 def _start_from_theta_0(ctx: NodeContext, model: nn.Module) -> None:
-    tensors = named_trainable(model)
+    tensors = ctx.layout.tensors_of(model)
     for p in range(ctx.layout.num_fragments):
         ctx.outer.start_fragment(FragmentId(p), gather(tensors, ctx.layout, p))
 
