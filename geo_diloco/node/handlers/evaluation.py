@@ -29,7 +29,7 @@ from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.hardware import pick_device
 from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.node.host.weights import MappedWeights
-from geo_diloco.numerics.fragments import gather, named_trainable, scatter_
+from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Audit, Evaluate
 from geo_diloco.protocol.events import Audited, Evaluated
@@ -38,6 +38,7 @@ from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.outer_state import audit_losses
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.training.evaluate import Evaluator, can_measure
+from geo_diloco.training.models.buffers import unsynchronised_statistics
 from geo_diloco.training.models.builder import base_layout, build_model
 
 NICENESS = 10
@@ -99,6 +100,8 @@ class EvaluationHandler:
         device = self._device(size + frozen)
         release_free_memory()
         self._model = build_model(ctx.manifest.model, assets=ctx.run_dir.assets).to(device)
+        if warning := unsynchronised_statistics(self._model, ctx.manifest):
+            ctx.log.note("buffers", warning, level="warning")
         modules = [each for each in self._model.modules() if not isinstance(each, torch.jit.ScriptModule)]
         if device.type == "cpu" and size + frozen >= MAPPED_BYTES_MIN:
             self._mapped = mapped = MappedWeights(self._model, ctx.layout, ctx.run_dir.root)
@@ -165,7 +168,7 @@ class EvaluationHandler:
         losses: tuple[float | None, ...] = ()
         try:
             if proceed:
-                theta = gather(named_trainable(self._model), self._ctx.layout, order.fragment)
+                theta = gather(self._ctx.layout.tensors_of(self._model), self._ctx.layout, order.fragment)
                 losses = self._audit_losses(order, files, theta)
                 self._load_fragment(order.fragment, theta)  # an exception ends the measurement too
         finally:
@@ -326,7 +329,7 @@ class EvaluationHandler:
 
     def _load_fragment(self, fragment: int, vector: Tensor) -> None:
         if self._mapped is None:
-            scatter_(vector, named_trainable(self._model), self._ctx.layout, fragment)
+            scatter_(vector, self._ctx.layout.tensors_of(self._model), self._ctx.layout, fragment)
         else:
             self._mapped.load(fragment, vector)
 
@@ -344,7 +347,7 @@ class EvaluationHandler:
 
     def _fragments(self) -> Iterator[Tensor]:
         """Read the measured weights back from the model, because Theta has moved on."""
-        tensors = named_trainable(self._model)
+        tensors = self._ctx.layout.tensors_of(self._model)
         for fragment in range(self._ctx.layout.num_fragments):
             self._check_interrupt()
             yield gather(tensors, self._ctx.layout, fragment)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.manifest import CodecSpec, FragmentId, PeerId
-from geo_diloco.numerics.codecs import frame as codec
+from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment
 from geo_diloco.numerics.fragments import bytes_from_vector
 from geo_diloco.protocol.effects import (
     Adopt,
@@ -333,13 +333,7 @@ class SimLearnerProcess(TrainingProcess):
         return self._outer.theta(effect.fragment)
 
     def _decode(self, blob: BlobRef, fragment: FragmentId) -> Tensor:
-        layout = self.world.layout
-        return codec.decode(
-            self._disk.contributions[blob],
-            num_elements=layout.num_elements[fragment],
-            layout_digest=layout.digest,
-            fragment=fragment,
-        )
+        return decode_fragment(self._disk.contributions[blob], self.world.layout, fragment)
 
     # ---- following
 
@@ -406,10 +400,10 @@ class SimLearnerProcess(TrainingProcess):
 
     def _encode(self, event: SampleTaken, delta_N: Tensor, spec: CodecSpec) -> None:
         layout = self.world.layout
-        frame = codec.encode(delta_N, spec, layout_digest=layout.digest, fragment=event.fragment)
+        frame = encode_fragment(delta_N, spec, layout, event.fragment)
         blob = blob_ref(frame)
         self._disk.contributions[blob] = frame
-        norm = float(torch.linalg.vector_norm(delta_N, dtype=torch.float64))
+        norm = float(torch.linalg.vector_norm(layout.split(event.fragment, delta_N)[0], dtype=torch.float64))
         self.handle(DeltaEncoded(event.fragment, event.round, blob, norm))
 
     def _upload(self, blob: BlobRef) -> None:

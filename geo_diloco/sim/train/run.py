@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from geo_diloco.config import Fault
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ElectionSpec, FragmentId, RunManifest
-from geo_diloco.numerics.fragments import gather, layout_for_run, named_trainable, scatter_
+from geo_diloco.numerics.fragments import gather, layout_for_run, scatter_
 from geo_diloco.protocol.effects import Audit
 from geo_diloco.runtime.outer_state import OuterState, audit_losses
 from geo_diloco.sim.clock import EventQueue
@@ -31,6 +31,7 @@ from geo_diloco.sim.train.syncer import SyncerProcess
 from geo_diloco.sim.train.world import TrainingWorld, peer_named
 from geo_diloco.tape import TokenSummary, summarize_boots
 from geo_diloco.training.evaluate import Evaluator, heldout_accuracy
+from geo_diloco.training.models.buffers import with_buffers
 from geo_diloco.training.models.builder import build_model
 
 DRAIN_MS = 10_000
@@ -105,8 +106,9 @@ class Simulation:
         alone = ElectionSpec(electors=1)
         self.manifest = replace(self.manifest, founder=peer_named("founder"), election=alone, nonce=f"{self.seed:032x}")
         model = build_model(self.manifest.model, with_weights=True)
+        self.manifest = with_buffers(self.manifest, model)
         layout = layout_for_run(model, self.manifest)
-        theta_0 = [gather(named_trainable(model), layout, p) for p in range(layout.num_fragments)]
+        theta_0 = [gather(layout.tensors_of(model), layout, p) for p in range(layout.num_fragments)]
         self._model = model
         self._measured = build_model(self.manifest.model)
         self._gauge = Gauge(self.manifest, num_points=self.num_points)
@@ -140,13 +142,13 @@ class Simulation:
     def _audit(self, audit: Audit, frames: list[bytes]) -> tuple[float | None, ...]:
         outer = self.syncer.outer
         model = self._with_theta(outer)
-        load = partial(scatter_, tensors=named_trainable(model), layout=outer.layout, fragment=audit.fragment)
+        load = partial(scatter_, tensors=outer.layout.tensors_of(model), layout=outer.layout, fragment=audit.fragment)
         measure = partial(self._gauge.sample, model)
         return audit_losses(audit, frames, outer.theta(audit.fragment), outer.layout, load, measure)
 
     def _with_theta(self, outer: OuterState) -> nn.Module:
         """Theta as a model of its own, to be measured."""
-        tensors = named_trainable(self._measured)
+        tensors = outer.layout.tensors_of(self._measured)
         for fragment in range(outer.layout.num_fragments):
             scatter_(outer.theta(FragmentId(fragment)), tensors, outer.layout, fragment)
         return self._measured
