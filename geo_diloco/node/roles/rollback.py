@@ -9,7 +9,7 @@ from typing import Any
 from geo_diloco.errors import GeoDilocoError, RefusedError
 from geo_diloco.manifest import CodecSpec, FragmentId
 from geo_diloco.node.host.context import NodeContext
-from geo_diloco.numerics.codecs import frame as codec
+from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.fragments import fragment_digest
 from geo_diloco.protocol.events import RollbackAsked
 from geo_diloco.protocol.messages import BlobRef, is_partly_restored
@@ -115,8 +115,6 @@ class RollbackHandler:
         updates, momenta, lossless = [], [], CodecSpec(name="none")
         for p in map(FragmentId, range(len(record.digests))):
             theta = self._archive.read(record, p)
-            updates.append(
-                self._put_update(codec.encode(theta, lossless, layout_digest=record.layout_digest, fragment=p))
-            )
+            updates.append(self._put_update(encode_fragment(theta, lossless, self._ctx.layout, p)))
             momenta.append(fragment_digest(theta.zero_()))
         return RollbackAsked(record.commit, tuple(updates), record.digests, tuple(momenta))
