@@ -11,6 +11,7 @@ import hashlib
 import json
 from collections import deque
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from geo_diloco.errors import RunDirError, TapeError, TransferError
@@ -23,6 +24,7 @@ from geo_diloco.protocol.events import VotePersisted
 from geo_diloco.protocol.messages import BlobRef, Commit
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
+from geo_diloco.runtime.net.limits import RateLimit
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, pack_line
@@ -32,6 +34,18 @@ RECORD_BYTES_MAX = 4096
 DISK_RETRY_S = 1.0
 SUPPLIED_MAX = 4
 """Peers that get our update blobs at once."""
+ENTRIES_PER_S, ENTRY_BYTES_PER_S = 2000, 16e6
+"""Of the answers to `Need`: for all standbys together, and again for all other peers."""
+
+
+@dataclass
+class _Lane:
+    """Lets the peers that wait for entries take turns, one entry each, within a shared rate."""
+
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    rate: RateLimit = field(
+        default_factory=lambda: RateLimit(messages_per_s=ENTRIES_PER_S, bytes_per_s=ENTRY_BYTES_PER_S, burst_s=0.25)
+    )
 
 
 def read_vote_record(path: Path) -> VoteRecord | None:
@@ -70,6 +84,9 @@ class ElectorHandler:
         self._ctx, self._driver, self._links, self._sources = ctx, driver, links, sources
         self._to_persist: PersistVote | None = None
         self._is_persisting = False
+        self._standby_lane, self._other_lane = _Lane(), _Lane()
+        self._requests: dict[PeerId, SendEntries | None] = {}
+        """The peers that are being answered, each with its newest request that still waits."""
         self._supply: dict[PeerId, deque[BlobRef]] = {}
         """Updates that a candidate still has to get from us, oldest first."""
 
@@ -102,24 +119,42 @@ class ElectorHandler:
     # ---- the chain for others
 
     def _send_entries(self, effect: SendEntries) -> None:
+        """Answer in the background: reading and packing a long history would block the event loop for seconds."""
+        if effect.to not in self._requests:
+            self._driver.start(self._answer_all(effect.to), name=f"entries for {effect.to[:8]}")
+        self._requests[effect.to] = effect
+
+    async def _answer_all(self, to: PeerId) -> None:
+        """Finish each answer before the next. Starting over whenever the peer asks again might never reach the end."""
+        try:
+            while (effect := self._requests[to]) is not None:
+                self._requests[to] = None
+                await self._answer(effect)
+        finally:
+            del self._requests[to]
+
+    async def _answer(self, effect: SendEntries) -> None:
+        lane = self._standby_lane if self._ctx.access.is_standby(effect.to) else self._other_lane
         updates: list[BlobRef] = []
         for digest in effect.digests:
-            if not self._send_entry(effect.to, digest):
+            async with lane.turn:
+                size = self._send_entry(effect.to, digest)
+                if size and effect.upload and isinstance(entry := self._ctx.chain.entry(digest), Commit):
+                    updates.append(entry.update)
+                await asyncio.sleep(lane.rate.wait_s(size or 0))
+            if size is None:
                 return
-            entry = self._ctx.chain.entry(digest)
-            if isinstance(entry, Commit):
-                updates.append(entry.update)
         if effect.upload:
             self._upload_to(effect.to, updates)
 
-    def _send_entry(self, to: PeerId, digest: Digest) -> bool:
-        """False if there is no link to that peer: it will ask again."""
+    def _send_entry(self, to: PeerId, digest: Digest) -> int | None:
+        """Return the entry's size, or None if there is no link to that peer: it will ask again."""
         signed = self._ctx.chain.signed(digest)
         line = "" if signed is None else signed.to_line()
         if not line or len(line) > MESSAGE_LINE_BYTES_MAX:
             self._ctx.log.note("ballots", f"entry {digest[:12]} is not available to send", level="warning")
-            return True
-        return self._links.tell(to, pack_line(line))
+            return len(line)
+        return len(line) if self._links.tell(to, pack_line(line)) else None
 
     def _upload_to(self, to: PeerId, updates: list[BlobRef]) -> None:
         """What it asks for now replaces what it asked for before."""

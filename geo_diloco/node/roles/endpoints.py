@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -128,22 +129,21 @@ class Endpoints:
 
     # ---- the chain
 
-    def signed_entries(self, from_seq: int, limit: int) -> list[Signed]:
+    def signed_entries(self, from_seq: int, limit: int) -> Iterator[Signed]:
         """Of the chain that counts, as far as it is on this disk; the newest ones may not be durable yet."""
-        found: list[Signed] = []
         if not self.has_begun:
-            return found
-        election = self._node.core.election
+            return
+        election, base = self._node.core.election, self._ctx.chain.base
         for seq in range(from_seq, from_seq + limit):
             digest = election.digest_at(Seq(seq))
             signed = None if digest is None else self._ctx.chain.signed(digest)
-            if signed is None:
-                break
-            found.append(signed)
-        base = self._ctx.chain.base
-        if limit and not found and base is not None and from_seq <= base.seq:
-            raise Refusal(410, "compacted", f"the chain continues at entry {base.seq + 1}; /v1/base replaces the rest")
-        return found
+            if signed is not None:
+                yield signed
+            elif seq == from_seq and base is not None and seq <= base.seq:
+                detail = f"the chain continues at entry {base.seq + 1}; /v1/base replaces the rest"
+                raise Refusal(410, "compacted", detail)
+            else:
+                return
 
     async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
         return await self._node.compactor.base_for(next_seq, state_seq) if self.has_begun else None

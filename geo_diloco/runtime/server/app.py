@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+from collections.abc import Iterable
 from contextlib import aclosing
 from typing import Any, Protocol
 
@@ -82,7 +83,9 @@ class ServerPort(Protocol):
     def layout(self) -> bytes:
         """Canonical JSON, which hashes to the digest in the chain's `found`."""
 
-    def signed_entries(self, from_seq: int, limit: int) -> list[Signed]: ...
+    def signed_entries(self, from_seq: int, limit: int) -> Iterable[Signed]:
+        """Read lazily: the server stops when its response is full."""
+
     def proof(self, first: int, limit: int) -> list[Signed]:
         """Of who serves: durable `found`, `roster` and `open` entries, counted from 0."""
 
@@ -144,6 +147,8 @@ class HttpServer:
         self.counters = ByteCounters()
         self._lanes = lanes or BandwidthLimits()
         self._turns = RequestQueue()
+        self._entry_turns = RequestQueue(at_once=1)
+        """Each of these responses may take the event loop tens of milliseconds."""
         self._blobs = BlobRoutes(
             [store] if assets is None else [store, assets],
             accepts=lambda digest, uploader: self._port.accepts(digest, uploader),
@@ -241,7 +246,8 @@ class HttpServer:
         first = number(request.query.get("from", "0"), "from")
         return await self._entries(request, self._port.proof(first, ENTRIES_PER_ANSWER_MAX))
 
-    async def _entries(self, request: web.Request, entries: list[Signed]) -> web.StreamResponse:
+    async def _entries(self, request: web.Request, entries: Iterable[Signed]) -> web.StreamResponse:
+        await self._entry_turns.take()
         lines: list[bytes] = []
         size = 0
         for signed in entries:

@@ -68,6 +68,7 @@ class Elector:
         self._entries = {signed.digest: (signed, entry) for entry in entries for signed in [seal_entry(entry, ME)]}
         self.digests = tuple(self._entries)
         ctx = SimpleNamespace(run_dir=SimpleNamespace(vote=path), chain=self, store=self, log=EventLog())
+        ctx.access = SimpleNamespace(is_standby=lambda peer: peer == ANN)
         self._do = ElectorHandler(ctx, self.driver, self, self).interpreters()
 
     def do(self, effect: Any) -> None:
@@ -192,8 +193,8 @@ def test_a_record_with_one_digit_changed_is_damaged_too(tmp_path: Path) -> None:
 def test_entries_go_out_as_signed_and_updates_after_them(tmp_path: Path) -> None:
     async def talk(it: Elector) -> None:
         it.do(SendEntries(ANN, it.digests, upload=True))
-        assert len(it.told) == 2 and it.pushed == []
         await it.done()
+        assert len(it.told) == 2
         assert it.pushed == [commit(ME.peer_id).update.digest]
         it.do(SendEntries(ANN, it.digests, upload=False))
         await it.done()
@@ -219,6 +220,7 @@ def test_an_update_that_does_not_get_there_is_left_for_the_next_time(tmp_path: P
 def test_what_is_not_here_or_not_reachable_is_not_sent(tmp_path: Path) -> None:
     async def talk(it: Elector) -> None:
         it.do(SendEntries(ANN, (Digest("e" * 64), *it.digests), upload=False))
+        await it.done()
         assert len(it.told) == 2
         it.held = set()
         it.do(SendEntries(ANN, it.digests, upload=True))
@@ -227,5 +229,36 @@ def test_what_is_not_here_or_not_reachable_is_not_sent(tmp_path: Path) -> None:
         it.do(SendEntries(ANN, it.digests, upload=True))
         await it.done()
         assert it.pushed == []
+
+    with_elector(tmp_path / "vote.json", talk)
+
+
+def test_a_flood_of_needs_neither_blocks_the_loop_nor_delays_a_standby(tmp_path: Path) -> None:
+    async def talk(it: Elector) -> None:
+        receivers: list[str] = []
+        it.tell = lambda peer, text: not receivers.append(peer)
+        viewers = [PeerId(f"{number:064x}") for number in range(8)]
+        for _ in range(100):
+            for viewer in viewers:
+                it.do(SendEntries(viewer, it.digests * 10, upload=False))
+        it.do(SendEntries(ANN, it.digests * 10, upload=False))
+        while it.driver._jobs:
+            before = len(receivers)
+            await asyncio.sleep(0)
+            assert len(receivers) - before <= 2, "one entry per lane in an iteration of the loop"
+        assert receivers[:40].count(ANN) > 10 and len(receivers) == 20 * (1 + len(viewers))
+
+    with_elector(tmp_path / "vote.json", talk)
+
+
+def test_a_repeated_need_lets_the_running_answer_finish(tmp_path: Path) -> None:
+    async def talk(it: Elector) -> None:
+        it.do(SendEntries(ANN, it.digests, upload=False))
+        while not it.told:
+            await asyncio.sleep(0)
+        for _ in range(5):
+            it.do(SendEntries(ANN, it.digests[:1], upload=False))
+        await it.done()
+        assert it.told == [it.signed(digest).to_line() for digest in (*it.digests, it.digests[0])]
 
     with_elector(tmp_path / "vote.json", talk)

@@ -1,4 +1,4 @@
-"""Who may upload what to a listening node, and that no upload disturbs another transfer."""
+"""Who may upload what to a listening node, and that no request disturbs another transfer or the node."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -19,7 +19,7 @@ from geo_diloco.protocol.effects import AcceptBlob, ForgetBlob, Send
 from geo_diloco.protocol.events import BlobArrived
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.runtime.net.client import fetch_manifest, make_session
+from geo_diloco.runtime.net.client import fetch_entries, fetch_manifest, make_session
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.pieces import UNVERIFIED_HEADER
 from geo_diloco.runtime.storage.store import PIECE_BYTES, BlobStore, blob_ref, piece_digests
@@ -27,6 +27,7 @@ from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
 from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.signed import Signed
 from geo_diloco.runtime.wire.urls import url_from_host
 from tests.unit.node.contexts import node_context
 
@@ -195,5 +196,16 @@ def test_an_upload_that_outlives_its_announcement_leaves_nothing(serve):
         async with client.session.put(url, data=body(), headers=length) as response:
             assert response.status == 404
         assert not site.store.has(ref) and not site.store._partials
+
+    serve(scenario)
+
+
+def test_the_chain_route_reads_little_more_than_it_returns(serve):
+    async def scenario(site):
+        read, entry = [], Signed("x" * 400_000, "a" * 64, "b" * 128)
+        site.election = SimpleNamespace(digest_at=str)
+        site.ctx.chain.signed = lambda digest: read.append(digest) or entry
+        assert await fetch_entries((await site.client()).session, site.url, 0, limit=256) == [entry] * 2
+        assert read == ["0", "1", "2"]
 
     serve(scenario)
