@@ -81,7 +81,7 @@ class Links:
         log: EventLog,
         take_policy: Callable[[str], object] = lambda signed: None,
     ) -> None:
-        """`url_of`: where a peer can be dialed, if it can; `heard` is told every message once the core has it."""
+        """`url_of`: where a peer can be dialed, if it can; `heard` is told a standby's messages after the core."""
         self._driver = driver
         self._sealer = sealer
         self._connect = connect
@@ -150,7 +150,7 @@ class Links:
             try:
                 if item.purpose == "amendment":
                     self._take_policy(item.to_line())
-                else:
+                elif link.rights.role != "viewer":  # a learner may be an elector, which passes entries on
                     self._take_entry(item)
             except RemoteProtocolError as exc:
                 link.close(str(exc), code=CLOSE_PROTOCOL)
@@ -195,7 +195,8 @@ class Links:
                 role=link.rights.role,
             )
         )
-        self._heard(envelope.sender, envelope.message)
+        if link.rights.role == "standby":  # others must not name an address to dial, or speak as the syncer
+            self._heard(envelope.sender, envelope.message)
 
     # ---- links that we dial
 

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 
 from aiohttp import web
-from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Handler
 
 from geo_diloco.errors import ConfigError
@@ -19,7 +17,7 @@ from geo_diloco.runtime.bootstrap.metrics import CONTENT_TYPE, BootstrapMetrics
 from geo_diloco.runtime.bootstrap.node import BootstrapNode
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.net.limits import ConnectionLimiter, address_of, connections_max, network_of
-from geo_diloco.runtime.server.responses import Refusal, number, refusals, write_answer
+from geo_diloco.runtime.server.responses import Refusal, number, refusals, server_logger, write_answer
 from geo_diloco.runtime.wire.bootstrap import BootstrapDescription, BootstrapResponse, DialOutcome, ReachabilityResult
 from geo_diloco.version import __version__
 
@@ -48,12 +46,10 @@ class BootstrapServer:
     @asynccontextmanager
     async def listening(self, host: str, port: int) -> AsyncIterator[int]:
         """Serve until the context ends, and yield the port. Raises ConfigError."""
-        logger = logging.getLogger(__name__)
-        logger.addFilter(_is_server_error)
         runner = web.AppRunner(
             self._app,
             access_log=None,
-            logger=logger,
+            logger=server_logger(),
             keepalive_timeout=IDLE_S,
             shutdown_timeout=0.5,
             lingering_time=0,
@@ -137,11 +133,6 @@ async def _listen(limiter: ConnectionLimiter, host: str, port: int) -> asyncio.S
         return await loop.create_server(limiter.make_protocol, host, port)
     except OSError as exc:
         raise ConfigError(f"can't listen on {host}:{port}: {exc.strerror or exc}; choose another --http-port") from exc
-
-
-def _is_server_error(record: logging.LogRecord) -> bool:
-    """Keep malformed requests, which any public port receives, out of the log."""
-    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
 def _admit(limiter: RequestLimiter, request: web.Request, what: str) -> str:

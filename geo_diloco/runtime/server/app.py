@@ -48,7 +48,7 @@ from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
 from geo_diloco.runtime.net.tls import TlsAcceptor
 from geo_diloco.runtime.server.auth import Authenticator
 from geo_diloco.runtime.server.blobs import BlobRoutes
-from geo_diloco.runtime.server.responses import Refusal, number, read_body, refusals, write_answer
+from geo_diloco.runtime.server.responses import Refusal, number, read_body, refusals, server_logger, write_answer
 from geo_diloco.runtime.server.routes import CONTROL
 from geo_diloco.runtime.server.throttling import throttling
 from geo_diloco.runtime.storage.store import BlobStore
@@ -191,6 +191,7 @@ class HttpServer:
         runner = web.AppRunner(
             app,
             access_log=None,
+            logger=server_logger(),
             auto_decompress=False,
             shutdown_timeout=1.0,
             lingering_time=2.0,

@@ -10,12 +10,14 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
+from typing import TypeVar
 
 from aiohttp import web
 
 from geo_diloco.errors import BlobError, RemoteProtocolError
 from geo_diloco.manifest import Digest, PeerId
 from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.driver import num_processors
 from geo_diloco.runtime.net.client import ByteCounters, Deadline
 from geo_diloco.runtime.net.limits import RequestQueue, address_of
 from geo_diloco.runtime.server.responses import (
@@ -53,11 +55,14 @@ from geo_diloco.runtime.transfer.spans import Span
 
 SPAN_PIECES_MAX = 64
 """Of one request."""
+READS_MAX = 16
+"""Threads that read for clients. Fewer than asyncio has, because votes and entries are written on the others."""
 ANNOUNCEMENT_WAITS_S = (0.002, 0.01, 0.03, 0.06)
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,8})-([0-9]{1,8})/([0-9]{1,8})")
 _RANGE = re.compile(r"bytes=([0-9]{1,8})-([0-9]{0,8})")
 
 
+T = TypeVar("T")
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
@@ -86,6 +91,7 @@ class BlobRoutes:
         self._counters = counters
         self._lanes = lanes
         self._turns = turns
+        self._reads = asyncio.Semaphore(min(READS_MAX, num_processors() + 1))
         self._reservations = UploadReservations(
             self._store.free_bytes, lambda ref, peer: accepts(ref.digest, PeerId(peer)) == ref
         )
@@ -107,10 +113,14 @@ class BlobRoutes:
 
         return handle
 
+    async def _read(self, function: Callable[..., T], *args: object) -> T:
+        async with self._reads:
+            return await asyncio.to_thread(function, *args)
+
     async def _status(self, request: web.Request) -> web.StreamResponse:
         ref, store = self._readable(request)
         with _not_taken():
-            status = await asyncio.to_thread(store.status, ref, _sender(request))
+            status = await self._read(store.status, ref, _sender(request))
         # The length that GET would send. Without one, the client does not reuse the connection.
         length = {"Content-Length": str(num_pieces(ref.size) * PIECE_DIGEST_BYTES)}
         return web.Response(headers=headers_from_status(ref, status) | length)
@@ -118,8 +128,8 @@ class BlobRoutes:
     async def _index(self, request: web.Request) -> web.StreamResponse:
         ref, store = self._readable(request)
         with _not_held():
-            index = await asyncio.to_thread(store.index, ref)
-            status = await asyncio.to_thread(store.status, ref)
+            index = await self._read(store.index, ref)
+            status = await self._read(store.status, ref)
         return await self._send(request, ref, [index], headers=headers_from_status(ref, status))
 
     async def _get_pieces(self, request: web.Request) -> web.StreamResponse:
@@ -147,7 +157,7 @@ class BlobRoutes:
             return store.read_piece(ref, (span.begin + first) // PIECE_BYTES)
 
         with _not_held():
-            begin = await asyncio.to_thread(read_first)
+            begin = await self._read(read_first)
         parts = self._parts(store, ref, Span(span.begin + first, span.begin + last + 1), begin)
         del begin  # a slow reader holds only its current piece
         headers["Content-Length"] = str(last + 1 - first)
@@ -165,7 +175,7 @@ class BlobRoutes:
             at += len(part)
             if at >= wanted.end:
                 return
-            data = await asyncio.to_thread(store.read_piece, ref, at // PIECE_BYTES)
+            data = await self._read(store.read_piece, ref, at // PIECE_BYTES)
 
     async def _send(
         self,

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import math
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
 from aiohttp import ClientPayloadError, web
+from aiohttp.http_exceptions import HttpProcessingError
 
 from geo_diloco.errors import BlobError
 from geo_diloco.runtime.net.budgets import RequestMeter
@@ -134,6 +136,17 @@ async def refusals(
     except web.HTTPError as exc:
         body = json.dumps({"error": "no-such-thing", "detail": f"{request.method} {request.path[:200]}: {exc.reason}"})
         return web.Response(status=exc.status, text=body, content_type="application/json")
+
+
+def server_logger() -> logging.Logger:
+    """Return a logger for aiohttp that leaves out malformed requests, which any public port receives."""
+    logger = logging.getLogger(__name__)
+    logger.addFilter(_is_server_error)
+    return logger
+
+
+def _is_server_error(record: logging.LogRecord) -> bool:
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
 
 def check_length(request: web.Request, wanted: int) -> None:

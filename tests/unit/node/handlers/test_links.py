@@ -284,3 +284,15 @@ def test_a_message_that_can_not_be_sealed_when_its_turn_comes_is_our_bug_and_end
         await peer.driver.close()
 
     asyncio.run(talk())
+
+
+@pytest.mark.parametrize(("role", "entries"), [("learner", 1), ("viewer", 0)])
+def test_only_a_standby_is_heard_outside_the_core_and_a_viewer_brings_no_entries(role: Any, entries: int) -> None:
+    async def talk(it: Peer) -> None:
+        link = Link()
+        link.rights = Rights(peer=ANN, role=role)
+        it.links.opened(link, saying(0))  # type: ignore[arg-type]
+        it.links.received(link, Signed("honest", ANN, "", "entry"))  # type: ignore[arg-type]
+        assert it.core.kinds() == [Connected, Received] and it.heard == [] and len(it.entries) == entries
+
+    with_peer(talk)

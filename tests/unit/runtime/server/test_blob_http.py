@@ -552,3 +552,35 @@ def test_more_entries_than_asked_for_are_refused(tmp_path: Path, monkeypatch: py
             await fetch_entries(it.session, it.url, 0, limit=2)
 
     with_server(tmp_path, talk)
+
+
+def test_a_malformed_request_leaves_no_traceback(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def talk(it: Served) -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(it.url.rpartition(":")[2]))
+        writer.write(b"GET /v1/run HTTP/1.1\r\nHost: here\r\nContent-Length: x\r\n\r\n")
+        assert b" 400 " in await reader.readline()
+        writer.close()
+
+    with_server(tmp_path, talk)
+    assert not caplog.records
+
+
+def test_downloads_leave_threads_for_the_nodes_own_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def talk(it: Served) -> None:
+        running, most = 0, 0
+
+        async def slow_disk(function: Callable[..., Any], *args: Any) -> Any:
+            nonlocal running, most
+            running += 1
+            most = max(most, running)
+            await asyncio.sleep(5)
+            running -= 1
+            return function(*args)
+
+        it.store.put(SMALL)
+        monkeypatch.setattr(asyncio, "to_thread", slow_disk)
+        answers = await asyncio.gather(*(ask(it, "GET", f"/v1/blobs/{SMALL_REF.digest}/0") for _ in range(6)))
+        assert [body for _, _, body in answers] == [SMALL] * 6 and most == 2
+
+    monkeypatch.setattr("geo_diloco.runtime.server.blobs.READS_MAX", 2, raising=False)
+    with_server(tmp_path, talk)
