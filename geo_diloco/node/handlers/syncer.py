@@ -19,6 +19,8 @@ from geo_diloco.errors import BlobError, RunDirError
 from geo_diloco.manifest import Digest, FragmentId, PeerId, Seq
 from geo_diloco.node.handlers.resync import apply_of
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.numerics.codecs.frame import frame_bytes_max
+from geo_diloco.numerics.fragments import BYTES_PER_ELEMENT
 from geo_diloco.observability import Counters
 from geo_diloco.protocol.effects import (
     AcceptBlob,
@@ -45,6 +47,8 @@ CHECKED_AT_ONCE = 16
 CHECKED_BYTES = 256 << 10
 """Of contributions checked at once: larger ones are better shared out among the threads."""
 DISK_RETRY_S = 1.0
+UNCAPPED_BYTES = 64 << 10
+"""A contribution of this size may always be uploaded, so that its check tells the learner what is wrong with it."""
 
 
 class Broadcast(Protocol):
@@ -161,9 +165,18 @@ class SyncerHandler:
             self._driver.feed(BlobArrived(blob))
 
     def _accept(self, effect: AcceptBlob) -> None:
+        if effect.blob.size > UNCAPPED_BYTES and effect.blob.size > (limit := self._contribution_bytes_max()):
+            text = f"contributions over {limit} bytes are not taken: the run's codecs make none that large"
+            self._ctx.log.note("oversized", text, level="warning")
+            return
         self._accepted.setdefault(effect.blob.digest, {})[effect.peer] = effect.blob
         if effect.blob.digest not in self._to_delete and self._ctx.store.has(effect.blob):
             self._driver.feed(BlobArrived(effect.blob))
+
+    def _contribution_bytes_max(self) -> int:
+        layout = self._ctx.layout
+        frame = max(frame_bytes_max(max(layout.num_elements), spec) for spec in self._driver.core.codecs_up)
+        return frame + BYTES_PER_ELEMENT * max(layout.num_buffer_elements)  # buffers follow the frame in float32
 
     def _forget(self, effect: ForgetBlob) -> None:
         """A commit lets go of a thousand at once, and each takes the disk a while."""

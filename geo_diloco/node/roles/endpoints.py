@@ -27,6 +27,8 @@ from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import build_status
 
+UPLOADS_WAIT_S = 30.0
+
 
 class AdminHandler:
     """Carries out the owner's handover, amend and reform orders, which the HTTP server has authenticated."""
@@ -96,7 +98,13 @@ class Endpoints:
         """Losses measured after the chain ended."""
         self._heldout_at: dict[int, float] = {}
         self._server = HttpServer(
-            self, ctx.identity, ctx.store, lanes=node.bulk.lanes, assets=ctx.assets.blobs, access=ctx.access
+            self,
+            ctx.identity,
+            ctx.store,
+            lanes=node.bulk.lanes,
+            assets=ctx.assets.blobs,
+            access=ctx.access,
+            kept_free=8 * sum(ctx.layout.num_elements),  # a snapshot: weights and momentum in float32
         )
         self.has_begun = False
 
@@ -166,7 +174,8 @@ class Endpoints:
         now = node.driver.now()
         status = node.core.status(now)
         status = replace(status, heldout=(*status.heldout, *self.late_heldout))
-        if why := ctx.store.why_full():
+        activity = node.meter.activity(now / 1000)
+        if why := self._why_full(activity.idle_s):
             waiting = tuple(replace(each, reason=f"{why}; {each.reason}", due_ms=None) for each in status.waiting)
             status = replace(status, waiting=waiting)
         lease_until = node.core.election.lease_until(now)
@@ -178,7 +187,7 @@ class Endpoints:
             peer=ctx.identity.peer_id,
             heldout_at=self._heldout_at,
             commit_ages=node.meter.commit_ages(now / 1000),
-            activity=node.meter.activity(now / 1000),
+            activity=activity,
             throughput=node.meter.throughput(now / 1000),
             connected=node.core.serves or node.reconnector.connection != 0,
             disk_full=why,
@@ -192,6 +201,11 @@ class Endpoints:
             **directory_status(node.directory),
             **node.bulk.lanes.status(),
         ).to_json()
+
+    def _why_full(self, idle_s: float) -> str:
+        """Uploads that wait for space are a problem only while nothing is committed."""
+        waiting = self._server.reservations.why_refusing() if idle_s >= UPLOADS_WAIT_S else ""
+        return self._ctx.store.why_full() or waiting
 
     def contacts(self) -> Contacts:
         if not self.has_begun:

@@ -28,6 +28,7 @@ import struct
 import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Any, Final, get_args
 
 import numpy as np
@@ -180,6 +181,13 @@ def check_agreed(header: FrameHeader, specs: Sequence[CodecSpec]) -> None:
     if not any((header.codec, header.block) == (spec.name, _header_block(spec)) for spec in specs):
         agreed = " or ".join(_codec_text(spec.name, _header_block(spec)) for spec in specs)
         raise FrameLayoutError(f"codec {_codec_text(header.codec, header.block)}: {agreed} was agreed")
+
+
+@lru_cache(maxsize=64)
+def frame_bytes_max(num_elements: int, spec: CodecSpec) -> int:
+    """Return the length of the longest frame of this codec that `decode` accepts."""
+    header = FrameHeader(spec.name, _header_block(spec), 0, num_elements, Digest(""), ())
+    return _HEADER.size + sum(4 + _compressed_max(largest) for _, largest in _size_limits(header))
 
 
 def inspect(frame: Bytes) -> FrameHeader:

@@ -16,9 +16,9 @@ from typing import Any, Protocol
 from aiohttp import web
 
 from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, TransferError
-from geo_diloco.manifest import Digest, PeerId, RunId
+from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.protocol.ballots import Ballot
-from geo_diloco.protocol.messages import BlobRef, Envelope, Hello
+from geo_diloco.protocol.messages import Envelope, Hello
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.access import AccessControl, AccessDenied
@@ -47,10 +47,11 @@ from geo_diloco.runtime.net.limits import (
 from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
 from geo_diloco.runtime.net.tls import TlsAcceptor
 from geo_diloco.runtime.server.auth import Authenticator
-from geo_diloco.runtime.server.blobs import BlobRoutes
+from geo_diloco.runtime.server.blobs import BlobPort, BlobRoutes
 from geo_diloco.runtime.server.responses import Refusal, number, read_body, refusals, server_logger, write_answer
 from geo_diloco.runtime.server.routes import CONTROL
 from geo_diloco.runtime.server.throttling import throttling
+from geo_diloco.runtime.server.uploads import UploadReservations
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.authorization import Principal
@@ -70,7 +71,7 @@ FIRST_S = 20.0
 """On a control connection something must be said within this time."""
 
 
-class ServerPort(Protocol):
+class ServerPort(BlobPort, Protocol):
     """The interface through which the server queries its node. Called in the event loop's thread."""
 
     @property
@@ -97,25 +98,9 @@ class ServerPort(Protocol):
     def contacts(self) -> Contacts:
         """Of this peer and of others, for one to whom no bootstrap answers."""
 
-    def accepts(self, digest: Digest, uploader: PeerId | None) -> BlobRef | None:
-        """Return the blob of that digest if `uploader` may send it now, or with None, if anyone may.
-
-        `uploader` is empty for an unsigned request, which only an open run admits.
-        """
-
-    def must_last(self, digest: Digest) -> bool:
-        """Whether an announced blob has to outlive a crash of the machine: an update has to, and is waited for on the
-        disk. What a learner hands in it has itself, and hands in again."""
-
-    def blob_arrived(self, ref: BlobRef) -> None:
-        """It is complete. May be said more than once."""
-
     @property
     def owner(self) -> PeerId:
         """Of the run: its founder."""
-
-    def why_no_mirror(self) -> str:
-        """Why blobs are not given to others now; empty if they are."""
 
     def order(self, order: Order) -> str:
         """An owner's wish, verified to be his; a word to answer with. Raises RefusedError if it can't be followed,
@@ -141,7 +126,9 @@ class HttpServer:
         lanes: BandwidthLimits | None = None,
         assets: BlobStore | None = None,
         access: AccessControl | None = None,
+        kept_free: int = 0,
     ) -> None:
+        """`kept_free`: bytes of the disk that contributions must leave free."""
         self._access = access or AccessControl.without_roles(Principal(port.run, identity))
         self.auth = Authenticator(self._access)
         self.counters = ByteCounters()
@@ -149,12 +136,13 @@ class HttpServer:
         self._turns = RequestQueue()
         self._entry_turns = RequestQueue(at_once=1)
         """Each of these responses may take the event loop tens of milliseconds."""
+        self.reservations = UploadReservations(
+            store.free_bytes, lambda ref, peer: port.accepts(ref.digest, PeerId(peer)) == ref, kept_free=kept_free
+        )
         self._blobs = BlobRoutes(
             [store] if assets is None else [store, assets],
-            accepts=lambda digest, uploader: self._port.accepts(digest, uploader),
-            must_last=lambda digest: self._port.must_last(digest),
-            arrived=lambda ref: self._port.blob_arrived(ref),
-            why_not=lambda: self._port.why_no_mirror(),
+            port=port,
+            reservations=self.reservations,
             counters=self.counters,
             lanes=self._lanes,
             turns=self._turns,

@@ -10,7 +10,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from aiohttp import web
 
@@ -66,6 +66,26 @@ T = TypeVar("T")
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
+class BlobPort(Protocol):
+    """What the blob routes ask of their node."""
+
+    def accepts(self, digest: Digest, uploader: PeerId | None) -> BlobRef | None:
+        """Return the blob of that digest if `uploader` may send it now, or with None, if anyone may.
+
+        `uploader` is empty for an unsigned request, which only an open run admits.
+        """
+
+    def must_last(self, digest: Digest) -> bool:
+        """Whether an announced blob has to outlive a crash of the machine: an update has to, and is waited for on the
+        disk. What a learner hands in it has itself, and hands in again."""
+
+    def blob_arrived(self, ref: BlobRef) -> None:
+        """It is complete. May be said more than once."""
+
+    def why_no_mirror(self) -> str:
+        """Why blobs are not given to others now; empty if they are."""
+
+
 class BlobRoutes:
     """The handlers of `/v1/blobs/`."""
 
@@ -73,28 +93,21 @@ class BlobRoutes:
         self,
         stores: Sequence[BlobStore],
         *,
-        accepts: Callable[[Digest, PeerId | None], BlobRef | None],
-        must_last: Callable[[Digest], bool],
-        arrived: Callable[[BlobRef], None],
-        why_not: Callable[[], str],
+        port: BlobPort,
+        reservations: UploadReservations,
         counters: ByteCounters,
         lanes: BandwidthLimits,
         turns: RequestQueue,
     ) -> None:
-        """The callbacks are `ServerPort`'s. Every request takes a turn. Uploads go to the first of `stores`."""
+        """Every request takes a turn. Uploads go to the first of `stores`."""
         self._stores = stores
         self._store = stores[0]
-        self._accepts = accepts
-        self._must_last = must_last
-        self._arrived = arrived
-        self._why_not = why_not
+        self._port = port
         self._counters = counters
         self._lanes = lanes
         self._turns = turns
         self._reads = asyncio.Semaphore(min(READS_MAX, num_processors() + 1))
-        self._reservations = UploadReservations(
-            self._store.free_bytes, lambda ref, peer: accepts(ref.digest, PeerId(peer)) == ref
-        )
+        self._reservations = reservations
 
     def routes(self) -> list[web.RouteDef]:
         blob = "/v1/blobs/{digest}"
@@ -272,7 +285,7 @@ class BlobRoutes:
                 return
             with _not_taken():
                 if self._store.is_piece_filled_by(ref, i, offset, len(part), sender):  # no work for the event loop
-                    syncs = self._must_last(ref.digest)
+                    syncs = self._port.must_last(ref.digest)
                     await asyncio.to_thread(self._store.append_piece, ref, i, offset, part, syncs=syncs, sender=sender)
                 else:
                     self._store.append_piece(ref, i, offset, part, sender=sender)
@@ -283,7 +296,7 @@ class BlobRoutes:
 
     def _expected(self, request: web.Request) -> BlobRef | None:
         """Return the requested blob if this client may upload it now."""
-        return self._accepts(Digest(request.match_info["digest"]), PeerId(_sender(request)[1]))
+        return self._port.accepts(Digest(request.match_info["digest"]), PeerId(_sender(request)[1]))
 
     def _is_wanted(self, request: web.Request, ref: BlobRef) -> bool:
         """Whether to store the next bytes of a request, or only read them because the blob is complete.
@@ -299,19 +312,19 @@ class BlobRoutes:
     def _taken(self, request: web.Request, ref: BlobRef, headers: dict[str, str] | None = None) -> web.Response:
         is_complete = self._store.has(ref)
         if is_complete and self._expected(request) == ref:
-            self._arrived(ref)
+            self._port.blob_arrived(ref)
         return web.Response(headers={COMPLETE_HEADER: str(int(is_complete)), **(headers or {})})
 
     def _readable(self, request: web.Request) -> tuple[BlobRef, BlobStore]:
         """Held or announced. Who pushes an announced one may always ask how much of it is here."""
         digest = request.match_info["digest"]
-        why_not = self._why_not()
+        why_not = self._port.why_no_mirror()
         if why_not and not (request.method == "HEAD" and self._expected(request)):
             raise Refusal(404, "no-mirror", f"this peer is not mirroring now: {why_not}")
         for store in self._stores:
             if ref := store.find(digest):
                 return ref, store
-        ref = self._expected(request) or self._accepts(Digest(digest), None)
+        ref = self._expected(request) or self._port.accepts(Digest(digest), None)
         if ref is None:
             raise Refusal(404, "unknown-blob", f"blob {digest[:12]} is neither held nor announced")
         return ref, self._store
@@ -325,9 +338,9 @@ class BlobRoutes:
         if "Content-Encoding" in request.headers:
             raise Refusal(415, "encoded", "Content-Encoding is not supported")
         with _not_taken():
-            is_exempt = self._must_last(ref.digest) or self._store.has(ref)
+            is_exempt = self._port.must_last(ref.digest) or self._store.has(ref)
             if not is_exempt and not self._reservations.reserve(ref, *_sender(request)):
-                detail = "undecided contributions from this address have used up their share of the syncer's disk"
+                detail = "the syncer's disk has no room for more undecided contributions from this address"
                 raise Refusal(507, "over-quota", detail, retry_after_s=RELEASE_S)
         return ref
 

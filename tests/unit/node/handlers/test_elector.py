@@ -254,8 +254,8 @@ def test_a_flood_of_needs_neither_blocks_the_loop_nor_delays_a_standby(tmp_path:
 def test_a_repeated_need_lets_the_running_answer_finish(tmp_path: Path) -> None:
     async def talk(it: Elector) -> None:
         it.do(SendEntries(ANN, it.digests, upload=False))
-        while not it.told:
-            await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        assert len(it.told) == 1
         for _ in range(5):
             it.do(SendEntries(ANN, it.digests[:1], upload=False))
         await it.done()

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from geo_diloco.manifest import BootId, RunManifest
+from geo_diloco.manifest import BootId, CodecSpec, RunManifest
 from geo_diloco.node.handlers import links as links_module
 from geo_diloco.node.handlers.links import Links, Sealer
 from geo_diloco.node.handlers.syncer import SyncerHandler
@@ -21,6 +21,7 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.net.client import fetch_entries, fetch_manifest, make_session
 from geo_diloco.runtime.net.signing import sign_requests
+from geo_diloco.runtime.storage.disk import DiskQuota
 from geo_diloco.runtime.storage.pieces import UNVERIFIED_HEADER
 from geo_diloco.runtime.storage.store import PIECE_BYTES, BlobStore, blob_ref, piece_digests
 from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
@@ -34,7 +35,8 @@ from tests.unit.node.contexts import node_context
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 MANIFEST = RunManifest(founder=Identity.generate().peer_id, token_key=Identity.generate().peer_id, tls=True)
-LAYOUT = Layout((TensorSpec("w", (4,), "float32", 0, 0, 4, False),))
+N = 3_000_000
+LAYOUT = Layout((TensorSpec("w", (N,), "float32", 0, 0, N, False),))
 SMALL, LARGE = b"a small blob", b"\1" * (PIECE_BYTES + 100)
 
 
@@ -43,6 +45,7 @@ class Site:
 
     deadline = None
     serves = True
+    codecs_up = (CodecSpec(name="int4"),)
 
     def __init__(self, folder):
         self.heard, self.awaited, self.stack = [], {}, AsyncExitStack()
@@ -93,7 +96,7 @@ class Site:
 def serve(tmp_path):
     async def main(scenario):
         site = Site(tmp_path)
-        endpoints = Endpoints(site)
+        site.endpoints = endpoints = Endpoints(site)
         site.url = url_from_host("127.0.0.1", await endpoints.listen(0))
         endpoints.begin(site.syncer, None)
         async with site.stack:
@@ -207,5 +210,32 @@ def test_the_chain_route_reads_little_more_than_it_returns(serve):
         site.ctx.chain.signed = lambda digest: read.append(digest) or entry
         assert await fetch_entries((await site.client()).session, site.url, 0, limit=256) == [entry] * 2
         assert read == ["0", "1", "2"]
+
+    serve(scenario)
+
+
+def test_a_contribution_is_no_larger_than_the_agreed_codecs_allow(serve):
+    async def scenario(site):
+        client, ref = await site.client(), BlobRef("a" * 64, N)  # 8 bits per element
+        site.do(AcceptBlob(client.peer, ref))
+        assert await client.put(ref, b"?") == 404
+        site.codecs_up += (CodecSpec(name="int8"),)
+        site.do(AcceptBlob(client.peer, ref))
+        assert await client.put(ref, b"?") == 409  # admitted, and its index must come first
+
+    serve(scenario)
+
+
+def test_contributions_leave_room_for_a_snapshot_and_status_says_so(serve):
+    async def scenario(site):
+        client, blobs = await site.client(), [bytes([i]) * 1000 for i in range(5)]
+        site.store.quota = DiskQuota(8 * N + 3000, lambda: 0)
+        for data in blobs:
+            site.do(AcceptBlob(client.peer, blob_ref(data)))
+        assert [await client.put(blob_ref(data), data) for data in blobs] == [200, 200, 507, 507, 507]
+        assert site.store.why_full(8 * N) == "" == site.endpoints._why_full(idle_s=1)
+        assert "24.0 MB for the next snapshot; free some space" in site.endpoints._why_full(idle_s=60)
+        site.store.quota = None
+        assert [await client.put(blob_ref(data), data) for data in blobs] == [200] * 5
 
     serve(scenario)

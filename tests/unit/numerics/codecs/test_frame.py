@@ -16,7 +16,7 @@ from hypothesis.extra import numpy as hnp
 
 from geo_diloco.errors import FrameLayoutError, ManifestError, NonFiniteFrame
 from geo_diloco.manifest import CodecName, CodecSpec, Digest
-from geo_diloco.numerics.codecs.frame import decode, encode, inspect
+from geo_diloco.numerics.codecs.frame import decode, encode, frame_bytes_max, inspect
 from geo_diloco.numerics.codecs.quantize import BLOCK_SIZES, CHUNK_ELEMENTS
 from geo_diloco.protocol.syncer.inbox import blob_size_max
 
@@ -221,7 +221,8 @@ def test_no_frame_is_longer_than_the_admitted_size(num_elements: int) -> None:
     noise &= 0xBFFFFFFF  # no exponent of all ones: finite, and as incompressible as it gets
     vector = torch.from_numpy(noise.view(np.float32))
     for spec in [*ALL_SPECS, CodecSpec(name="int8", block=16)]:
-        assert len(encode(vector, spec, layout_digest=LAYOUT, fragment=0)) <= blob_size_max(num_elements)
+        size = len(encode(vector, spec, layout_digest=LAYOUT, fragment=0))
+        assert size <= min(blob_size_max(num_elements), frame_bytes_max(num_elements, spec))
 
 
 @pytest.mark.parametrize(
