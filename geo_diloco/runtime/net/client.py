@@ -28,6 +28,7 @@ from geo_diloco.manifest import Digest, PeerId, RunId, run_id_from_bytes
 from geo_diloco.runtime.discovery.contacts import CONTACTS_BYTES_MAX, Contacts, contacts_from_json
 from geo_diloco.runtime.net.connector import Authorizer, PeerConnector, PeerRequest, PeerResponse
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, prepare
+from geo_diloco.runtime.wire.releases import THIS_RELEASE
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, is_private
@@ -92,7 +93,7 @@ def make_session(*, congestion: Sequence[str] = (), receive_bytes: int = 0, dial
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
         connector=PeerConnector(limit=0, keepalive_timeout=60, socket_factory=make_socket),
         cookie_jar=aiohttp.DummyCookieJar(),
-        headers={"Accept-Encoding": "identity"},
+        headers={"Accept-Encoding": "identity", "User-Agent": THIS_RELEASE.user_agent},
         auto_decompress=False,
         read_bufsize=receive_bytes or READ_BYTES,
         request_class=PeerRequest,

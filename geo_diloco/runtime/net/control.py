@@ -32,8 +32,10 @@ from geo_diloco.runtime.net.signing import CredentialRefused, sign_requests
 from geo_diloco.runtime.net.tls import peer_of
 from geo_diloco.runtime.wire.credentials import Credential
 from geo_diloco.runtime.wire.identity import Identity, is_peer_id, verify
+from geo_diloco.runtime.wire.releases import THIS_RELEASE, Release, incompatibility
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, MESSAGE_LINE_BYTES_MAX, Signed, open_envelope, unpack_line
 from geo_diloco.runtime.wire.urls import address_from_url, pinned
+from geo_diloco.version import __version__
 
 HEARTBEAT_S = 10.0
 SEND_STALL_S = 30.0
@@ -338,10 +340,10 @@ class _Greeting:
     policy: str
 
 
-def greeting(access: AccessControl, nonce: str) -> str:
+def greeting(access: AccessControl, nonce: str, wire: int = WIRE_VERSION) -> str:
     """Build the accepting end's first message, which proves its identity and shows its credential and policy."""
     own = access.own
-    fields = {"nonce": nonce, "run": own.run, "peer": own.identity.peer_id, "wire": WIRE_VERSION}
+    fields = {"nonce": nonce, "run": own.run, "peer": own.identity.peer_id, "wire": wire, "version": __version__}
     signature = own.identity.sign(_greeting_statement(own.run, nonce))
     credential = own.credential.to_string() if own.credential else ""
     return json.dumps({**fields, "signature": signature, "credential": credential, "policy": access.policy.signed})
@@ -440,8 +442,10 @@ async def _read_greeting(socket: aiohttp.ClientWebSocketResponse, base_url: str,
         peer, nonce, their_run, wire = said["peer"], said["nonce"], said["run"], said["wire"]
     except (ValueError, RecursionError, KeyError, TypeError) as exc:
         raise RemoteProtocolError(f"{base_url} greets in no known way") from exc
-    if wire != WIRE_VERSION:
-        raise RefusedError(f"{base_url} speaks wire version {str(wire)[:12]}, this peer {WIRE_VERSION}")
+    if type(wire) is not int or not 0 < wire < 10_000:
+        raise RefusedError(f"{base_url} speaks an unknown wire version, and this peer has {THIS_RELEASE}")
+    if reason := incompatibility(THIS_RELEASE, Release.from_greeting(said.get("version"), wire)):
+        raise RefusedError(f"{base_url} speaks wire version {wire}; {reason}")
     if their_run != run:
         raise RefusedError(f"{base_url} serves run {str(their_run)[:12]}, wanted {run[:12]}")
     if not is_peer_id(peer):

@@ -27,6 +27,12 @@ BATCH_S, BATCH_BYTES = 0.01, 32 << 10
 _FEED_BYTES = 16 << 10
 """OpenSSL's memory buffers never shrink, so input is passed to them in slices."""
 _HANDSHAKE_RECORD = b"\x16"
+_NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
+"""What OpenSSL reports for an answer that is no TLS record, before and since version 3.2."""
+
+
+class PlainTextError(ConnectionResetError):
+    """The other end answered the handshake without TLS."""
 
 
 def peer_of(connection: Any) -> PeerId | None:
@@ -119,7 +125,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         protocol, self._protocol = self._protocol, asyncio.Protocol()  # frees OpenSSL's state without a GC pass
-        protocol.connection_lost(ConnectionResetError(0, _describe(self._failure)) if self._failure else exc)
+        if self._failure is not None:
+            is_plain = not self._is_established and self._failure.reason in _NOT_TLS
+            exc = (PlainTextError if is_plain else ConnectionResetError)(0, _describe(self._failure))
+        protocol.connection_lost(exc)
         self._failure = None
 
     def pause_writing(self) -> None:

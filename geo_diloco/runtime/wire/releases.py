@@ -1,0 +1,81 @@
+"""Decide whether a peer's release can take part in a run, and say who must upgrade if it cannot."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from geo_diloco.manifest import WIRE_VERSION, RunManifest, RunRules
+from geo_diloco.version import __version__
+
+FIRST_VERSION = "0.1.0"
+"""It does not state its version to other peers. It was released with wire versions 5 and 6."""
+_VERSION = r"[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}"
+_USER_AGENT = re.compile(rf"geo-diloco/({_VERSION})\S{{0,32}} wire/([0-9]{{1,4}})")
+
+
+@dataclass(frozen=True)
+class RunFeature:
+    """Something that a run may use and that releases before `since` do not understand."""
+
+    name: str
+    since: str
+    is_used: Callable[[RunManifest, RunRules], object]
+    """Receives the rules in force, so that an amendment can turn the feature on."""
+
+
+FEATURES = (RunFeature("synchronised buffers", "0.2.0", lambda manifest, rules: rules.sync.buffers),)
+"""Oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
+
+
+def newest_feature(manifest: RunManifest, rules: RunRules) -> RunFeature | None:
+    """Return the feature that sets the oldest release that can take part in this run."""
+    return next((each for each in reversed(FEATURES) if each.is_used(manifest, rules)), None)
+
+
+@dataclass(frozen=True)
+class Release:
+    """The software of a peer, as it claims it."""
+
+    version: str
+    wire: int
+
+    @classmethod
+    def from_user_agent(cls, text: str) -> Release | None:
+        match = _USER_AGENT.fullmatch(text)
+        return cls(match[1], int(match[2])) if match else None
+
+    @classmethod
+    def from_greeting(cls, version: object, wire: int) -> Release:
+        match = re.match(_VERSION, version) if isinstance(version, str) else None
+        return cls(match[0] if match else FIRST_VERSION, wire)
+
+    @property
+    def user_agent(self) -> str:
+        return f"geo-diloco/{self.version} wire/{self.wire}"
+
+    def is_before(self, version: str) -> bool:
+        return _numbers(self.version) < _numbers(version)
+
+    def __str__(self) -> str:
+        return f"geo-diloco {self.version} (wire {self.wire})"
+
+
+THIS_RELEASE = Release(__version__, WIRE_VERSION)
+
+
+def incompatibility(peer: Release, server: Release, feature: RunFeature | None = None) -> str:
+    """Return why a joining peer cannot work with a server, or "". The text fits a WebSocket close frame."""
+    if peer.wire > server.wire:
+        return f"the run's server has {server}, the joining peer {peer}: the owner must upgrade"
+    if peer.wire < server.wire:
+        return f"the joining peer must upgrade: it has {peer}, the run's server {server}"
+    if feature is not None and peer.is_before(feature.since):
+        needed = f"the run needs {feature.since} or newer for {feature.name}"
+        return f"the joining peer must upgrade: it has geo-diloco {peer.version}, and {needed}"
+    return ""
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall("[0-9]+", version)[:3]))
