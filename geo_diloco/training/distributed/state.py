@@ -36,9 +36,14 @@ class DistributedState(TrainingState):
         calls.operations.update(
             local=self._run_local,
             set_rate_factor=super().set_rate_factor,
+            write_buffers=super().write_buffers,
             write_shards=self._write_shards,
             restore=self._restore,
         )
+
+    def write_buffers(self, fragment: int, values: Tensor) -> None:
+        """As in DDP, rank 0's buffers count, and replace those of the other ranks."""
+        self._calls.order("write_buffers", fragment, values.clone())  # a view would be sent with its whole fragment
 
     def find_nonfinite(self) -> str | None:
         return next(filter(None, self._on_all_ranks("find_nonfinite")), None)

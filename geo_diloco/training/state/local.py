@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from geo_diloco.training.lifecycle.divergence import is_finite
 from geo_diloco.training.lifecycle.memory import Offload
 from geo_diloco.training.nested import tensors_in
 from geo_diloco.training.schedule import LearningRates
+from geo_diloco.training.state.buffers import ModelBuffers, WeightsWithBuffers
 from geo_diloco.training.state.fsdp import reshard
 from geo_diloco.training.state.masters import MasterWeights
 from geo_diloco.training.state.saving import SavedState, Stateful
@@ -41,7 +43,9 @@ class TrainingState:
         self.optimizers = tuple(optimizers) if isinstance(optimizers, Sequence) else (optimizers,)
         self.masters = MasterWeights(layout.bind(model), self.optimizers)
         self.tensors = self.masters.tensors
-        self.weights = local_weights(self.masters, layout, model) if weights is None else weights(self.masters, layout)
+        self._synchronised = ModelBuffers(model, layout)
+        parameters = (weights or partial(local_weights, model=model))(self.masters, layout.without_buffers())
+        self.weights: Weights = WeightsWithBuffers(parameters, self._synchronised, layout, self.write_buffers)
         self.saved = SavedState(model, self.optimizers, self.masters)
         self.has_own_schedule = False
         """Whether the script has taken over a learning rate."""
@@ -54,6 +58,10 @@ class TrainingState:
         self._with_lazy_state = [optimizer for optimizer in self.optimizers if not optimizer.state]
         self._rates: list[LearningRates] = []
         self._offload: Offload | None = None
+
+    def write_buffers(self, fragment: int, values: Tensor) -> None:
+        """Set the fragment's synchronised buffers."""
+        self._synchronised.write(fragment, values)
 
     def find_nonfinite(self) -> str | None:
         """Name the first part of the state that holds NaN or infinity."""
