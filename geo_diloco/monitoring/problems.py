@@ -19,8 +19,11 @@ PATIENCE_S = 60.0
 """The shortest wait that counts as too long. Slow steps and slow rounds extend it."""
 STARTUP_S = 600.0
 """How long a run without commits may wait for learners before it counts as stalled."""
+PENDING_S = 15.0
+"""The shortest wait for a durable entry that counts as too long."""
 UPLOAD_S = 3600.0
 """How long uploads may hold up a round before the run counts as stalled."""
+_REFORM = "`geo-diloco reform RUN_DIR --electors all-live --force`"
 
 REMEDIES = {
     "unreachable": "Check that the founder or a standby is running; `geo-diloco doctor INVITE` tests the connection.",
@@ -32,13 +35,20 @@ REMEDIES = {
     "no_majority": "Restart the missing electors. If they are lost: `geo-diloco reform RUN_DIR --electors all-live`.",
     "disconnected": "Wait; the syncer may be changing. If this lasts, run `geo-diloco doctor INVITE` on that machine.",
     "commits_blocked": "Check the disks and links of the syncer and the other electors.",
+    "not_durable": "Check the disks and links of those electors. Restart a standby that is stuck, or stop it.",
+    "data_damaged": f"Start any peer that took part; it sends its copy. To continue without those entries: {_REFORM}.",
+    "state_lost": "Start a standby of the run, or use `geo-diloco restore URL`. Otherwise save the model with "
+    "`geo-diloco export RUN_DIR --to my-model` on any peer, and begin a new run from it.",
+    "vote_lost": "Leave this peer running, and run `geo-diloco reform RUN_DIR --electors all-live`.",
+    "history_lost": "To keep the newer model, first run `geo-diloco export` on a learner's folder. Then continue from "
+    f"this peer's older state, which the learners follow: {_REFORM}.",
     "disk_full": "Free space on that peer's disk; it continues by itself.",
     "no_learners": "Start a learner with `geo-diloco join INVITE`.",
     "learners_paused": "Run `geo-diloco resume` on their machines, wait for their hours, or add learners.",
     "learners_silent": "Check their logs for a hung training loop or data source.",
     "work_rejected": "Check their data and hardware; `geo-diloco pardon RUN_DIR PEER` readmits an excluded learner.",
     "below_quorum": "Add learners, or lower the quorum with `geo-diloco amend RUN_DIR --set quorum=N`.",
-    "slow_uploads": "Raise the learners' --max-up, or compress more: `geo-diloco amend RUN_DIR --set codec_up=int4`.",
+    "slow_uploads": "Raise the learners' --max-up, or use faster links.",
     "round_overdue": "Check the logs of the syncer and the learners for failed transfers or merges.",
     "loss_rising": "If it does not recover, `geo-diloco rollback RUN_DIR` restores the best weights.",
     "standby_unreachable": "Check the standby's firewall and its --announce address.",
@@ -76,11 +86,8 @@ def is_election_overdue(status: RunStatus) -> bool:
 
 def find_problems(status: RunStatus) -> Iterator[Problem]:
     """Yield the root cause of a delay, if there is one, and then the risks of a running run."""
-    if status.role == "syncer":
-        cause = _majority_problem(status) or _disk_problem(status) or _learner_problem(status) or _round_problem(status)
-    else:
-        cause = _follower_problem(status) or _disk_problem(status)
-    if cause:
+    checks = (_follower_problem, _disk_problem) if status.role != "syncer" else _SYNCER_CHECKS
+    if cause := next(filter(None, (check(status) for check in (damage_problem, *checks))), None):
         yield cause
     if (election := status.election) and (
         election.unreachable or (election.dialled is False and status.role != "syncer")
@@ -91,6 +98,50 @@ def find_problems(status: RunStatus) -> Iterator[Problem]:
         yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
     if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:
         yield problem("backup_overdue", "degraded", f"No backup has succeeded for {duration_text(backup.pending_s)}.")
+
+
+def damage_problem(status: RunStatus) -> Problem | None:
+    """Explain data that the reporting peer has lost. A standby that follows a syncer gets it back by itself."""
+    damage, election = status.damage, status.election
+    if damage is None or election is None or election.follows is not None:
+        return None
+    peer = f"Peer {status.peer[:8]}"
+    if damage.kind == "old_copy":
+        cause = f"{peer} runs from an old copy of its folder: another peer has entry {damage.seq}, which it forgot."
+        is_merging = (age_s := status.activity.commit_age_s) is not None and age_s < _patience_s(status)
+        return problem("history_lost", "degraded" if is_merging else "stalled", cause)
+    if damage.kind == "vote":
+        return problem("vote_lost", "stalled", f"{peer} is the only elector, but its vote.json was lost or replaced.")
+    if status.role != "syncer" and len(election.roster) > 1 and not is_election_overdue(status):
+        return None  # another elector is likely to have the data
+    if damage.kind == "state":
+        cause = f"{peer} has no snapshot that its {damage.file} leads to, so it cannot serve."
+        return problem("state_lost", "stalled", cause)
+    cause = (
+        f"{peer} has lost entry {damage.seq}: {damage.file} is damaged or missing, and no peer has sent a copy. "
+        f"Entries {damage.seq} to {damage.last_seq} depend on it."
+    )
+    if damage.has_state:
+        cause = f"{peer} has lost {damage.file}, the update of entry {damage.seq}, and is saving a snapshot instead."
+        if len(election.roster) == 1:
+            return problem("data_damaged", "degraded", cause, "Wait; merging continues once the snapshot is on disk.")
+        return _durability_problem(status)
+    return problem("data_damaged", "stalled", cause)
+
+
+def _durability_problem(status: RunStatus) -> Problem | None:
+    """Learners wait for a commit to be durable before they build on it, so this cause comes before theirs."""
+    election = status.election
+    if election is None or (pending_s := (election.pending_ms or 0) / 1000) < PENDING_S:
+        return None
+    seq = election.head_seq if election.durable_seq is None else election.durable_seq + 1
+    names = ", ".join(each.peer[:8] for each in election.electors if (each.stored_seq or 0) < seq)
+    cause = f"Entry {seq} is not durable after {duration_text(pending_s)}: electors {names} have not stored it."
+    severity: Severity = "stalled" if pending_s > _patience_s(status) else "degraded"
+    if (damage := status.damage) is not None and damage.kind == "update":
+        cause += f" The syncer's {damage.file} is damaged, and entries {damage.seq} to {damage.last_seq} depend on it."
+        return problem("data_damaged", severity, cause)
+    return problem("not_durable", severity, cause)
 
 
 def _disk_problem(status: RunStatus) -> Problem | None:
@@ -184,5 +235,18 @@ def _round_problem(status: RunStatus) -> Problem | None:
         return problem("work_rejected", severity, f"{waited}, because the learners' work is rejected.")
     if oldest.reason.startswith("quorum") and (uploads := sum("uploading" in each.doing for each in trusted)):
         cause = f"{waited} for uploads ({uploads} in progress)."
-        return problem("slow_uploads", severity if open_s > UPLOAD_S else "degraded", cause)
+        return problem("slow_uploads", severity if open_s > UPLOAD_S else "degraded", cause, _upload_remedy(status))
     return problem("round_overdue", severity, f"{waited}: {oldest.reason}.")
+
+
+def _upload_remedy(status: RunStatus) -> str:
+    """Advise a codec only if it sends fewer bytes than the one in force."""
+    rule = status.rules.get("codec_up")
+    name = str(rule.value).partition(":")[0] if rule else "sparse"
+    if name == "sparse":
+        return REMEDIES["slow_uploads"]
+    amend = f"geo-diloco amend RUN_DIR --set codec_up={'sparse' if name == 'int4' else 'int4'}"
+    return f"Raise the learners' --max-up, or compress more: `{amend}`."
+
+
+_SYNCER_CHECKS = (_majority_problem, _disk_problem, _durability_problem, _learner_problem, _round_problem)

@@ -9,6 +9,7 @@ is what `replay` proves.
 from __future__ import annotations
 
 import typing
+from dataclasses import replace
 from typing import Literal
 
 from geo_diloco.manifest import BootId, CodecSpec, Digest, FragmentId, MonoMs, PeerId, RunId, RunRules, Seq
@@ -264,14 +265,16 @@ class PeerMachine:
                 if self._learner is not None:
                     self._learner.fragment_came(event.fragment, event.version, now)
                 return chain.replaced(event)
-            case Tick() | VotePersisted() | Sighted() | EntryLost() | StandbyDialled() | SeatsWithdrawn():
+            case EntryLost():
+                return chain.entry_lost(event, now)
+            case Tick() | VotePersisted() | Sighted() | StandbyDialled() | SeatsWithdrawn():
                 return chain.poll(event, now)
             case HandoverAsked():
                 return self._serving.hand_over(event)
             case AmendmentAsked():
                 return self._serving.amend(event)
             case SnapshotKept():
-                return chain.kept(event)
+                return chain.kept(event, now)
             case SnapshotLoaded():
                 return self._snapshot_loaded(event)
             case ChainLoaded():
@@ -364,6 +367,9 @@ class PeerMachine:
             may_serve = event.role == "standby"
             heard = Heard(event.sender, event.branch, event.term, event.boot, event.message, event.evidence, may_serve)
             return [*refused, *self._chain.poll(heard, now)]
+        return [*self._chain.ask_for_lost(event, now), *self._received_control(event, now)]
+
+    def _received_control(self, event: Received, now: MonoMs) -> Outcome:
         chain = self._chain
         if chain.began and event.branch != chain.branch:
             return [self._refuse(event.sender, "branch", f"branch {event.branch[:12]}, here {chain.branch[:12]}")]
@@ -430,7 +436,7 @@ class PeerMachine:
     # -- for people and tests -------------------------------------------------------------------------------------
 
     def status(self, now: MonoMs) -> PeerStatus:
-        ledger = self.ledger
+        ledger, damage = self.ledger, self._chain.damage
         return PeerStatus(
             role="syncer" if self._syncer is not None else self.role,
             branch=ledger.branch,
@@ -457,6 +463,7 @@ class PeerMachine:
             uplink="" if self._learner is None else self._learner.uplink(),
             training=None if self._learner is None else self._learner.training_status(),
             election=self.election.status(now),
+            damage=damage and replace(damage, has_state=self.serves),
         )
 
     def tokens(self) -> tuple[FragmentTokens, ...]:

@@ -22,6 +22,29 @@ class SeatStatus:
     """Since it was heard of last, 0 for this peer itself; none if it was not, by this peer in this term."""
     here: bool
     """Heard of lately enough to count."""
+    stored_seq: Seq | None = field(default=None, compare=False)
+    """On the syncer: the entry up to which this elector has stored the chain."""
+
+
+DamageKind = Literal["update", "entries", "state", "vote", "old_copy"]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Damage:
+    """What the disk of a founder or standby has lost.
+
+    `update`: the update of entry `seq`. `entries`: the log from `seq` on. `state`: the link between the log and any
+    snapshot. `vote`: the only elector's vote record. `old_copy`: a peer has shown entry `seq`, which this one forgot.
+    """
+
+    kind: DamageKind
+    seq: Seq
+    last_seq: Seq
+    """The newest entry that is known to depend on it."""
+    update: str = ""
+    """The digest of the missing update."""
+    has_state: bool = False
+    """The syncer's weights already contain that update, so a snapshot can replace it."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -60,6 +83,8 @@ class ElectionStatus:
     append: str
     """Why nothing may be appended, for a syncer; empty if it may."""
     roster_plan: str
+    pending_ms: int | None = None
+    """On the syncer: how long the entry after `durable_seq` has waited to become durable."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -180,3 +205,4 @@ class PeerStatus:
     training: TrainingStatus | None = None
     """Of a learner."""
     election: ElectionStatus | None = None
+    damage: Damage | None = None

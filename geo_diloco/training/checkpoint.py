@@ -105,11 +105,16 @@ def copy_state(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: tensor if name.startswith("anchor.") else _copy(tensor) for name, tensor in tensors.items()}
 
 
+def remove_checkpoint_drafts(folder: Path) -> None:
+    """Delete what a killed process left unfinished; each draft is as large as a checkpoint."""
+    for left in folder.glob(f".{_PREFIX}*"):
+        shutil.rmtree(left, ignore_errors=True)
+
+
 def _write_draft(folder: Path, tensors: Mapping[str, Tensor], write_shards: WriteShards | None = None) -> Path:
     # Never reuse the name: an NFS client may still resolve it to the previous checkpoint.
     draft = folder / f".{_PREFIX}{uuid.uuid4().hex}"
-    for left in folder.glob(f".{_PREFIX}*"):  # by a process that was killed; each is as large as a checkpoint
-        shutil.rmtree(left, ignore_errors=True)
+    remove_checkpoint_drafts(folder)
     try:
         draft.mkdir(parents=True)
         if write_shards is None:
@@ -157,8 +162,8 @@ def _publish(draft: Path, extra: Mapping[str, Any], accounts_json: str, shard_fi
     return final
 
 
-def load_learner(folder: Path) -> LearnerCheckpoint | None:
-    """The newest checkpoint that can be read; None if nothing was ever saved.
+def load_learner(folder: Path, warn: Callable[[str], None] = lambda text: None) -> LearnerCheckpoint | None:
+    """The newest checkpoint that can be read; None if nothing was ever saved. `warn` is told if it is an older one.
 
     Raises RunDirError if there are checkpoints and none can be read.
     """
@@ -166,9 +171,13 @@ def load_learner(folder: Path) -> LearnerCheckpoint | None:
     problem = ""
     for path in reversed(saved):
         try:
-            return _load(path)
-        except (OSError, ValueError, KeyError, TypeError, SafetensorError) as error:
+            checkpoint = _load(path)
+        except (OSError, ValueError, KeyError, TypeError, AttributeError, SafetensorError) as error:
             problem = problem or f"{path}: {type(error).__name__}: {error}"
+            continue
+        if problem:
+            warn(f"the newest checkpoint is damaged ({problem}); using {path.name}, from step {checkpoint.step}")
+        return checkpoint
     if saved:
         raise RunDirError(f"no checkpoint in {folder} can be read ({problem}); remove that folder to start afresh")
     return None

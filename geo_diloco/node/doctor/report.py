@@ -33,6 +33,7 @@ FIXES = {
     "syncer-unreachable": "check this machine's connection, then ask the owner to check --announce and the firewall",
     "syncer-address-wrong": "ask the owner to restart the peer with the right --announce and to send a new invite",
     "syncer-missing": "wait for the election, or run `geo-diloco status` to see what prevents it",
+    "syncer-stalled": "ask the owner to follow the remedy that `geo-diloco status` gives",
     "syncer-incompatible": "install the release of geo-diloco that the run's owner uses",
     "syncer-finished": "get the model with `geo-diloco export`",
     "inbound-listen-failed": "choose a free --port and a --host address that this machine has",

@@ -10,6 +10,7 @@ from email.utils import parsedate_to_datetime
 
 from geo_diloco.config import default_root, is_loopback, manifest_from_bytes
 from geo_diloco.errors import ManifestError, RefusedError, RemoteProtocolError
+from geo_diloco.monitoring.health import Problem, assess
 from geo_diloco.node.admin.locate import LocatedPeer, known_contacts
 from geo_diloco.node.doctor.bootstraps import BootstrapProbe, probe_bootstrap
 from geo_diloco.node.doctor.lookup import find_in_dht
@@ -30,6 +31,12 @@ from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, host_port, is_address, is_private, pinned, url_from_address
 
 REFERRALS_MAX = 8
+_RUN_FAULTS = ("data_damaged", "state_lost", "vote_lost", "history_lost", "not_durable", "commits_blocked", "disk_full")
+
+
+def _stalls_a_newcomer(problem: Problem) -> bool:
+    """Whether the run would not merge a new learner's work either. Other checks explain a missing syncer."""
+    return problem.code in _RUN_FAULTS and problem.severity in ("stalled", "degraded")
 
 
 class SyncerSearch:
@@ -175,6 +182,9 @@ class SyncerSearch:
         failure = self._failures.get(announced)
         if status.finished:
             return finding("syncer-finished", f"the run is finished ({status.finish_reason})", fatal=False)
+        if stall := next((each for each in assess(status).problems if _stalls_a_newcomer(each)), None):
+            code = "syncer-stalled" if status.role == "syncer" else "syncer-missing"
+            return finding(code, stall.cause, stall.remedy.removesuffix("."), fatal=status.role != "syncer")
         if status.role != "syncer":
             missing = finding("syncer-missing", f"{address} answers, but knows no syncer")
             return self._unreachable([announced]) if failure else missing

@@ -36,7 +36,8 @@ class CatchUpHandler:
             with suppress(TimeoutError):
                 async with asyncio.timeout(STALLED_S):
                     await refused.wait()
-            if refused.is_set() or (core.seeks and not is_admitted() and core.election.head == head):
+            is_stalled = core.seeks and not is_admitted() and core.election.head == head
+            if refused.is_set() or is_stalled or core.chain.is_stranded:
                 refused.clear()
                 await self._ask_peers()
 
@@ -55,7 +56,9 @@ class CatchUpHandler:
     async def _load_from(self, url: str) -> bool:
         ctx, core, session, counters = self._ctx, self._driver.core, self._bulk.session, self._bulk.counters
         state_seq = max(core.ledger.seq, 0 if ctx.loaded is None else ctx.loaded.seq)
-        signed = await fetch_base(session, url, core.ledger.seq + 1, state_seq, counters=counters)
+        signed = await fetch_base(
+            session, url, core.ledger.seq + 1, None if core.chain.is_stranded else state_seq, counters=counters
+        )
         if signed is None:
             return False
         proof = await fetch_proof(session, url, entries_max=PROOF_ENTRIES_MAX, counters=counters)
@@ -64,7 +67,7 @@ class CatchUpHandler:
             await ctx.chain.write_base(stored)  # before any entry after it is acknowledged
             ctx.snapshots.hurry()
         self._driver.feed(BaseLoaded(stored.base))
-        return core.ledger.seq >= stored.seq
+        return core.ledger.seq >= stored.seq and not core.chain.is_stranded
 
     def _verify(self, signed: Signed, proof: Sequence[Signed]) -> StoredBase:
         """Check a base, and sign it with this peer's key for those who later fetch it here."""

@@ -42,7 +42,7 @@ from geo_diloco.protocol.events import (
     FragmentReplaced,
     UpdateLost,
 )
-from geo_diloco.protocol.messages import BlobRef, Commit
+from geo_diloco.protocol.messages import BlobRef, Commit, Reform
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.wire.signed import Signed
@@ -87,6 +87,7 @@ class FollowerHandler:
         self._awaited: dict[Digest, tuple[BlobRef, asyncio.Event]] = {}
         """Updates that are on their way, by their own digest; set when somebody has brought it."""
         self._reached: dict[FragmentId, tuple[Version, Tensor]] = {}
+        self._replacing: dict[FragmentId, asyncio.Task[FragmentReplaced]] = {}
 
     def interpreters(self) -> Mapping[type, Interpreter]:
         driver = self._driver
@@ -110,7 +111,8 @@ class FollowerHandler:
             check_update(entry, ctx.outer.layout.num_elements)
         ctx.chain.arrives(signed, entry)
         self._driver.feed(EntryArrived(entry, signed.digest, signed.signer))
-        ctx.chain.passes(signed.digest)
+        if not (isinstance(entry, Reform) and signed.signer == ctx.manifest.founder):
+            ctx.chain.passes(signed.digest)  # the state machine may park the owner's reform and take it later
 
     def _fetch_entries(self, effect: FetchEntries) -> None:
         wanted = self._wanted_from
@@ -235,7 +237,19 @@ class FollowerHandler:
         self._driver.feed(Applied(effect.fragment, effect.version, effect.state_digest))
 
     async def _fetch_fragment(self, effect: FetchFragment) -> None:
-        event = await self._resync.replace(effect.fragment, effect.version)
+        """Cancel an earlier request for the fragment: it is for a version that a reform has abandoned."""
+        if (earlier := self._replacing.get(effect.fragment)) is not None:
+            earlier.cancel()
+        task = asyncio.create_task(self._resync.replace(effect.fragment, effect.version))
+        self._replacing[effect.fragment] = task
+        try:
+            await asyncio.wait({task})
+        finally:
+            task.cancel()
+        if task.cancelled():  # the state machine counts the answers, and ignores this one
+            self._driver.feed(FragmentReplaced(effect.fragment, effect.version, Digest("")))
+            return
+        event = task.result()
         theta = await self._ctx.worker.call(self._ctx.outer.theta, effect.fragment)
         self.keep_theta(effect.fragment, event.version, theta)
         self._driver.feed(event)

@@ -68,6 +68,7 @@ class ResyncHandler:
                 self._ctx.log.note("chain", text, level="warning" if time.monotonic() > quiet_until else "debug")
                 self._offered = -math.inf, []
                 await backoff.wait()
+                event = await self._from_own_disk(fragment, version)  # a peer may have sent the missing update
         return event
 
     # ---- from our own disk

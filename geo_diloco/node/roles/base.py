@@ -34,9 +34,11 @@ from geo_diloco.node.roles.progress import ProgressLogger
 from geo_diloco.node.roles.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.numerics.fragments import fragment_digest
+from geo_diloco.protocol.ballots import Need
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
 from geo_diloco.protocol.chain.tail import contained
-from geo_diloco.protocol.effects import ReadyToLeave, RefusedForGood, RunFinished, TokensMerged
+from geo_diloco.protocol.effects import ReadyToLeave, RefusedForGood, RunFinished, SendEntries, TokensMerged
+from geo_diloco.protocol.election.forks import SENT_MAX
 from geo_diloco.protocol.election.state import LEAVE_SEAT_MS
 from geo_diloco.protocol.events import (
     BaseLoaded,
@@ -151,11 +153,13 @@ class Node(ABC):
             why_full=ctx.store.why_full,
         )
         self.meter = ActivityMeter(driver.now() / 1000)
-        self.keeper = SnapshotKeeper(driver, ctx.worker, ctx.snapshots, log=ctx.log)
         self.compactor = Compactor(ctx, driver)
+        save_ledger = self.compactor.save_spare_base if ctx.may_serve else None
+        self.keeper = SnapshotKeeper(driver, ctx.worker, ctx.snapshots, log=ctx.log, save_ledger=save_ledger)
         ctx.store.on_damaged = self._blob_damaged
         self._is_built = True
-        for handler in (self.follower, self.links, ElectorHandler(ctx, driver, self.links, sources), self.reconnector):
+        self._elector = ElectorHandler(ctx, driver, self.links, sources)
+        for handler in (self.follower, self.links, self._elector, self.reconnector):
             driver.interpret(handler.interpreters())
         defaults: dict[type, Interpreter] = {
             TokensMerged: self.progress.merged,
@@ -230,6 +234,8 @@ class Node(ABC):
     def _heard(self, peer: PeerId, message: Message) -> None:
         if isinstance(message, Hello):
             self.sources.says(peer, message.address)
+        elif isinstance(message, Need):
+            self._supply_from_log(peer, message)
         elif isinstance(message, RoundOpen):
             self.locator.report_interval_s = max(1.0, message.progress_ms / 1000)
         elif isinstance(message, Welcome):
@@ -238,6 +244,13 @@ class Node(ABC):
             if opened is not None and opened.syncer == peer:
                 self.reconnector.welcomed_by(peer)
                 self._tell_syncer(peer, opened.address)
+
+    def _supply_from_log(self, peer: PeerId, need: Need) -> None:
+        """Send a server what it lacks from before this learner's checkpoint, which the state machine does not know."""
+        if self.ctx.may_serve or not need.points or self.core.election.knows(need.points[0].digest):
+            return
+        if digests := self.ctx.chain.successors(need.points[0].digest, SENT_MAX):
+            self._elector.interpreters()[SendEntries](SendEntries(peer, digests, upload=True))
 
     def _tell_syncer(self, peer: PeerId, address: str) -> None:
         """It has taken us: whoever reads of a connection that was lost reads this after it."""
@@ -277,6 +290,8 @@ class Node(ABC):
         entry, snapshots = self.ctx.chain.updates.get(blob.digest), self.ctx.snapshots
         if entry is not None or blob.digest in snapshots.named:
             snapshots.hurry()
+            text = f"{self.ctx.run_dir.blobs / blob.digest} was damaged on disk and is deleted"
+            self.ctx.log.note("damage", text, level="warning")
         if entry is not None:
             self.driver.feed_from_thread(EntryLost(entry))
 

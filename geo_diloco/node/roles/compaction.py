@@ -12,6 +12,7 @@ from geo_diloco.errors import BlobError, LocalProtocolError, RemoteProtocolError
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.roles.proof import ProofCache
+from geo_diloco.node.startup.repair import spare_base_path
 from geo_diloco.protocol.chain.base import base_of
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.tail import TAIL_MAX
@@ -19,7 +20,7 @@ from geo_diloco.protocol.events import ChainBase, ChainCompacted
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.storage.chain import StoredBase
-from geo_diloco.runtime.storage.disk import draft_path
+from geo_diloco.runtime.storage.disk import atomic_write, draft_path
 from geo_diloco.runtime.wire.signed import Signed, seal_base
 from geo_diloco.tape.record import predates_rotation
 
@@ -89,6 +90,15 @@ class Compactor:
 
         await asyncio.to_thread(delete)
         ctx.log.note("compaction", f"deleted the entries before {ledger.seq}", level="debug")
+
+    async def save_spare_base(self, ledger: Ledger) -> None:
+        """Save a snapshot's ledger and proof, from which a restart continues if the log before it is damaged."""
+        try:
+            proof = self.proof.up_to(ledger.seq)
+            stored = StoredBase(*await asyncio.to_thread(self._export, ledger), proof)
+            await asyncio.to_thread(lambda: atomic_write(spare_base_path(self._ctx.run_dir), stored.to_bytes()))
+        except (OSError, LocalProtocolError) as exc:
+            self._ctx.log.note("snapshot", f"the snapshot's ledger could not be saved: {exc}", level="warning")
 
     async def base_for(self, next_seq: int, state_seq: int | None) -> Signed | None:
         """Return the stored base for a peer with recent weights and no ledger, the current one for old weights."""

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
+from geo_diloco.monitoring.problems import damage_problem
 from geo_diloco.node.backup.takeover import RESTORED_FILE, pending_reform
 from geo_diloco.node.handlers.dialback import DialBackHandler
 from geo_diloco.node.handlers.evaluation import EvaluationHandler
@@ -40,6 +41,7 @@ from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.net.signing import sign_requests
+from geo_diloco.runtime.wire.status import RunStatus
 
 AWAY_MS_MAX = 30 * 24 * 3_600_000
 LOOK_AFTER_S = 30.0
@@ -105,6 +107,7 @@ class ListeningNode(Node):
             self._spawn(self.backups.sync_documents(), name="backup documents")
         self._has_started = True
         self._spawn(self.progress.run(), name="progress")
+        self._spawn(self._report_damage(), name="damage")
         info = info_of(ctx, maddrs=self._directory.visible_maddrs, http=self._endpoints.address)
         return replace(info, **self._who_serves())
 
@@ -211,13 +214,19 @@ class ListeningNode(Node):
 
     def _why_not_open(self) -> str:
         """Of a founder that is its only elector."""
-        election = self.core.election
-        if not election.roster or any(each.enrolment == election.record.enrolment for each in election.roster):
-            return election.status(self.driver.now()).candidacy
-        again = f"geo-diloco reform {shlex.quote(str(self.ctx.run_dir.root))} --electors all-live"
-        return (
-            f"this peer is the only elector, but its vote.json was lost or replaced; leave it running and run `{again}`"
-        )
+        return self._damage_text() or self.core.election.status(self.driver.now()).candidacy
+
+    def _damage_text(self) -> str:
+        """Return the cause and remedy of lost data that holds up the run, as `status` gives them."""
+        found = None if self.core.chain.damage is None else damage_problem(RunStatus.parse(self.status()))
+        folder = shlex.quote(str(self.ctx.run_dir.root))
+        return "" if found is None else f"{found.cause} {found.remedy.replace('RUN_DIR', folder)}"
+
+    async def _report_damage(self) -> None:
+        while True:
+            await asyncio.sleep(OPEN_S)
+            if text := self._damage_text():
+                self.ctx.log.note("damage", text, level="warning")
 
     def _blobs_in_use(self) -> set[str]:
         ctx = self.ctx

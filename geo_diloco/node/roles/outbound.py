@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -40,7 +41,7 @@ from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import loaded_from, snapshots_in
 from geo_diloco.runtime.wire.status import RunStatus, schedule_info
 from geo_diloco.tape import from_json, tokens_lost_after
-from geo_diloco.training.checkpoint import LearnerCheckpoint, load_learner
+from geo_diloco.training.checkpoint import LearnerCheckpoint, load_learner, remove_checkpoint_drafts
 from geo_diloco.training.lifecycle.control import TrainingControl, WorkDone
 
 WELCOME_WAIT_S = 5.0
@@ -75,7 +76,9 @@ class OutboundNode(Node):
     async def start(self, layout: Layout, *, trains: bool, device: str | None = None) -> InitialState:
         """Restore or download the state, then connect. Raises RefusedError, RunDirError or LayoutError."""
         join, place = self.join, None
-        saved = load_learner(join.run_dir.checkpoint) if trains else None
+        remove_checkpoint_drafts(join.run_dir.checkpoint)
+        warn = partial(join.log.note, "damage", level="warning")
+        saved = load_learner(join.run_dir.checkpoint, warn) if trains else None
         accounts = _accounts_of(saved, join.identity.peer_id)
         kept = [] if trains else snapshots_in(join.run_dir.state)
         at = accounts.resume_at if accounts is not None else kept[-1] if kept else None

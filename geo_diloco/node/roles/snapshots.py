@@ -2,13 +2,15 @@
 
 A snapshot's metadata and tensors must describe the same durable chain position, but a syncer's state runs ahead of what
 is durable. A snapshot is therefore captured at an exact position and held until that position becomes durable, or
-dropped if it never will.
+dropped if it never will. The exception is a sole elector that has lost an update: there, writing the snapshot is what
+makes the position durable.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 
 from geo_diloco.errors import BlobError
@@ -47,7 +49,17 @@ class PinnedSnapshot:
 class SnapshotKeeper:
     """Decides when `SnapshotStore` captures, writes and hands out snapshots. Runs on the event loop."""
 
-    def __init__(self, driver: Driver, worker: Worker, snapshots: SnapshotStore, *, log: EventLog) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        worker: Worker,
+        snapshots: SnapshotStore,
+        *,
+        log: EventLog,
+        save_ledger: Callable[[Ledger], Awaitable[None]] | None = None,
+    ) -> None:
+        """`save_ledger` is given the ledger of each snapshot that is on disk."""
+        self._save_ledger = save_ledger
         self._driver = driver
         self._worker = worker
         self._snapshots = snapshots
@@ -73,13 +85,19 @@ class SnapshotKeeper:
         """Write a snapshot if one is due. False if it never became durable. Raises BlobError or OSError."""
         async with self._making:
             if self._is_due():
-                kept = await self._make()
+                kept, ledger = await self._make()
                 if kept is None:
                     return False
-                await self._worker.call_writer(self._snapshots.write, kept)
-                self._driver.feed(SnapshotKept(kept.snapshot.seq))
+                if self._is_due():  # unless `_make` had to write it
+                    await self._write(kept)
+                if self._save_ledger is not None:
+                    await self._save_ledger(ledger)
         await self._worker.call_writer(release_free_memory)
         return True
+
+    async def _write(self, kept: StoredSnapshot) -> None:
+        await self._worker.call_writer(self._snapshots.write, kept)
+        self._driver.feed(SnapshotKept(kept.snapshot.seq))
 
     async def newest(self) -> Signed | None:
         """Of a durable moment of this term, as new as can be had in time; None if there is none."""
@@ -115,7 +133,9 @@ class SnapshotKeeper:
         try:
             kept = await self._store(position)
             self._last = kept, ledger
-            await self._worker.call_writer(self._snapshots.write, kept)
+            await self._worker.call_writer(self._snapshots.write_last, kept)
+            if self._save_ledger is not None:
+                await self._save_ledger(ledger)
         except (BlobError, OSError) as exc:
             self._log.note(
                 "leave", f"the last snapshot failed, so the next start will take longer: {exc}", level="warning"
@@ -124,10 +144,7 @@ class SnapshotKeeper:
     async def pin(self, store: BlobStore) -> PinnedSnapshot | None:
         """Make a snapshot for a backup; None if it never became durable. Raises BlobError or OSError."""
         async with self._making:
-            while self._position() is None:
-                await self._driver.wait_until(lambda: self._position() is not None)
-            ledger = self._copy_ledger()
-            kept = await self._make()  # reads the same position before it first yields
+            kept, ledger = await self._make()
             return None if kept is None else PinnedSnapshot(kept, ledger, store)
 
     def pin_last(self, store: BlobStore) -> PinnedSnapshot:
@@ -148,24 +165,34 @@ class SnapshotKeeper:
         return None if ledger is None else standing_of(ledger, core.election.digest_at)
 
     def _is_due(self) -> bool:
-        ledger = self._driver.core.ledger
-        return ledger.opened is not None and self._snapshots.is_due(ledger.num_commits)
+        core = self._driver.core
+        if core.serves and core.election.first_missing is not None:
+            return True
+        return core.ledger.opened is not None and self._snapshots.is_due(core.ledger.num_commits)
 
     def _young(self) -> StoredSnapshot | None:
         position = self._position()
         young = None if position is None else self._snapshots.young(position, age_s_max=AGE_S_MAX + self._rest_s)
         return young if young is not None and self._is_durable(young.snapshot) else None
 
-    async def _make(self) -> StoredSnapshot | None:
-        """None if its moment came to be of a chain that does not count."""
+    async def _make(self) -> tuple[StoredSnapshot | None, Ledger]:
+        """Return a durable snapshot and its ledger. The snapshot is None if its position was abandoned."""
         while (position := self._position()) is None:
             await self._driver.wait_until(lambda: self._position() is not None)
+        ledger, chain = self._copy_ledger(), self._driver.core.chain
         kept = await self._store(position)
-        await self._driver.wait_until(lambda: self._is_durable(kept.snapshot) or not self._may_become_durable(position))
+
+        def is_decided() -> bool:
+            return self._is_durable(kept.snapshot) or not self._may_become_durable(position)
+
+        await self._driver.wait_until(lambda: is_decided() or chain.awaits_snapshot(position.seq))
+        if not is_decided():
+            await self._write(kept)
+            await self._driver.wait_until(is_decided)
         if self._is_durable(kept.snapshot):
-            return kept
+            return kept, ledger
         await self._worker.call_writer(self._snapshots.drop, kept)
-        return None
+        return None, ledger
 
     async def _store(self, position: ChainPosition) -> StoredSnapshot:
         capture = await self._worker.call(self._snapshots.capture, position)

@@ -28,6 +28,7 @@ from geo_diloco.node.host.resources import check_resources
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
 from geo_diloco.node.startup.consent import record_founder
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus
+from geo_diloco.node.startup.repair import open_chain, reconnect_chain
 from geo_diloco.numerics.fragments import (
     Layout,
     fragment_digest,
@@ -36,16 +37,14 @@ from geo_diloco.numerics.fragments import (
     split_threshold,
 )
 from geo_diloco.observability import EventLog, stderr_log
-from geo_diloco.protocol.ballots import NO_RANK, Opened
+from geo_diloco.protocol.ballots import Opened
 from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.protocol.messages import Found, FragmentHead
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
-from geo_diloco.runtime.storage.chain import ChainCopy, base_path
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from
-from geo_diloco.runtime.storage.store import ChainStore
 from geo_diloco.runtime.wire.credentials import derive_token, token_key
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, CONTACTS_MAX, Invite
@@ -54,8 +53,7 @@ from geo_diloco.runtime.wire.urls import is_bootstrap_url
 from geo_diloco.training.models.builder import build_model, run_layout
 from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
 
-_REPAIR = "restore a backup of this folder, without its vote.json"
-_OR_ASK_OTHERS = "or move that file away, if another peer can become syncer and supply the chain"
+_REPAIR = "restart a standby of the run, or run `geo-diloco restore URL` on its backup"
 
 
 def prepare_founder(source: Path | RunManifest, config: PeerConfig, *, quiet: bool = False) -> NodeContext:
@@ -169,7 +167,7 @@ def _check_is_free(run_dir: RunDir) -> None:
 def discard_if_never_founded(ctx: NodeContext) -> None:
     """A start that failed before the run's first entry leaves nothing to resume: what can mislead is taken away, and
     the whole folder where we chose its name."""
-    if ctx.chain.num_entries:
+    if ctx.chain.num_entries or ctx.loaded is not None:
         return
     ctx.run_dir.manifest.unlink(missing_ok=True)
     shutil.rmtree(default_root(ctx.run), ignore_errors=True)
@@ -186,8 +184,7 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext
     ctx = _open(run_dir, manifest, layout, config, quiet=quiet)
     if ctx.identity.peer_id != manifest.founder:
         raise RunDirError(f"{run_dir.key} is not the founder's key: only the founder can resume this run")
-    entries = ctx.chain.load()
-    _warn_of_lost_entries(ctx)
+    entries = ctx.chain.entries()
     check_served_corpus(manifest, ctx.assets, ctx.log)
     record_founder(ctx.run)
     if restore_state(ctx):
@@ -195,7 +192,8 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext
     _start_from_theta_0(ctx, build_model(manifest.model, with_weights=True))
     if (base := ctx.chain.base) is not None:
         entries = [(base.proof[0], ctx.chain.verify(base.proof[0]))]
-        ctx.log.note("start", f"no snapshot is usable. Unless another peer serves the run, {_REPAIR}", level="warning")
+    elif not entries and (record := read_vote_record(run_dir.vote)) is not None and record.held.seq >= 0:
+        raise RunDirError(f"{run_dir.chain} has no entries, and no snapshot in {run_dir.state} is usable; {_REPAIR}")
     if entries:
         signed, found = entries[0]
         if not isinstance(found, Found):
@@ -203,24 +201,6 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext
         _check_theta_0(ctx, found)
         ctx.loaded = loaded_from_found(found, signed)
     return ctx
-
-
-def _warn_of_lost_entries(ctx: NodeContext) -> None:
-    """Other peers may have them and bring them. A founder that is alone would wait for them, and not say for what."""
-    if ctx.chain.first_seq > (0 if ctx.chain.base is None else ctx.chain.base.seq + 1):
-        text = f"{base_path(ctx.run_dir.chain)} is missing or too old. Unless another peer serves the run, {_REPAIR}"
-        ctx.log.note("start", text, level="warning")
-    record = read_vote_record(ctx.run_dir.vote)
-    if record is None:
-        return
-    ranks = [(entry.header.term, entry.header.seq) for _, entry in ctx.chain.entries()]
-    if max(ranks, default=NO_RANK[1:]) < (record.held.term, record.held.seq):
-        ctx.log.note(
-            "start",
-            f"{ctx.run_dir.chain} has lost entries. If no other peer can become syncer "
-            f"and supply them, {_REPAIR}; the model can be exported as it is",
-            level="warning",
-        )
 
 
 def _check_token(run_dir: RunDir, manifest: RunManifest) -> None:
@@ -234,7 +214,11 @@ def _check_token(run_dir: RunDir, manifest: RunManifest) -> None:
 
 def restore_state(ctx: NodeContext) -> bool:
     """From this disk: its newest snapshot, or the one it joined with. False if there is none that can be used."""
-    snapshot = ctx.snapshots.restore()
+
+    def warn(path: Path, error: Exception) -> None:
+        ctx.log.note("damage", f"{path} can't be used: {error}; using another snapshot", level="warning")
+
+    snapshot = ctx.snapshots.restore(warn)
     joined = None if snapshot is not None else joined_snapshot(ctx.run_dir)
     if joined is not None and joined.run == ctx.run:
         try:
@@ -245,6 +229,7 @@ def restore_state(ctx: NodeContext) -> bool:
     if snapshot is None:
         return False
     ctx.loaded = loaded_from(snapshot, whole_chain=True)
+    reconnect_chain(ctx)
     return True
 
 
@@ -281,7 +266,7 @@ def _open(run_dir: RunDir, manifest: RunManifest, layout: Layout, config: PeerCo
             raise RunDirError(f"{run_dir.root}: the manifest builds another model here than when founded: {difference}")
     log = (EventLog if quiet else stderr_log)(run_dir.log, level=config.log_level, keep_history=keeps_history(config))
     token = _read_token(run_dir)
-    chain = ChainCopy(ChainStore(run_dir.chain, repair=f"{_REPAIR}; {_OR_ASK_OTHERS}"), run=manifest.run_id())
+    chain = open_chain(run_dir, manifest.run_id(), log)
     return NodeContext("syncer", run_dir, manifest, layout, config, identity, token, log, chain)
 
 

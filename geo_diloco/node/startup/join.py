@@ -27,7 +27,7 @@ from geo_diloco.errors import (
     RunOverError,
     TransferError,
 )
-from geo_diloco.manifest import Digest, RunId, RunManifest, run_id_from_bytes
+from geo_diloco.manifest import Digest, RunManifest, run_id_from_bytes
 from geo_diloco.node.handlers.follower import Backoff
 from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.host.context import NEEDED_ROLES, NodeContext
@@ -42,6 +42,7 @@ from geo_diloco.node.startup.base_model import fetch_base
 from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_answer, first_introduction
 from geo_diloco.node.startup.donors import check_contents, check_donated
 from geo_diloco.node.startup.download import SnapshotDownload, begun_snapshot, blobs_of, goes_on_with
+from geo_diloco.node.startup.repair import open_chain
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import EventLog
 from geo_diloco.protocol.access import AccessRole
@@ -62,11 +63,9 @@ from geo_diloco.runtime.net.client import (
 )
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.assets import AssetStore
-from geo_diloco.runtime.storage.chain import ChainCopy
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from, snapshots_in
-from geo_diloco.runtime.storage.store import ChainStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
@@ -127,7 +126,7 @@ class JoinContext:
     def open_node(self, kind: Role, layout: Layout, config: PeerConfig) -> NodeContext:
         """Load this peer's chain and open its stores. Blocks."""
         self.check_role(NEEDED_ROLES[kind])
-        chain, token = chain_of(self.run_dir, self.invite.run), self.invite.token
+        chain, token = open_chain(self.run_dir, self.invite.run, self.log), self.invite.token
         return NodeContext(
             kind, self.run_dir, self.manifest, layout, config, self.identity, token, self.log, chain, invite=self.invite
         )
@@ -480,11 +479,3 @@ def blobs_at_hand(run_dir: RunDir) -> set[Digest]:
 
 def _digests(snapshot: Snapshot) -> set[Digest]:
     return {blob.digest for blob in (*snapshot.theta, *snapshot.momentum)}
-
-
-def chain_of(run_dir: RunDir, run: RunId) -> ChainCopy:
-    """This peer's copy, read back and verified. It needs no backup: the run has it."""
-    repair = f"move {run_dir.root} away, except for its keys, and join again"
-    chain = ChainCopy(ChainStore(run_dir.chain, repair=repair), run=run)
-    chain.load()
-    return chain

@@ -101,14 +101,16 @@ class Fold:
                 effects.append(FetchFragment(FragmentId(p), versions[p]))
         return effects
 
-    def rewind(self, held: Sequence[Version], heads: Sequence[FragmentHead]) -> list[Effect]:
+    def rewind(
+        self, held: Sequence[Version], heads: Sequence[FragmentHead], *, unrelated: bool = False
+    ) -> list[Effect]:
         """The owner's reform left the newest commits behind: the ledger stood at versions `held`, and is at `heads`.
-        What the outer state has of them is replaced."""
+        What the outer state has of them is replaced; with `unrelated`, all of it is."""
         effects: list[Effect] = []
         self.contained = tuple(min(one, head.version) for one, head in zip(self.contained, heads, strict=True))
         for p, (pipeline, head) in enumerate(zip(self._pipelines, heads, strict=True)):
             reached = pipeline.commits[0].version - 1 if pipeline.commits else held[p]
-            ahead = bool(pipeline.ahead) or reached + pipeline.applying > head.version
+            ahead = unrelated or bool(pipeline.ahead) or reached + pipeline.applying > head.version
             pipeline.ahead.clear()
             while pipeline.commits and pipeline.commits[-1].version > head.version:
                 del pipeline.bases[pipeline.commits.pop().version]

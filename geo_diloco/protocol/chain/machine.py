@@ -21,6 +21,7 @@ from geo_diloco.protocol.ballots import Head, Rank, Root
 from geo_diloco.protocol.chain.base import OwnWork, gap_commit, ledger_from
 from geo_diloco.protocol.chain.fold import Fold, Step
 from geo_diloco.protocol.chain.ledger import NO_SEQ, Ledger, facts_of
+from geo_diloco.protocol.chain.repair import Repair
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT, History, RetentionPolicy
 from geo_diloco.protocol.chain.tail import Tail
 from geo_diloco.protocol.effects import (
@@ -36,6 +37,7 @@ from geo_diloco.protocol.effects import (
 )
 from geo_diloco.protocol.election.events import (
     ChainMoved,
+    DataWanted,
     DurableReached,
     EntriesArrived,
     EntrySealed,
@@ -57,15 +59,18 @@ from geo_diloco.protocol.events import (
     ApplyFailed,
     ChainBase,
     EntryArrived,
+    EntryLost,
     EntryStored,
     FoundRun,
     FragmentReplaced,
+    Received,
     SnapshotKept,
     SnapshotLoaded,
     Tick,
     UpdateLost,
 )
-from geo_diloco.protocol.messages import Commit, Entry, Found, Open
+from geo_diloco.protocol.messages import Commit, Entry, Found, Hello, Open, Reform
+from geo_diloco.protocol.status import Damage
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +134,7 @@ class Chain:
         self._history = History(self.ledger.copy(), entries_kept=entries_kept)
         self._asked_at: Digest | None = None
         """Our head when a gap was last asked to be filled."""
+        self._repair = Repair(election, self._entry_of)
 
     # -- start ----------------------------------------------------------------------------------------------------
 
@@ -179,6 +185,7 @@ class Chain:
         rules = self.election.rules
         if rules.revision >= 3 and isinstance(entry, Reform) and event.signer != rules.owner:
             return []
+        self._repair.note_unknown(event)
         if not tail.wants(entry, durable=self._durable_seq, floor=self._history.floor):
             return []
         reforms = tail.goes_before(entry)
@@ -235,13 +242,14 @@ class Chain:
             return [self._keep(event.digest)] if commit.header.seq > self._durable_seq else []
         return [*self.fold.lost(commit, event.reason)]
 
-    def kept(self, event: SnapshotKept) -> Outcome:
+    def kept(self, event: SnapshotKept, now: MonoMs) -> Outcome:
         """A snapshot of the ledger as of then is on disk: what lies before it may go."""
-        if event.seq > self.ledger.seq:
+        if event.seq > self.ledger.seq and not self.awaits_snapshot(event.seq):
             return []  # of what the owner's reform has left behind meanwhile
         digest = self.election.digest_at(event.seq)
         if digest is not None:
             self.election.based_on(digest)
+        outcome = self.poll(Tick(), now) if self.election.repairs else []
         self._pruning.snapshot_kept(event.seq)
         floor = self._pruning.floor
         if floor is not None:
@@ -249,7 +257,7 @@ class Chain:
         updates = self._pruning.due()
         entries = self.election.forget(self._history.floor)
         self._tail.settle(self.election.knows)
-        return [Prune(updates, entries)] if updates or entries else []
+        return [*outcome, Prune(updates, entries)] if updates or entries else outcome
 
     def tail(self, head: Head) -> list[tuple[Entry, Digest]]:
         """Entries after the ledger's, up to `head`, which is on the chain."""
@@ -262,6 +270,42 @@ class Chain:
     @property
     def _durable_seq(self) -> Seq:
         return NO_SEQ if self._durable is None else self._durable.rank.seq
+
+    # -- damage ---------------------------------------------------------------------------------------------------
+
+    def entry_lost(self, event: EntryLost, now: MonoMs) -> Outcome:
+        """Fetch a damaged update again, unless a snapshot contains it."""
+        outcome, election = self.poll(event, now), self.election
+        entry = self._entry_of(event.digest)
+        if election.rules.revision < 3 or not isinstance(entry, Commit):
+            return outcome
+        is_needed = entry.header.seq > election.best.rank.seq and election.digest_at(entry.header.seq) == event.digest
+        return [*outcome, KeepEntry(event.digest, entry.update)] if is_needed else outcome
+
+    def _entry_of(self, digest: Digest) -> Entry | None:
+        return self._tail[digest] if digest in self._tail else self._history.find(digest)
+
+    def ask_for_lost(self, event: Received, now: MonoMs) -> Outcome:
+        """Send `Need` to the sender of a message if this disk has lost data, or if the sender seems to be ahead."""
+        election, message = self.election, event.message
+        if not election.repairs or self._loading is not None or event.role == "viewer":
+            return []
+        is_ours = event.branch == election.record.branch
+        is_wanted = election.best.rank < election.record.held or (
+            isinstance(message, Hello) and self._repair.may_be_ahead(event.term, message.head_seq)
+        )
+        is_due = is_ours and is_wanted and self._repair.is_turn_of(event.sender, now)
+        return self._elect(DataWanted(event.sender), now) if is_due else []
+
+    def awaits_snapshot(self, seq: Seq) -> bool:
+        """Whether only a snapshot of that entry can make it durable: the only elector has lost an earlier update."""
+        election = self.election
+        is_stuck = election.repairs and election.role == "syncer" and election.best.rank.seq < seq
+        return is_stuck and election.is_only_elector_at(seq)
+
+    @property
+    def damage(self) -> Damage | None:
+        return self._repair.damage(self._durable_seq) if self.election.repairs and self._loading is None else None
 
     # -- durable --------------------------------------------------------------------------------------------------
 
@@ -347,21 +391,39 @@ class Chain:
             self._durable = later
             self.fold.awaits_ledger = self._durable_seq > self.ledger.seq
             return [*outcome, self.ask_again()]
-        if not self.would_skip(base):
+        is_unrelated = self.is_stranded and at.lineage >= self.election.record.lineage
+        if not (is_unrelated or self.would_skip(base)):
             return []
-        has_state = self._pruning.has_snapshot_from(at.seq)
-        outcome = self._skip_to(ledger_from(base, gain_max=self.ledger.gain_max, only=self.ledger.only), own)
-        if self._durable_seq <= at.seq:
+        has_state = not is_unrelated and self._pruning.has_snapshot_from(at.seq)
+        after = ledger_from(base, gain_max=self.ledger.gain_max, only=self.ledger.only)
+        outcome = self._switch_to(after) if is_unrelated else self._skip_to(after, own)
+        if is_unrelated or self._durable_seq <= at.seq:
             self._durable = root.head
         self.fold.awaits_ledger = self._durable_seq > at.seq
         self.election.skip_to(root, now, has_state=has_state)
-        if not has_state:
+        if not (has_state or is_unrelated):
             outcome.append(Note("chain", f"too far behind; skipping to entry {at.seq} and fetching its weights"))
         if self._loading is not None:
             return outcome
         if at.opened is not None:
             outcome.append(SyncerChanged(at.term, at.opened.syncer, at.opened.address))
         return [*outcome, *self._elect(Tick(), now), self.ask_again()]
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether this learner or follower needs a base, because a reform abandoned all the history that it knows."""
+        election = self.election
+        return election.stranded is not None and self.ledger.only is not None and election.rules.revision >= 3
+
+    def _switch_to(self, after: Ledger) -> Outcome:
+        held = [head.version for head in self.ledger.heads]
+        self._pruning.rewound(NO_SEQ)
+        self.ledger.become(after)
+        self._tail.skip()
+        self._history = History(after.copy(), entries_kept=self._entries_kept)
+        text = f"the run was restored or reformed from before this peer joined; continuing at entry {after.seq}"
+        replaced = self.fold.rewind(held, after.heads, unrelated=True)
+        return [Note("chain", text, "warning"), *self._on_rewound(NO_SEQ), *replaced]
 
     def _skip_to(self, after: Ledger, own: Sequence[OwnWork]) -> Outcome:
         ledger = self.ledger

@@ -46,6 +46,9 @@ class History:
         self._folded.append((entry, digest))
         self._size += _size(entry)
 
+    def find(self, digest: Digest) -> Entry | None:
+        return next((entry for entry, each in reversed(self._folded) if each == digest), None)
+
     def settle(self, floor: Seq) -> None:
         """Up to `floor` snapshots contain everything: what is too much may go."""
         while self._size > self._entries_kept and self._folded and self._folded[0][0].header.seq <= floor:

@@ -77,6 +77,13 @@ class LeaveAsked:
     within_ms: int
 
 
+@dataclass(frozen=True, slots=True)
+class DataWanted:
+    """Ask a connected peer for the entries and updates that follow the complete part of this chain."""
+
+    peer: PeerId
+
+
 PollEvent = (
     Tick
     | Started
@@ -92,6 +99,7 @@ PollEvent = (
     | StandbyDialled
     | SeatsWithdrawn
     | LeaveAsked
+    | DataWanted
 )
 
 # ---- effects -----------------------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from geo_diloco.protocol.ballots import (
     Ack,
     Append,
     Ask,
+    Elector,
     EntryFacts,
     Head,
     Need,
@@ -33,6 +34,7 @@ from geo_diloco.protocol.election.candidacy import Candidacy
 from geo_diloco.protocol.election.elector import ElectorDuty
 from geo_diloco.protocol.election.events import (
     ChainMoved,
+    DataWanted,
     EntriesArrived,
     EntrySealed,
     FoundingAsked,
@@ -116,6 +118,25 @@ class Election:
         return self._books.seated()
 
     @property
+    def seat(self) -> Elector:
+        return self._books.seat
+
+    @property
+    def repairs(self) -> bool:
+        """Whether this peer asks learners for lost data and reports damage."""
+        return self._books.me.may_serve and self.rules.revision >= 3
+
+    @property
+    def first_missing(self) -> EntryFacts | None:
+        """The entry whose missing data ends the complete part of the chain."""
+        return self._books.forks.first_missing
+
+    def is_only_elector_at(self, seq: Seq) -> bool:
+        """Whether this disk alone makes that entry of the chain durable."""
+        roster = self._books.forks.roster_at(seq)
+        return len(roster) == 1 and self._books.is_me(roster[0])
+
+    @property
     def exchanges_ballots(self) -> bool:
         """Whether an election needs this peer's connections. A standby without a seat can still be a candidate."""
         return self.is_elector or (self._books.me.may_serve and self._books.rules.revision >= 1)
@@ -153,6 +174,8 @@ class Election:
         """A snapshot as of that entry is on this disk: no update up to it is needed any more."""
         self._books.forks.based_on(digest)
         self._books.note_held()
+        if self._tenure.service is not None and self.rules.revision >= 3:
+            self._tenure.service.look_durable()
 
     @property
     def handing_over(self) -> bool:
@@ -298,6 +321,8 @@ class Election:
                 self._books.withdrawn = frozenset(event.peers)
             case LeaveAsked():
                 self._leave(event, now)
+            case DataWanted():
+                self._books.need(event.peer, self._books.forks.points(whole=True), now)
 
     def _leave(self, event: LeaveAsked, now: MonoMs) -> None:
         exits_at = MonoMs(now + min(event.within_ms, LEAVE_SEAT_MS))
@@ -551,6 +576,7 @@ class Election:
             vote=self._elector.vote_reason if bound is None else f"no vote: {bound}",
             append="" if service is None else service.why_not_append(now) or "",
             roster_plan="" if service is None else service.roster_reason,
+            pending_ms=None if service is None else service.pending_ms(now),
         )
 
     def check_invariants(self) -> None:

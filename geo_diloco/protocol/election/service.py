@@ -45,6 +45,7 @@ class Service:
         self._began_at = now
         self._durable_past: deque[tuple[MonoMs, Seq]] = deque(maxlen=64)
         """The durable head as it was, at each look at the roster."""
+        self._pending_since: MonoMs | None = None
         self._ackers: dict[PeerId, Acker] = {}
         self._is_legacy = books.rules.revision < 1
         self._planner = RosterPlanner(books, self._ackers, self._append_to, now)
@@ -165,6 +166,7 @@ class Service:
         acked = lease.acked_by_majority(books.forks.roster, self._ackers, books.seat, own)
         self.durable_seq = lease.durable(acked, self.opened_at, before)
         if self.durable_seq > before:
+            self._pending_since = None
             head = books.forks.head_at(self.durable_seq)
             assert head is not None, self.durable_seq
             books.ask_for(DurableReached(self.durable_seq, head.digest))
@@ -230,6 +232,8 @@ class Service:
     def advance(self, now: MonoMs) -> None:
         if self.opened_at is None:
             return
+        if self._pending_since is None and self.durable_seq < self._books.forks.head.rank.seq:
+            self._pending_since = now
         if now >= self._heartbeat_at:
             self.heartbeat(now)
         if now >= self._roster_at:
@@ -295,6 +299,10 @@ class Service:
         """Of the roster, for people."""
         return tuple(self._seat_status(elector, now) for elector in self._books.forks.roster)
 
+    def pending_ms(self, now: MonoMs) -> int | None:
+        """Return how long the oldest entry that is not durable has been the next one to become so."""
+        return None if self._pending_since is None else now - self._pending_since
+
     def standbys(self, now: MonoMs) -> tuple[SeatStatus, ...]:
         """Who could take over, for people."""
         able = sorted(self._able(now))
@@ -308,11 +316,12 @@ class Service:
     def _seat_status(self, elector: Elector, now: MonoMs) -> SeatStatus:
         acker = self._ackers.get(elector.peer)
         if self._books.is_me(elector):
-            return SeatStatus(elector=elector, heard_ms=0, here=True)
+            return SeatStatus(elector=elector, heard_ms=0, here=True, stored_seq=self._books.forks.whole.rank.seq)
         if acker is None or acker.elector.enrolment != elector.enrolment:
             return SeatStatus(elector=elector, heard_ms=None, here=False)
         heard_ms = now - acker.heard_at
-        return SeatStatus(elector=elector, heard_ms=heard_ms, here=heard_ms < self._books.rules.lease_ms)
+        here = heard_ms < self._books.rules.lease_ms
+        return SeatStatus(elector=elector, heard_ms=heard_ms, here=here, stored_seq=acker.acked)
 
     def _enrolment_now(self, elector: Elector) -> str | None:
         acker = self._ackers.get(elector.peer)

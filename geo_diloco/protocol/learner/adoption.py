@@ -215,17 +215,18 @@ class Adoptions:
 
     def rewound(self, to: Seq, accounts: Sequence[Account]) -> list[Effect]:
         """The owner's reform left behind what came after `to`, and the ledger is back there. Fragments that differ are
-        on their way and what the replica carries stays; work that the abandoned commits took is lost with them."""
+        on their way and what the replica carries stays; work that the abandoned commits took is lost with them.
+        A negative `to` abandons all that this learner has adopted."""
         effects: list[Effect] = []
         self._back_at = list(self._ledger.heads)
         for account, head in zip(accounts, self._ledger.heads, strict=True):
             p = account.fragment
             for adoption in self._ordered[p]:
-                if adoption.step.version > head.version or adoption.abandoned:
+                if adoption.step.version > head.version or adoption.abandoned or to < 0:
                     adoption.back_to = to if adoption.back_to is None else min(adoption.back_to, to)
-            if account.adopted_version > head.version:
+            if account.adopted_version > head.version or to < 0:
                 self.heads[p], account.adopted_version = head, head.version
-            self._taken[p] = {claim: made for claim, made in self._taken[p].items() if made <= head.version}
+            self._taken[p] = {claim: made for claim, made in self._taken[p].items() if made <= head.version and to >= 0}
             effects += self._abandon(account, sum(n for seq, q, n in self._merged if q == p and seq > to))
         self._forget_merged(to)
         return effects

@@ -25,6 +25,7 @@ from geo_diloco.runtime.storage.store import ChainStore, Place
 from geo_diloco.runtime.wire.signed import Signed, open_base, open_entry
 
 Link = tuple[Signed, Entry]
+REPAIR = "start the folder's peer again, which removes the damaged lines"
 
 
 @dataclass(frozen=True)
@@ -227,6 +228,14 @@ class ChainCopy:
         """Those in memory, in the order in which they came: all, until some are let go of."""
         return list(self._entries.values())
 
+    def successors(self, digest: Digest, limit: int) -> tuple[Digest, ...]:
+        """Return up to `limit` entries in memory that descend from an entry, oldest first."""
+        found = {digest: None}
+        for each, (_, entry) in self._entries.items():
+            if entry.header.prev in found and len(found) <= limit:
+                found[each] = None
+        return tuple(found)[1:]
+
     @property
     def num_entries(self) -> int:
         return len(self._entries.keys() | self._places.keys())
@@ -250,13 +259,13 @@ def read_log(path: Path) -> list[tuple[Digest, Entry]]:
 
     Raises RunDirError, which names the line.
     """
-    chain = ChainStore(path, is_read_only=True)
+    chain = ChainStore(path, is_read_only=True, repair=REPAIR)
     log: list[tuple[Digest, Entry]] = []
     try:
         for signed in chain.load():
             log.append((signed.digest, open_entry(signed)))
     except RemoteProtocolError as exc:
-        raise RunDirError(f"the chain {path} is damaged in line {len(log) + 1}: {exc}") from exc
+        raise RunDirError(f"the chain {path} is damaged in line {len(log) + 1}: {exc}{chain.repair}") from exc
     finally:
         chain.close()
     return log

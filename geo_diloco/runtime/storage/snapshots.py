@@ -263,13 +263,26 @@ class SnapshotStore:
         """Have one that is durable on disk, as the newest. One with a later seq is of what a reform has left behind."""
         seq = kept.snapshot.seq
         for path in self._files():
-            if path.name > f"snapshot-{seq:012d}.json":
+            if path > self._path(seq):
                 path.unlink(missing_ok=True)
-        atomic_write(self._folder / f"snapshot-{seq:012d}.json", kept.signed.to_line().encode())
+        atomic_write(self._path(seq), kept.signed.to_line().encode())
         self._commits_written = sum(head.version for head in kept.snapshot.heads)
         for path in self._files()[:-KEPT_MIN]:
             path.unlink(missing_ok=True)
         self.prune()
+
+    def write_last(self, kept: StoredSnapshot) -> None:
+        """Write the snapshot of a shutdown. It replaces one that shares its blobs, which would be no fallback."""
+        files = self._files()
+        previous = next((each for each in self._kept if files and files[-1] == self._path(each.snapshot.seq)), None)
+        if previous is not None and len(files) >= KEPT_MIN and set(previous.blobs) & set(kept.blobs):
+            atomic_write(self._path(kept.snapshot.seq), kept.signed.to_line().encode())
+            if previous.snapshot.seq != kept.snapshot.seq:
+                files[-1].unlink(missing_ok=True)
+        self.write(kept)
+
+    def _path(self, seq: Seq) -> Path:
+        return self._folder / f"snapshot-{seq:012d}.json"
 
     def _store_fragment(self, fragment: FragmentId, head: FragmentHead, theta: Tensor, momentum: Tensor | None) -> None:
         made = self._made.get(fragment)
@@ -315,7 +328,7 @@ class SnapshotStore:
 
     # ---- finding
 
-    def restore(self) -> Snapshot | None:
+    def restore(self, on_damaged: Callable[[Path, Exception], None] = lambda path, error: None) -> Snapshot | None:
         """Load the newest snapshot on disk that can be used into the outer state. None if there is none. An older one
         that is whole stays, for the day on which this one turns out to be damaged."""
         newest: StoredSnapshot | None = None
@@ -327,7 +340,8 @@ class SnapshotStore:
                     continue
                 if newest is None:
                     load_snapshot(snapshot, self._outer, self._store.get)
-            except (OSError, RemoteProtocolError, BlobError, DigestMismatch):
+            except (OSError, RemoteProtocolError, BlobError, DigestMismatch) as exc:
+                on_damaged(path, exc)
                 continue
             kept = StoredSnapshot(snapshot, signed, self._clock(), -math.inf)
             if newest is None:

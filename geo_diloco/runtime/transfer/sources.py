@@ -178,7 +178,7 @@ class SourcePool:
         """Newest of whoever answers, not verified; the syncer's first. Raises TransferError if there is none."""
         found: list[Signed] = []
         why = "nobody is known who has one"
-        for url in [await self.base_url(), *self._others()]:
+        for url in filter(None, (self._syncer, *self._others())):
             try:
                 signed = await fetch_snapshot(self._bulk.session, url, counters=self._bulk.counters)
             except (TransferError, RemoteProtocolError) as exc:

@@ -21,7 +21,7 @@ from geo_diloco.protocol.amendments import AMENDABLE, SECTIONS, amended_at
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.events import Contributor
 from geo_diloco.protocol.learner.uplink import codec_text
-from geo_diloco.protocol.status import ElectionStatus, LearnerStatus, PeerStatus, SeatStatus
+from geo_diloco.protocol.status import Damage, ElectionStatus, LearnerStatus, PeerStatus, SeatStatus
 
 ROUNDS_SHOWN = 12
 CONTRIBUTORS_SHOWN = 1024
@@ -157,6 +157,7 @@ class OfferInfo(ElectorInfo):
 class SeatInfo(ElectorInfo):
     here: bool
     heard_ms: int | None = None
+    stored_seq: int | None = None
 
 
 class ElectionInfo(_StatusModel):
@@ -182,6 +183,17 @@ class ElectionInfo(_StatusModel):
     vote: str = ""
     append: str = ""
     roster_plan: str = ""
+    pending_ms: int | None = None
+
+
+class DamageInfo(_StatusModel):
+    """What the reporting peer's disk has lost. `Damage` describes the fields."""
+
+    kind: str = ""
+    seq: int = 0
+    last_seq: int = 0
+    has_state: bool = False
+    file: str = ""  # relative to the peer's folder
 
 
 class BootstrapInfo(_StatusModel):
@@ -278,6 +290,7 @@ class RunStatus(_StatusModel):
     activity: ActivityInfo = Field(default_factory=ActivityInfo)
     schedule: ScheduleInfo | None = None
     backup: BackupInfo | None = None
+    damage: DamageInfo | None = None
     disk_full: str = ""  # why the disk takes no more data
     connected: bool | None = None  # whether this peer is the syncer or connected to it
     # Set only by a learner or follower, about itself:
@@ -369,6 +382,7 @@ def build_status(
         bytes_per_param_down=round(counters.down_bytes / counters.down_params, 6) if counters.down_params else 0.0,
         uptime_s=round(counters.uptime_s, 3),
         election=None if core.election is None else _election(core.election, lease_ms),
+        damage=None if core.damage is None else _damage(core.damage),
         **fields,
     )
 
@@ -401,7 +415,7 @@ def _rules(core: PeerStatus) -> dict[str, RuleInfo]:
 
 def _election(election: ElectionStatus, lease_ms: int | None) -> ElectionInfo:
     def seat(each: SeatStatus) -> SeatInfo:
-        return SeatInfo(**asdict(each.elector), here=each.here, heard_ms=each.heard_ms)
+        return SeatInfo(**asdict(each.elector), here=each.here, heard_ms=each.heard_ms, stored_seq=each.stored_seq)
 
     copied = ("role", "term", "held", "durable_seq", "follows", "syncer", "candidacy", "vote", "append", "roster_plan")
     return ElectionInfo(
@@ -415,8 +429,14 @@ def _election(election: ElectionStatus, lease_ms: int | None) -> ElectionInfo:
         unreachable=[ElectorInfo(**asdict(each)) for each in election.unreachable],
         dialled=election.dialled,
         lease_ms=lease_ms,
+        pending_ms=election.pending_ms,
         **{name: getattr(election, name) for name in copied},
     )
+
+
+def _damage(damage: Damage) -> DamageInfo:
+    file = {"update": f"blobs/{damage.update}", "vote": "vote.json"}.get(damage.kind, "chain.jsonl")
+    return DamageInfo(kind=damage.kind, seq=damage.seq, last_seq=damage.last_seq, has_state=damage.has_state, file=file)
 
 
 def _served_by(election: ElectionStatus) -> SyncerInfo | None:

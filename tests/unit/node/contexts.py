@@ -10,7 +10,7 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.startup.join import chain_of
+from geo_diloco.node.startup.repair import open_chain
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import EventLog
 from geo_diloco.runtime.wire.identity import Identity
@@ -18,7 +18,7 @@ from geo_diloco.runtime.wire.identity import Identity
 
 def node_context(kind: Role, root: Path, manifest: RunManifest, layout: Layout, **settings: Any) -> NodeContext:
     folder = RunDir(root)
-    chain = chain_of(folder, manifest.run_id())
+    chain = open_chain(folder, manifest.run_id(), EventLog())
     return NodeContext(
         kind, folder, manifest, layout, PeerConfig(**settings), Identity.generate(), "", EventLog(), chain
     )

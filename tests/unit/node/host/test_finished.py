@@ -16,8 +16,8 @@ from geo_diloco.manifest import ModelSpec, PeerId, RunManifest, Seq
 from geo_diloco.node.admin import status as asking
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup import join
-from geo_diloco.node.startup.found import _REPAIR
-from geo_diloco.node.startup.join import chain_of
+from geo_diloco.node.startup.repair import open_chain
+from geo_diloco.observability import EventLog
 from geo_diloco.protocol.messages import Finished, Record
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.storage.store import ChainStore
@@ -133,11 +133,11 @@ def test_what_is_no_folder_of_a_peer_is_named(tmp_path: Path) -> None:
         asking.folder_status(tmp_path)
 
 
-def test_a_damaged_chain_of_a_peer_that_joined_needs_no_backup_and_a_founders_does(tmp_path: Path) -> None:
+def test_damaged_lines_are_dropped_from_the_chain_and_the_original_is_kept(tmp_path: Path) -> None:
     root = folder(tmp_path / "learner")
-    damaged = root / "chain.jsonl"
-    damaged.write_bytes(b"damaged\n" + damaged.read_bytes())
-    with pytest.raises(RunDirError, match=r"line 1 is damaged; move .*learner"):
-        chain_of(RunDir(root), RUN)
-    with pytest.raises(RunDirError, match=r"line 1 is damaged; restore a backup"):
-        ChainStore(damaged, repair=_REPAIR)
+    path = root / "chain.jsonl"
+    intact = path.read_bytes()
+    path.write_bytes(b"damaged\n" + intact)
+    open_chain(RunDir(root), RUN, EventLog()).close()
+    assert path.read_bytes() == intact
+    assert (root / "chain.jsonl.damaged").read_bytes() == b"damaged\n" + intact

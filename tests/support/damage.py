@@ -1,0 +1,77 @@
+"""Damage run folders, and carry out the remedies that the product names."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+
+from typer.testing import CliRunner
+
+from geo_diloco.cli.app import app
+from geo_diloco.protocol.messages import Commit
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.storage.snapshots import snapshots_in
+from tests.support.waiting import wait_until
+
+
+def flip(path):
+    data = bytearray(path.read_bytes() or b"\0")
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+
+def truncate(path):
+    data = path.read_bytes()
+    path.write_bytes(data[: len(data) // 2])
+
+
+def delete(path):
+    path.unlink()
+
+
+def commits_in(folder):
+    return [entry for entry in read_entries(folder / "chain.jsonl") if isinstance(entry, Commit)]
+
+
+def unsaved_commits(folder):
+    """Return the commits that the folder's newest snapshot lacks."""
+    return [each for each in commits_in(folder) if each.header.seq > snapshots_in(folder / "state")[-1].seq]
+
+
+def update_path(folder, commit):
+    return folder / "blobs" / commit.update.digest
+
+
+def save_snapshot(server):
+    node = server.handle._node
+    node.ctx.snapshots.hurry()
+    server.handle._thread.wait(node.keeper.save())
+
+
+def crash_image(server, to):
+    """Copy an idle server's folder as a crash would leave it."""
+    wait_until(lambda: server.commits == len(commits_in(server.folder)), "the server to be idle")
+    return shutil.copytree(server.folder, to, ignore=shutil.ignore_patterns(".*", "*.sock"))
+
+
+def train(learner, rounds, *others):
+    """Wait until that many more commits hold the learner's work. Raises what ends any of the peers."""
+    goal = learner.rounds + rounds
+
+    def is_done():
+        for peer in (learner, *others):
+            if peer.error is not None:
+                raise peer.error
+        return learner.rounds >= goal
+
+    wait_until(is_done, f"{rounds} merges of the learner's work")
+
+
+def run_remedy(remedy, command, folder, *more):
+    """Run the command that a remedy quotes, as written."""
+    [line] = re.findall(rf"`geo-diloco ({command} [^`]*)`", remedy)
+    arguments = [str(folder) if each == "RUN_DIR" else each for each in shlex.split(line)]
+    result = CliRunner().invoke(app, [*arguments, *more], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.output
