@@ -81,6 +81,7 @@ def _lines(status: RunStatus) -> list[str]:
         whose = "the syncer" if status.role == "syncer" else status.peer[:8]
         lines.append(f"{status.disk_bytes / 1e6:.1f} MB on {whose}'s disk")
     lines += [*_learner_lines(status), *_standing_lines(status), *_access_lines(status), *_round_lines(status)]
+    lines += [f"refused peer {each.peer[:8] or 'without an id'}: {each.reason[:200]}" for each in status.refused[:16]]
     return [*lines, *_bulk_lines(status)]
 
 

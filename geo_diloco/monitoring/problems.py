@@ -43,6 +43,7 @@ REMEDIES = {
     "history_lost": "To keep the newer model, first run `geo-diloco export` on a learner's folder. Then continue from "
     f"this peer's older state, which the learners follow: {_REFORM}.",
     "disk_full": "Free space on that peer's disk; it continues by itself.",
+    "upgrade_needed": "Install the newer geo-diloco on the older side, and start that peer again in its folder.",
     "no_learners": "Start a learner with `geo-diloco join INVITE`.",
     "learners_paused": "Run `geo-diloco resume` on their machines, wait for their hours, or add learners.",
     "learners_silent": "Check their logs for a hung training loop or data source.",
@@ -189,6 +190,10 @@ def _learner_problem(status: RunStatus) -> Problem | None:
     lacking = quorum - doing["training"]
     if lacking <= 0 or (status.schedule and status.schedule.deadline_s == 0):
         return None
+    if status.refused and doing["starting"] + doing["paused"] + doing["silent"] < lacking:
+        last = status.refused[-1]
+        cause = f"Too few learners, and peer {last.peer[:8] or 'without an id'} was refused: {last.reason}."
+        return problem("upgrade_needed", "stalled", cause)
     if doing["starting"] >= lacking:
         if idle_s < STARTUP_S:
             return problem("starting", "starting", "Learners are connected and have not finished their first step.")

@@ -242,6 +242,16 @@ class AccessInfo(_StatusModel):
     peers: list[RightsInfo] = []
 
 
+class RefusedInfo(_StatusModel):
+    """A peer whose release cannot take part in the run, as it describes itself."""
+
+    peer: str = ""  # empty if it showed no id
+    version: str = ""
+    wire: int = 0
+    reason: str = ""
+    age_s: float = 0.0
+
+
 class RunStatus(_StatusModel):
     """A run as one peer sees it. Histories are ordered oldest first."""
 
@@ -293,6 +303,8 @@ class RunStatus(_StatusModel):
     damage: DamageInfo | None = None
     disk_full: str = ""  # why the disk takes no more data
     connected: bool | None = None  # whether this peer is the syncer or connected to it
+    version: str = ""  # of this peer's software; empty before 0.2.0
+    refused: list[RefusedInfo] = []  # within the last hour
     # Set only by a learner or follower, about itself:
     step: int | None = None
     tokens: int | None = None
