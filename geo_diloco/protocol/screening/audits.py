@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from statistics import median_low
 
 from geo_diloco.manifest import MonoMs, PeerId
@@ -23,7 +23,9 @@ CHANGES_KEPT = 8
 class Auditor:
     """Runs one audit at a time. No round waits for it: a finding applies to the learner's later work."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_live: Callable[[PeerId], bool], *, is_legacy: bool) -> None:
+        """`is_legacy` selects the rules before core revision 3, for old tapes."""
+        self._is_live, self._is_legacy = is_live, is_legacy
         self._number = 0
         self._began = self._next_at = 0
         self._pending: list[tuple[PeerId, Conduct]] = []
@@ -37,7 +39,8 @@ class Auditor:
 
         def waited(delta: DeltaEvidence) -> int:
             each = conduct[delta.peer]
-            return (self._number - each.audited) * (UNUSUAL_PRIORITY if each.is_unusual or each.doubt else 1)
+            is_urgent = each.is_unusual or each.doubt or each.probation or (each.is_opposed and not self._is_legacy)
+            return (self._number - each.audited) * (UNUSUAL_PRIORITY if is_urgent else 1)
 
         chosen = sorted(deltas, key=waited, reverse=True)[:INPUTS_MAX]
         self._pending, self._began = [(each.peer, conduct[each.peer]) for each in chosen], now
@@ -49,6 +52,8 @@ class Auditor:
         if not pending:
             return
         self._next_at = now + PAUSE_FACTOR * (now - self._began)
+        for _, conduct in pending:  # also without a result, because some models cannot be audited
+            conduct.probation = max(0, conduct.probation - 1)
         if len(event.losses) != len(pending) + 1 or (before := event.losses[0]) is None:
             return
         changes = self._changes.setdefault(event.fragment, {})
@@ -57,14 +62,17 @@ class Auditor:
             changes[peer] = 1.0 if after is None else min(1.0, (after - before) / max(1.0, abs(before)))
         while len(changes) > CHANGES_KEPT:
             del changes[next(iter(changes))]
-        audited = [peer for peer, _ in pending]
+        compared = [peer for peer, _ in pending]
+        if len(compared) == 1:
+            compared = [peer for peer in changes if self._is_legacy or self._is_live(peer)]
         for peer, conduct in pending:
-            others = [changes[other] for other in (audited if len(audited) > 1 else changes) if other != peer]
+            others = [changes[other] for other in compared if other != peer]
             if others:
                 usual = median_low(others)
                 harm = max(0.0, changes[peer] - OTHERS_FACTOR * max(0.0, usual))
                 conduct.harm += (harm - conduct.harm) / 2
                 conduct.helps = changes[peer] < min(0.0, usual)
-                conduct.hurts = harm > 0
+                conduct.hurt_before, conduct.hurts = conduct.hurts and not self._is_legacy, harm > 0
+                conduct.probation = conduct.probation if conduct.hurts else 0
                 conduct.strikes, conduct.audited = STRIKES_PER_AUDIT, self._number
         self._number += 1

@@ -19,6 +19,8 @@ OPPOSED = -0.7
 """Multiples of the typical cosine."""
 SPARSER_FACTOR = 2.0
 """A delta that is sparser than the typical one overlaps the others less, so it needs a cosine this much smaller."""
+VISITOR_COSINE_MIN = 0.3
+"""The first and last deltas of a visit are noisy. They count as unrelated only if at least this cosine is expected."""
 MOMENTUM_COSINE_MIN = 0.03
 CONFLICT_COSINE = -0.08
 HARM_WITHHELD = 0.06
@@ -26,11 +28,13 @@ HARM_BAD = 0.25
 HARM_DECAY = 0.99
 """Per contribution, so that a finding expires if audits stop."""
 STRIKES_PER_AUDIT = 4
+PROBATION_AUDITS = 8
 PASSES_TO_CLEAR = 2.0
 CLAIM_SLACK = 2.0
 MERIT_POWER = 10
 """Empirical: 8 times the batch gives a merit of 1.2 early in a run and over 2 later."""
 UNVERIFIED_BATCH_MAX = 8.0
+UNCHECKED: tuple[Grade, str] = ("withheld", "its earlier work was rejected, and no audit has cleared it since")
 
 
 @dataclass(slots=True)
@@ -43,12 +47,16 @@ class Conduct:
     """In its last audit it lowered the loss, and by more than the others."""
     hurts: bool = False
     """In its last audit it raised the loss, by however little, and far more than the others."""
+    hurt_before: bool = False
+    """The same of the audit before. One audit of one fragment may miss the harm."""
     cosine: float = 0.0
     """Moving average of its cosine with the others' deltas."""
     strikes: int = 0
     """Bad grades that its last audit may still cause. One audit must not exclude a learner."""
     audited: int = -1
     """Number of its last audit."""
+    probation: int = 0
+    """Audits for which a suspect is still withheld, if the findings against it are lost. A clean audit ends that."""
     doubt: float = 0.0
     """Direction checks that it must pass before its work is merged again."""
     misses: float = 0.0
@@ -63,10 +71,14 @@ class Conduct:
     allowance: float = 1.0
     """Factor on its weight cap."""
 
+    @property
+    def is_opposed(self) -> bool:
+        return self.cosine < CONFLICT_COSINE
+
     def judge(
-        self, delta: DeltaEvidence, typical: TypicalDelta, *, has_record: bool, is_exempt: bool
+        self, delta: DeltaEvidence, typical: TypicalDelta, *, has_record: bool, is_exempt: bool, is_edge: bool
     ) -> tuple[Grade, str]:
-        """Grade a delta. An exempt learner is judged by its audits only."""
+        """Grade a delta. An exempt learner is judged by its audits only. `is_edge`: the first or last of a visit."""
         agreement = _agreement(delta, typical)
         agrees = agreement is not None and agreement >= AGREES
         self.is_unusual = agreement is not None and not agrees
@@ -80,24 +92,28 @@ class Conduct:
             expected = max(typical.norm * max(1.0, delta.steps / typical.steps), delta.accepted_norm / CLIP_FACTOR)
             if delta.norm > NORM_BAD * expected > 0 and not agrees:
                 return "bad", f"its norm is {delta.norm / typical.norm:.0f} times the others'; check the learning rate"
-            finding = self._direction(delta, typical, agreement, has_record)
+            if not (is_edge and _is_inconclusive(delta, typical, agreement)) or self.doubt:
+                finding = self._direction(delta, typical, agreement, has_record)
             self.alignment += (max(-COSINE_MIN, min(COSINE_MIN, delta.momentum_cosine)) - self.alignment) / 8
             if self.alignment < -MOMENTUM_COSINE_MIN and self.harm > HARM_WITHHELD / (2 if finding else 1):
                 return "bad", f"it keeps undoing the run's progress, and {harmful}"
         if finding is None and self.harm > (HARM_BAD if agrees else HARM_WITHHELD):
             return "withheld", harmful
-        if self._is_in_conflict(delta) and agreement is None and finding is None and not is_exempt:
+        if self._is_in_conflict(delta, typical) and agreement is None and finding is None and not is_exempt:
             return "withheld", "it opposes the other learners' work and raises the held-out loss"
+        if finding is None and self.probation and not agrees:
+            return UNCHECKED
         return finding or ("neutral" if self.is_unusual else "good", "")
 
-    def _is_in_conflict(self, delta: DeltaEvidence) -> bool:
+    def _is_in_conflict(self, delta: DeltaEvidence, typical: TypicalDelta) -> bool:
         """Without a majority direction, the sign of the audit tells which of two opposed learners is wrong."""
-        was_in_conflict = self.hurts and self.cosine < CONFLICT_COSINE
+        hurts = self.hurts or (self.hurt_before and typical.has_majority_over(delta.peer))
+        was_in_conflict = hurts and self.is_opposed
         if delta.cosines:
             change = median_high(delta.cosines.values()) - self.cosine
             # Opposition fades once the others no longer have to undo its work, so recovery is slow.
             self.cosine += change / (256 if was_in_conflict and change > 0 else 8)
-        return self.hurts and self.cosine < CONFLICT_COSINE
+        return hurts and self.is_opposed
 
     def _direction(
         self, delta: DeltaEvidence, typical: TypicalDelta, agreement: float | None, has_record: bool
@@ -151,6 +167,12 @@ class Conduct:
         speed = max(1.0, length) ** 2
         self.allowance = speed * (min(batch, UNVERIFIED_BATCH_MAX) if agreement is None else batch**2)
         delta.tokens_max = round(CLAIM_SLACK**2 * speed * batch * max(typical.tokens, interval_tokens))
+
+
+def _is_inconclusive(delta: DeltaEvidence, typical: TypicalDelta, agreement: float | None) -> bool:
+    """A short delta agrees less with the others, and the momentum favours the learners whose work it contains."""
+    expected = (typical.agreement or 0.0) * min(1.0, delta.steps / typical.steps)
+    return agreement is None or (agreement > OPPOSED and expected < VISITOR_COSINE_MIN)
 
 
 def _agreement(delta: DeltaEvidence, typical: TypicalDelta) -> float | None:

@@ -37,6 +37,10 @@ class DeltaEvidence:
     tokens_max: int | None = None
     is_graded: bool = False
     density: float = 1.0
+    has_left: bool = False
+    """Its learner has stopped training since, at least for a while."""
+    is_first: bool = False
+    """Its learner's first delta for this fragment since it arrived or came back."""
 
     @property
     def peer(self) -> PeerId:
@@ -93,9 +97,12 @@ def _usable(cosines: Sequence[float]) -> float | None:
 
 
 class FragmentEvidence:
-    """The newest evidence of each learner for one fragment."""
+    """The newest evidence of each learner for one fragment, since the term began or the run was rolled back."""
 
-    def __init__(self) -> None:
+    def __init__(self, rollback: int | None = None, earlier_norms: Sequence[float] = ()) -> None:
+        """`rollback` names the fragment's last rollback, and `earlier_norms` are those that the chain merged last."""
+        self.rollback = rollback
+        self._earlier_norms = tuple(earlier_norms)
         self._newest: dict[str, DeltaEvidence] = {}
         self._screenings = 0
         self.typical_norm = 0.0
@@ -108,6 +115,7 @@ class FragmentEvidence:
         new = DeltaEvidence(claim, event.norm, event.momentum_cosine, self._screenings, density=event.density)
         if (old := self.get(new.peer)) is not None:
             new.accepted_norm = old.accepted_norm
+        new.is_first = old is None or old.has_left
         for prefix, cosine in event.cosines or ():
             other = self._newest.get(prefix)
             if other is not None and other.claim.id.base == claim.id.base:
@@ -115,6 +123,15 @@ class FragmentEvidence:
                 if len(other.cosines) < PARTNERS_MAX:
                     other.cosines[new.peer] = cosine
         self._newest[new.peer[:PREFIX_LENGTH]] = new
+
+    @property
+    def lacks_comparison(self) -> bool:
+        """Whether the first screening would see too few deltas for a majority."""
+        return self._screenings == 0 and 0 < len(self._newest) < GROUP_MIN
+
+    def earlier_norms(self, screenings: int = RECENT_SCREENINGS) -> Sequence[float]:
+        """The chain's norms, during the first screenings."""
+        return self._earlier_norms if self._screenings <= screenings else ()
 
     def is_recent(self, delta: DeltaEvidence) -> bool:
         return self._screenings - delta.screening <= RECENT_SCREENINGS

@@ -4,16 +4,25 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from statistics import median_low
+from dataclasses import dataclass, replace
+from statistics import median_high, median_low
 from typing import Protocol
 
-from geo_diloco.manifest import FragmentId, MonoMs, PeerId
+from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.chain.plausibility import LENGTHS_MIN
 from geo_diloco.protocol.effects import Audit
 from geo_diloco.protocol.events import ContributionChecked
 from geo_diloco.protocol.messages import Contribution, Grade
 from geo_diloco.protocol.screening.audits import Auditor
-from geo_diloco.protocol.screening.conduct import CLAIM_SLACK, Conduct
+from geo_diloco.protocol.screening.conduct import (
+    CLAIM_SLACK,
+    CLIP_FACTOR,
+    NORM_GROWTH,
+    PROBATION_AUDITS,
+    UNCHECKED,
+    Conduct,
+)
 from geo_diloco.protocol.screening.evidence import GROUP_MIN, DeltaEvidence, FragmentEvidence, TypicalDelta
 
 SIGNAL_MIN = 0.15
@@ -21,6 +30,8 @@ SIGNALS_KEPT = 16
 """Directions count only while the typical cosine reaches SIGNAL_MIN in at least half of this many recent rounds."""
 MINOR_RATE = 1 / 8
 """Below this share of the typical token rate, a learner's deltas are too noisy to judge and weigh very little."""
+SUSPECT_SCREENINGS = 2
+"""A suspect that is alone in a new term is withheld this often for each fragment, while the others reconnect."""
 
 
 class Reputation(Protocol):
@@ -31,21 +42,48 @@ class Reputation(Protocol):
     def has_record(self, peer: PeerId) -> bool: ...
 
 
+@dataclass(frozen=True, slots=True)
+class Panel:
+    """The deltas that others are compared with."""
+
+    recent: list[DeltaEvidence]
+    recorded: list[DeltaEvidence]
+    """The recent ones of learners with a record."""
+    typical: TypicalDelta
+    """Of those with a record, if there are at least two."""
+    jury: TypicalDelta
+    """Like `typical`, but a single newcomer is included if that makes a majority possible."""
+
+
 class Screen:
     """Holds one term's evidence. Contributions that came without measurements pass unchanged."""
 
-    def __init__(self, standings: Reputation, rate: Callable[[PeerId], int], *, interval_tokens: int) -> None:
+    def __init__(self, rules: RunRules, ledger: Ledger, standings: Reputation, rate: Callable[[PeerId], int]) -> None:
         """`rate` returns a learner's claimed token rate, or 0 if it is not live."""
-        self._standings, self._rate, self._interval_tokens = standings, rate, interval_tokens
+        self._ledger, self._standings, self._rate = ledger, standings, rate
+        self._is_legacy = rules.revision < 3
+        """Old tapes compare with learners that have left, and take nothing over from the chain."""
+        self._interval_steps = rules.sync.interval_steps
+        self._interval_tokens = rules.sync.interval_steps * rules.tokens_per_step
         self.fragments: defaultdict[FragmentId, FragmentEvidence] = defaultdict(FragmentEvidence)
         self.conduct: dict[PeerId, Conduct] = {}
-        self.auditor = Auditor()
+        self.auditor = Auditor(lambda peer: rate(peer) > 0, is_legacy=self._is_legacy)
         self._signals: deque[bool] = deque(maxlen=SIGNALS_KEPT)
 
     def observe(self, claim: Contribution, event: ContributionChecked) -> None:
-        if event.cosines is not None:
-            self.fragments[claim.id.fragment].add(claim, event)
-            self.conduct.setdefault(claim.id.peer, Conduct())
+        if event.cosines is None:
+            return
+        fragment, peer = claim.id.fragment, claim.id.peer
+        rollback = self._ledger.heads[fragment].rollback
+        if not self._is_legacy and self.fragments[fragment].rollback != rollback:
+            self.fragments[fragment] = FragmentEvidence(rollback, self._ledger.lengths.get(fragment, ()))
+        self.fragments[fragment].add(claim, event)
+        is_suspect = not self._is_legacy and self._standings.is_suspect(peer)
+        self.conduct.setdefault(peer, Conduct(probation=PROBATION_AUDITS if is_suspect else 0))
+
+    def lacks_comparison(self, fragment: FragmentId) -> bool:
+        """Whether a round should wait for more deltas, because nothing is known of the fragment yet."""
+        return not self._is_legacy and self.fragments[fragment].lacks_comparison
 
     def forget(self, peer: PeerId) -> None:
         """Clear the findings against a pardoned learner."""
@@ -61,27 +99,31 @@ class Screen:
         deltas = [each for each in map(evidence.get, peers) if each is not None and not each.is_graded]
         if not deltas:
             return grades, []
-        known = evidence.advance(lambda peer: self._rate(peer) > 0 or peer in peers)
-        self.conduct = {
-            peer: each for peer, each in self.conduct.items() if any(kept.get(peer) for kept in self.fragments.values())
-        }
-        trusted = [each for each in known if not standings.is_suspect(each.peer)] or deltas
-        recent = [each for each in trusted if evidence.is_recent(each)] or trusted
-        recorded = [each for each in recent if standings.has_record(each.peer)]
-        group = recorded if len(recorded) >= GROUP_MIN - 1 else recent
-        typical, everyone = TypicalDelta.of(group), TypicalDelta.of(trusted)
-        jury = typical if len(group) >= GROUP_MIN or len(recent) > GROUP_MIN else TypicalDelta.of(recent)
-        if not self._has_signal(jury, recent):
+        known = self._advance(evidence, peers)
+        reliable = [each for each in known if not standings.is_suspect(each.peer)]
+        trusted = reliable or deltas
+        history = self._panel(evidence, trusted)  # learners that have left still bound the norm, but reject nothing
+        present = [each for each in trusted if not each.has_left]
+        panel = history if len(present) == len(trusted) else self._panel(evidence, present or deltas)
+        jury, everyone = panel.jury, TypicalDelta.of(trusted)
+        if not self._has_signal(jury, panel.recent):
             jury, everyone = (replace(each, agreement=None, momentum_cosine=None) for each in (jury, everyone))
-        minor_rate = MINOR_RATE * median_low(self._rate(each.peer) for each in group)
-        evidence.typical_norm = typical.norm
+        minor_rate = MINOR_RATE * median_low(map(self._rate, panel.typical.peers))
+        evidence.typical_norm = history.typical.norm
         for delta in deltas:
             conduct, has_record = self.conduct[delta.peer], standings.has_record(delta.peer)
-            is_exempt = 0 < self._rate(delta.peer) < minor_rate or (has_record and _is_only(delta, recorded))
-            grade, reason = conduct.judge(delta, jury, has_record=has_record, is_exempt=is_exempt)
+            rate = self._rate(delta.peer)
+            is_exempt = 0 < rate < minor_rate or (has_record and _is_only(delta, panel.recorded))
+            is_edge = not self._is_legacy and (delta.is_first or rate == 0)
+            grade, reason = conduct.judge(delta, jury, has_record=has_record, is_exempt=is_exempt, is_edge=is_edge)
             if _is_only(delta, trusted):
-                grade, reason = "good", ""
-            conduct.clip(delta, jury, has_record=has_record)
+                is_unchecked = conduct.probation and evidence.earlier_norms(SUSPECT_SCREENINGS)
+                grade, reason = UNCHECKED if is_unchecked else ("good", "")
+            reference = history.jury
+            if (not reliable or _is_only(delta, reliable)) and len(norms := evidence.earlier_norms()) >= LENGTHS_MIN:
+                reference = replace(reference, norm=_usual_norm(norms), steps=self._interval_steps)
+                evidence.typical_norm = min(evidence.typical_norm, reference.norm)
+            conduct.clip(delta, reference, has_record=has_record)
             conduct.believe(delta, everyone, interval_tokens=self._interval_tokens)
             if _is_only(delta, trusted):
                 conduct.allowance = float("inf")  # slower learners have not delivered anything to compare with
@@ -89,6 +131,27 @@ class Screen:
                 delta.accepted_norm = delta.norm * delta.scale
             grades[delta.peer], delta.is_graded = (grade, reason), True
         return grades, self.auditor.request(deltas, self.conduct, now) if len(known) > 1 else []
+
+    def _advance(self, evidence: FragmentEvidence, peers: Sequence[PeerId]) -> list[DeltaEvidence]:
+        """Note who has left, forget those that left long ago, and return the remaining evidence."""
+        in_round = frozenset(peers)
+        known = evidence.advance(lambda peer: self._rate(peer) > 0 or peer in in_round)
+        for each in () if self._is_legacy else known:
+            each.has_left |= self._rate(each.peer) == 0 and each.peer not in in_round
+        self.conduct = {
+            peer: each
+            for peer, each in self.conduct.items()
+            if any(kept.get(peer) for kept in self.fragments.values()) or (not self._is_legacy and self._rate(peer))
+        }
+        return known
+
+    def _panel(self, evidence: FragmentEvidence, deltas: list[DeltaEvidence]) -> Panel:
+        recent = [each for each in deltas if evidence.is_recent(each)] or deltas
+        recorded = [each for each in recent if self._standings.has_record(each.peer)]
+        group = recorded if len(recorded) >= GROUP_MIN - 1 else recent
+        typical = TypicalDelta.of(group)
+        jury = typical if len(group) >= GROUP_MIN or len(recent) > GROUP_MIN else TypicalDelta.of(recent)
+        return Panel(recent, recorded, typical, jury)
 
     def _has_signal(self, typical: TypicalDelta, recent: Sequence[DeltaEvidence]) -> bool:
         """One round may agree by chance. The momentum counts half, because it contains the learners' own deltas."""
@@ -116,6 +179,11 @@ class Screen:
         unmerged = max(1, min(delta.tokens_max, round(claim.tokens_unmerged * share)))
         fresh = max(1, min(delta.tokens_max, round(claim.tokens * self.credence(delta.peer, delta.batch))))
         return replace(claim, tokens=fresh, tokens_unmerged=unmerged)
+
+
+def _usual_norm(norms: Sequence[float]) -> float:
+    """The median, raised so that clipping leaves room for the fastest learner."""
+    return max(median_high(norms), max(norms) * NORM_GROWTH / CLIP_FACTOR)
 
 
 def _is_only(delta: DeltaEvidence, group: Sequence[DeltaEvidence]) -> bool:

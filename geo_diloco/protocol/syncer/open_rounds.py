@@ -21,7 +21,7 @@ from geo_diloco.protocol.status import RoundStatus, Waiting
 from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR
 from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
-from geo_diloco.protocol.syncer.quorum import decide
+from geo_diloco.protocol.syncer.quorum import RoundFacts, decide
 from geo_diloco.protocol.syncer.rounds import Closing, Round, close_round, merge_inputs
 from geo_diloco.protocol.syncer.tally import INTERVALS, Estimates, Outlook, StragglerTracker, standing_of
 from geo_diloco.protocol.syncer.weights import WeightPolicy
@@ -238,6 +238,9 @@ class OpenRounds:
         close, reason = decision.close, decision.reason
         if overdue_at is not None and not is_overdue:
             round_.look_at = min(overdue_at, decision.until or overdue_at)
+        if close and (until := self._comparison_deadline(round_, facts)) is not None and now < until:
+            close, round_.reason = False, "waiting for other learners' work to compare with"
+            round_.look_at = min(until, overdue_at or until)
         if is_flushed and facts.fresh + facts.late >= sync.quorum:
             close, reason = True, "handed in" if facts.fresh >= sync.quorum else "only late work: handed in"
         if outlook.ending is not None and facts.fresh >= sync.quorum:
@@ -253,6 +256,15 @@ class OpenRounds:
             return [*effects, self._close(round_, now, reason)]
         round_.touched = close
         return []
+
+    def _comparison_deadline(self, round_: Round, facts: RoundFacts) -> MonoMs | None:
+        """Until when a round without earlier evidence waits for more deltas: one interval after its quorum."""
+        if round_.tally.is_forced or facts.missing <= facts.given_up:
+            return None
+        if not self._crediting.screen.lacks_comparison(round_.fragment):
+            return None
+        interval_ms = self.rules.sync.interval_steps * (self._membership.pace_us() or 0) // 1000
+        return MonoMs((facts.quorum_at or facts.opened_at) + interval_ms)
 
     @property
     def _is_defended(self) -> bool:

@@ -119,8 +119,7 @@ class WeightPolicy:
         self._credited: dict[tuple[PeerId, FragmentId], int] = {}
         self._lengths: dict[FragmentId, deque[float]] = {}
         """Norms of this term's latest deltas, without those of negligible weight."""
-        interval_tokens = rules.sync.interval_steps * rules.tokens_per_step
-        self.screen = Screen(membership.standings, self._claimed_rate, interval_tokens=interval_tokens)
+        self.screen = Screen(rules, ledger, membership.standings, self._claimed_rate)
 
     def _claimed_rate(self, peer: PeerId) -> int:
         member, cadence = self._membership.live_member(peer), self._membership.cadence

@@ -2,70 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import pytest
 
-from geo_diloco.manifest import PeerId
-from geo_diloco.protocol.chain.plausibility import PREFIX_LENGTH, WEIGHT_FACTOR
-from geo_diloco.protocol.effects import Audit, Effect, Merge, Seal
-from geo_diloco.protocol.events import Audited, BlobArrived, ContributionChecked
-from geo_diloco.protocol.messages import Commit, Participant
-from tests.support.protocol.chains import contribution
-from tests.support.protocol.single import Syncing, only, progress
-
-PEERS = [PeerId(str(number) * 64) for number in range(8)]
-ODD = PEERS[0]
-
-
-@dataclass(frozen=True)
-class Work:
-    norm: float = 1.0
-    signal: float = 0.6
-    """Cosine with the momentum. The cosine of two deltas is the product of their signals."""
-    tokens: int = 10
-    loss: float = 1.99
-    """Audited, where Theta's is 2."""
-
-
-class Rounds:
-    def __init__(self, size: int = 4, *, odd_us: int = 100_000, others_us: int = 100_000) -> None:
-        self.syncing, self.peers, self.step = Syncing.founding(tokens_per_step=10), PEERS[:size], 0
-        self.step_us = dict.fromkeys(PEERS, others_us) | {ODD: odd_us}
-        for peer in self.peers:
-            self.syncing.join(peer, self.step_us[peer])
-
-    def play(self, odd: Work, others: Work | None = None, times: int = 1) -> dict[PeerId, Participant]:
-        for _ in range(times):
-            commit = self._round({peer: odd if peer == ODD else others or Work() for peer in self.peers})
-        return {each.peer: each for each in commit.participants}
-
-    def _round(self, works: dict[PeerId, Work]) -> Commit:
-        syncing, effects = self.syncing, list[Effect]()
-        asked = syncing.asked()
-        for peer, work in works.items():
-            syncing.hear(progress(self.step + 2, self.step_us[peer]), peer)
-            claim = contribution(
-                peer,
-                base=asked.base,
-                fragment=asked.fragment,
-                base_version=asked.version,
-                first_step=self.step,
-                last_step=self.step + 1,
-                steps=1,
-            )
-            syncing.hear(replace(claim, tokens=work.tokens, tokens_unmerged=work.tokens), peer)
-            syncing.give(BlobArrived(claim.blob))
-            cosines = tuple((p[:PREFIX_LENGTH], work.signal * each.signal) for p, each in works.items() if p != peer)
-            effects += syncing.give(
-                ContributionChecked(claim.id, True, "", work.norm, cosines=cosines, momentum_cosine=work.signal)
-            )
-        self.step += 1
-        for audit in only(effects, Audit):
-            syncing.give(Audited(audit.fragment, (2.0, *(works[each.peer].loss for each in audit.inputs))))
-        (merge,) = only(effects, Merge)
-        (commit,) = [each.entry for each in only(syncing.merged(merge), Seal) if isinstance(each.entry, Commit)]
-        return commit
+from geo_diloco.protocol.chain.plausibility import WEIGHT_FACTOR
+from tests.support.protocol.screened import ODD, PEERS, Rounds, Work
 
 
 @pytest.mark.parametrize("work", [Work(norm=80, signal=0.2), Work(signal=-0.6), Work(signal=0), Work(norm=0, signal=0)])
@@ -126,3 +68,11 @@ def test_newcomers_share_a_third_and_cannot_vote_out_the_established_learner() -
     for peer in PEERS[1:]:
         rounds.syncing.join(peer)
     assert rounds.play(Work(), Work(signal=-0.6))[ODD].weight == pytest.approx(2 / 3)
+
+
+def test_one_clean_audit_does_not_clear_a_learner_that_opposes_the_majority() -> None:
+    rounds, others = Rounds(3), Work(signal=0.25, loss=1.999)
+    assert ODD not in rounds.play(Work(signal=-0.9, loss=2.001), others, times=8)
+    harmless = Work(signal=-0.9, loss=1.999)
+    assert ODD not in rounds.play(harmless, others, times=2)
+    assert ODD in rounds.play(harmless, others)
