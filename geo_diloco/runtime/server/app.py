@@ -46,6 +46,7 @@ from geo_diloco.runtime.net.limits import (
 )
 from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
 from geo_diloco.runtime.net.tls import TlsAcceptor
+from geo_diloco.runtime.net.versions import VersionGate
 from geo_diloco.runtime.server.auth import Authenticator
 from geo_diloco.runtime.server.blobs import BlobPort, BlobRoutes
 from geo_diloco.runtime.server.responses import Refusal, number, read_body, refusals, server_logger, write_answer
@@ -131,6 +132,7 @@ class HttpServer:
         """`kept_free`: bytes of the disk that contributions must leave free."""
         self._access = access or AccessControl.without_roles(Principal(port.run, identity))
         self.auth = Authenticator(self._access)
+        self.versions = VersionGate(self._access)
         self.counters = ByteCounters()
         self._lanes = lanes or BandwidthLimits()
         self._turns = RequestQueue()
@@ -160,7 +162,7 @@ class HttpServer:
 
     async def start(self, host: str, port: int) -> int:
         """Listen; returns the port, which the system chose if 0 was given. Raises ConfigError if it is not free."""
-        app = web.Application(middlewares=[refusals, self.auth.middleware, throttling()])
+        app = web.Application(middlewares=[refusals, self.versions.middleware, self.auth.middleware, throttling()])
         for method, path, handler in (
             ("GET", "/v1/run", self._run),
             ("GET", "/v1/layout", self._layout),
@@ -221,6 +223,8 @@ class HttpServer:
     # ---- small questions
 
     async def _run(self, request: web.Request) -> web.StreamResponse:
+        if (refusal := self.versions.refuse_manifest(request)) is not None:
+            return refusal
         return await self._answer(request, self._port.manifest, "application/json")
 
     async def _layout(self, request: web.Request) -> web.StreamResponse:
@@ -334,7 +338,7 @@ class HttpServer:
         self._all_links[link] = address
         try:
             async with link.running():
-                link.send(greeting(self._access, nonce))
+                link.send(greeting(self._access, nonce, self.versions.greeting_wire(request)))
                 await self._serve(link, request)
         finally:
             self._all_links.pop(link, None)
@@ -385,5 +389,8 @@ class HttpServer:
             link.authorize(lambda: self.auth.check(request, link.peer, CONTROL))
         except AccessDenied as exc:
             link.close(str(exc), code=CLOSE_REFUSED)
+            return None
+        if reason := self.versions.check(request, link.peer):
+            link.close(reason, code=CLOSE_REFUSED)
             return None
         return first
