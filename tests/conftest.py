@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import socket
@@ -34,6 +35,8 @@ os.environ.update(
 )
 for _key in [key for key in os.environ if key.startswith("GEO_DILOCO_")]:
     del os.environ[_key]
+# Without cached bytecode, each of some hundred child processes would compile the package again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 _IS_SHARE = "PYTEST_XDIST_WORKER" in os.environ
 _SESSION_VARIABLE = "PYTEST_SESSION_OF_GEO_DILOCO"
@@ -53,16 +56,38 @@ hypothesis.settings.load_profile("here")
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """The whole suite is shared by two processes; what is asked for by name, or slow, runs in this one alone."""
-    is_whole = config.args_source is pytest.Config.ArgsSource.TESTPATHS and config.option.markexpr == "not slow"
-    return 2 if is_whole else 0
+    """Use three workers for a whole suite, since many tests wait for processes, and none for named files."""
+    return 3 if config.args_source is pytest.Config.ArgsSource.TESTPATHS else 0
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """One of the two has all tests that start processes and wait for them, the other begins with those that compute."""
+    """Distribute long tests one by one and first, quick tests by file, and the tests marked `alone` last."""
+
+    def stage(item: pytest.Item) -> int:
+        if item.get_closest_marker("alone"):
+            return 2
+        return 0 if "integration" in item.path.parts or item.get_closest_marker("slow") else 1
+
     for item in items:
-        is_integration = "integration" in item.path.parts
-        item.add_marker(pytest.mark.xdist_group("integration" if is_integration else str(item.path)))
+        if stage(item):
+            item.add_marker(pytest.mark.xdist_group("alone" if stage(item) == 2 else str(item.path)))
+    if _IS_SHARE:
+        items.sort(key=stage)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Keep the other workers idle during a test marked `alone`. The wait does not count against its timeout."""
+    if not _IS_SHARE:
+        return (yield)
+    shared_folder = os.open(Path(item.config.option.basetemp).parent, os.O_RDONLY)
+    try:
+        fcntl.flock(shared_folder, fcntl.LOCK_EX if item.get_closest_marker("alone") else fcntl.LOCK_SH)
+        return (yield)
+    finally:
+        fcntl.flock(shared_folder, fcntl.LOCK_UN)  # a forked child may still hold the descriptor
+        os.close(shared_folder)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -25,7 +25,7 @@ from tests.support.histories import extend_history, found_run
 from tests.support.stored_runs import copy_run
 from tests.support.waiting import LIMIT_S, wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(900)]
 
 COMPACT_EARLY = """
 import runpy

@@ -6,7 +6,6 @@ import asyncio
 import json
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +17,7 @@ from geo_diloco.bench.harness.files import toml_from_manifest
 from geo_diloco.config import changed_manifest, load_manifest
 from geo_diloco.errors import ConfigError, RunDirError, TransferError
 from geo_diloco.manifest import ElectionSpec
-from geo_diloco.node import export, hand_over, replay
+from geo_diloco.node import amend, export, hand_over, replay
 from geo_diloco.node.host.credentials import folder_principal
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.node.host.settings import read_ports
@@ -29,9 +28,10 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
 from tests.integration.test_run import LIMIT_S, Run
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.ci]
 
-LEASE_S = 3.0
+LEASE_S = 5.0
+"""Short, but longer than a busy machine keeps a syncer waiting for a processor."""
 
 
 class ElectedRun(Run):
@@ -57,7 +57,7 @@ class ElectedRun(Run):
 
     def start_learner(self, number: int, *more: str) -> None:
         flags = ("--run-dir", str(self.learner_dir(number)), "--threads", "1", "--device", "cpu", "--save-every-s", "1")
-        more = more or ("--no-elector",)
+        more = ("--pace", "100", *(more or ("--no-elector",)))
         self.learners[number] = self._start(f"learner-{number}", "join", self._ready["invite"], *flags, *more)
 
     def http_of(self, folder: Path) -> str:
@@ -69,7 +69,7 @@ class ElectedRun(Run):
     def status_of(self, folder: Path) -> dict[str, Any]:
         async def fetch(peer: RunDir) -> dict[str, Any]:
             principal = folder_principal(peer, read_manifest(peer).run_id())
-            async with asyncio.timeout(5), signed_session(principal) as session:
+            async with asyncio.timeout(30), signed_session(principal) as session:
                 return await fetch_status(session, read_ports(peer).url)
 
         try:
@@ -92,6 +92,26 @@ class ElectedRun(Run):
         status, folder = max(serving, key=lambda claim: claim[0]["term"])
         return folder, status
 
+    def wait_syncer(self) -> tuple[Path, dict[str, Any]]:
+        """Wait until a peer serves, and return its folder and status."""
+        seen = []
+        self.wait(lambda: seen.append(self.syncer()) or seen[-1][0] is not None, "a syncer")
+        return seen[-1]
+
+    def wait_successor(self) -> None:
+        """Wait until a standby serves and has made a commit."""
+        self.wait(lambda: self.syncer()[0] not in (None, self.root / "founder"), "another syncer")
+        before = self.commits()
+        self.wait(lambda: self.commits() > before + 2, "commits by the new syncer")  # two may be its predecessor's
+
+    def wait_learners(self) -> None:
+        """Wait until every learner is connected to the syncer."""
+
+        def num_connected() -> int:
+            return sum(each["connected"] for each in self.syncer()[1].get("learners", ()))
+
+        self.wait(lambda: num_connected() == len(self.learners), "the learners to connect")
+
     def commits(self) -> int:
         return max((self.status_of(folder).get("commits", -1) for folder in self.folders()), default=-1)
 
@@ -101,14 +121,26 @@ class ElectedRun(Run):
         return self.standbys[int(folder.name.rpartition("-")[2])]
 
     def begin(self, *, num_learners: int = 2) -> None:
-        """All are here, three of them are electors, and something is merged."""
+        """Start all peers, and wait until each elector has the roster of three and some commits after it."""
         self.start_founder()
         for number in (1, 2):
             self.start_standby(number)
         for number in range(1, num_learners + 1):
             self.start_learner(number)
-        self.wait(lambda: len(self.status_of(self.root / "founder")["election"]["roster"]) == 3, "three electors")
-        self.wait(lambda: self.commits() >= 3, "the first commits")
+        self.wait(lambda: len(self.status().get("election", {}).get("roster", ())) == 3, "three electors")
+        self.wait_learners()
+        goal = self.commits() + 3
+        self.wait(lambda: all(self.status_of(each).get("commits", -1) >= goal for each in self.folders()), "commits")
+
+    def finish(self) -> int:
+        """End the run after a few more commits, whoever serves it. Return the new commit limit."""
+        self.wait_learners()
+        folder, status = self.wait_syncer()
+        limit = status["commits"] + 6
+        amend(str(folder), [f"stop.commits={limit}"], key=self.root / "founder" / "key.pem")
+        self.wait_ended()
+        assert [learner.returncode for learner in self.learners.values()] == [0] * len(self.learners)
+        return limit
 
     def entries_of(self, folder: Path) -> list[Entry]:
         return read_entries(folder / "chain.jsonl")
@@ -148,7 +180,7 @@ def told_in(folder: Path) -> list[str]:
 
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[ElectedRun]:
-    made = ElectedRun(tmp_path, num_commits=60)
+    made = ElectedRun(tmp_path, num_commits=10_000)  # until `finish`
     yield made
     made.close()
 
@@ -162,23 +194,20 @@ def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back
     run.begin()
     run.founder.kill()
     run.founder.wait()
-    killed_at, before = time.monotonic(), run.commits()
-    run.wait(lambda: run.syncer()[0] is not None, "another syncer")
-    run.wait(lambda: run.commits() > before, "a commit by it")
-    print(f"commits go on {time.monotonic() - killed_at:.1f} s after the kill")
+    run.wait_successor()
     run.start_founder()
     run.wait(lambda: run.status_of(run.root / "founder").get("commits", -1) >= run.commits() - 4, "the founder")
-    run.wait(lambda: len(run.syncer()[1]["election"]["standbys"]) == 2, "the founder to be dialled")
-    follower, (folder, syncer) = run.status_of(run.root / "founder"), run.syncer()
-    assert folder is not None and follower["role"] == "follower" and follower["served_by"]["peer"] == syncer["peer"]
+    run.wait(lambda: len(run.wait_syncer()[1]["election"]["standbys"]) == 2, "the founder to be dialled")
+    run.wait_learners()
+    follower, (folder, syncer) = run.status_of(run.root / "founder"), run.wait_syncer()
+    assert follower["role"] == "follower" and follower["served_by"]["peer"] == syncer["peer"]
     assert syncer["served_by"] == {"peer": syncer["peer"], "address": run.http_of(folder)}
     assert follower["peer"] in [each["peer"] for each in syncer["election"]["standbys"] if each["here"]]
     told = [line for line in told_in(run.learner_dir(1)) if line.startswith("syncer: following ")]
     assert told[0].endswith(" in term 1") and syncer["peer"][:8] in told[-1], told
-    run.wait_ended()
+    run.finish()
     for ended in (run.root / "founder", run.learner_dir(1)):
-        assert any(line.startswith("finished: the run is finished (60 commits") for line in told_in(ended)), ended
-    assert [learner.returncode for learner in run.learners.values()] == [0, 0]
+        run.wait(lambda at=ended: any("finished: the run is finished (" in line for line in told_in(at)), "the end")
     run.end()
     run.check()
     opened = [entry for entry in run.entries_of(run.standby_dir(1)) if isinstance(entry, Open)]
@@ -194,16 +223,10 @@ def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back
 
 def test_a_syncer_that_is_told_to_leave_hands_over(run: ElectedRun) -> None:
     run.begin()
-    before = run.commits()
-    told_at = time.monotonic()
     run.founder.send_signal(signal.SIGTERM)
-    run.wait(lambda: run.syncer()[0] not in (None, run.root / "founder"), "another syncer")
-    run.wait(lambda: run.commits() > before, "a commit by it")
-    gap_s = time.monotonic() - told_at
-    print(f"commits go on {gap_s:.1f} s after SIGTERM")
+    run.wait_successor()
     assert run.founder.wait(LIMIT_S) == 0
-    run.wait_ended()
-    assert [learner.returncode for learner in run.learners.values()] == [0, 0]
+    run.finish()
     run.end()
     run.check()
     changes = [entry for entry in run.entries_of(run.standby_dir(1)) if isinstance(entry, RosterChange)]
@@ -212,13 +235,11 @@ def test_a_syncer_that_is_told_to_leave_hands_over(run: ElectedRun) -> None:
 
 def test_an_owner_hands_over_and_the_run_is_led_by_another(run: ElectedRun) -> None:
     run.begin()
-    before = run.commits()
     assert "handed over" in hand_over(run.root / "founder")
-    run.wait(lambda: run.syncer()[0] not in (None, run.root / "founder"), "another syncer")
-    run.wait(lambda: run.commits() > before, "a commit by it")
+    run.wait_successor()
     with pytest.raises(ConfigError, match="not the syncer"):
         hand_over(run.root / "founder")
-    run.wait_ended()
+    run.finish()
     run.end()
     run.check()
     assert run.founder.returncode == 0
@@ -234,8 +255,7 @@ def test_a_founder_without_a_standby_elects_itself_when_it_returns(run: ElectedR
     run.founder.kill()
     run.founder.wait()
     run.start_founder()
-    run.wait_ended()
-    assert [learner.returncode for learner in run.learners.values()] == [0, 0]
+    run.finish()
     run.end()
     run.check()
     votes = [len(entry.votes) for entry in run.entries_of(run.root / "founder") if isinstance(entry, Open)]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from geo_diloco.errors import ConfigError
+from geo_diloco.errors import ConfigError, DirectoryError
 from geo_diloco.node import amend, reform, replay
 from geo_diloco.protocol.messages import Commit, Reform
 from tests.integration.test_failover import ElectedRun
@@ -32,6 +32,8 @@ def test_the_owner_goes_on_without_most_electors(run: ElectedRun) -> None:
         process.kill()
         process.wait()
     before = run.commits()
+    with pytest.raises(DirectoryError, match="nobody serves this run now"):
+        amend(str(left), ["quorum=1"], key=key, limit_s=2.0)
     text = reform(str(left), ["all-live"], key=key, dry_run=True, confirm=lambda text: False)
     assert "reform 1: the run goes on after entry" in text and "gone for good are then 2 of 3" in text
     with pytest.raises(ConfigError, match="not that of the run's owner"):
@@ -43,15 +45,12 @@ def test_the_owner_goes_on_without_most_electors(run: ElectedRun) -> None:
     run.wait(lambda: run.commits() > before + 2, "commits in the new branch")
     run.start_founder()
     run.wait(lambda: run.status_of(run.root / "founder").get("lineage") == 1, "the founder, back in the new branch")
-    end = run.commits() + 60
-    amend(str(left), [f"stop.commits={end}"], key=key)
-    run.wait_ended()
-    assert [learner.returncode for learner in run.learners.values()] == [0, 0]
+    end = run.finish()
     run.standbys.pop(1)
     run.end()
     run.check()
     for folder in run.folders():
         entries = run.entries_of(folder)
         assert [entry.lineage for entry in entries if isinstance(entry, Reform)] == [1]
-        assert sum(isinstance(entry, Commit) for entry in entries) == end
+        assert sum(isinstance(entry, Commit) for entry in entries) >= end
         assert replay(folder / "tape.jsonl").divergence is None

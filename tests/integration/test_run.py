@@ -110,7 +110,7 @@ class Run:
         while not done():
             self._look_for_daemons()
             assert time.monotonic() < deadline, f"waited in vain for {what}\n{self._logs()}"
-            time.sleep(0.1)
+            time.sleep(0.2)
 
     def wait_ended(self) -> None:
         self.wait(lambda: all(each.poll() is not None for each in self.learners.values()), "the learners to leave")
@@ -260,6 +260,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         run.close()
 
 
+@pytest.mark.xdist_group("killed")
 def test_killed_processes_come_back_from_their_own_disks_and_the_books_still_balance(killed: Run) -> None:
     assert [learner.returncode for learner in killed.learners.values()] == [0, 0]
     assert [entry.header.term for entry in killed.entries() if isinstance(entry, Open)] == [1, 2]
@@ -280,6 +281,7 @@ def with_another_weight(line: str, identity: Identity | None) -> str:
     return replace(signed, body=seal_entry(changed, Identity.generate()).body).to_line()
 
 
+@pytest.mark.xdist_group("killed")
 def test_merges_are_redone_bit_for_bit_and_every_change_is_named(
     killed: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

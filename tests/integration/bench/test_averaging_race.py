@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.net.namespaces import why_no_namespaces
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(900)]
 
 SMALL = ("--parameters", "2M", "--rate", "5mbit", "--turns", "1", "--rounds", "2")
 MARK = "AVERAGING_RACE_OF"

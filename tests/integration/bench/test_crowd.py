@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 LEARNERS = 12
 
 
+@pytest.mark.alone
 def test_every_learner_of_the_benchmark_takes_part_in_every_round() -> None:
     command = [sys.executable, "-m", "geo_diloco", "bench", "syncer", "--learners", str(LEARNERS), "--json"]
     done = subprocess.run(

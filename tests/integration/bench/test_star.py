@@ -21,7 +21,7 @@ from geo_diloco.bench.star.run import measure_run
 from tests.support.net.namespace_links import Line, NamespaceLinks
 from tests.support.net.namespaces import Namespaces, why_no_namespaces
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(900)]
 
 LOSS = 0.02
 RATE, RTT = "10mbit", "200ms"

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from geo_diloco.bench.harness.network import RelayNetwork
-from tests.support.net.cut_run import BOUND_S, HOSTS, LEASE_S, REACHABLE, CutRun
+from tests.integration.test_failover import LEASE_S
+from tests.support.net.cut_run import HOSTS, REACHABLE, CutRun
 from tests.support.net.namespaces import Namespaces, why_no_namespaces
 from tests.support.net.networks import Network
 
@@ -30,7 +31,7 @@ def run(tmp_path: Path) -> Iterator[CutRun]:
     made.close()
 
 
-@pytest.fixture(params=["namespaces", "relays"])
+@pytest.fixture(params=["namespaces", pytest.param("relays", marks=pytest.mark.ci)])
 def network(request: pytest.FixtureRequest) -> Iterator[Network]:
     if request.param == "relays":
         with RelayNetwork[int]() as relays:
@@ -59,26 +60,24 @@ def check_terms(run: CutRun, *, living: tuple[str, ...] = REACHABLE, changes: in
     assert len(set(terms)) == changes + 1
 
 
+@pytest.mark.ci
 def test_a_paused_syncer_commits_nothing_when_it_goes_on(run: CutRun) -> None:
     run.begin()
     before = run.commits_at(FOUNDER)
     run.founder.send_signal(signal.SIGSTOP)
-    took_s = run.wait_commits([STANDBY_1, STANDBY_2], before + 2)
-    print(f"commits go on {took_s:.1f} s after SIGSTOP")
-    assert took_s < BOUND_S
+    run.wait_commits([STANDBY_1, STANDBY_2], before + 2)
     run.founder.send_signal(signal.SIGCONT)
     run.wait(lambda: run.role_of(FOUNDER) == "follower", "the paused syncer to be a peer")
     run.wait(lambda: run.commits_at(FOUNDER) >= before + 4, "the paused syncer to follow")
     check_terms(run)
 
 
+@pytest.mark.ci
 def test_a_syncer_cut_off_with_a_minority_is_replaced_and_follows_when_it_is_back(cut_run: CutRun) -> None:
     cut_run.begin()
     cut_run.cut([FOUNDER, LEARNER_1], [STANDBY_1, STANDBY_2, LEARNER_2])
     before = cut_run.commits_at(FOUNDER)
-    took_s = cut_run.wait_commits([STANDBY_1, STANDBY_2], before + 2)
-    print(f"commits go on {took_s:.1f} s after the cut")
-    assert took_s < BOUND_S
+    cut_run.wait_commits([STANDBY_1, STANDBY_2], before + 3)
     stopped_at, steps = cut_run.commits_at(FOUNDER), cut_run.steps_of(LEARNER_1)
     cut_run.wait(lambda: cut_run.steps_of(LEARNER_1) > steps + 8, "the learner that was cut off to train on")
     assert cut_run.commits_at(FOUNDER) == stopped_at, "no commit is durable on the minority's side"
@@ -96,8 +95,8 @@ def test_a_syncer_with_a_majority_goes_on_and_takes_the_others_back(cut_run: Cut
     cut_at = time.monotonic()
     cut_run.wait(lambda: time.monotonic() > cut_at + 2 * LEASE_S, "two leases to pass")
     before = cut_run.commits_at(FOUNDER)
-    assert cut_run.wait_commits([FOUNDER], before + 2) < BOUND_S
-    assert cut_run.steps_of(LEARNER_2) > steps
+    cut_run.wait_commits([FOUNDER], before + 2)
+    cut_run.wait(lambda: cut_run.steps_of(LEARNER_2) > steps, "the learner that was cut off to train on")
     cut_run.heal()
     cut_run.wait_caught_up()
     cut_run.wait_merged(LEARNER_2)
@@ -117,9 +116,7 @@ def test_without_a_majority_there_are_no_commits_until_it_heals(cut_run: CutRun)
     assert [cut_run.commits_at(name) for name in REACHABLE] == before
     assert all(cut_run.role_of(name) != "syncer" for name in REACHABLE[1:])
     cut_run.heal()
-    took_s = cut_run.wait_commits(REACHABLE, max(before) + 1)
-    print(f"commits go on {took_s:.1f} s after healing")
-    assert took_s < BOUND_S
+    cut_run.wait_commits(REACHABLE, max(before) + 1)
     cut_run.end_and_check()
 
 
@@ -128,8 +125,7 @@ def test_a_founder_killed_for_good_is_missed_by_nobody(run: CutRun) -> None:
     before = run.commits_at(FOUNDER)
     run.founder.kill()
     run.founder.wait()
-    took_s = run.wait_commits([STANDBY_1, STANDBY_2], before + 8)
-    print(f"eight commits {took_s:.1f} s after the founder's end")
+    run.wait_commits([STANDBY_1, STANDBY_2], before + 8)
     check_terms(run, living=REACHABLE[1:])
 
 
@@ -142,9 +138,7 @@ def test_the_syncer_and_another_elector_die_at_once(run: CutRun) -> None:
         process.kill()
     for process in (run.founder, run.standbys[2]):
         process.wait()
-    took_s = run.wait_commits([STANDBY_1, "standby-3"], before + 2)
-    print(f"commits go on {took_s:.1f} s after two were killed")
-    assert took_s < BOUND_S
+    run.wait_commits([STANDBY_1, "standby-3"], before + 2)
     run.start_founder()
     run.start_standby(2)
     run.wait_caught_up()

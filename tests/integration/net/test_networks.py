@@ -134,6 +134,7 @@ def test_the_switch_reports_once_how_late_packets_were() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @needs_namespaces
 def test_hosts_reach_each_other_after_the_delay_of_both(lab: Namespaces) -> None:
     lab.shape(0, delay_ms=10)
@@ -148,6 +149,7 @@ def test_hosts_reach_each_other_after_the_delay_of_both(lab: Namespaces) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @needs_namespaces
 def test_a_line_carries_no_more_than_its_rate(lab: Namespaces) -> None:
     lab.shape(0, mbit_per_s=8)

@@ -17,7 +17,7 @@ from geo_diloco.config import load_manifest
 from geo_diloco.protocol.messages import Commit
 from tests.integration.test_run import Run, check_agreement
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.ci]
 
 BAD_JOIN = """
 import runpy, sys, torch

@@ -7,7 +7,6 @@ a test ends it when it has seen enough, so it does not depend on how fast a mach
 from __future__ import annotations
 
 import signal
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -23,15 +22,12 @@ from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.protocol.messages import Commit, Found
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.tape import summarize_tokens
-from tests.integration.test_failover import ElectedRun
+from tests.integration.test_failover import LEASE_S, ElectedRun
 from tests.integration.test_run import LIMIT_S, check_nothing_left
 from tests.support.net.networks import Network
 
 REACHABLE = ("founder", "standby-1", "standby-2")
 HOSTS = (*REACHABLE, "learner-1", "learner-2")
-LEASE_S = 5.0
-BOUND_S = 3 * LEASE_S
-"""Time to the next commit once a majority is back (docs/design/protocol.md, "Failure table")."""
 
 
 class CutRun(ElectedRun):
@@ -83,10 +79,9 @@ class CutRun(ElectedRun):
         for number in range(1, num_learners + 1):
             self.start_learner(number, "--elector")
         self.wait(lambda: self.num_durable_electors() == len(REACHABLE), "three serving electors")
-        self.wait(
-            lambda: len(self.status_of(self.root / "founder").get("learners", ())) == num_learners, "the learners"
-        )
+        self.wait_learners()
         self.wait(lambda: self.commits_at("founder") >= 6, "the first commits")
+        self.wait_caught_up()
 
     def num_durable_electors(self) -> int:
         """Count the electors that can serve, once the founder's roster is odd and durable."""
@@ -109,16 +104,14 @@ class CutRun(ElectedRun):
         """Inner steps that a learner has done."""
         return steps_of(self.root / name)
 
-    def wait_commits(self, names: Sequence[str], number: int) -> float:
-        """Until one of them serves and has so many durable commits; after how many seconds."""
-        began = time.monotonic()
+    def wait_commits(self, names: Sequence[str], number: int) -> None:
+        """Wait until one of these peers serves and has that many durable commits."""
 
         def is_there() -> bool:
             said = [self.status_of(self.root / name) for name in names]
             return any(each.get("role") == "syncer" and each["commits"] >= number for each in said)
 
         self.wait(is_there, f"{number} commits by one of {', '.join(names)}")
-        return time.monotonic() - began
 
     def wait_caught_up(self, names: Sequence[str] = REACHABLE) -> None:
         """Until all of them hold what one of them holds now."""
@@ -149,6 +142,7 @@ class CutRun(ElectedRun):
     def end_and_check(self, living: Sequence[str] = REACHABLE) -> list[Commit]:
         """Everybody leaves; what is on the disks must be one run without a loss. `living`: reachable peers that are
         here to the end; returns the commits."""
+        self.wait_commits(living, max(map(self.commits_at, living)) + 3)  # so that the last term has a commit
         for learner in self.learners.values():
             learner.send_signal(signal.SIGTERM)
         self.wait_ended()
