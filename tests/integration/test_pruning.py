@@ -70,6 +70,8 @@ def lines(chain: Path) -> int:
     return len(chain.read_bytes().splitlines()) if chain.exists() else 0
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_what_was_pruned_is_missed_by_nobody(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "UPDATES_BYTES_KEPT", 0)
     monkeypatch.setattr(base, "ENTRIES_KEPT", 0)

@@ -168,6 +168,8 @@ def test_a_reader_that_has_seen_enough_is_no_failure(repository: Path, command: 
     assert (done.returncode, done.stderr) == (0, b"")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_codecs_that_the_package_has_not_can_be_tried_in_a_run(repository: Path) -> None:
     script = str(repository / "examples" / "study" / "thin_codecs.py")
     few = ("--codec", "two-bit", "--leg", "both", "--learners", "2", "--interval", "8", "--tokens", "20000")

@@ -210,6 +210,8 @@ def run(tmp_path: Path) -> Iterator[Run]:
     made.close()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_run_with_liars_in_it_ends_as_it_should(run: Run, tmp_path: Path) -> None:
     run.start_founder()
     run.start_learner(1)

@@ -35,7 +35,7 @@ def example(repository: Path, name: str, *arguments: str) -> str:
 @pytest.mark.parametrize(
     "name",
     [
-        "02_dense.py",
+        pytest.param("02_dense.py", marks=[pytest.mark.slow, pytest.mark.ci]),
         pytest.param("03_mixture_of_experts.py", marks=pytest.mark.slow),
         pytest.param("04_vision.py", marks=pytest.mark.slow),
     ],

@@ -320,6 +320,8 @@ def test_machines_that_share_a_name_and_nothing_else_are_told_apart(
     assert "\na :computer: [red] │" in printed(monkeypatch, capsys, *asked), "as it was typed"
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_who_comes_for_an_hour_makes_nobody_late_for_the_day(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
