@@ -1,6 +1,6 @@
 """The way in, for `python -m geo_diloco` and for the `geo-diloco` command alike.
 
-It stands before every import but the standard library's, because importing takes seconds and a Ctrl-C in them is as
+It stands before every slow import, because importing takes seconds and a Ctrl-C in them is as
 good as any other: what takes part in a run leaves with status 0 at every moment, the first included. Once a peer
 exists it takes the signals over (`node`).
 """
@@ -12,6 +12,8 @@ import os
 import signal
 import sys
 from types import FrameType
+
+from geo_diloco.runtime.terminal import outlive_terminal, stop_signals
 
 TAKES_PART = frozenset({"bootstrap", "start", "join"})
 """Commands that run until told to leave. Of the others, who is interrupted has not done what was asked."""
@@ -32,13 +34,15 @@ def main() -> None:
 
 
 def begin_to_listen(command: str) -> None:
-    """What SIGINT and SIGTERM do until the command takes them over."""
+    """What SIGINT, SIGTERM and SIGHUP do until the command takes them over."""
     if command in TAKES_PART:
-        for number in (signal.SIGINT, signal.SIGTERM):
+        outlive_terminal()
+        for number in stop_signals():
             signal.signal(number, _leave_at_once)
         atexit.register(_stop_listening)
     else:
-        signal.signal(signal.SIGTERM, _stop)
+        for number in set(stop_signals()) - {signal.SIGINT}:
+            signal.signal(number, _stop)
 
 
 def _leave_at_once(number: int, frame: FrameType | None) -> None:
@@ -49,11 +53,14 @@ def _leave_at_once(number: int, frame: FrameType | None) -> None:
 
 def _stop_listening() -> None:
     """The interpreter's own end would put the system's defaults back: killed by a signal, after all was done."""
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in stop_signals():
         signal.signal(number, signal.SIG_IGN)
 
 
 def _stop(number: int, frame: FrameType | None) -> None:
+    if number == signal.SIGHUP:
+        signal.signal(number, signal.SIG_IGN)  # it often arrives twice, and must not interrupt the cleanup
+        outlive_terminal(hung_up=True)
     raise SystemExit(128 + number)
 
 

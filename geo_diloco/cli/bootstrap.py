@@ -16,6 +16,7 @@ import typer
 
 from geo_diloco.cli.options import BOOTSTRAP_PORT, STATE, PortMapping, say
 from geo_diloco.errors import ConfigError
+from geo_diloco.runtime.terminal import stop_signals
 
 
 def bootstrap(
@@ -92,7 +93,7 @@ def _print_addresses(maddrs: Sequence[str], urls: Sequence[str], *, as_json: boo
 
 
 async def _until_told(serving: Coroutine[Any, Any, None]) -> None:
-    """Until SIGINT or SIGTERM. A second one finds it leaving already."""
+    """Until SIGINT, SIGTERM or SIGHUP. A second one finds it leaving already."""
     task = asyncio.ensure_future(serving)
     told = asyncio.Event()
 
@@ -100,7 +101,7 @@ async def _until_told(serving: Coroutine[Any, Any, None]) -> None:
         loop.call_soon_threadsafe(told.set)
 
     loop = asyncio.get_running_loop()
-    before = {number: signal.signal(number, leave) for number in (signal.SIGINT, signal.SIGTERM)}
+    before = {number: signal.signal(number, leave) for number in stop_signals()}
     telling = asyncio.ensure_future(told.wait())
     try:
         await asyncio.wait((task, telling), return_when=asyncio.FIRST_COMPLETED)

@@ -151,7 +151,8 @@ class Children:
                 raise ChildFailed(f"was not ready within {limit_s:.0f} s", child=child)
             self.check()
             meanwhile()
-            if self._interrupted.wait(_LOOK_S):
+            time.sleep(_LOOK_S)  # Event.wait holds a lock that the signal handler needs
+            if self._interrupted.is_set():
                 raise KeyboardInterrupt
 
     def check(self) -> None:

@@ -19,6 +19,7 @@ from geo_diloco.bench.harness.files import DemoFiles, demo_run, toml_from_manife
 from geo_diloco.bench.harness.processes import Child, ChildFailed, Children
 from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.cli.demo.view import DemoFrame, DemoView
+from geo_diloco.runtime.terminal import outlive_terminal, stop_signals
 from geo_diloco.runtime.wire.status import RunStatus
 
 _FRAME_S = 0.25
@@ -42,17 +43,26 @@ class DemoOptions:
 
 @dataclass(frozen=True)
 class Interruption:
-    """Ctrl-C or SIGTERM: the first asks everyone to leave, the second stops waiting for them."""
+    """The first signal asks everyone to leave. A second one, except SIGHUP, stops waiting for them.
+
+    Poll the events: `wait` holds a lock that the signal handler needs.
+    """
 
     asked: threading.Event = field(default_factory=threading.Event)
     again: threading.Event = field(default_factory=threading.Event)
 
     def on_signal(self, number: int, where: FrameType | None) -> None:
-        (self.again if self.asked.is_set() else self.asked).set()
+        if number == signal.SIGHUP:
+            outlive_terminal(hung_up=True)
+        if not self.asked.is_set():
+            self.asked.set()
+        elif number != signal.SIGHUP:
+            self.again.set()
 
     @contextmanager
     def installed(self) -> Iterator[Interruption]:
-        before = {number: signal.signal(number, self.on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+        outlive_terminal()
+        before = {number: signal.signal(number, self.on_signal) for number in stop_signals()}
         try:
             yield self
         finally:
@@ -174,7 +184,8 @@ class Director:
             if len(away) == len(self._learners) and not (chaos is not None and chaos.is_restarting):
                 break
             self._check_overdue(stages, now)
-            if self._interruption.asked.wait(_FRAME_S):
+            time.sleep(_FRAME_S)
+            if self._interruption.asked.is_set():
                 raise KeyboardInterrupt
         status = poller.poll()
         if status is None or not status.finished:
@@ -200,13 +211,16 @@ class Director:
                 raise ChildFailed(f"answered SIGTERM with exit status {child.status}, not 0", child=child)
 
     def _end_interrupted(self) -> None:
-        """Learners first, so that they can say goodbye to someone."""
+        """Learners first, so that they can say goodbye to someone.
+
+        SIGINT could be lost: a background job ignores it, and so do its children until they install their handlers.
+        """
         self._look("interrupted, leaving")
         stages = ([*self._learners.values()], [self._founder], [self._bootstrap])
         for stage in stages:
             children = [child for child in stage if child is not None]
             killed = self._children.end(
-                children, signal.SIGINT, limit_s=_INTERRUPTED_LEAVE_S, hurry=self._interruption.again
+                children, signal.SIGTERM, limit_s=_INTERRUPTED_LEAVE_S, hurry=self._interruption.again
             )
             for child in killed:
                 self._view.say(f"{child.name} did not leave in time and was killed; its log is {child.log}")

@@ -1,8 +1,8 @@
-"""Turns SIGINT and SIGTERM into a clean shutdown.
+"""Turns SIGINT, SIGTERM and SIGHUP into a clean shutdown.
 
 The first signal asks the peer to leave. During slow steps that need no cleanup (imports, building a model, reading
 data) it also raises SystemExit. A second signal interrupts the shutdown, unless it follows immediately: one Ctrl-C
-often arrives twice, from the terminal and from a parent process that forwards it.
+often arrives twice, from the terminal and from a parent process that forwards it. SIGHUP never interrupts.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ import time
 from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
+
+from geo_diloco.runtime.terminal import outlive_terminal, stop_signals
 
 AGAIN_S = 1.0
 """A signal that comes sooner after the first is the same one again."""
@@ -37,7 +39,8 @@ class StopSignals:
     def take_over(self) -> None:
         if threading.current_thread() is not threading.main_thread():
             return
-        for number in (signal.SIGINT, signal.SIGTERM):
+        outlive_terminal()
+        for number in stop_signals():
             self._before.setdefault(number, signal.signal(number, self._on_signal))
 
     def give_back(self) -> None:
@@ -69,8 +72,10 @@ class StopSignals:
             self.raises = before
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if is_hangup := number == signal.SIGHUP:
+            outlive_terminal(hung_up=True)
         if self._told_at is not None:
-            is_ignored = number == signal.SIGTERM and (self.is_saving or self.has_deadline)
+            is_ignored = is_hangup or (number == signal.SIGTERM and (self.is_saving or self.has_deadline))
             if time.monotonic() - self._told_at >= AGAIN_S and not is_ignored:
                 raise KeyboardInterrupt
             return

@@ -1,4 +1,4 @@
-"""Kills this process if it has not left within `--leave-within` of SIGTERM.
+"""Kills this process if it has not left within `--leave-within` of SIGTERM or SIGHUP.
 
 Python runs signal handlers between bytecodes, so a step that hangs in native code never sees SIGTERM, and may hold the
 GIL too. The timer is therefore a child process that reads the interpreter's wakeup descriptor, which is written as
@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import ClassVar
 
 _CANCEL = 0
+_STARTS = (signal.SIGTERM, signal.SIGHUP)
 _wakeup_fds: set[int] = set()
 
 
@@ -28,8 +29,8 @@ class LeaveDeadline:
     covers_exit: ClassVar[bool] = False
     """Keep a started timer after `close`. The command line sets this; a script may have more to do after leaving."""
 
-    def __init__(self, within_s: float, on_start: Callable[[], None]) -> None:
-        """`on_start` is called from another thread when the timer starts."""
+    def __init__(self, within_s: float, on_start: Callable[[str], None]) -> None:
+        """`on_start` is called with the signal's name, from another thread, when the timer starts."""
         kill_s = within_s - min(1.0, 0.05 * within_s)  # the kernel needs time to free a large process
         self.work_s = kill_s - min(3.0, 0.1 * within_s)
         """The part of the time that is available for uploading and saving."""
@@ -48,11 +49,11 @@ class LeaveDeadline:
                 signal.set_wakeup_fd(previous)
         threading.Thread(target=self._watch, args=(on_start,), name="geo_diloco deadline", daemon=True).start()
 
-    def _watch(self, on_start: Callable[[], None]) -> None:
+    def _watch(self, on_start: Callable[[str], None]) -> None:
         assert self._process.stdout is not None
         with self._process:
-            if os.read(self._process.stdout.fileno(), 1):
-                on_start()
+            if number := os.read(self._process.stdout.fileno(), 1):
+                on_start(signal.Signals(number[0]).name)
 
     def start(self) -> None:
         """Start the timer unless it is running."""
@@ -84,7 +85,8 @@ os.register_at_fork(after_in_child=_release_wakeup_fd)  # SIGTERM to a data load
 
 
 def _run_timer(owner: int, kill_s: float) -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # schedulers signal every process of a job
+    for number in _STARTS:
+        signal.signal(number, signal.SIG_IGN)  # schedulers signal every process of a job
     kill_at: float | None = None
     while os.getppid() == owner:
         left_s = 1.0 if kill_at is None else kill_at - time.monotonic()
@@ -96,9 +98,9 @@ def _run_timer(owner: int, kill_s: float) -> None:
             received = os.read(0, 4096)
             if not received or _CANCEL in received:
                 return
-            if signal.SIGTERM in received and kill_at is None:
+            if kill_at is None and (starts := [byte for byte in received if byte in _STARTS]):
                 kill_at = time.monotonic() + kill_s
-                os.write(1, b"\n")
+                os.write(1, bytes(starts[:1]))
 
 
 if __name__ == "__main__":

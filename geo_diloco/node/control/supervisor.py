@@ -45,7 +45,7 @@ class PeerSupervisor:
         """Call once the peer holds its folder."""
         self._run, self._folder, self._log = run, str(run_dir.root.resolve()), log
         if config.leave_within:
-            self._deadline = LeaveDeadline(config.leave_within, lambda: self.leave("SIGTERM"))
+            self._deadline = LeaveDeadline(config.leave_within, self.leave)
         if self.role == "learner":
             self._conditions = PauseConditions(config, self.control, log, cuda=cuda)
             self._conditions.check(time.time())

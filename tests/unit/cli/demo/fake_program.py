@@ -24,6 +24,8 @@ LIFE_S = 300.0
 def main(command: str, *arguments: str) -> int:
     misdeed = os.environ.get("FAKE_MISDEED", "")
     stopped = threading.Event()
+    if misdeed == "learners start slowly" and command == "join":
+        time.sleep(LIFE_S)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stopped.set())
     print(f"{command} begins", flush=True)
@@ -33,12 +35,18 @@ def main(command: str, *arguments: str) -> int:
     flags = dict(zip(arguments, [*arguments[1:], ""], strict=True))
     if command == "bootstrap":
         print(json.dumps({"maddrs": ["/ip4/127.0.0.1/tcp/1/p2p/x"]}), flush=True)
-        stopped.wait(LIFE_S)
+        wait_for(stopped)
     elif command == "start":
         return found(Path(flags["--run-dir"]), flags["--bootstrap"], stopped)
     elif command == "join":
         return join(arguments[0], Path(flags["--run-dir"]), stopped, misdeed)
     return 0
+
+
+def wait_for(stopped: threading.Event) -> None:
+    deadline = time.monotonic() + LIFE_S
+    while not stopped.is_set() and time.monotonic() < deadline:
+        time.sleep(0.02)  # Event.wait holds a lock that the signal handler needs
 
 
 def found(run_dir: Path, maddr: str, stopped: threading.Event) -> int:
@@ -69,7 +77,7 @@ def found(run_dir: Path, maddr: str, stopped: threading.Event) -> int:
         thread.start()
         address = f"127.0.0.1:{http_side.server_address[1]}"
         print(json.dumps({"invite": str(run_dir), "run": "r", "run_dir": str(run_dir), "http": address}), flush=True)
-        stopped.wait(LIFE_S)
+        wait_for(stopped)
         http_side.shutdown()
     return 0
 
@@ -85,7 +93,7 @@ def join(invite: str, run_dir: Path, stopped: threading.Event, misdeed: str) -> 
     while not (Path(invite) / "finish").exists() and not stopped.is_set() and time.monotonic() < deadline:
         if misdeed != "run goes on" and (misdeed != "restart ends the run" or again):
             (Path(invite) / "finish").touch()
-        time.sleep(0.02)  # Event.wait holds a lock that the signal handler needs
+        time.sleep(0.02)
     return 0
 
 

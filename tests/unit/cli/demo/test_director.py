@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 import threading
@@ -67,6 +68,7 @@ def direct(
     interruption: Interruption | None = None,
 ) -> Director:
     monkeypatch.setenv("FAKE_MISDEED", misdeed)
+    monkeypatch.setattr("geo_diloco.cli.demo.director._INTERRUPTED_LEAVE_S", 60.0)  # for a busy machine
     interruption = interruption or Interruption()
     program = (sys.executable, str(FAKE))
     options = DemoOptions(num_learners=2, chaos=chaos)
@@ -122,6 +124,19 @@ def test_an_interrupted_demo_asks_all_to_leave_and_is_no_failure(
     assert interruption.asked.is_set() and not interruption.again.is_set()
 
 
+def test_a_demo_in_the_background_stops_learners_that_are_still_starting(
+    files: DemoFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    view, interruption = Seen(), Interruption()
+    view.on_show = lambda frame: interruption.asked.set() if frame.phase == "learners are joining" else None
+    before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as a shell does for `geo-diloco demo &`
+    try:
+        direct(files, view, monkeypatch, misdeed="learners start slowly", interruption=interruption)
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert view.said == []
+
+
 def test_an_interruption_while_starting_leaves_nothing_behind(
     files: DemoFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,6 +165,7 @@ def test_chaos_kills_the_last_learner_midway_and_starts_it_again(
 def test_the_second_signal_hurries() -> None:
     interruption = Interruption(threading.Event(), threading.Event())
     interruption.on_signal(2, None)
+    interruption.on_signal(signal.SIGHUP, None)
     assert interruption.asked.is_set() and not interruption.again.is_set()
     interruption.on_signal(2, None)
     assert interruption.again.is_set()

@@ -1,4 +1,4 @@
-"""What SIGINT and SIGTERM do in a process that takes part in a run, at every moment of its life."""
+"""What SIGINT, SIGTERM and SIGHUP do in a process that takes part in a run, at every moment of its life."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from geo_diloco.node.api.signals import StopSignals
 
 @pytest.fixture(autouse=True)
 def _handlers_given_back() -> Iterator[None]:
-    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    signal.signal(signal.SIGHUP, lambda *_: None)  # the tests may run under nohup
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
@@ -58,6 +59,30 @@ def test_a_signal_that_comes_twice_is_one_and_a_later_one_interrupts(monkeypatch
             told()
 
 
+def test_a_hangup_asks_to_leave_and_never_interrupts_the_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "AGAIN_S", 0.0)
+    names: list[str] = []
+    with StopSignals(names.append):
+        signal.raise_signal(signal.SIGHUP)
+        signal.raise_signal(signal.SIGHUP)
+    assert names == ["SIGHUP"]
+
+
+def test_an_ignored_hangup_stays_ignored() -> None:
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    way_in.begin_to_listen("dashboard")
+    with StopSignals() as signals:
+        signal.raise_signal(signal.SIGHUP)
+    assert not signals.told.is_set() and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+
+
+def test_a_hangup_unwinds_any_other_command_once() -> None:
+    way_in.begin_to_listen("dashboard")
+    with pytest.raises(SystemExit, match=str(128 + signal.SIGHUP)):
+        signal.raise_signal(signal.SIGHUP)
+    signal.raise_signal(signal.SIGHUP)
+
+
 def test_handlers_are_given_back() -> None:
     before = signal.getsignal(signal.SIGINT)
     with StopSignals():
@@ -75,7 +100,8 @@ def test_before_the_imports_are_done_who_would_take_part_leaves_with_status_0(
     way_in.begin_to_listen(command)
     told()
     os.kill(os.getpid(), signal.SIGINT)
-    assert left == [0, 0]
+    signal.raise_signal(signal.SIGHUP)
+    assert left == [0, 0, 0]
 
 
 def test_a_command_that_was_asked_for_something_says_that_it_did_not_do_it() -> None:

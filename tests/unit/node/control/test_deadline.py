@@ -4,12 +4,15 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.waiting import LIMIT_S
 
 PRELUDE = """
 import ctypes, os, signal, threading, time
 from geo_diloco.node.control.deadline import LeaveDeadline
 signal.signal(signal.SIGTERM, lambda *_: None)
+signal.signal(signal.SIGHUP, lambda *_: None)
 """
 
 
@@ -17,10 +20,11 @@ def run(code: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", PRELUDE + code], capture_output=True, text=True, timeout=LIMIT_S)
 
 
-def test_a_process_that_hangs_in_native_code_with_the_gil_is_killed() -> None:
-    ran = run("""
+@pytest.mark.parametrize("name", ["TERM", "HUP"])
+def test_a_process_that_hangs_in_native_code_with_the_gil_is_killed(name: str) -> None:
+    ran = run(f"""
 LeaveDeadline(0.1, print)
-ctypes.PyDLL(None).system(b"kill -TERM $PPID; while kill -0 $PPID && [ -e /proc/$PPID/cwd ]; do sleep 0.05; done")
+ctypes.PyDLL(None).system(b"kill -{name} $PPID; while kill -0 $PPID && [ -e /proc/$PPID/cwd ]; do sleep 0.05; done")
 """)
     assert ran.returncode == -signal.SIGKILL
     assert "--leave-within deadline" in ran.stderr
