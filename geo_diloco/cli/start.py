@@ -144,10 +144,12 @@ def _print_text(info: FounderInfo) -> None:
         say("\njoin from this machine (it listens on loopback only; for others: --host 0.0.0.0 --announce HOST):\n")
     else:
         say("\njoin from any machine that reaches this one:\n")
-    say(f"  geo-diloco join {info.invite}\n")
+    say(f"  geo-diloco join {info.learner_invite or info.invite}\n")
     if info.learner_invite:
-        say("keep that invite private: its holders can become the syncer. Give learners this invite instead:\n")
-        say(f"  {info.learner_invite}\n")
+        say("that is the learner invite, which you can share. A standby (join --announce) needs the full invite;")
+        say(f"keep it private, because its holders can become the syncer. It is in {info.run_dir / 'invite.txt'}\n")
+    else:
+        say("that is the full invite: its holders can become the syncer, so share it only with people you trust\n")
     say("press Ctrl-C to stop; resume with")
     say(f"  geo-diloco start {folder}")
 

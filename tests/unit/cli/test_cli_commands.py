@@ -236,9 +236,16 @@ def test_start_hands_the_settings_on_and_prints_how_to_join_and_resume(node: Fak
     (kind, source, config) = node.calls[0]
     assert (kind, source) == ("founder", Path("run.toml"))
     assert config == PeerConfig(port=0, run_dir=tmp_path, bootstraps=(maddr,))
-    assert "geo-diloco join gd1-invite" in result.stdout and result.stdout.count("geo-diloco join") == 1
-    assert result.stdout.index("gd1-invite") < result.stdout.index("gd1-learner")
+    assert "geo-diloco join gd1-learner" in result.stdout and result.stdout.count("geo-diloco join") == 1
+    assert "gd1-invite" not in result.stdout and "somewhere/invite.txt" in result.stdout
     assert "geo-diloco start somewhere" in result.stdout
+
+
+def test_the_join_command_names_the_learner_invites_file_or_warns_that_there_is_none(node: FakeNode) -> None:
+    assert "geo-diloco join somewhere/invite-learner.txt" in run("start", "run.toml", "--hide-invite").stdout
+    node.info = FounderInfo(learner_invite="")
+    printed = run("start", "run.toml").stdout
+    assert "geo-diloco join gd1-invite" in printed and "only with people you trust" in printed
 
 
 def test_start_as_json_prints_one_object_on_one_line(node: FakeNode) -> None:
