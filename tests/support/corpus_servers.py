@@ -34,6 +34,10 @@ class FileServer(ThreadingHTTPServer):
         self.ranges = self.lengths = True
         self.redirect = ""
         self.status = self.cuts = self.sent = 0
+        self.refusals: list[tuple[int, dict[str, str]]] = []
+        """The status and headers with which the next requests are answered."""
+        self.region = self.bucket_region = ""
+        """If these differ, the server redirects as S3 does. A signed request names its region itself."""
         self.requests: list[tuple[str, str | None]] = []
         """Path and Authorization header."""
 
@@ -58,7 +62,8 @@ class _Handler(SimpleHTTPRequestHandler):
         if self.server.cuts:
             self.server.cuts, body = self.server.cuts - 1, body[: len(body) // 2]
         self.server.sent += len(body)
-        self.wfile.write(body)
+        if self.command != "HEAD":
+            self.wfile.write(body)
 
     def _entries(self, paths: Any) -> None:
         entries = [
@@ -68,6 +73,14 @@ class _Handler(SimpleHTTPRequestHandler):
         ]
         self._send(200, json.dumps(entries).encode())
 
+    def _list_bucket(self, bucket: Path, prefix: str) -> None:
+        sizes = {path.relative_to(bucket).as_posix(): path.stat().st_size for path in bucket.glob(f"{prefix}*.*")}
+        rows = "".join(f"<Contents><Key>{key}</Key><Size>{size}</Size></Contents>" for key, size in sizes.items())
+        self._send(200, f"<ListBucketResult>{rows}</ListBucketResult>".encode())
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
         self._entries(self.server.folder / name for name in parse_qs(body)["paths"])
@@ -76,8 +89,16 @@ class _Handler(SimpleHTTPRequestHandler):
         server, path = self.server, unquote(self.path.partition("?")[0])
         server.requests.append((self.path, self.headers["Authorization"]))
         file = server.folder / path.removeprefix(f"/datasets/owner/corpus/resolve/{COMMIT}").lstrip("/")
-        if server.status:
+        signed_for = re.search(r"/([\w-]+)/s3/aws4_request", self.headers["Authorization"] or "")
+        if server.refusals:
+            status, headers = server.refusals.pop(0)
+            self._send(status, b"", headers)
+        elif server.status:
             self._send(server.status, b"")
+        elif server.bucket_region and server.bucket_region != (signed_for[1] if signed_for else server.region):
+            self._send(301, b"", {"x-amz-bucket-region": server.bucket_region})
+        elif "list-type=2" in self.path:
+            self._list_bucket(file, parse_qs(self.path.partition("?")[2]).get("prefix", [""])[0])
         elif tree := re.fullmatch(f"/api/datasets/owner/corpus/tree/{COMMIT}/?(.*)", path):
             self._entries((server.folder / tree[1]).glob("**/*" if "recursive=true" in self.path.lower() else "*"))
         elif path.startswith("/api/datasets/owner/corpus"):

@@ -24,6 +24,7 @@ from geo_diloco.training.data.chunks import content_digest, decompress
 from geo_diloco.training.data.index import ChunkReader, CorpusIndex, FileList
 from geo_diloco.training.data.local import chunk_function, open_files, source_in, split_pattern
 from geo_diloco.training.data.sources import Location, SourceUnavailable, is_remote
+from geo_diloco.training.data.sources.stores.retries import Retries
 from geo_diloco.training.data.stdlib import StdlibSource
 from geo_diloco.training.data.streaming import ChunkSource, DataSource
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
@@ -149,7 +150,8 @@ class PeerData:
         files, encoder = read_files(self._folder.assets), self._encoder()
         remote = is_remote(files.root)
         if remote:
-            location = Location(files.root, restricted=not (self._config.allow_private_urls or self._is_trusted))
+            restricted = not (self._config.allow_private_urls or self._is_trusted)
+            location = Location(files.root, restricted=restricted, retries=Retries(self._log, self._cancelled.is_set))
         else:
             location = Location(str(self._find_copy(files)))
         reader = self._reader(files, location, index)

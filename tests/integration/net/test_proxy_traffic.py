@@ -21,7 +21,7 @@ from geo_diloco.runtime.net.control import check_peer_at
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.training.data.sources.stores import client
+from geo_diloco.training.data.sources.stores import client, retries
 from tests.support.corpus_servers import FileServer, file_server
 from tests.support.net.namespaces import Namespaces
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
@@ -49,7 +49,7 @@ def corpus(network: Namespaces, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     with closing(asyncio.new_event_loop()) as loop, file_server(tmp_path, HOST) as server:
         monkeypatch.setattr(client, "get_loop", lambda: loop)
         monkeypatch.setattr(client, "is_public", lambda address: address == HOST)
-        monkeypatch.setattr(client, "_RETRY_DELAYS_S", ())
+        monkeypatch.setattr(retries, "RETRY_DELAYS_S", ())
         thread = threading.Thread(target=loop.run_forever)
         thread.start()
         yield server

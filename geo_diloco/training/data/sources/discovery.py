@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from itertools import groupby
@@ -20,9 +19,9 @@ from geo_diloco.training.data.sources.probing import probe
 from geo_diloco.training.data.sources.selection import is_hidden, parse_name, select
 from geo_diloco.training.data.sources.splits import Splits
 from geo_diloco.training.data.sources.stores import matching, split_glob
+from geo_diloco.training.data.sources.stores.retries import RateLimited
 from geo_diloco.training.data.sources.streams import Opener
 
-_THREADS = 16
 _SAMPLE_ABOVE = 64
 _SAMPLE_FILES = 16
 
@@ -71,7 +70,8 @@ def _list(context: Context) -> tuple[list[DataFile], str]:
         sizes = location.store.list(notes)
     except (OSError, ValueError) as error:
         where, cause = getattr(error, "filename", None) or location.source, getattr(error, "strerror", None) or error
-        raise DataError(printable(f"{where}: {cause}; check the path or URL and your access to it")) from error
+        remedy = "try again later" if isinstance(error, RateLimited) else "check the path or URL and your access to it"
+        raise DataError(printable(f"{where}: {cause}; {remedy}")) from error
     pattern, inherited = _glob_of(location.source), _glob_of(context.spec.source)
     if inherited and not (pattern or location.remote or location.store.single):
         if matches := matching(sizes, inherited):
@@ -138,8 +138,7 @@ def _probe_remote(context: Context, files: list[DataFile], optional: bool) -> li
 
     def probe_all(chosen: list[DataFile]) -> list[DataFile]:
         stored = [list(members) for _, members in groupby(chosen, lambda file: file.name)]
-        with ThreadPoolExecutor(_THREADS) as pool:
-            return [file for members in pool.map(probe_stored, stored) for file in members]
+        return [file for members in context.opener.location.retries.map(probe_stored, stored) for file in members]
 
     if len(files) <= _SAMPLE_ABOVE or files[0].member:
         return probe_all(files)

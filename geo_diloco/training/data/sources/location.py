@@ -10,6 +10,7 @@ from geo_diloco.errors import ConsentError, DataError
 from geo_diloco.training.data.sources.files import check_name, printable
 from geo_diloco.training.data.sources.stores import Store
 from geo_diloco.training.data.sources.stores.local import LocalStore
+from geo_diloco.training.data.sources.stores.retries import Retries
 
 
 def _scheme(source: str) -> str:
@@ -29,11 +30,11 @@ class Location:
     machine's credentials. Anything else raises ConsentError, here or at the first request.
     """
 
-    def __init__(self, source: str, *, restricted: bool = False) -> None:
-        self.source = source
+    def __init__(self, source: str, *, restricted: bool = False, retries: Retries | None = None) -> None:
+        self.source, self.retries = source, retries or Retries()
         self.remote = is_remote(source)
         try:
-            self.store = _store(source, restricted)
+            self.store = _store(source, restricted, self.retries)
         except ValueError as error:
             raise DataError(printable(f"{source}: {error}; correct data.source")) from error
 
@@ -51,20 +52,20 @@ class Location:
         return f"{root.rstrip('/')}/{name}"
 
 
-def _store(source: str, restricted: bool) -> Store:
+def _store(source: str, restricted: bool, retries: Retries) -> Store:
     scheme = _scheme(source)
     if scheme in ("http", "https"):
         from geo_diloco.training.data.sources.stores.web import WebStore
 
-        return WebStore(source, restricted)
+        return WebStore(source, restricted, retries)
     if scheme == "hf":
         from geo_diloco.training.data.sources.stores.hub import HubStore
 
-        return HubStore(source, restricted)
+        return HubStore(source, restricted, retries)
     if scheme == "s3":
         from geo_diloco.training.data.sources.stores.s3 import S3Store
 
-        return S3Store(source, restricted)
+        return S3Store(source, restricted, retries)
     if restricted:
         raise ConsentError(
             f"{source!r} is not a public https://, http://, hf:// or s3:// URL; pass --data-dir to train on local "

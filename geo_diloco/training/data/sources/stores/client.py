@@ -7,8 +7,9 @@ import io
 import ipaddress
 import re
 import socket
-import time
+import threading
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import IO, Any, TypeVar
 
 import aiohttp
@@ -18,12 +19,13 @@ from yarl import URL
 from geo_diloco.errors import ConsentError
 from geo_diloco.proxies import Proxy, ProxyError, TunnelConnector, forward_by_proxy, proxy_for
 from geo_diloco.training.data.sources.stores import check_size
+from geo_diloco.training.data.sources.stores.retries import RateLimited, Retries, check_transient
 
 _T = TypeVar("_T")
-_RETRY_DELAYS_S = (0.2, 1.0)
 _TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=20, sock_read=60)
 _WINDOW_MIN, _WINDOW_MAX = 1 << 16, 1 << 23
 _PAGE_BYTES_MAX = 1 << 25
+_LINKS_MAX = 1024
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 _PUBLIC_STORES = re.compile(r"(.+\.)?(huggingface\.co|hf\.co|s3(\.[a-z]+(-[a-z]+)+-\d)?\.amazonaws\.com)")
 
@@ -82,14 +84,43 @@ class _GuardedConnector(TunnelConnector):
         return proxy, url if is_tls else url.with_host(min(addresses, key=lambda address: ":" in address))
 
 
+class ResolvedLinks:
+    """Remembers where the URLs of recently opened files redirect to. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._targets: dict[str, URL] = {}
+        self._lock = threading.Lock()
+
+    def get(self, url: str) -> URL | None:
+        return self._targets.get(url)
+
+    def set(self, url: str, target: URL | None) -> None:
+        with self._lock:
+            self._targets.pop(url, None)
+            if target is not None:
+                self._targets[url] = target
+            if len(self._targets) > _LINKS_MAX:
+                del self._targets[next(iter(self._targets))]
+
+
 class Client:
     """One connection and one response at a time. Faults that may pass raise ConnectionError.
 
     A restricted client checks each address after DNS resolution and redirects, and ignores .netrc.
     """
 
-    def __init__(self, *, restricted: bool, headers: Mapping[str, str] | None = None) -> None:
-        self._restricted = restricted
+    def __init__(
+        self,
+        *,
+        restricted: bool,
+        headers: Mapping[str, str] | None = None,
+        retries: Retries | None = None,
+        links: ResolvedLinks | None = None,
+        relocate: Callable[[str, str], str] | None = None,
+    ) -> None:
+        """`relocate` takes a URL and the S3 region that the server named instead, and returns the URL there."""
+        self._restricted, self._relocate = restricted, relocate
+        self.retries, self._links = retries or Retries(), links or ResolvedLinks()
         self._headers = {"Accept-Encoding": "identity", **(headers or {})}
         self._session: aiohttp.ClientSession | None = None
         self._response: aiohttp.ClientResponse | None = None
@@ -110,7 +141,7 @@ class Client:
                 raise _needs_consent(f"leads to the private or local address {self._guard.refused}") from error
             raise ConnectionError(str(error) or "timed out") from error
 
-    async def _get(self, url: str, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
+    async def _get(self, url: str | URL, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
         if self._session is None:
             self._guard = _GuardedConnector() if self._restricted else None
             self._session = aiohttp.ClientSession(
@@ -123,22 +154,56 @@ class Client:
             )
         if self._response is not None:
             self._response.release()
-        self._response = await self._session.get(url, headers={**self._headers, **headers})
+        self._response = await self._session.get(url, headers=headers)
         if self._guard is not None:
             self._guard.refused = None
         return self._response
 
     def get(self, url: str, headers: Mapping[str, str] | None = None) -> aiohttp.ClientResponse:
         """Send a request; `read` then gives the body."""
-        response = self._run(lambda: self._get(url, headers or {}))
+        sent = {**self._headers, **(headers or {})}
+        response = self._run(lambda: self._get(url, sent))
+        # S3 names a bucket's region in a header, and sends no Location.
+        region = response.headers.get("x-amz-bucket-region") if response.status in (301, 400) else None
+        if region and self._relocate is not None:
+            moved = self._relocate(url, region)
+            response = self._run(lambda: self._get(moved, sent))
+        return self._checked(url, response)
+
+    def get_range(self, url: str, first: int, last: int) -> aiohttp.ClientResponse:
+        """Like `get`. The target of a redirect, such as the hub's signed link, is reused until it stops working."""
+        wanted = {"Range": f"bytes={first}-{last}"}
+        if (target := self._links.get(url)) is not None:
+            sent = {**self._headers, **wanted}
+            if target.origin() != URL(url).origin():
+                sent.pop("Authorization", None)
+            try:
+                if (response := self._checked(url, self._run(lambda: self._get(target, sent)))).status == 206:
+                    return response
+            except RateLimited:
+                raise
+            except (OSError, ConsentError):  # stores report an expired link in many ways
+                pass
+            self._links.set(url, None)
+        response = self.get(url, wanted)
+        if response.status == 206 and response.url != URL(url) and URL(url).user is None:  # a link loses the login
+            self._links.set(url, response.url)
+        return response
+
+    def bucket_region(self, url: str) -> str:
+        """Ask S3 for a bucket's region, which it names even if it denies access. Returns "" if that fails."""
+        with suppress(OSError):
+            return self._run(lambda: self._get(url, self._headers)).headers.get("x-amz-bucket-region", "")
+        return ""
+
+    def _checked(self, url: str, response: aiohttp.ClientResponse) -> aiohttp.ClientResponse:
         status = f"HTTP {response.status} {response.reason}"
         if response.status in (401, 403) and self._restricted:
             raise ConsentError(
                 f"{url.partition('?')[0]!r} needs credentials (HTTP {response.status}); "
                 "pass --allow-private-urls to use this machine's"
             )
-        if response.status in (408, 429) or response.status >= 500:
-            raise ConnectionError(status)
+        check_transient(response.status, response.reason, response.headers)
         if response.status not in (200, 206, 416):
             raise {401: PermissionError, 403: PermissionError, 404: FileNotFoundError}.get(response.status, OSError)(
                 status
@@ -161,7 +226,7 @@ class Client:
             self.get(url)
             return self.read(_PAGE_BYTES_MAX)
 
-        if len(body := retrying(fetch)) == _PAGE_BYTES_MAX:
+        if len(body := self.retries.call(fetch)) == _PAGE_BYTES_MAX:
             raise OSError("the listing is too long")
         return body
 
@@ -169,14 +234,14 @@ class Client:
         """The size of a file. Uses GET, because signed URLs do not allow HEAD."""
 
         def fetch() -> tuple[int, aiohttp.ClientResponse]:
-            response = self.get(url, {"Range": "bytes=0-0"})
+            response = self.get_range(url, 0, 0)
             size = 0 if response.status == 416 else _total(response)
             if size is None:
                 self.get(url)
                 size = sum(map(len, iter(lambda: self.read(1 << 20), b"")))
             return size, response
 
-        return retrying(fetch)
+        return self.retries.call(fetch)
 
     def close(self) -> None:
         session, response, self._session, self._response = self._session, self._response, None, None
@@ -190,15 +255,6 @@ class Client:
             asyncio.run_coroutine_threadsafe(close(session), get_loop())
 
 
-def retrying(call: Callable[[], _T]) -> _T:
-    for delay in _RETRY_DELAYS_S:
-        try:
-            return call()
-        except ConnectionError:
-            time.sleep(delay)
-    return call()
-
-
 def _total(response: aiohttp.ClientResponse) -> int | None:
     if response.status == 200:
         return response.content_length
@@ -209,8 +265,8 @@ def _total(response: aiohttp.ClientResponse) -> int | None:
 class RemoteFile(io.RawIOBase):
     """A seekable file over `fetch`. The read-ahead doubles while reads are sequential."""
 
-    def __init__(self, size: int) -> None:
-        self.size = size
+    def __init__(self, size: int, retries: Retries) -> None:
+        self.size, self._retries = size, retries
         self._position = self._begin = 0
         self._window = b""
 
@@ -237,7 +293,7 @@ class RemoteFile(io.RawIOBase):
         if not 0 <= index < len(self._window):
             ahead = 2 * index if index == len(self._window) else 0
             count = min(max(_WINDOW_MIN, ahead, len(buffer)), _WINDOW_MAX, self.size - self._position)
-            self._window = retrying(lambda: self.fetch(self._position, count))
+            self._window = self._retries.call(lambda: self.fetch(self._position, count))
             self._begin, index = self._position, 0
         data = self._window[index : index + len(buffer)]
         buffer[: len(data)] = data
@@ -250,14 +306,14 @@ class _HttpFile(RemoteFile):
     """The server ignores Range: one response stays open, and seeking backwards starts it again."""
 
     def __init__(self, client: Client, url: str, size: int) -> None:
-        super().__init__(size)
+        super().__init__(size, client.retries)
         self._client, self._url = client, url
         self._streamed: int | None = None
 
     def fetch(self, start: int, count: int) -> bytes:
         position, self._streamed = self._streamed, None
         if position is None or position > start:
-            response = self._client.get(self._url, {"Range": f"bytes={start}-{start + count - 1}"})
+            response = self._client.get_range(self._url, start, start + count - 1)
             if (total := _total(response)) is not None:
                 check_size(total, self.size)
             self.sequential = response.status == 200

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from html.parser import HTMLParser
 from typing import IO
@@ -12,7 +11,8 @@ from urllib.parse import quote, unquote, urljoin, urlsplit
 
 from geo_diloco.training.data.sources.files import Notes
 from geo_diloco.training.data.sources.stores import Store, depth_of, matching, split_glob
-from geo_diloco.training.data.sources.stores.client import Client, open_url
+from geo_diloco.training.data.sources.stores.client import Client, ResolvedLinks, open_url
+from geo_diloco.training.data.sources.stores.retries import Retries
 
 _THREADS = 16
 _NUMBERED = re.compile(r"(.*)\{(\d{1,6})\.\.(\d{1,6})\}(.*)")
@@ -29,7 +29,7 @@ class _Links(HTMLParser):
 
 
 class WebStore(Store):
-    def __init__(self, source: str, restricted: bool) -> None:
+    def __init__(self, source: str, restricted: bool, retries: Retries) -> None:
         url = urlsplit(source)
         if not url.hostname:
             raise ValueError("the URL has no host")
@@ -38,22 +38,25 @@ class WebStore(Store):
         self._base = f"{url.scheme}://{url.netloc}{folder}/"
         self._query = f"?{url.query}" if url.query else ""
         self._name, self._pattern, self._restricted = unquote(name), unquote(pattern), restricted
+        self._retries, self._links = retries, ResolvedLinks()
 
     @property
     def root(self) -> str:
         return self._base + self._query
 
+    def _client(self) -> Client:
+        return Client(restricted=self._restricted, retries=self._retries, links=self._links)
+
     def _url(self, name: str) -> str:
         return self._base + quote(name) + self._query
 
     def open(self, name: str, size: int | None) -> IO[bytes]:
-        return open_url(Client(restricted=self._restricted), self._url(name), size)
+        return open_url(self._client(), self._url(name), size)
 
     def list(self, notes: Notes) -> dict[str, int]:
         names = sorted(self._names(notes))
-        with ThreadPoolExecutor(_THREADS) as pool:
-            parts = pool.map(self._measure, [names[index::_THREADS] for index in range(_THREADS)])
-            sizes = {name: size for part in parts for name, size in part.items()}
+        parts = self._retries.map(self._measure, [names[index::_THREADS] for index in range(_THREADS)])
+        sizes = {name: size for part in parts for name, size in part.items()}
         if not self.seekable:
             notes.add(self._base, "the server ignores Range requests, so each learner reads files from their start")
         return sizes
@@ -62,7 +65,7 @@ class WebStore(Store):
         if numbered := _NUMBERED.fullmatch(self._name):
             before, first, last, after = numbered.groups()
             return [f"{before}{number:0{len(first)}}{after}" for number in range(int(first), int(last) + 1)]
-        with closing(Client(restricted=self._restricted)) as client:
+        with closing(self._client()) as client:
             if self._name:
                 response = client.measure(self._url(self._name))[1]
                 if response.content_type != "text/html" or not response.url.path.endswith(f"/{self._name}/"):
@@ -87,7 +90,7 @@ class WebStore(Store):
 
     def _measure(self, names: Sequence[str]) -> dict[str, int]:
         sizes = {}
-        with closing(Client(restricted=self._restricted)) as client:
+        with closing(self._client()) as client:
             for name in names:
                 try:
                     sizes[name], response = client.measure(self._url(name))

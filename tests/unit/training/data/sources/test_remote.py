@@ -8,6 +8,7 @@ import random
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -18,9 +19,12 @@ from huggingface_hub import constants
 from geo_diloco.errors import ConsentError, DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.sources import Location, Reader, SourceUnavailable, discover
-from geo_diloco.training.data.sources.stores import client
+from geo_diloco.training.data.sources.stores import client, retries
+from geo_diloco.training.data.sources.stores import s3 as s3_store
+from geo_diloco.training.data.sources.stores.retries import Retries
 from tests.support.corpora import DOCUMENTS, ROWS, arrow, contents, find, jsonl, parquet, table, write, zipped
 from tests.support.corpus_servers import COMMIT, S3_KEYS, FileServer, file_server, seaweedfs
+from tests.support.waiting import wait_until
 
 FILES = {
     "data/a é+#.jsonl": jsonl(),
@@ -41,7 +45,20 @@ def _isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         if (key.startswith("AWS_") and key != "AWS_EC2_METADATA_DISABLED") or key.lower().endswith("_proxy"):
             monkeypatch.delenv(key)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(client, "_RETRY_DELAYS_S", (0, 0))
+    monkeypatch.setattr(retries, "RETRY_DELAYS_S", (0, 0))
+
+
+@pytest.fixture
+def waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The pauses for rate limits, which take no time."""
+    seconds: list[float] = []
+
+    def wait(self: Retries, wait_s: float) -> bool:
+        seconds.extend([wait_s] if wait_s else [])
+        return True
+
+    monkeypatch.setattr(Retries, "_wait", wait)
+    return seconds
 
 
 @pytest.fixture
@@ -104,6 +121,7 @@ def test_many_shards_are_sampled(hub: FileServer) -> None:
     assert [file.name for file in find(hub.url + "/many/{009..010}.parquet").train] == ["009.parquet", "010.parquet"]
 
 
+@pytest.mark.usefixtures("waits")
 def test_outage_is_distinct_from_a_missing_file_and_can_be_retried(server: FileServer) -> None:
     corpus = find(f"{server.url}/data/")
     with closing(Reader(Location(corpus.root))) as reader:
@@ -129,6 +147,149 @@ def test_outage_in_the_middle_of_a_file(server: FileServer, name: str) -> None:
             list(records)
         server.status, server.ranges = 0, False
         assert [{"text": record.content} for record in reader.read(file, 0, file.extent)] == rows
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "expected"),
+    [
+        (429, {"Retry-After": "20"}, [20] * 4),
+        (503, {"Retry-After": "20"}, [20] * 4),
+        (429, {"RateLimit": '"resolvers";r=0;t=55'}, [55] * 4),
+        (429, {"Retry-After": "Thu, 01 Jan 1970 00:00:30 GMT"}, [1, 2, 4, 8]),
+        (429, {"Retry-After": "nan"}, [1, 2, 4, 8]),
+        (429, {}, [1, 2, 4, 8]),
+    ],
+)
+def test_a_rate_limit_is_waited_out(
+    server: FileServer, waits: list[float], status: int, headers: dict[str, str], expected: list[float]
+) -> None:
+    server.refusals = [(status, headers)] * 4
+    corpus = find(f"{server.url}/data/c.parquet")
+    server.refusals = [(status, headers)] * 4
+    assert contents(corpus) == DOCUMENTS
+    assert waits == expected * 2
+
+
+def test_a_date_in_retry_after_is_read_by_the_servers_clock() -> None:
+    headers = {"Date": "Thu, 01 Jan 2015 00:00:00 GMT", "Retry-After": "Thu, 01 Jan 2015 00:00:30 GMT"}
+    with pytest.raises(retries.RateLimited) as caught:
+        retries.check_transient(503, "Service Unavailable", headers)
+    assert caught.value.wait_s == 30
+
+
+@pytest.mark.parametrize("restricted", [False, True])
+def test_the_hubs_listing_waits_too_and_says_so(
+    hub: FileServer,
+    waits: list[float],
+    restricted: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture,
+) -> None:
+    treat_server_as_public(monkeypatch)
+    hub.refusals = [(429, {"Retry-After": "9"})]
+    corpus = discover(Location("hf://datasets/owner/corpus/data/c.parquet", restricted=restricted), DataSpec())
+    assert (len(corpus.train), waits) == (1, [9])
+    assert "limiting requests (HTTP 429 Too Many Requests); retrying in 9 s" in capsys.readouterr().err
+
+
+def test_the_wait_is_bounded(server: FileServer, waits: list[float]) -> None:
+    server.refusals = [(429, {"Retry-After": "9" * 400})] * 9
+    with pytest.raises(DataError, match=r"HTTP 429.*after waiting 10 minutes; try again later"):
+        find(f"{server.url}/data/c.parquet")
+    assert waits == [300, 300]
+
+
+def test_leaving_or_an_interrupt_ends_the_wait(server: FileServer) -> None:
+    server.refusals = [(429, {"Retry-After": "300"})] * 9
+    with pytest.raises(retries.RateLimited, match=r"Requests$"):
+        Location(server.url, retries=Retries(is_cancelled=lambda: bool(server.requests))).open("data/c.parquet")
+    location = Location(server.url)
+
+    def read(name: str) -> None:
+        if name:
+            location.open(name)
+        wait_until(lambda: len(server.requests) == 2, "the other thread's request")
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        location.retries.map(read, ["", "data/c.parquet"])
+    assert len(server.requests) == 2
+
+
+@pytest.mark.parametrize("restricted", [False, True])
+def test_a_resolved_link_is_reused_until_it_expires(
+    hub: FileServer, restricted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    treat_server_as_public(monkeypatch)
+    location = Location(f"hf://datasets/owner/corpus@{COMMIT}", restricted=restricted)
+
+    def read_three_times() -> None:
+        for _ in range(3):
+            with location.open("data/c.parquet") as file:
+                assert file.read() == FILES["data/c.parquet"]
+
+    with file_server(hub.folder) as first, file_server(hub.folder) as second:
+        hub.redirect = first.url
+        read_three_times()
+        assert (len(hub.requests), len(first.requests)) == (1, 6)
+        hub.redirect, first.status = second.url, 403
+        read_three_times()
+        assert (len(hub.requests), len(first.requests), len(second.requests)) == (2, 7, 6)
+        assert {token for _, token in first.requests + second.requests} == {None}
+
+
+def test_a_link_that_no_longer_counts_as_public_is_not_reused(
+    server: FileServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    location = Location(server.url, restricted=True)
+    with file_server(server.folder, "127.0.0.2") as storage:
+        server.redirect = storage.url
+        monkeypatch.setattr(client, "is_public", lambda address: address in ("127.0.0.1", "127.0.0.2"))
+        location.open("data/c.parquet").close()
+        treat_server_as_public(monkeypatch)
+        with pytest.raises(ConsentError, match=r"127\.0\.0\.2"):
+            location.open("data/c.parquet")
+        assert len(storage.requests) == 1
+
+
+@pytest.fixture
+def regions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[FileServer, FileServer]]:
+    """Two regions of a mock S3. The bucket is in the second."""
+    folder = write(tmp_path, {"bucket/a.jsonl": jsonl(), "bucket/b.jsonl": jsonl()})
+    with file_server(folder) as wrong, file_server(folder, "127.0.0.2") as right:
+        wrong.bucket_region = right.bucket_region = right.region = "eu-west-1"
+        urls = {"": wrong.url, "us-east-1": wrong.url, "eu-west-1": right.url}
+        monkeypatch.setattr(s3_store, "_aws_url", lambda bucket, region: f"{urls[region]}/{bucket}")
+        yield wrong, right
+
+
+def test_a_bucket_is_followed_to_its_region(regions: tuple[FileServer, FileServer]) -> None:
+    corpus = find("s3://bucket?region=us-east-1")
+    assert corpus.root == "s3://bucket/?region=eu-west-1"
+    assert contents(replace(corpus, root="s3://bucket/")) == DOCUMENTS * 2
+    assert len(regions[0].requests) == 2
+
+
+def test_a_region_is_checked_like_any_redirect(
+    regions: tuple[FileServer, FileServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    treat_server_as_public(monkeypatch)
+    with pytest.raises(ConsentError, match=r"127\.0\.0\.2"):
+        discover(Location("s3://bucket", restricted=True), DataSpec())
+    regions[0].bucket_region = "a.b/"
+    with pytest.raises(DataError, match="invalid region"):
+        discover(Location("s3://bucket", restricted=True), DataSpec())
+    assert not regions[1].requests
+
+
+def test_signed_requests_follow_the_bucket_too(
+    regions: tuple[FileServer, FileServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", S3_KEYS["accessKey"])
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", S3_KEYS["secretKey"])
+    corpus = find(f"s3://bucket/a.jsonl?endpoint_override={regions[0].url}&region=us-east-1")
+    assert corpus.root.endswith("&region=eu-west-1")
+    assert contents(corpus) == DOCUMENTS
 
 
 def test_web_page_is_not_a_corpus(server: FileServer) -> None:
