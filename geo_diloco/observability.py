@@ -132,6 +132,21 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else "?" for c in text)
 
 
+def size_text(num_bytes: int, digits: int = 3) -> str:
+    """Format a size with this many significant digits, such as "1.50 GB"."""
+    rounded = float(f"{num_bytes:.{digits}g}")
+    for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if (value := rounded / factor) >= 1:
+            return f"{value:,.{max(0, digits - len(str(int(value))))}f} {unit}"
+    return f"{num_bytes} bytes"
+
+
+def compared_sizes(first: int, second: int) -> tuple[str, str]:
+    """Format two sizes with enough digits to tell them apart."""
+    digits = next((n for n in range(3, 17) if size_text(first, n) != size_text(second, n)), 3)
+    return size_text(first, digits), size_text(second, digits)
+
+
 def stderr_log(path: Path | None, *, level: str, keep_history: bool = False) -> EventLog:
     """The log of a process that a person started: into its file, and readable on stderr."""
     return EventLog(path, level=level, stream=sys.stderr, keep_history=keep_history)

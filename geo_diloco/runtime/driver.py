@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Mapping
@@ -22,6 +21,7 @@ from geo_diloco.observability import EventLog
 from geo_diloco.protocol.effects import Effect, Note
 from geo_diloco.protocol.events import Event, Tick
 from geo_diloco.protocol.peer import PeerMachine
+from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.tape import TapeWriter
 
 P = ParamSpec("P")
@@ -75,11 +75,6 @@ class Worker:
         self._pool.shutdown(wait=False, cancel_futures=True)
         self._writer.shutdown(wait=False, cancel_futures=True)
         self._aside.shutdown(wait=False, cancel_futures=True)
-
-
-def num_processors() -> int:
-    """That this process may run on."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 class Driver:

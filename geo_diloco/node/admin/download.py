@@ -19,7 +19,7 @@ from geo_diloco.node.host.preflight import check_assets, check_update, checked_l
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup.base_model import fetch_base
 from geo_diloco.node.startup.download import SnapshotDownload
-from geo_diloco.observability import EventLog
+from geo_diloco.observability import EventLog, compared_sizes
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Finished, Snapshot
 from geo_diloco.runtime.net.client import Session, fetch_entries, fetch_snapshot, fetch_status
 from geo_diloco.runtime.net.signing import sign_requests
@@ -137,9 +137,9 @@ def _check_fits(syncer: _Syncer, folder: RunDir, *, merge: bool) -> None:
     disk = shutil.disk_usage(folder.root).free + folder.num_bytes()
     for needed, free, what in ((size, available_memory(), "memory"), (2 * size, disk, "disk space at --to")):
         if needed > free:
+            need, available = compared_sizes(needed, free)
             raise ResourceError(
-                f"this export needs {needed / 1e9:,.2f} GB of {what}, and {free / 1e9:,.2f} GB are available; free "
-                "some, or use another machine"
+                f"this export needs {need} of {what}, and {available} are available; free some, or use another machine"
             )
     check_assets(syncer.manifest)
     check_layout(checked_layout(syncer.manifest).digest, found.layout_digest)

@@ -10,8 +10,6 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import ConfigError, UserError
 from geo_diloco.manifest import RunManifest
@@ -21,6 +19,7 @@ from geo_diloco.node.api.separate import SeparatePeer
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.control.supervisor import PeerSupervisor
+from geo_diloco.node.host.hardware import set_threads
 from geo_diloco.node.startup.found import FounderInfo
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
@@ -135,8 +134,7 @@ def _kind(given: object) -> str:
 
 def run_founder(source: Path, config: PeerConfig, *, on_ready: Callable[[FounderInfo], None]) -> int:
     """The command line's founder: until the run is finished and everyone has left, or SIGINT or SIGTERM."""
-    if config.threads > 0:
-        torch.set_num_threads(config.threads)
+    set_threads(config.threads)
     with (
         _supervised("founder", config) as (supervisor, signals),
         Founder(
@@ -151,8 +149,7 @@ def run_founder(source: Path, config: PeerConfig, *, on_ready: Callable[[Founder
 
 def run_standby(invite: str | Path | Invite, config: PeerConfig) -> int:
     """The command line's peer that takes over when the syncer is gone."""
-    if config.threads > 0:
-        torch.set_num_threads(config.threads)
+    set_threads(config.threads)
     with (
         _supervised("standby", config) as (supervisor, signals),
         Standby(

@@ -25,7 +25,7 @@ from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.handlers.batches import LeasedBatches
 from geo_diloco.node.host.disk import keeps_history
-from geo_diloco.node.host.hardware import claim_device, device_text, device_warning, pick_dtype
+from geo_diloco.node.host.hardware import claim_device, device_text, device_warning, pick_dtype, set_threads
 from geo_diloco.node.host.preflight import checked_layout, learner_layout
 from geo_diloco.node.host.resources import check_limits, check_resources, fit_to_limits
 from geo_diloco.node.host.rundir import RunDir, disk_failure, disk_failures, hold_slot
@@ -101,8 +101,7 @@ class Peer:
         try:
             config = apply_volunteer(config, self._run_dir.root, self._log, accelerator=self.device.type != "cpu")
             self._config, self._signals.has_deadline = config, config.leave_within > 0
-            if config.threads > 0:
-                torch.set_num_threads(config.threads)
+            set_threads(config.threads)
             self._check_device()
             own = self._own_config()
             self.metrics_url = serve_metrics(self._thread, config.metrics, invite.run, lambda: self._node, self._log)

@@ -21,6 +21,7 @@ from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.control.limits import UsageLimits
 from geo_diloco.node.control.relay import RankRelay
 from geo_diloco.node.control.volunteer import lower_priority
+from geo_diloco.node.host.hardware import set_threads
 from geo_diloco.node.host.rundir import RunDir, check_is_members, hold_slot, wait_until_free
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.observability import stderr_log
@@ -216,8 +217,7 @@ class DistributedPeer(Peer):
         self._config = config.model_copy(update={"run_dir": self._config.run_dir, "device": self._config.device})
         self._signals.has_deadline = config.leave_within > 0
         self.control.over_memory = UsageLimits(config, self._run_dir).over_memory
-        if config.threads > 0:
-            torch.set_num_threads(config.threads)
+        set_threads(config.threads)
         if config.volunteer:
             lower_priority()
 

@@ -10,6 +10,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
 from geo_diloco.node.host.memory import release_free_memory
 from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.observability import compared_sizes
 
 GRACE_S = 30.0
 """How long a limit may be exceeded, which gives a smaller micro-batch or pruning time to work."""
@@ -41,8 +42,9 @@ class UsageLimits:
         if used <= limit:
             self._over_since.pop(flag, None)
         elif now - self._over_since.setdefault(flag, now) >= GRACE_S:
+            use, allowed = compared_sizes(used, limit)
             raise ResourceError(
-                f"this peer left because it used {used / 1e6:,.0f} MB and {flag} allows it {limit / 1e6:,.0f} MB; "
+                f"this peer left because it used {use} and {flag} allows it {allowed}; "
                 "start it again with a higher limit"
             )
 

@@ -10,8 +10,10 @@ from pathlib import Path
 import psutil
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.node.host.memory import total_memory
 from geo_diloco.node.host.resources import disk_space
 from geo_diloco.observability import EventLog
+from geo_diloco.runtime.cgroups import num_processors
 
 NICE = 19
 IO_LEVEL = 7
@@ -23,10 +25,10 @@ def apply_volunteer(config: PeerConfig, folder: Path, log: EventLog, *, accelera
     """If `volunteer` is set, lower the priority, fill in the settings that were not given and log the result."""
     if not config.volunteer:
         return config
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = num_processors()
     defaults = {
         "threads": max(1, min(cores, psutil.cpu_count(logical=False) or cores) // 2),
-        "max_memory": psutil.virtual_memory().total // 2,
+        "max_memory": total_memory() // 2,
         "max_disk": max(10**6, disk_space(folder) // 2),
         "leave_within": LEAVE_WITHIN_S,
         "pause_on_battery": True,

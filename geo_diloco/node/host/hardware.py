@@ -17,6 +17,7 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.host.gpus import gpu_problem, reserve_gpu, usable_gpus
 from geo_diloco.protocol.identity import HelloFacts
+from geo_diloco.runtime.cgroups import cpu_quota
 from geo_diloco.version import __version__
 
 _reserved: set[int] = set()
@@ -109,6 +110,15 @@ def _local_rank() -> int | None:
         return None
     # Launchers other than torchrun may show each process only its own GPU.
     return 0 if "LOCAL_WORLD_SIZE" not in os.environ and torch.cuda.device_count() == 1 else int(rank)
+
+
+def set_threads(wanted: int) -> None:
+    """Apply `--threads`. Without it, lower PyTorch's default to the CPU quota, which PyTorch ignores."""
+    is_chosen = any(os.environ.get(name) for name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS"))
+    if wanted > 0:
+        torch.set_num_threads(wanted)
+    elif not is_chosen and (quota := cpu_quota()) is not None and quota < torch.get_num_threads():
+        torch.set_num_threads(quota)
 
 
 def pick_dtype(wanted: str) -> torch.dtype:

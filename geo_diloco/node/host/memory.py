@@ -4,42 +4,31 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 import psutil
 
-_CGROUP_FILES = {
-    "": ("memory.max", "memory.current", ("active_file", "inactive_file")),
-    "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")),
-}
-"""Limit, usage and page cache keys by controller name: cgroup v2, then v1."""
+from geo_diloco.observability import size_text
+from geo_diloco.runtime.cgroups import memory_limits
 
 
 def available_memory() -> int:
     """Bytes that this process can still allocate without swapping or exceeding a cgroup limit."""
-    return min([int(psutil.virtual_memory().available), *cgroup_headroom()])
+    return min([int(psutil.virtual_memory().available), *(limit.free_bytes for limit in memory_limits())])
 
 
-def cgroup_headroom(root: Path = Path("/")) -> Iterator[int]:
-    """Yield the bytes left in this process's cgroup and in each ancestor with a limit. Page cache counts as free."""
-    try:
-        lines = (root / "proc/self/cgroup").read_text().splitlines()
-    except OSError:
-        return
-    for line in lines:
-        _, controller, name = line.split(":", 2)
-        if controller not in _CGROUP_FILES:
-            continue
-        limit, usage, cache = _CGROUP_FILES[controller]
-        group = PurePosixPath(name.lstrip("/"))
-        for level in (group, *group.parents):
-            folder = root / "sys/fs/cgroup" / controller / level
-            with suppress(OSError, ValueError):  # hidden by a container, or the limit is "max"
-                left = int((folder / limit).read_text()) - int((folder / usage).read_text())
-                stats = dict(row.split() for row in (folder / "memory.stat").read_text().splitlines())
-                yield max(0, left + sum(int(stats.get(key, 0)) for key in cache))
+def total_memory() -> int:
+    """Bytes of main memory, or the cgroup limit if that is lower."""
+    return min([int(psutil.virtual_memory().total), *(limit.total_bytes for limit in memory_limits())])
+
+
+def memory_remedy() -> str:
+    """Say how to raise `available_memory`."""
+    tightest = min(memory_limits(), key=lambda limit: limit.free_bytes, default=None)
+    if tightest is None or tightest.free_bytes > psutil.virtual_memory().available:
+        return "free some memory or use a larger machine"
+    return f"raise the memory limit of this container or job, which is {size_text(tightest.total_bytes)}"
 
 
 def resident_memory(pid: int) -> tuple[int, int]:

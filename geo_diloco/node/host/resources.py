@@ -19,8 +19,9 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.host.hardware import pick_device
-from geo_diloco.node.host.memory import available_memory
+from geo_diloco.node.host.memory import available_memory, memory_remedy
 from geo_diloco.numerics.fragments import Layout, TensorSpec
+from geo_diloco.observability import compared_sizes, size_text
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 from geo_diloco.training.distributed.group import launched_ranks
 from geo_diloco.training.models.builder import base_layout
@@ -178,8 +179,9 @@ def check_limits(manifest: RunManifest, layout: Layout, role: Role, config: Peer
         ("--max-disk", config.max_disk, estimate(manifest, layout, role, config).disk_bytes),
     ):
         if config.resource_check and 0 < limit < needed:
+            need, allowed = compared_sizes(needed, limit)
             raise ResourceError(
-                f"a {role} of this run needs about {needed / 1e6:,.1f} MB, and {flag} allows it {limit / 1e6:,.1f} MB; "
+                f"a {role} of this run needs about {need}, and {flag} allows it {allowed}; "
                 f"pass a higher {flag}, or try anyway with --no-resource-check"
             )
 
@@ -197,31 +199,31 @@ def check_resources(
     check_limits(manifest, layout, role, config)
     needs = estimate(manifest, layout, role, config)
 
-    def require(needed: int, available: int, what: str, remedy: str) -> None:
-        if needed > available:
-            raise ResourceError(
-                f"a {role} of this run ({sum(layout.num_elements):,} parameters) needs about {needed / 1e9:,.2f} GB of "
-                f"{what}, and {available / 1e9:,.2f} GB are available; {remedy}, or try anyway with --no-resource-check"
-            )
+    def require(needed: int, available: int, what: str, remedy: str, saving: int = 0) -> None:
+        if needed <= available:
+            return
+        if needed - saving <= available:
+            remedy = f"pass --micro-batch 1 --activation-checkpointing to save {size_text(saving)}"
+        need, free = compared_sizes(needed, available)
+        raise ResourceError(
+            f"a {role} of this run ({sum(layout.num_elements):,} parameters) needs about {need} of {what}, and {free} "
+            f"are available; {remedy}, or try anyway with --no-resource-check"
+        )
 
-    remedy = "free some memory or use a larger machine"
     frugal = config.model_copy(update={"micro_batch": 1, "activation_checkpointing": True})
     saving = needs.memory_bytes - estimate(manifest, layout, role, frugal).memory_bytes
-    advice = f"pass --micro-batch 1 --activation-checkpointing to save {saving / 1e9:,.2f} GB" if saving > 0 else remedy
-    available = available_memory() + LIBRARY_BYTES  # the libraries are loaded already
-    other_ranks = _num_local_ranks(config) - 1 if role == "learner" else 0
-    memory = needs.memory_bytes + other_ranks * 4 * max(layout.num_elements) // _num_shards(config)
-    what = f"memory for {other_ranks + 1} ranks" if other_ranks else "memory"
-    if role == "learner" and _num_shards(config) < _num_ranks(config):
-        advice = f"use --parallel fsdp, {advice}"
+    ranks = _num_local_ranks(config) if role == "learner" else 1
+    host = needs.memory_bytes - needs.device_bytes - LIBRARY_BYTES  # the libraries are loaded already
+    host += (ranks - 1) * 4 * max(layout.num_elements) // _num_shards(config)
+    what = f"additional memory for {ranks} ranks" if ranks > 1 else "additional memory"
+    shard = "use --parallel fsdp, " if role == "learner" and _num_shards(config) < _num_ranks(config) else ""
     if role == "learner" and (device := pick_device(config.device)).type == "cuda":
         free = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
-        require(needs.device_bytes, free, f"memory on {device}", advice)
-        require(memory - needs.device_bytes, available, what, remedy)
+        require(needs.device_bytes, free, f"memory on {device}", f"{shard}free some or use a larger device", saving)
+        require(host, available_memory(), what, memory_remedy())
     else:
-        require(
-            memory + other_ranks * needs.device_bytes, available + (other_ranks + 1) * allocated_bytes, what, advice
-        )
+        needed = host + ranks * (needs.device_bytes - allocated_bytes)
+        require(needed, available_memory(), what, shard + memory_remedy(), ranks * saving)
     require(needs.disk_bytes, disk_space(folder), f"disk space in {folder}", "free some or choose another --run-dir")
 
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from geo_diloco.errors import ResourceError, TransferError
 from geo_diloco.manifest import Asset
 from geo_diloco.node.handlers.follower import Backoff
-from geo_diloco.observability import EventLog, TaskProgress
+from geo_diloco.observability import EventLog, TaskProgress, compared_sizes
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.store import BlobStore
@@ -27,9 +27,9 @@ MIRRORS_REFRESH_S = 60.0
 def check_download(what: str, needed: int, *, max_disk: int, remedy: str = "") -> None:
     """Raise ResourceError if a download would take the peer's folder beyond `max_disk`."""
     if 0 < max_disk < needed:
+        need, allowed = compared_sizes(needed, max_disk)
         raise ResourceError(
-            f"with {what}, this peer needs {needed / 1e6:,.1f} MB, and --max-disk allows it {max_disk / 1e6:,.1f} MB; "
-            f"pass a higher --max-disk{remedy}"
+            f"with {what}, this peer needs {need}, and --max-disk allows it {allowed}; pass a higher --max-disk{remedy}"
         )
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, Digest, RunManifest
+from geo_diloco.node.host.memory import available_memory
 from geo_diloco.observability import EventLog, TaskProgress
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
@@ -42,11 +43,11 @@ def read_index(manifest: RunManifest, assets: Path) -> CorpusIndex | None:
     """Return the run's index; None for the built-in corpus and for runs founded without one."""
     if not {INDEX_ASSET, FILES_ASSET} <= {asset.name for asset in manifest.assets}:
         return None
-    return CorpusIndex.from_bytes((assets / INDEX_ASSET).read_bytes())
+    return CorpusIndex.from_bytes((assets / INDEX_ASSET).read_bytes(), available_memory())
 
 
 def read_files(assets: Path) -> FileList:
-    return FileList.from_bytes((assets / FILES_ASSET).read_bytes())
+    return FileList.from_bytes((assets / FILES_ASSET).read_bytes(), available_memory())
 
 
 def served_blobs(manifest: RunManifest, assets: Path, *, mirror: bool) -> list[BlobRef]:

@@ -10,11 +10,11 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Annotated, Literal, NamedTuple, Self
 
-import psutil
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
+from geo_diloco.observability import compared_sizes
 from geo_diloco.training.data.chunks import DECODED_BYTES_MAX, compress, content_digest, decompress, encode_chunk
 from geo_diloco.training.data.order import CorpusOrder
 from geo_diloco.training.data.sources import Corpus, DataFile, Location, Reader, is_remote
@@ -52,14 +52,16 @@ class _Stored(BaseModel):
         return compress(self.model_dump_json().encode())
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Self:
+    def from_bytes(cls, data: bytes, memory_bytes: int = PARSED_BYTES_MAX) -> Self:
+        """Raises DataError if parsing would need more than `memory_bytes`."""
         text = decompress(data)
         # A few compressed kilobytes can hold millions of values, and parsing makes an object of each.
         needed = 100 * text.count(b",") + 400 * text.count(b"[") + 1500 * text.count(b"{")
-        if needed > (limit := min(PARSED_BYTES_MAX, psutil.virtual_memory().available)):
+        if needed > (limit := min(PARSED_BYTES_MAX, memory_bytes)):
+            need, allowed = compared_sizes(needed, limit)
             raise DataError(
-                f"the run's corpus index needs about {needed / 1e9:,.1f} GB of memory, and the limit here is "
-                f"{limit / 1e9:,.1f} GB; ask the run's owner to use fewer, larger files"
+                f"the run's corpus index needs about {need} of memory, and the limit here is "
+                f"{allowed}; ask the run's owner to use fewer, larger files"
             )
         try:
             return cls.model_validate_json(text)

@@ -20,6 +20,7 @@ from torch.overrides import TorchFunctionMode
 
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.observability import compared_sizes
 from geo_diloco.training.models.builder import build_skeleton
 
 LAYERS_MAX = 4096
@@ -116,8 +117,8 @@ class _TensorBudget(TorchFunctionMode):
 
     def require(self, size: int) -> None:
         if size > self._memory_bytes:
-            available = f"{self._memory_bytes / 1e9:,.2f} GB are available"
-            raise _TooLarge(f"it needs at least {size / 1e9:,.2f} GB of memory, and {available}")
+            need, available = compared_sizes(size, self._memory_bytes)
+            raise _TooLarge(f"it needs at least {need} of memory, and {available} are available")
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}

@@ -59,5 +59,5 @@ def test_a_limit_is_checked_at_the_start_and_while_running(key: str, tmp_path: P
 def test_a_download_larger_than_the_disk_limit_is_refused() -> None:
     check_download("the corpus", 10**7, max_disk=0)
     check_download("the corpus", 10**7, max_disk=10**7)
-    with pytest.raises(ResourceError, match=r"10\.0 MB.*1\.0 MB"):
+    with pytest.raises(ResourceError, match=r"10\.0 MB.*1\.00 MB"):
         check_download("the corpus", 10**7, max_disk=10**6)

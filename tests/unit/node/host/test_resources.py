@@ -1,18 +1,20 @@
-"""Resource estimates, cgroup limits and refusals."""
+"""Resource estimates and refusals."""
 
 from __future__ import annotations
 
+import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.config.quantities import num_bytes
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
 from geo_diloco.node.host import resources
-from geo_diloco.node.host.memory import cgroup_headroom
 from geo_diloco.node.host.resources import check_resources, estimate
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 
@@ -20,45 +22,31 @@ LAYOUT = Layout((TensorSpec("embedding", (50_000, 20), "float32", 0, 0, 1_000_00
 MANIFEST = RunManifest(model=ModelSpec(config={}), data=DataSpec(sequence_length=1000, batch_size=8))
 
 
-@pytest.mark.parametrize(
-    ("groups", "files"),
-    [
-        (
-            "0::/a/b",
-            {
-                "a/b/memory.max": "max",
-                "a/memory.max": "900",
-                "a/memory.current": "500",
-                "a/memory.stat": "anon 400\ninactive_file 100",
-            },
-        ),
-        (
-            "4:memory:/hidden\n1:cpu:/",
-            {
-                "memory/memory.limit_in_bytes": "900",
-                "memory/memory.usage_in_bytes": "500",
-                "memory/memory.stat": "total_active_file 100",
-            },
-        ),
-    ],
-)
-def test_an_ancestors_limit_counts_and_page_cache_is_free(tmp_path: Path, groups: str, files: dict[str, str]) -> None:
-    assert list(cgroup_headroom(tmp_path)) == []
-    for name, text in {"proc/self/cgroup": groups, **{f"sys/fs/cgroup/{k}": v for k, v in files.items()}}.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-    assert list(cgroup_headroom(tmp_path)) == [500]
-
-
 def test_logits_that_do_not_fit_are_refused_and_the_advice_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resources, "available_memory", lambda: 10**9)
-    with pytest.raises(ResourceError, match=r"about 5\.\d\d GB of memory, and 1\.\d\d GB.*--micro-batch 1.*4\.20 GB"):
+    with pytest.raises(
+        ResourceError, match=r"4\.\d\d GB of additional memory, and 1\.00 GB.*--micro-batch 1.*4\.20 GB"
+    ):
         check_resources(MANIFEST, LAYOUT, "learner", PeerConfig(device="cpu"), tmp_path)
     for config in (PeerConfig(device="cpu", micro_batch=1), PeerConfig(resource_check=False)):
         check_resources(MANIFEST, LAYOUT, "learner", config, tmp_path / "not" / "yet")
     check_resources(MANIFEST, LAYOUT, "syncer", PeerConfig(), tmp_path)
+
+
+@pytest.mark.parametrize("missing", [1, 10**4, 10**7])
+def test_a_refusal_shows_the_shortfall_and_offers_only_a_saving_that_closes_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, missing: int
+) -> None:
+    manifest, config = replace(MANIFEST, data=DataSpec(sequence_length=2, batch_size=2)), PeerConfig(device="cpu")
+    needed = estimate(manifest, LAYOUT, "learner", config).memory_bytes - resources.LIBRARY_BYTES
+    monkeypatch.setattr(resources, "available_memory", lambda: needed - missing)
+    with pytest.raises(ResourceError) as caught:
+        check_resources(manifest, LAYOUT, "learner", config, tmp_path)
+    need, free, *saving = map(num_bytes, re.findall(r"[\d.]+ [kMG]B", str(caught.value).split("raise the")[0]))
+    assert need > free and need == pytest.approx(needed, rel=0.01)
+    assert saving == ([1_200_000] if missing < 10**6 else [])
 
 
 def test_a_peers_own_files_count_as_available_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
