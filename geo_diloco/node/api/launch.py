@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import ConfigError, UserError
@@ -67,6 +70,7 @@ LINGER_S = 60.0
 """How long a syncer whose run is finished stays after its last peer has left, and a standby after the end."""
 LOOK_S = 0.1
 _agreement = RankAgreement()
+_interactive_peers: WeakValueDictionary[tuple[str, Path | None, int], Peer] = WeakValueDictionary()
 
 
 def found(manifest: RunManifest | Path | str, config: PeerConfig | None = None, **settings: Any) -> Founder:
@@ -89,12 +93,14 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
 
     Under torchrun the ranks are one peer if all call it within a minute, with the same invite and one `run_dir` per
     node. Otherwise each is a separate peer. Set `parallel` to choose explicitly.
+
+    In a notebook or at a prompt, it closes an open peer with the same run and `run_dir`, and resumes as that peer.
     """
     parsed, config = _invite(invite), _settings(config, settings)
     if settings.get("backup") and config.backup and not config.announce:
         raise ConfigError('backup: only applies to a peer that can be syncer; give announce="HOST:PORT"')
     if config.parallel == "off":
-        return SeparatePeer(parsed, config, 'parallel="off"') if launched_ranks() > 1 else Peer(parsed, config)
+        return SeparatePeer(parsed, config, 'parallel="off"') if launched_ranks() > 1 else _join_alone(parsed, config)
     num_ranks = launched_ranks(any_launcher=config.parallel is not None)
     if config.parallel is not None and not num_ranks:
         raise ConfigError(
@@ -102,7 +108,7 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
             f"`torchrun --nproc-per-node N -m geo_diloco join INVITE --parallel {config.parallel}`"
         )
     if num_ranks <= 1:
-        return Peer(parsed, config)
+        return _join_alone(parsed, config)
     if config.parallel is None:
         digest = hashlib.sha256(repr((parsed.run, parsed.token, parsed.secret)).encode()).hexdigest()
         if (reason := _agreement.reason_to_separate(digest, config.run_dir)) is not None:
@@ -110,6 +116,17 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
     from geo_diloco.node.api.ranks import DistributedPeer  # FSDP and DTensor are slow to import
 
     return DistributedPeer(parsed, config)
+
+
+def _join_alone(invite: Invite, config: PeerConfig) -> Peer:
+    """A cell that runs again would leave its earlier peer connected. A script may mean to have several peers."""
+    if not hasattr(sys, "ps1"):  # set by Python's prompt and by IPython
+        return Peer(invite, config)
+    key = invite.run, config.run_dir and config.run_dir.resolve(), threading.get_ident()
+    if (earlier := _interactive_peers.get(key)) is not None:
+        earlier._yield_to_new_join()
+    peer = _interactive_peers[key] = Peer(invite, config)
+    return peer
 
 
 def _invite(invite: str | Path | Invite) -> Invite:
@@ -133,7 +150,7 @@ def _kind(given: object) -> str:
 
 
 def run_founder(source: Path, config: PeerConfig, *, on_ready: Callable[[FounderInfo], None]) -> int:
-    """The command line's founder: until the run is finished and everyone has left, or SIGINT or SIGTERM."""
+    """The command line's founder: until the run is finished and everyone has left, or a signal stops it."""
     set_threads(config.threads)
     with (
         _supervised("founder", config) as (supervisor, signals),

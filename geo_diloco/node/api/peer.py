@@ -1,8 +1,8 @@
 """The `Peer` that `geo_diloco.join` returns to a training script or to the built-in learner.
 
-The script keeps its thread and the node runs in another. In the main thread, the peer handles SIGINT and SIGTERM: the
-first signal makes `Learner.step` return True, so the training loop ends and the peer leaves cleanly. Before a learner
-exists, the signal raises SystemExit.
+The script keeps its thread and the node runs in another. In the main thread, the peer handles SIGINT, SIGTERM and
+SIGHUP: the first signal makes `Learner.step` return True, so the training loop ends and the peer leaves cleanly. Before
+a learner exists, the signal raises SystemExit.
 """
 
 from __future__ import annotations
@@ -66,6 +66,7 @@ class Peer:
     metrics_url: str | None = None
     """Where this process serves Prometheus metrics, if the `metrics` setting is given."""
     _hooks: StepHooks | None = None
+    _is_entered = False
 
     def __init__(self, invite: Invite, config: PeerConfig) -> None:
         invite.check_role(serves=bool(config.announce))
@@ -121,7 +122,7 @@ class Peer:
             raise
 
     def __enter__(self) -> Peer:
-        self._signals.raises = True
+        self._signals.raises = self._is_entered = True
         return self
 
     def __exit__(
@@ -131,6 +132,14 @@ class Peer:
             self._hooks.remove()
         self._exit(None if kind is TrainingFinished else kind)
         return kind is TrainingFinished
+
+    def _yield_to_new_join(self) -> None:
+        """Leave with a checkpoint, unless a `with` block will do so."""
+        if not (self._is_entered or self._is_closed):
+            self._log.note("leave", "join was called again, so this peer leaves and the new one resumes its work")
+            if self._hooks is not None:
+                self._hooks.remove()
+            self.close(save=True)
 
     def _exit(self, kind: type[BaseException] | None) -> None:
         exited = kind is SystemExit and self._learner is not None and self._learner.finished  # sys.exit() after step()

@@ -76,7 +76,7 @@ def _refuse_double(peer: PeerId, root: Path) -> None:
     who = f"process {process}" if process > 0 else "another process"
     raise RunDirError(
         f"run directory {root} and the folder of {who} are copies of each other, and that process already uses their "
-        "identity; stop it first, or give this peer a folder of its own"
+        "identity; stop it first, or join as another peer with a new, empty --run-dir"
     )
 
 
@@ -103,6 +103,8 @@ os.register_at_fork(after_in_child=_let_go_in_fork)
 
 
 SLOTS_MAX = 256
+_held: dict[int, RunDir] = {}
+"""The folders that this process holds, by the descriptor of their lock."""
 
 
 @dataclass
@@ -257,6 +259,7 @@ class RunDir:
             self._identity_lock.end()
             self._identity_lock = None
         if self._lock_fd >= 0:
+            _held.pop(self._lock_fd, None)
             os.close(self._lock_fd)
             self._lock_fd = -1
 
@@ -317,7 +320,10 @@ def hold(root: Path) -> RunDir:
         RunDir(root).check_kinds()
         handle = os.open(root / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     except OSError as exc:
-        raise RunDirError(f"run directory {root}: {exc.strerror or exc}; give a folder you can write to") from exc
+        raise RunDirError(
+            f"run directory {root}: {exc.strerror or exc}; give a folder you can write to with --run-dir "
+            "(run_dir= in a script), or move the default folders by setting XDG_STATE_HOME"
+        ) from exc
     try:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as exc:
@@ -325,8 +331,13 @@ def hold(root: Path) -> RunDir:
         if exc.errno not in (errno.EWOULDBLOCK, errno.EACCES):
             reason = exc.strerror or str(exc)
             raise RunDirError(f"run directory {root} can't be locked: {reason}; give a folder on another disk") from exc
+        if any(each.root.resolve() == root.resolve() for each in list(_held.values())):
+            raise RunDirError(
+                f"run directory {root} is in use by another peer of this process; call close() on that peer first, or "
+                "give this one another run_dir"
+            ) from exc
         raise RunDirError(f"run directory {root} is in use by another process; stop it or wait for it to exit") from exc
-    run_dir = RunDir(root, handle)
+    run_dir = _held[handle] = RunDir(root, handle)
     for folder in (root, run_dir.state):
         with contextlib.suppress(OSError):
             remove_drafts(folder)
@@ -381,10 +392,10 @@ def hold_slot(run: RunId, run_dir: Path | None) -> RunDir:
     if run_dir is not None:
         check_is_members(RunDir(run_dir), run)
         return hold(run_dir)
+    failures = []
     for number in range(1, SLOTS_MAX + 1):
         try:
             return hold(default_root(run) / f"peer-{number}")
-        except RunDirError:
-            if number == SLOTS_MAX:
-                raise
-    raise AssertionError("unreachable")
+        except RunDirError as exc:
+            failures.append(exc)
+    raise failures[0]
