@@ -259,7 +259,10 @@ class ControlLink:
     def _other_end_closed(self, code: int | None, reason: str | None) -> None:
         said = "".join(character for character in (reason or "") if character.isprintable())
         if code == CLOSE_REPLACED and self._is_dialing:
-            said = "another process has joined with this peer's identity: a run directory belongs to one process"
+            said = (
+                "another process has joined with this peer's identity, so one of their folders is a copy of the other; "
+                "join again with a new, empty --run-dir, which gives this peer an identity of its own"
+            )
         self.is_refused = code in (CLOSE_REFUSED, CLOSE_REPLACED)
         self.close(said or (f"closed by the other end ({code})" if code else _LOST))
 
