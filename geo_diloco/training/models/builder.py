@@ -7,8 +7,8 @@ it from the config in the manifest and the run's assets.
 A manifest comes from somebody else, and a factory in it names a function to be called here with arguments of their
 choosing. So only functions whose author marked them with `@model_factory` are ever called; `os:system` is refused.
 
-Only Theta_0 on the founder depends on the seed: everyone else takes its weights from the run. Buffers that training
-changes (BatchNorm's running statistics) are not parameters and are not synchronised.
+Only Theta_0 on the founder depends on the seed: everyone else takes its weights from the run. That includes the buffers
+in `sync.buffers`; all others are fixed.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ from geo_diloco.errors import ModelError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.training.models.base_weights import write_base
+from geo_diloco.training.models.buffers import with_buffers
 from geo_diloco.training.models.builder import (
     FIXED_TENSORS,
     GENERATION_CONFIG,
@@ -60,7 +61,7 @@ def prepare_model(manifest: RunManifest, assets: Path, note: Note) -> tuple[RunM
         write_base(spec, assets)
     if spec.factory is None or fixed_tensors(model):
         _write_and_verify(spec, model, assets, note)
-    return _fit_fragments(replace(manifest, model=spec), model), model
+    return with_buffers(_fit_fragments(replace(manifest, model=spec), model), model), model
 
 
 def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> RunManifest:
