@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.ballots import Ack, Append, Ask, Need, Offer, Release, Serving
-from geo_diloco.protocol.events import Received
-from geo_diloco.protocol.messages import Goodbye, Hello
+from geo_diloco.protocol.events import EntryArrived, Received
+from geo_diloco.protocol.messages import Goodbye, Hello, Reform
 
 
 def permitted(event: Received) -> Received | None:
@@ -25,3 +26,15 @@ def permitted(event: Received) -> Received | None:
     if isinstance(message, Hello | Offer | Ack) and message.address:
         return replace(event, message=replace(message, address=""))
     return event
+
+
+def may_push(event: EntryArrived, receiver: PeerId, *, needs_learners: bool) -> bool:
+    """Whether the sender's role allows it to deliver this entry.
+
+    A former syncer's key still signs valid entries for its term, and a peer that is behind cannot tell that the term is
+    over. So a peer takes entries from a learner only if it depends on them, or has signed them itself. A reform needs
+    the owner's signature, whoever delivers it.
+    """
+    if event.role == "standby" or isinstance(event.entry, Reform):
+        return True
+    return event.role == "learner" and (needs_learners or event.signer == receiver)
