@@ -24,8 +24,10 @@ from geo_diloco.runtime.driver import LagProbe
 from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
+from geo_diloco.runtime.wire.releases import newest_feature
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import build_status
+from geo_diloco.version import __version__
 
 UPLOADS_WAIT_S = 30.0
 
@@ -107,6 +109,9 @@ class Endpoints:
             kept_free=8 * sum(ctx.layout.num_elements),  # a snapshot: weights and momentum in float32
         )
         self.has_begun = False
+        self._server.versions.feature = lambda: newest_feature(
+            ctx.manifest, node.core.rules if self.has_begun else ctx.manifest.rules()
+        )
 
     async def listen(self, port: int) -> int:
         """At the port asked for; one of an earlier process may be taken by now, then any. Returns which."""
@@ -197,6 +202,8 @@ class Endpoints:
             access=access_status(ctx, node.links),
             backup=self.backups.status() if self.backups else None,
             loop=self.lag.status(),
+            version=__version__,
+            refused=self._server.versions.refused(),
             **(self.rollback.status() if self.rollback else {}),
             **directory_status(node.directory),
             **node.bulk.lanes.status(),
