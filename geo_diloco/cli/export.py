@@ -60,6 +60,9 @@ def rollback(
     snapshot: Annotated[str, typer.Option(metavar="best|N", help="A snapshot from `snapshots`.")] = "best",
     key: Annotated[Path | None, typer.Option(help="The founder's key.pem. [default: the one in RUN_DIR]")] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    cancel: Annotated[
+        bool, typer.Option("--cancel", help="End an interrupted rollback, and continue from the current weights.")
+    ] = False,
 ) -> None:
     """Continue the run from an earlier snapshot (owner only).
 
@@ -69,6 +72,6 @@ def rollback(
 
     def confirm(plan: str) -> bool:
         typer.echo(plan)
-        return yes or typer.confirm("Roll the run back?")
+        return yes or typer.confirm("Cancel the rollback?" if cancel else "Roll the run back?")
 
-    options.answer(order(run_dir, snapshot, key=key, confirm=confirm))
+    options.answer(order(run_dir, snapshot, key=key, confirm=confirm, cancel=cancel))

@@ -112,7 +112,7 @@ COMMANDS: dict[str, list[str]] = {
     "access": ["--contact", "--json", "--publish", "--roles", "--tls"],
     "export": ["--contact", "--dtype", "--merge", "--snapshot", "--to"],
     "snapshots": ["--json"],
-    "rollback": ["--key", "--snapshot", "--yes"],
+    "rollback": ["--cancel", "--key", "--snapshot", "--yes"],
     "restore": ["--force", "--json", "--key", "--run-dir"],
     "tensorboard": ["--contact", "--logdir"],
     "replay": ["--json"],

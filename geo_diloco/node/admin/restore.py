@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -24,7 +25,7 @@ from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.observability import TaskProgress, stderr_log
 from geo_diloco.protocol.access import AccessPolicy
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes, newest_number
-from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.protocol.messages import BlobRef, is_partly_restored
 from geo_diloco.runtime.discovery.contacts import Contacts, contacts_from_json
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
@@ -79,6 +80,7 @@ class _Restorer:
     def run(self, *, force: bool) -> RestoredRun:
         names = self._repository.backups()
         backups = self._read_records([name for name, is_complete in names.items() if is_complete])
+        backups = self._complete_models_first(backups)
         newest = next(iter(backups.values()))
         run, policy = newest.snapshot.run, self._read_policy(newest)
         root = self._config.run_dir or default_root(run)
@@ -93,6 +95,9 @@ class _Restorer:
                 self._download_assets(backup, AssetStore(folder.assets))
                 invites_valid = self._write_access(backup, policy, folder)
                 self._write_state(backup, folder)
+                if is_partly_restored(backup.snapshot.heads):
+                    cancel = shlex.join(["geo-diloco", "rollback", str(root), "--cancel"])
+                    self._warn(f"this backup was made during a rollback; after `start`, run `{cancel}` to train on")
         except DiskError as exc:
             raise RunDirError(f"{exc}; repeat the command to continue") from exc
         finally:
@@ -132,6 +137,13 @@ class _Restorer:
                 "give the key.pem from that run's founder, or this key's own backup location"
             )
         return backups
+
+    def _complete_models_first(self, backups: dict[str, VerifiedBackup]) -> dict[str, VerifiedBackup]:
+        """Version 0.1.0 also backed up partly rolled-back models. Those are the last resort."""
+        ordered = dict(sorted(backups.items(), key=lambda each: is_partly_restored(each[1].snapshot.heads)))
+        if (newest := next(iter(backups))) != next(iter(ordered)):
+            self._warn(f"skipping {newest}, which was made during a rollback")
+        return ordered
 
     def _documents(self, kind: DocumentKind) -> Iterator[tuple[bytes, PeerId]]:
         for name in self._repository.documents(kind):

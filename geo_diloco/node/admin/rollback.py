@@ -10,10 +10,11 @@ from typing import Any
 
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
 from geo_diloco.manifest import PeerId
+from geo_diloco.node.admin.locate import LocatedPeer
 from geo_diloco.node.admin.owner import OwnedRun, VerifyingFinder, finding, owned, wait_syncer
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.runtime.net.client import give_order
-from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot
+from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, SnapshotArchive, best_snapshot
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, seal_order
 from geo_diloco.runtime.wire.status import RunStatus
@@ -41,17 +42,29 @@ def rollback(
     *,
     key: Path | None = None,
     confirm: Callable[[str], bool] = lambda plan: True,
+    cancel: bool = False,
 ) -> str:
     """Continue the run from a snapshot of the running founder or standby in `run_dir`, which becomes the syncer.
 
+    With `cancel`, end an interrupted rollback instead: the current syncer continues from the weights that it has.
     Returns once the restored weights are durable. Raises ConfigError, RunDirError, DirectoryError or RefusedError.
     """
     folder = RunDir(Path(run_dir))
     manifest = read_manifest(folder)
-    record = SnapshotArchive(folder.snapshots).find(snapshot)
+    if cancel and snapshot != "best":
+        raise ConfigError("--cancel keeps the current weights, so it takes no --snapshot; give only one of them")
+    try:
+        record = None if cancel else SnapshotArchive(folder.snapshots).find(snapshot)
+    except RunDirError as exc:
+        raise RunDirError(f"{exc}. To end an interrupted rollback without a snapshot, add --cancel") from exc
     run = owned(str(run_dir), key)
     if run.identity.peer_id != manifest.founder:
         raise ConfigError(f"the key given is not that of the run's owner, {manifest.founder[:8]}")
+    if record is None:
+        if not confirm("Training continues from the current weights, of which only some fragments are rolled back."):
+            return "the rollback is not cancelled"
+        asyncio.run(_cancel(run))
+        return "the rollback is cancelled, and the run continues from its current weights"
     peer = Identity.load_or_create(folder.key if folder.key.exists() else folder.identity_key).peer_id
     name = f"snapshot {record.commit}" + ("" if record.loss is None else f" (held-out loss {record.loss:.4f})")
     if not confirm(f"The model goes back to {name}. All training since then is discarded."):
@@ -75,12 +88,22 @@ async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:
                 )
             await asyncio.sleep(POLL_S)
             syncer = await wait_syncer(finder)
-        await _send(finder, syncer.url, run, wish="rollback", signed=str(commit))
-        await asyncio.sleep(POLL_S)  # the status is cached briefly, and may still show an earlier failure
-        while (status := await _status_of(finder, peer, HANDOVER_S)).rollback <= syncer.status.seq:
-            if status.rollback_error or status.term != syncer.status.term:
-                raise RefusedError(status.rollback_error or "the syncer changed during the rollback; try again")
-            await asyncio.sleep(POLL_S)
+        await _order_rollback(finder, syncer, run, str(commit))
+
+
+async def _cancel(run: OwnedRun) -> None:
+    async with finding(run) as finder:
+        await _order_rollback(finder, await wait_syncer(finder), run, CANCEL_ROLLBACK)
+
+
+async def _order_rollback(finder: VerifyingFinder, syncer: LocatedPeer, run: OwnedRun, target: str) -> None:
+    """Send the order and wait until all of its commits are durable."""
+    await _send(finder, syncer.url, run, wish="rollback", signed=target)
+    await asyncio.sleep(POLL_S)  # the status is cached briefly, and may still show an earlier failure
+    while (status := await _status_of(finder, PeerId(syncer.status.peer), HANDOVER_S)).rollback <= syncer.status.seq:
+        if status.rollback_error or status.term != syncer.status.term:
+            raise RefusedError(status.rollback_error or "the syncer changed during the rollback; try again")
+        await asyncio.sleep(POLL_S)
 
 
 async def _send(finder: VerifyingFinder, url: str, run: OwnedRun, **fields: Any) -> None:

@@ -1,4 +1,7 @@
-"""Schedule backups while this peer is the syncer: when its term begins, periodically, and at the end."""
+"""Schedule backups while this peer is the syncer: when its term begins, periodically, after a rollback and at the end.
+
+A partly rolled-back model is never backed up: it would displace the complete ones.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +25,7 @@ from geo_diloco.node.roles.snapshots import PinnedSnapshot
 from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.observability import TaskProgress
 from geo_diloco.protocol.chain.base import base_of
+from geo_diloco.protocol.messages import is_partly_restored
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.storage.assets import ref_of
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -67,7 +71,8 @@ class BackupScheduler:
         )
 
     def _is_pending(self) -> bool:
-        return self._node.core.serves and self._node.core.ledger.head_digest != self._saved
+        core = self._node.core
+        return core.serves and core.ledger.head_digest != self._saved and not is_partly_restored(core.ledger.heads)
 
     async def check(self) -> None:
         """Raise BackupError if the location is unusable."""
@@ -89,7 +94,8 @@ class BackupScheduler:
         due_at, saved_phase = -math.inf, None
         while True:
             await asyncio.sleep(POLL_S)
-            began, phase = time.monotonic(), (core.ledger.branch, core.ledger.term, core.ledger.finished)
+            began, ledger = time.monotonic(), core.ledger
+            phase = ledger.branch, ledger.term, ledger.finished, [head.rollback for head in ledger.heads]
             if not self._is_pending():
                 self._pending_since, self._failures = None, 0
                 continue
@@ -166,6 +172,8 @@ class BackupScheduler:
         """Read the chain on the event loop, then hand the snapshot to a thread, which closes it."""
         seq, end = pinned.ledger.seq, self._node.core.ledger.before_the_end
         try:
+            if is_partly_restored(pinned.ledger.heads):
+                raise BackupError("a rollback has reached only some of the model's fragments")
             proof = self._node.compactor.proof.up_to(seq)
             entries = tuple(map(self._entry, (seq, seq + 1) if end is not None and end.seq == seq else (seq,)))
         except BaseException:

@@ -1,20 +1,27 @@
-"""Warns of a spoiled model, and carries out the owner's order to restore an archived snapshot."""
+"""Warns of a spoiled model, and carries out the owner's order to restore an archived snapshot.
+
+Cancelling an interrupted rollback restores the current weights, so every peer follows it like any other rollback.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
+
+from torch import Tensor
 
 from geo_diloco.errors import GeoDilocoError, RefusedError
 from geo_diloco.manifest import CodecSpec, FragmentId
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.fragments import fragment_digest
 from geo_diloco.protocol.events import RollbackAsked
 from geo_diloco.protocol.messages import BlobRef, is_partly_restored
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive
+from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, ArchivedSnapshot, SnapshotArchive
 
 JUMP_RATIO, JUMP_MIN = 0.1, 0.05
 """A loss has jumped if it exceeds the lowest one by both this fraction and this amount."""
@@ -59,7 +66,13 @@ class RollbackHandler:
         return problem and f"{problem}; {remedy}"
 
     def status(self) -> dict[str, Any]:
-        return {"loss_warning": self.warning(), "rollback": self.completed, "rollback_error": self.failure}
+        core = self._driver.core
+        return {
+            "loss_warning": self.warning(),
+            "rollback": self.completed,
+            "rollback_error": self.failure,
+            "rollback_interrupted": core.serves and not self._is_busy and is_partly_restored(core.ledger.heads),
+        }
 
     async def watch(self) -> None:
         """Log each jump once."""
@@ -72,28 +85,35 @@ class RollbackHandler:
             await asyncio.sleep(WATCH_S)
 
     def order(self, name: str) -> str:
-        """Begin a rollback on the syncer. Raises RefusedError."""
+        """Begin a rollback on the syncer, or cancel an interrupted one. Raises RefusedError."""
         if self._ctx.manifest.sync.lockstep or self._driver.core.ledger.finished is not None:
             raise RefusedError("a lockstep or finished run cannot be rolled back; use `geo-diloco export --snapshot`")
         if not self._driver.core.serves:
             raise RefusedError("this peer is not the syncer now; try again")
         if self._is_busy:
             raise RefusedError("another rollback is in progress; see `geo-diloco status`")
+        if name == CANCEL_ROLLBACK:
+            if not is_partly_restored(self._driver.core.ledger.heads):
+                raise RefusedError("no rollback was interrupted, so there is nothing to cancel")
+            return self._begin("the current weights", self._prepare_current)
         try:
             record = self._archive.find(name)
         except GeoDilocoError as exc:
             raise RefusedError(str(exc)) from exc
         if record.layout_digest != self._ctx.layout.digest:
             raise RefusedError(f"snapshot {record.commit} belongs to another model; choose another")
-        self._is_busy, self.failure = True, ""
-        self._ctx.log.note("rollback", f"the run's owner requested a rollback to snapshot {record.commit}")
-        self._driver.start(self._restore(record), name="rollback")
-        return f"rolling back to snapshot {record.commit}"
+        return self._begin(f"snapshot {record.commit}", partial(self._prepare_archived, record))
 
-    async def _restore(self, record: ArchivedSnapshot) -> None:
+    def _begin(self, target: str, prepare: Callable[[], Awaitable[RollbackAsked]]) -> str:
+        self._is_busy, self.failure = True, ""
+        self._ctx.log.note("rollback", f"the run's owner requested a rollback to {target}")
+        self._driver.start(self._restore(target, prepare), name="rollback")
+        return f"rolling back to {target}"
+
+    async def _restore(self, target: str, prepare: Callable[[], Awaitable[RollbackAsked]]) -> None:
         core, before = self._driver.core, self.completed
         try:
-            event = await asyncio.to_thread(self._prepare, record)
+            event = await prepare()
             if core.serves:
                 self._driver.feed(event)
             await self._driver.wait_until(
@@ -101,20 +121,31 @@ class RollbackHandler:
             )
             if self.completed <= before:
                 raise RefusedError("the run finished or changed its syncer; see `geo-diloco status` and try again")
-            self._ctx.log.note("rollback", f"the run continues from snapshot {record.commit}")
+            self._ctx.log.note("rollback", f"the run continues from {target}")
         except GeoDilocoError as exc:
-            self.failure = f"the rollback to snapshot {record.commit} failed: {exc}"
+            self.failure = f"the rollback to {target} failed: {exc}"
             self._ctx.log.note("rollback", self.failure, level="error")
         finally:
             self._is_busy = False
 
-    def _prepare(self, record: ArchivedSnapshot) -> RollbackAsked:
+    async def _prepare_archived(self, record: ArchivedSnapshot) -> RollbackAsked:
+        thetas = (self._archive.read(record, p) for p in range(len(record.digests)))
+        return await asyncio.to_thread(self._store_updates, record.commit, thetas)
+
+    async def _prepare_current(self) -> RollbackAsked:
+        """Nothing is merged while the model is partly restored, so these weights stay current."""
+        outer, fragments = self._ctx.outer, list(map(FragmentId, range(self._ctx.layout.num_fragments)))
+        thetas = await self._ctx.worker.call(lambda: [outer.theta(p) for p in fragments])
+        return await asyncio.to_thread(self._store_updates, self._driver.core.ledger.num_commits, thetas)
+
+    def _store_updates(self, commit: int, thetas: Iterable[Tensor]) -> RollbackAsked:
         """Store every fragment as a lossless update before any is committed, so a damaged one changes nothing."""
-        if why := self._ctx.store.why_full(4 * sum(record.num_elements)):
+        layout = self._ctx.layout
+        if why := self._ctx.store.why_full(4 * sum(layout.num_elements)):
             raise RefusedError(why)
-        updates, momenta, lossless = [], [], CodecSpec(name="none")
-        for p in map(FragmentId, range(len(record.digests))):
-            theta = self._archive.read(record, p)
-            updates.append(self._put_update(encode_fragment(theta, lossless, self._ctx.layout, p)))
-            momenta.append(fragment_digest(theta.zero_()))
-        return RollbackAsked(record.commit, tuple(updates), record.digests, tuple(momenta))
+        updates, digests, momenta = [], [], []
+        for p, theta in enumerate(thetas):
+            updates.append(self._put_update(encode_fragment(theta, CodecSpec(name="none"), layout, p)))
+            digests.append(fragment_digest(theta))
+            momenta.append(fragment_digest(zero_vector(len(theta))))
+        return RollbackAsked(commit, tuple(updates), tuple(digests), tuple(momenta))

@@ -1,7 +1,8 @@
 """Restore earlier weights with one commit per fragment.
 
 Every commit names the last rollback of its fragment. While the fragments disagree on it, the model is a mixture: the
-syncer opens no round and learners take no sample. That also holds after a failover, until the owner repeats the order.
+syncer opens no round and learners take no sample. That also holds after a failover, until the owner repeats or cancels
+the order.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class RollbackQueue:
         if self.asked is not None or self._unsealed:
             return "rolling back"
         if is_partly_restored(self._ledger.heads):
-            return "a rollback was interrupted; the owner must repeat `geo-diloco rollback`"
+            return "a rollback was interrupted; the owner must repeat `geo-diloco rollback`, or add --cancel"
         return ""
 
     def take_drafts(self) -> list[Make]:

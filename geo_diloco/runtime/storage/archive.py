@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 RECORD_FILE = "snapshot.json"
+CANCEL_ROLLBACK = "cancel"
+"""In a rollback order, stands for the current weights instead of a snapshot's number."""
 
 
 @dataclass(frozen=True, kw_only=True)
