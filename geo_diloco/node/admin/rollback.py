@@ -13,7 +13,7 @@ from geo_diloco.manifest import PeerId
 from geo_diloco.node.admin.locate import LocatedPeer
 from geo_diloco.node.admin.owner import OwnedRun, VerifyingFinder, finding, owned, wait_syncer
 from geo_diloco.node.host.rundir import RunDir, read_manifest
-from geo_diloco.runtime.net.client import give_order
+from geo_diloco.runtime.net.client import TransferRefused, give_order
 from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, SnapshotArchive, best_snapshot
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, seal_order
@@ -93,7 +93,11 @@ async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:
 
 async def _cancel(run: OwnedRun) -> None:
     async with finding(run) as finder:
-        await _order_rollback(finder, await wait_syncer(finder), run, CANCEL_ROLLBACK)
+        syncer = await wait_syncer(finder)
+        try:
+            await _order_rollback(finder, syncer, run, CANCEL_ROLLBACK)
+        except TransferRefused as exc:
+            raise RefusedError(f"the syncer refused: {exc}") from exc
 
 
 async def _order_rollback(finder: VerifyingFinder, syncer: LocatedPeer, run: OwnedRun, target: str) -> None:
