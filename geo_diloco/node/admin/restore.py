@@ -27,6 +27,7 @@ from geo_diloco.protocol.access import AccessPolicy
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes, newest_number
 from geo_diloco.protocol.messages import BlobRef, is_partly_restored
 from geo_diloco.runtime.discovery.contacts import Contacts, contacts_from_json
+from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.chain import StoredBase, base_path
@@ -53,22 +54,32 @@ class RestoredRun:
     """False if the token could not be recovered and was rotated."""
 
 
-def restore(url: str | Path, key: str | Path, *, run_dir: str | Path | None = None, force: bool = False) -> RestoredRun:
+def restore(
+    url: str | Path,
+    key: str | Path,
+    *,
+    run_dir: str | Path | None = None,
+    force: bool = False,
+    use_revoked: bool | None = None,
+) -> RestoredRun:
     """Restore the newest intact backup into a folder that `found` resumes and `export` reads.
 
-    `force` skips the check that the run's peers are gone. Raises BackupError or RunDirError.
+    `force` skips the check that the run's peers are gone. `use_revoked` decides whether to use or to skip backups whose
+    signer has lost its standby rights; without it, such a backup is an error. Raises BackupError or RunDirError.
     """
     config, key = peer_config_from({"backup": url, "run_dir": run_dir}), Path(key).expanduser()
     if not config.backup:
         raise BackupError("no backup location is named; give the URL that the run had as --backup")
     if not key.is_file():
         raise BackupError(f"{key} is not a file; give --key with the founder's key.pem")
-    with closing(_Restorer(config, key)) as restorer:
-        return restorer.run(force=force)
+    with closing(_Restorer(config, key, force=force, use_revoked=use_revoked)) as restorer:
+        return restorer.run()
 
 
 class _Restorer:
-    def __init__(self, config: PeerConfig, key: Path) -> None:
+    def __init__(self, config: PeerConfig, key: Path, *, force: bool, use_revoked: bool | None) -> None:
+        self._force, self._use_revoked = force, use_revoked
+        self._untrusted: set[str] = set()
         self._config, self._key, self._url = config, key, config.backup
         self._owner = Identity.load_or_create(key, repair="give an intact copy of the founder's key.pem")
         self._repository = BackupRepository(self._url)
@@ -77,14 +88,16 @@ class _Restorer:
     def close(self) -> None:
         self._log.close()
 
-    def run(self, *, force: bool) -> RestoredRun:
+    def run(self) -> RestoredRun:
         names = self._repository.backups()
         backups = self._read_records([name for name, is_complete in names.items() if is_complete])
-        backups = self._complete_models_first(backups)
+        policy = self._read_policy(list(backups.values()))
+        backups = self._complete_models_first(self._screen_signers(backups, policy))
+        self._check_consent(next(iter(backups)), backups)
         newest = next(iter(backups.values()))
-        run, policy = newest.snapshot.run, self._read_policy(newest)
+        run = newest.snapshot.run
         root = self._config.run_dir or default_root(run)
-        if not force and not newest.is_finished:
+        if not self._force and not newest.is_finished:
             self._check_run_is_gone(newest, policy.current)
         folder = hold(root)
         try:
@@ -105,7 +118,7 @@ class _Restorer:
         return RestoredRun(
             run=run,
             run_dir=root,
-            commits=sum(head.version for head in backup.snapshot.heads),
+            commits=_commits(backup),
             created_at=backup.record.created_at,
             finished=backup.is_finished,
             invites_valid=invites_valid,
@@ -138,6 +151,31 @@ class _Restorer:
             )
         return backups
 
+    def _screen_signers(self, backups: dict[str, VerifiedBackup], policy: PolicyStore) -> dict[str, VerifiedBackup]:
+        """Note the backups whose signer has lost its rights, and leave them out if the owner chose so."""
+        first = next(iter(backups.values()))
+        access = AccessControl(first.manifest, policy, Principal(first.snapshot.run, self._owner))
+        self._untrusted = {name for name, backup in backups.items() if not backup.is_trusted(access)}
+        if self._use_revoked is not False or self._untrusted == backups.keys():
+            return backups
+        return {name: backup for name, backup in backups.items() if name not in self._untrusted}
+
+    def _check_consent(self, name: str, backups: dict[str, VerifiedBackup]) -> None:
+        """Raise BackupError unless this backup is trusted, or the owner has agreed to use it."""
+        if self._use_revoked or name not in self._untrusted:
+            return
+        command = ["geo-diloco", "restore", self._url, "--key", str(self._key), *["--force"] * self._force]
+        command += ["--run-dir", str(self._config.run_dir)] if self._config.run_dir else []
+        use, skip = (shlex.join([*command, flag]) for flag in ("--use-revoked", "--skip-revoked"))
+        names = list(backups)
+        older = next((backups[each] for each in names[names.index(name) :] if each not in self._untrusted), None)
+        other = f"To go back to commit {_commits(older)}, run `{skip}`" if older else "No trusted backup is left"
+        raise BackupError(
+            f"the backup of commit {_commits(backups[name])} is signed by peer {backups[name].signer[:8]}, which was "
+            f"revoked or cannot show a valid standby invite, and may have forged it. {other}. If you trust this "
+            f"backup, run `{use}`"
+        )
+
     def _complete_models_first(self, backups: dict[str, VerifiedBackup]) -> dict[str, VerifiedBackup]:
         """Version 0.1.0 also backed up partly rolled-back models. Those are the last resort."""
         ordered = dict(sorted(backups.items(), key=lambda each: is_partly_restored(each[1].snapshot.heads)))
@@ -152,10 +190,11 @@ class _Restorer:
             except BlobError as exc:
                 self._warn(f"skipping the damaged {name}: {exc}; review `geo-diloco access` after starting")
 
-    def _read_policy(self, backup: VerifiedBackup) -> PolicyStore:
+    def _read_policy(self, backups: Sequence[VerifiedBackup]) -> PolicyStore:
         """Take the newest policy, so that falling back to older weights undoes no revocation."""
-        policy = PolicyStore(backup.manifest)
-        for signed in (backup.record.policy, *(body.decode(errors="replace") for body, _ in self._documents("policy"))):
+        policy = PolicyStore(backups[0].manifest)
+        documents = [body.decode(errors="replace") for body, _ in self._documents("policy")]
+        for signed in filter(None, (*(each.record.policy for each in backups), *documents)):
             try:
                 policy.offer(signed)
             except RemoteProtocolError as exc:
@@ -204,6 +243,7 @@ class _Restorer:
 
     def _download_weights(self, backups: dict[str, VerifiedBackup], store: BlobStore) -> VerifiedBackup:
         for name, backup in backups.items():
+            self._check_consent(name, backups)
             refs = (*backup.snapshot.theta, *backup.snapshot.momentum)
             store.sweep({ref.digest for ref in refs})
             if (damage := next(self._download("the weights", name, refs, store), None)) is None:
@@ -264,6 +304,10 @@ class _Restorer:
         else:
             as_before(folder, self._config)
         atomic_write(folder.manifest, record.manifest.encode())
+
+
+def _commits(backup: VerifiedBackup) -> int:
+    return sum(head.version for head in backup.snapshot.heads)
 
 
 async def _live_address(owner: Principal, known: Contacts, policy: AccessPolicy) -> str | None:

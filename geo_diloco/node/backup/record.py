@@ -7,10 +7,12 @@ from dataclasses import dataclass, replace
 from pydantic import BaseModel, ValidationError
 
 from geo_diloco.config import manifest_from_bytes
-from geo_diloco.errors import BackupError, BlobError
+from geo_diloco.errors import BackupError, BlobError, RemoteProtocolError
 from geo_diloco.manifest import PeerId, RunId, RunManifest, run_id_from_bytes
 from geo_diloco.protocol.events import ChainBase
 from geo_diloco.protocol.messages import Snapshot
+from geo_diloco.runtime.net.access import AccessControl, AccessDenied
+from geo_diloco.runtime.wire.credentials import Credential
 from geo_diloco.runtime.wire.identity import Identity, verify
 from geo_diloco.runtime.wire.proof import check_base
 from geo_diloco.runtime.wire.signed import Signed, open_base, open_snapshot
@@ -61,6 +63,8 @@ class BackupRecord(BaseModel):
     proof: tuple[Signed, ...]
     entries: tuple[Signed, ...]
     """The snapshot's entry, followed by `finished` if the run has ended."""
+    credential: str = ""
+    """The writer's, which shows whether its invite is still valid. Version 0.1.0 wrote none."""
 
 
 @dataclass(frozen=True)
@@ -69,10 +73,24 @@ class VerifiedBackup:
     manifest: RunManifest
     snapshot: Snapshot
     base: ChainBase
+    signer: PeerId
 
     @property
     def is_finished(self) -> bool:
         return len(self.record.entries) > 1
+
+    def is_trusted(self, access: AccessControl) -> bool:
+        """Whether its signer may still serve. A former syncer can sign any weights, also after its revocation."""
+        policy, text = access.policy.current, self.record.credential
+        # A revoked syncer could also extend the proof to elect a new identity of its own.
+        has_revoked_syncer = any(policy.revokes(each.signer) for each in self.record.proof)
+        if not (has_revoked_syncer or policy.revoked_invites or policy.generation):
+            return True
+        try:
+            access.check(self.signer, Credential.parse(text) if text else None, "standby")
+        except (AccessDenied, RemoteProtocolError):
+            return False
+        return True
 
 
 def open_record(data: bytes, run: RunId) -> VerifiedBackup:
@@ -93,4 +111,4 @@ def open_record(data: bytes, run: RunId) -> VerifiedBackup:
     check_base(replace(record.base, signer=at.opened.syncer), base, record.proof, run=run, founder=manifest.founder)
     if not record.entries or not snapshot.head_digest == record.entries[0].digest == at.head_digest:
         raise BlobError("its weights and its ledger are from different entries")
-    return VerifiedBackup(record, manifest, snapshot, base)
+    return VerifiedBackup(record, manifest, snapshot, base, signer)

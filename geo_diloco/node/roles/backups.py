@@ -213,6 +213,7 @@ class BackupScheduler:
                 base=seal_base(base_of(pinned.ledger, staleness_max=ctx.manifest.sync.staleness_max), ctx.identity),
                 proof=proof,
                 entries=entries,
+                credential=credential.to_string() if (credential := ctx.access.own.credential) else "",
             )
             sealed = seal_document(record.model_dump_json().encode(), ctx.identity)
             progress = TaskProgress(
