@@ -61,8 +61,8 @@ class ListeningNode(Node):
         self._ctx = ctx
         self._first = first
         self._endpoints = Endpoints(self)
-        data = PeerData(ctx.manifest, ctx.run_dir, ctx.config, ctx.log, ctx.assets.blobs.get)
-        self._evaluation = EvaluationHandler(ctx, data.heldout)
+        self._data = PeerData(ctx.manifest, ctx.run_dir, ctx.config, ctx.log, ctx.assets.blobs.get)
+        self._evaluation = EvaluationHandler(ctx, self._data.heldout)
         self._is_drained = self._has_served = self._has_started = False
         self.backups = self._endpoints.backups = BackupScheduler(self) if ctx.config.backup else None
 
@@ -266,6 +266,7 @@ class ListeningNode(Node):
     async def _stop_tasks(self) -> None:
         await self._endpoints.stop()
         await super()._stop_tasks()
+        self._data.cancel()  # the evaluator may be waiting for a corpus server
         self._evaluation.close()  # after the driver, which would take an abandoned measurement for a result
 
     def _parting_text(self, *, has_served: bool) -> str:
