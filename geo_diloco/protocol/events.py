@@ -43,6 +43,8 @@ class EntryArrived:
     digest: Digest
     signer: PeerId
     stored: bool = False
+    role: AccessRole = field(default="standby", metadata=OPTIONAL)
+    """Of the peer that pushed it. An entry that this peer fetched or read counts as a standby's."""
 
 
 @dataclass(frozen=True, slots=True)

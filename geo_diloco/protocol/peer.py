@@ -76,7 +76,7 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.identity import HelloFacts, LocalPeer, election_of
 from geo_diloco.protocol.learner.machine import LearnerMachine
 from geo_diloco.protocol.messages import ContributionId, Entry, Hello
-from geo_diloco.protocol.permissions import permitted
+from geo_diloco.protocol.permissions import may_push, permitted
 from geo_diloco.protocol.session import Session
 from geo_diloco.protocol.status import FragmentTokens, PeerStatus
 from geo_diloco.protocol.syncer.lifecycle import Order, SyncerLifecycle
@@ -245,10 +245,7 @@ class PeerMachine:
                 self._serving.founding = event
                 return chain.found(event, now)
             case EntryArrived():
-                self._serving.heard_of(event.entry, now)
-                if self._learner is not None and not (event.stored or self.election.knows(event.digest)):
-                    self._learner.downlink.heard(event.entry, event.digest, now)
-                return chain.arrived(event, now)
+                return self._entry_arrived(event, now)
             case EntryStored():
                 if self._learner is not None:
                     self._learner.downlink.came(event.digest, now)
@@ -313,6 +310,24 @@ class PeerMachine:
             case _:
                 return [] if self._learner is None else [*_learner_event(self._learner, event, now)]
 
+    def _entry_arrived(self, event: EntryArrived, now: MonoMs) -> Outcome:
+        is_new = not self.election.knows(event.digest)
+        if self._rules.revision < 3:
+            self._note_entry(event, now, is_new=is_new)
+            return self._chain.arrived(event, now)
+        if not may_push(event, self.peer, needs_learners=self.election.needs_learners(now)):
+            return []
+        outcome = self._chain.arrived(event, now)
+        if is_new and self.election.knows(event.digest):
+            self._note_entry(event, now, is_new=True)
+        return outcome
+
+    def _note_entry(self, event: EntryArrived, now: MonoMs, *, is_new: bool) -> None:
+        """Record when the run last committed, and how many bytes a learner must download."""
+        self._serving.heard_of(event.entry, now)
+        if self._learner is not None and is_new and not event.stored:
+            self._learner.downlink.heard(event.entry, event.digest, now)
+
     def _snapshot_loaded(self, event: SnapshotLoaded) -> Outcome:
         if self._chain.began:
             return [Note("chain", "a second snapshot is ignored", "warning")]
@@ -362,7 +377,7 @@ class PeerMachine:
 
     def _received(self, event: Received, now: MonoMs) -> Outcome:
         if isinstance(event.message, BALLOTS):
-            refuses = isinstance(event.message, Refuse) and self._syncer is None
+            refuses = isinstance(event.message, Refuse) and self._syncer is None and self._is_trusted(event)
             refused = self._session.refused(event.sender, event.message, now) if refuses else []
             may_serve = event.role == "standby"
             heard = Heard(event.sender, event.branch, event.term, event.boot, event.message, event.evidence, may_serve)
@@ -378,12 +393,16 @@ class PeerMachine:
         if event.term < chain.term:
             return [self._refuse(event.sender, "term", f"term {event.term} is over, this is term {chain.term}")]
         if event.term > chain.term and self._syncer is None:
-            return [chain.ask_again()]
+            return [chain.ask_again()] if self._is_trusted(event) else []
         if event.term > chain.term:
             return [self._refuse(event.sender, "not_serving", f"term {event.term} is known there, {chain.term} here")]
         if self._syncer is not None:
             return [*self._serving.received(self._syncer, event, now)]
         return self._session.heard(event)
+
+    def _is_trusted(self, event: Received) -> bool:
+        """Whether the sender may tell this peer to stop, or to look for a newer chain."""
+        return event.role == "standby" or self._rules.revision < 3
 
     def _refuse(self, to: PeerId, reason: str, detail: str) -> Send:
         chain = self._chain

@@ -27,6 +27,7 @@ from geo_diloco.errors import (
 from geo_diloco.manifest import Digest, FragmentId, Version
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.preflight import check_update
+from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.effects import (
     ApplyUpdate,
     FetchEntries,
@@ -101,18 +102,28 @@ class FollowerHandler:
 
     # ---- entries
 
-    def take_entry(self, signed: Signed) -> None:
-        """An entry came, from anyone. Raises RemoteProtocolError if it is not what it claims."""
-        ctx = self._ctx
-        if self._driver.core.election.knows(signed.digest):
+    def take_entry(self, signed: Signed, sender: Rights | None = None) -> None:
+        """Verify an entry and give it to the core. `sender` is the peer that pushed it, if any.
+
+        Raises RemoteProtocolError if the entry is not what it claims.
+        """
+        ctx, core = self._ctx, self._driver.core
+        role = "standby" if sender is None else sender.role
+        if core.election.knows(signed.digest) or (sender is not None and self._may_be_forged(signed, sender)):
             return
         entry = ctx.chain.verify(signed)
         if isinstance(entry, Commit):
             check_update(entry, ctx.outer.layout.num_elements)
         ctx.chain.arrives(signed, entry)
-        self._driver.feed(EntryArrived(entry, signed.digest, signed.signer))
+        self._driver.feed(EntryArrived(entry, signed.digest, signed.signer, role=role))
         if not (isinstance(entry, Reform) and signed.signer == ctx.manifest.founder):
             ctx.chain.passes(signed.digest)  # the state machine may park the owner's reform and take it later
+
+    def _may_be_forged(self, signed: Signed, sender: Rights) -> bool:
+        """A revoked syncer can return as a new learner, so only standbys and electors may relay its entries."""
+        if sender.role == "standby" or not self._ctx.access.has_lost_role(signed.signer):
+            return False
+        return all(elector.peer != sender.peer for elector in self._driver.core.election.roster)
 
     def _fetch_entries(self, effect: FetchEntries) -> None:
         wanted = self._wanted_from

@@ -191,6 +191,8 @@ class Chain:
         reforms = tail.goes_before(entry)
         if not reforms and not isinstance(entry, Found) and not self.election.knows(Digest(entry.header.prev)):
             return self._fill_gap()
+        if rules.revision >= 3 and self._bypasses_ledger(entry):
+            return []
         tail.add(event.digest, entry)
         facts = facts_of(entry, event.digest, event.signer)
         outcome = self._elect(EntriesArrived(event.signer, (facts,)), now)
@@ -201,6 +203,11 @@ class Chain:
         outcome += self._advance()
         joined = tail.joined(event.digest)
         return outcome if joined is None else outcome + self.arrived(joined, now)
+
+    def _bypasses_ledger(self, entry: Entry) -> bool:
+        """Whether the entry extends a fork that lacks durable entries. Only a reform can bring such a fork back."""
+        fork = self.election.fork_point(Digest(entry.header.prev))
+        return fork is not None and fork < self.ledger.seq and not self._tail.serves_reform(entry, self._history.floor)
 
     def _fill_gap(self) -> Outcome:
         head = self.election.head.digest

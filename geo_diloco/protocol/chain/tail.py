@@ -68,9 +68,12 @@ class Tail:
 
     def wants(self, entry: Entry, *, durable: Seq, floor: Seq) -> bool:
         """Whether it may come to count. Entries up to `durable` are, up to `floor` nothing can be taken back."""
-        seq = entry.header.seq
-        leads_back = self._parted is not None and floor < seq < self._parted.entry.header.seq
-        return self.goes_before(entry) or leads_back or self._ledger.seq < seq <= durable + TAIL_MAX
+        return self.serves_reform(entry, floor) or self._ledger.seq < entry.header.seq <= durable + TAIL_MAX
+
+    def serves_reform(self, entry: Entry, floor: Seq) -> bool:
+        """Whether the entry is a newer reform, or may lead to the one that is parked."""
+        leads_back = self._parted is not None and floor < entry.header.seq < self._parted.entry.header.seq
+        return self.goes_before(entry) or leads_back
 
     def add(self, digest: Digest, entry: Entry) -> None:
         self._entries[digest] = entry

@@ -161,7 +161,9 @@ class ElectorDuty:
         """Hand on entries; a candidate gets the blobs too, one candidate at a time. `serving`: or asking for votes."""
         if not serving and self._supplying is not None:
             to, until = self._supplying
-            if to != sender and now < until:
+            books = self._books
+            goes_first = books.rules.revision >= 3 and books.is_elector(sender) and not books.is_elector(to)
+            if to != sender and now < until and not goes_first:
                 return
         digests = self._books.forks.after(need.points)
         if digests:

@@ -148,6 +148,13 @@ class Forks:
         node = self._at(seq)
         return None if node is None else node.head
 
+    def fork_point(self, digest: Digest) -> Seq | None:
+        """Return the seq of the entry's newest ancestor on the chain, itself included. None if it is unknown."""
+        node = self._nodes.get(digest)
+        while node is not None and self._at(node.entry.seq) is not node:
+            node = node.parent
+        return None if node is None else node.entry.seq
+
     def rank_of(self, digest: Digest) -> Rank | None:
         """Of an entry known here, on whichever chain."""
         node = self._nodes.get(digest)
@@ -455,7 +462,7 @@ class Forks:
         """Forgotten entries after the highest of those points, and whether one of them is among them."""
         known = [point.rank.seq for point in points if point.rank.seq < self._base and self.on_chain(point)]
         begin = max(known, default=self._settled_from - 1) + 1 - self._settled_from
-        return self._settled[begin:], bool(known)
+        return self._settled[begin : begin + SENT_MAX], bool(known)
 
     def forget(self, below: Seq) -> tuple[Digest, ...]:
         """Drop what is older than `below` on the chain, but for its digests, and all that forks off before it. Only

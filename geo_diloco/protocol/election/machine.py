@@ -159,6 +159,19 @@ class Election:
         """Of the entry there on the chain that counts; none if that is not known."""
         return self._books.forks.digest_at(seq)
 
+    def fork_point(self, digest: Digest) -> Seq | None:
+        """Return the seq at which the path to a known entry leaves the chain that counts."""
+        return self._books.forks.fork_point(digest)
+
+    def needs_learners(self, now: MonoMs) -> bool:
+        """Whether this peer may depend on a learner for entries: it is a candidate, or its disk has lost some."""
+        return self._is_candidate(now) or (self.repairs and self.head.rank < self.record.held)
+
+    def _is_candidate(self, now: MonoMs) -> bool:
+        books = self._books
+        is_free = self._tenure.service is None and self._elector.bound(now) is None
+        return books.me.may_serve and books.departure is None and is_free
+
     def unfounded(self) -> None:
         """The newest snapshot on this disk is of a branch that was left: nothing is acked until there is one of this,
         or who is killed meanwhile could not go on with what it acked."""
@@ -340,7 +353,7 @@ class Election:
             self._tenure.service.advance(now)
             self._tenure.hand_over(now)
             return
-        if self._books.me.may_serve and self._books.departure is None and self._elector.bound(now) is None:
+        if self._is_candidate(now):
             self._candidacy.advance(now, self._elector.better_than(self._books.forks.best.rank))
             self._tenure.look_won(now)
         if self._tenure.service is None:
@@ -378,7 +391,8 @@ class Election:
         if self._fenced(heard, now):
             return
         sender, ballot = heard.sender, heard.ballot
-        self._books.note_heard(sender, ballot, now)
+        if heard.may_serve or self._books.is_elector(sender) or self.rules.revision < 3:
+            self._books.note_heard(sender, ballot, now)
         speaker = PeerBoot(sender, heard.boot)
         match ballot:
             case Offer():
@@ -498,7 +512,7 @@ class Election:
     def _refused(self, sender: PeerId, refuse: Refuse, now: MonoMs) -> None:
         if refuse.reason == "branch":
             self._books.need(sender, self._books.forks.points(), now)
-        elif self._candidacy.asking is not None:
+        elif self._candidacy.asking is not None and (self._books.is_elector(sender) or self.rules.revision < 3):
             self._candidacy.reason = f"{sender[:8]}: {refuse.detail}"
 
     # -- entries --------------------------------------------------------------------------------------------------
