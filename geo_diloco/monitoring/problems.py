@@ -51,6 +51,8 @@ REMEDIES = {
     "below_quorum": "Add learners, or lower the quorum with `geo-diloco amend RUN_DIR --set quorum=N`.",
     "slow_uploads": "Raise the learners' --max-up, or use faster links.",
     "round_overdue": "Check the logs of the syncer and the learners for failed transfers or merges.",
+    "rollback_interrupted": "Repeat `geo-diloco rollback RUN_DIR`. Without a snapshot, continue from the current "
+    "weights with `geo-diloco rollback RUN_DIR --cancel`.",
     "loss_rising": "If it does not recover, `geo-diloco rollback RUN_DIR` restores the best weights.",
     "standby_unreachable": "Check the standby's firewall and its --announce address.",
     "bootstraps_silent": "Restart a bootstrap, or give new peers --contact HOST:PORT of the syncer.",
@@ -143,6 +145,13 @@ def _durability_problem(status: RunStatus) -> Problem | None:
         cause += f" The syncer's {damage.file} is damaged, and entries {damage.seq} to {damage.last_seq} depend on it."
         return problem("data_damaged", severity, cause)
     return problem("not_durable", severity, cause)
+
+
+def _rollback_problem(status: RunStatus) -> Problem | None:
+    if not status.rollback_interrupted:
+        return None
+    cause = "A rollback was interrupted, and nothing is merged while only some fragments are rolled back."
+    return problem("rollback_interrupted", "stalled", cause)
 
 
 def _disk_problem(status: RunStatus) -> Problem | None:
@@ -254,4 +263,11 @@ def _upload_remedy(status: RunStatus) -> str:
     return f"Raise the learners' --max-up, or compress more: `{amend}`."
 
 
-_SYNCER_CHECKS = (_majority_problem, _disk_problem, _durability_problem, _learner_problem, _round_problem)
+_SYNCER_CHECKS = (
+    _majority_problem,
+    _disk_problem,
+    _durability_problem,
+    _rollback_problem,
+    _learner_problem,
+    _round_problem,
+)

@@ -31,7 +31,16 @@ from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, host_port, is_address, is_private, pinned, url_from_address
 
 REFERRALS_MAX = 8
-_RUN_FAULTS = ("data_damaged", "state_lost", "vote_lost", "history_lost", "not_durable", "commits_blocked", "disk_full")
+_RUN_FAULTS = (
+    "data_damaged",
+    "state_lost",
+    "vote_lost",
+    "history_lost",
+    "not_durable",
+    "commits_blocked",
+    "disk_full",
+    "rollback_interrupted",
+)
 
 
 def _stalls_a_newcomer(problem: Problem) -> bool:

@@ -291,6 +291,7 @@ class RunStatus(_StatusModel):
     loss_warning: str = ""  # set while the held-out loss is far above its best, or not finite
     rollback: int = 0  # the entry at which the last complete rollback began
     rollback_error: str = ""  # why this peer could not carry out the last rollback order
+    rollback_interrupted: bool = False  # the syncer merges nothing until the owner repeats or cancels a rollback
     mirror: str | None = None  # why the peer does not mirror blobs
     loop: dict[str, dict[str, int]] = {}  # the histograms of `LagProbe`
     curve: list[CurveRow] = []  # a sample of `heldout` that spans the run
