@@ -13,7 +13,8 @@ from typing import TypeVar
 
 from geo_diloco.observability import EventLog, stderr_log
 
-_S, _T = TypeVar("_S"), TypeVar("_T")
+_S = TypeVar("_S")
+_T = TypeVar("_T")
 RETRY_DELAYS_S = (0.2, 1.0)
 """After a failed connection or a server error."""
 WAIT_MIN_S, WAIT_MAX_S = 1.0, 300.0
