@@ -92,6 +92,10 @@ def restore(
     key: Annotated[Path, typer.Option(help="The owner's key.pem.")],
     run_dir: options.RunDir = None,
     force: Annotated[bool, typer.Option("--force", help="Restore even if a peer of the run still answers.")] = False,
+    use_revoked: Annotated[
+        bool | None,
+        typer.Option("--use-revoked/--skip-revoked", help="Use or skip backups that a revoked standby signed."),
+    ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
 ) -> None:
     """Rebuild a run's folder from its backup.
@@ -100,7 +104,7 @@ def restore(
     """
     from geo_diloco.node import restore as restore_run
 
-    result = restore_run(url, key, run_dir=run_dir, force=force)
+    result = restore_run(url, key, run_dir=run_dir, force=force, use_revoked=use_revoked)
     if as_json:
         say(json.dumps(dataclasses.asdict(result), default=str))
         return
