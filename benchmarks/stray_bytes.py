@@ -3,7 +3,7 @@
 Starts a founder, two standbys and a learner as processes on loopback. Their uplinks are limited, so that every update
 is in transit long enough to be hit.
 
-python -m benchmarks.stray_bytes [--pairs 3] [--seconds 10] [--max-up 8mbit]
+python -m benchmarks.stray_bytes [--pairs 3] [--seconds 10] [--max-up 3mbit]
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--pairs", type=int, default=3, help="pairs of a quiet and a disturbed window")
     parser.add_argument("--seconds", type=float, default=10.0, help="length of a window")
-    parser.add_argument("--max-up", default="8mbit", help="uplink of the founder and each standby")
+    parser.add_argument("--max-up", default="3mbit", help="uplink of the founder and each standby")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="geo-diloco-bench-") as root, Children(Path(root)) as children:
         print(json.dumps(measure(children, Path(root), options)))
