@@ -44,7 +44,8 @@ from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from
+from geo_diloco.runtime.storage.policy import PolicyStore
+from geo_diloco.runtime.storage.snapshots import load_snapshot, loaded_from, snapshots_in
 from geo_diloco.runtime.wire.credentials import derive_token, token_key
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, CONTACTS_MAX, Invite
@@ -53,6 +54,8 @@ from geo_diloco.runtime.wire.urls import is_bootstrap_url
 from geo_diloco.training.models.builder import build_model, run_layout
 from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
 
+ROTATIONS_AHEAD = 64
+"""A token may be this much newer than a lost access policy, which the chain supplies again."""
 _REPAIR = "restart a standby of the run, or run `geo-diloco restore URL` on its backup"
 
 
@@ -86,10 +89,13 @@ def _check_can_resume(folder: RunDir) -> None:
     if not folder.root.is_dir():
         raise RunDirError(f"{folder.root} is not a folder; give the run directory that `geo-diloco start` named")
     if not folder.manifest.exists():
-        raise RunDirError(f"{folder.root} is not a run directory: no manifest.json")
+        raise RunDirError(
+            f"{folder.root} is not a run directory: no manifest.json; if it is lost, copy it from any other peer's folder"
+        )
     if not folder.key.exists():
         raise RunDirError(
-            f"{folder.root} has no key.pem: only the founder's folder can be resumed; a standby joins again"
+            f"{folder.root} has no key.pem: only the founder's folder can be resumed; "
+            "restore the key if it is lost, or repeat `join` for a standby"
         )
 
 
@@ -175,15 +181,18 @@ def discard_if_never_founded(ctx: NodeContext) -> None:
 
 def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext:
     manifest = read_manifest(run_dir)
-    run_dir.appear_as(_identity_of(run_dir).peer_id)
+    _check_manifest(run_dir, manifest)
+    owner = _identity_of(run_dir)
+    if owner.peer_id != manifest.founder:
+        raise RunDirError(f"{run_dir.key} is not the founder's key; restore it from the owner's copy")
+    run_dir.appear_as(owner.peer_id)
+    _repair_token(run_dir, manifest, owner)
     _check_token(run_dir, manifest)
     for asset in AssetStore(run_dir.assets).restore(manifest.assets):
         raise RunDirError(f"{run_dir.assets / asset.name} is missing or damaged; copy it from any other peer's folder")
     layout = run_layout(manifest, run_dir.assets)
     check_resources(manifest, layout, "syncer", config, run_dir.root)
     ctx = _open(run_dir, manifest, layout, config, quiet=quiet)
-    if ctx.identity.peer_id != manifest.founder:
-        raise RunDirError(f"{run_dir.key} is not the founder's key: only the founder can resume this run")
     entries = ctx.chain.entries()
     check_served_corpus(manifest, ctx.assets, ctx.log)
     record_founder(ctx.run)
@@ -201,6 +210,25 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext
         _check_theta_0(ctx, found)
         ctx.loaded = loaded_from_found(found, signed)
     return ctx
+
+
+def _check_manifest(run_dir: RunDir, manifest: RunManifest) -> None:
+    """A changed manifest is another run, to which this folder's entries and snapshots would all look damaged."""
+    runs = {snapshot.run for snapshot in snapshots_in(run_dir.state)}
+    if runs and manifest.run_id() not in runs:
+        raise RunDirError(f"{run_dir.manifest} was edited or damaged; copy it from any other peer's folder")
+
+
+def _repair_token(run_dir: RunDir, manifest: RunManifest, owner: Identity) -> None:
+    """Derive a lost or damaged token again from the owner's key, if the access policy confirms the result."""
+    policy, run = PolicyStore(manifest, run_dir.root).current, manifest.run_id()
+    token = derive_token(owner, run if policy.generation else manifest.nonce, policy.generation)
+    later = [derive_token(owner, run, policy.generation + ahead) for ahead in range(1, ROTATIONS_AHEAD)]
+    with contextlib.suppress(RunDirError):
+        if _read_token(run_dir) in (token, *later):
+            return
+    if token_key(token) == policy.token_key:
+        atomic_write(run_dir.token, token.encode(), mode=0o600)
 
 
 def _check_token(run_dir: RunDir, manifest: RunManifest) -> None:

@@ -66,6 +66,10 @@ def _drop_damaged_lines(path: Path, run: RunId) -> int:
                     intact.append(line + b"\n")
                     continue
             dropped += 1
+    if dropped > 1 and not intact:
+        raise RunDirError(
+            f"{path} has no entry of this run; if the folder's manifest.json is the right one, remove the chain"
+        )
     shutil.copyfile(path, damaged_path(path))
     atomic_write(path, b"".join(intact))
     return dropped
