@@ -153,5 +153,5 @@ class Session:
         if welcome.head_seq > self._chain.election.head.rank.seq:
             effects.append(self._chain.ask_again())
         if self._learner is not None:
-            effects += self._learner.welcomed(event.sender, event.term, welcome)
+            effects += self._learner.welcomed(event.sender, event.branch, event.term, welcome)
         return [*effects]

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from zlib import crc32
 
-from geo_diloco.manifest import CodecSpec, FragmentId, MonoMs, PeerId, RunRules, Seq, Term, Version
+from geo_diloco.manifest import BranchId, CodecSpec, FragmentId, MonoMs, PeerId, RunRules, Seq, Term, Version
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.fold import Step
 from geo_diloco.protocol.chain.ledger import Ledger
@@ -112,6 +112,7 @@ class LearnerMachine:
         self._syncer: PeerId | None = None
         """Set while welcomed on a control connection."""
         self._term = Term(0)
+        self._branch = BranchId("")
         """The syncer's. Its `open` need not be durable yet, so the ledger's may be lower."""
         self._asked: dict[FragmentId, RoundOpen] = {}
         self._sampled_at: dict[FragmentId, int] = {}
@@ -170,10 +171,10 @@ class LearnerMachine:
 
     # -- the control connection ---------------------------------------------------------------------------------
 
-    def welcomed(self, syncer: PeerId, term: Term, welcome: Welcome) -> list[Effect]:
+    def welcomed(self, syncer: PeerId, branch: BranchId, term: Term, welcome: Welcome) -> list[Effect]:
         """(Re)admitted. Everything undecided is announced and uploaded again, for this may be another process than the
         one that has it; where it is not, both cost next to nothing."""
-        self._syncer, self._term = syncer, term
+        self._syncer, self._branch, self._term = syncer, branch, term
         self._progress_at = None
         effects: list[Effect] = []
         if welcome.resume_step > self.step and not self.started:
@@ -230,7 +231,9 @@ class LearnerMachine:
 
     def _send(self, message: Message) -> Send:
         assert self._syncer is not None
-        return Send(self._syncer, self._ledger.branch, self._term, message)
+        # After a reform, the ledger stays on the old branch until an entry of the new one is durable.
+        branch = self._branch if self._rules.revision >= 3 else self._ledger.branch
+        return Send(self._syncer, branch, self._term, message)
 
     def _tell(self, message: Message) -> list[Effect]:
         return [self._send(message)] if self._syncer is not None else []
