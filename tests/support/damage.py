@@ -55,17 +55,17 @@ def crash_image(server, to):
     return shutil.copytree(server.folder, to, ignore=shutil.ignore_patterns(".*", "*.sock"))
 
 
-def train(learner, rounds, *others):
-    """Wait until that many more commits hold the learner's work. Raises what ends any of the peers."""
-    goal = learner.rounds + rounds
+def train(learner, commits, founder, *others):
+    """Wait until the only learner has seen that many commits beyond the founder's log. Raises what ends a peer."""
+    goal = len(commits_in(founder.folder)) + commits
 
     def is_done():
-        for peer in (learner, *others):
+        for peer in (learner, founder, *others):
             if peer.error is not None:
                 raise peer.error
-        return learner.rounds >= goal
+        return min(learner.commits, founder.commits) >= goal
 
-    wait_until(is_done, f"{rounds} merges of the learner's work")
+    wait_until(is_done, f"{commits} merges of the learner's work")
 
 
 def run_remedy(remedy, command, folder, *more):

@@ -109,18 +109,14 @@ class ThreadedLearner(ThreadedPeer):
             learner = peer.learner(model, optimizer)
             self.handle = peer
             for batch in peer.data():
-                while not self.training.wait(0.05):
-                    self._check()
-                self._check()
+                while not (self.training.wait(0.05) or self._stop.is_set()):
+                    pass
+                if self._stop.is_set():
+                    break
                 model(input_ids=batch, labels=batch).loss.backward()
                 optimizer.step()
                 optimizer.zero_grad()
                 learner.step(batch.numel())
-
-    @property
-    def rounds(self):
-        """The commits that took this process's work."""
-        return 0 if self.handle is None or self.error else self.handle.status()["rounds"]
 
 
 def health_of(status):

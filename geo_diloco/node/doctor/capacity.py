@@ -26,7 +26,7 @@ from geo_diloco.node.host.resources import (
     fit_to_limits,
 )
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.observability import EventLog
+from geo_diloco.observability import EventLog, compared_sizes
 
 
 def check_capacity(config: PeerConfig, manifest_text: str, folder: Path, *, trains: bool) -> Iterator[CheckResult]:
@@ -97,5 +97,5 @@ def _check_resources(
 
 
 def _compare(check: str, needed: int, available: int) -> CheckResult:
-    detail = f"needs about {max(needed / 1e9, 0.01):,.2f} GB, and {available / 1e9:,.2f} GB are available"
+    detail = "needs about {}, and {} are available".format(*compared_sizes(needed, available))
     return passed(check, detail) if needed <= available else finding(f"{check}-low", detail)

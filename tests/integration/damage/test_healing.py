@@ -83,12 +83,12 @@ def run(tmp_path):
 @pytest.mark.parametrize("is_obsolete", [True, False])
 def test_damage_found_while_a_slow_snapshot_is_written_does_not_stop_commits(run, monkeypatch, is_obsolete):
     first = run.join()
-    train(first, 4)
+    train(first, 4, run.founder)
     first.stop()
     if is_obsolete:
         save_snapshot(run.founder)
     learner = run.join("newcomer")  # it does not have the update
-    train(learner, 2)
+    train(learner, 2, run.founder)
     store = SnapshotStore.store
     monkeypatch.setattr(SnapshotStore, "store", lambda *arguments: (time.sleep(1.0), store(*arguments))[1])
     monkeypatch.setattr(SnapshotStore, "is_due", lambda *arguments: False)
@@ -106,10 +106,12 @@ def test_damage_found_while_a_slow_snapshot_is_written_does_not_stop_commits(run
 )
 def test_a_learner_supplies_the_update_that_the_founder_lost(run, how, learner_restarts):
     learner = run.join()
-    train(learner, 6)
-    learner.stop() if learner_restarts else learner.training.clear()
+    train(learner, 6, run.founder)
+    learner.training.clear()
     time.sleep(1.0)
     image = crash_image(run.founder, run.root / "image")
+    if learner_restarts:
+        learner.stop()
     before = commits_in(image)
     how(update_path(image, before[-3]))
     run.restart_from(image)
@@ -123,7 +125,7 @@ def test_a_learner_supplies_the_update_that_the_founder_lost(run, how, learner_r
 @pytest.mark.parametrize("how", [damage.flip, damage.delete])
 def test_an_update_that_nobody_has_is_named_with_a_reform_that_works(run, how):
     learner = run.join()
-    train(learner, 6)
+    train(learner, 6, run.founder)
     learner.stop()
     image = crash_image(run.founder, run.root / "image")
     before = commits_in(image)
@@ -141,14 +143,14 @@ def test_an_update_that_nobody_has_is_named_with_a_reform_that_works(run, how):
 @pytest.mark.parametrize("joined_later", [False, True])
 def test_a_founder_from_an_old_disk_image_notices_and_learners_follow_its_reform(run, joined_later):
     learner = run.join()
-    train(learner, 3)
+    train(learner, 3, run.founder)
     image = run.image(learner)
-    train(learner, 6)
+    train(learner, 6, run.founder)
     if joined_later:  # it knows none of the history that the image has
         learner.stop()
         save_snapshot(run.founder)
         learner = run.join("newcomer")
-        train(learner, 4)
+        train(learner, 4, run.founder)
     run.restart_from(image)
     run_remedy(run.problem("history_lost").remedy, "reform", run.folder, "--yes")
     goal = len(commits_in(run.folder)) + 6
@@ -162,7 +164,7 @@ def test_a_founder_from_an_old_disk_image_notices_and_learners_follow_its_reform
 
 def test_restarts_without_commits_keep_an_independent_older_snapshot(run):
     learner = run.join()
-    train(learner, 4)
+    train(learner, 4, run.founder)
     learner.stop()
     for _ in range(2):
         run.founder.stop()

@@ -26,6 +26,15 @@ def waited(seconds, reason="quorum: 0 of 1 fresh, 1 live"):
     }
 
 
+def pending(seconds):
+    electors = [seat(A) | {"stored_seq": 9}, seat(B) | {"stored_seq": 7}, seat(C) | {"stored_seq": 7}]
+    return {"election": election(electors=electors) | {"pending_ms": seconds * 1000, "durable_seq": 7, "head_seq": 9}}
+
+
+def damaged(kind, **fields):
+    return {"damage": {"kind": kind, "seq": 8, "last_seq": 9, "file": "blobs/abc"} | fields} | waited(90)
+
+
 def losses(*values):
     return {"heldout": [(seq, loss, 0.0) for seq, loss in enumerate(values)]}
 
@@ -70,6 +79,15 @@ def status(changes):
         (waited(90, "merging"), "stalled round_overdue"),
         (waited(90) | {"election": election(append="electors behind")}, "stalled commits_blocked"),
         ({"election": election(electors=ALONE)}, "stalled no_majority"),
+        (pending(5), "healthy"),
+        (pending(20) | waited(20), "degraded not_durable"),
+        (pending(90) | waited(90), "stalled not_durable"),
+        (damaged("update"), "stalled data_damaged"),
+        (damaged("update", has_state=True) | pending(90), "stalled data_damaged"),
+        (damaged("entries"), "stalled data_damaged"),
+        (damaged("state"), "stalled state_lost"),
+        (damaged("vote"), "stalled vote_lost"),
+        (damaged("old_copy"), "stalled history_lost"),
         ({"role": "follower", "election": election(role="peer")}, "stalled no_syncer"),
         ({"role": "follower", "election": election(role="peer", electors=ALONE, follows=A)}, "healthy"),
         ({"role": "follower", "election": election(electors=ALONE), "activity": {}}, "starting no_syncer"),
@@ -150,3 +168,15 @@ def test_names_stay_text():
     Console(file=(out := io.StringIO()), width=200, color_system=None).print(screen_text(seen))
     assert out.getvalue().count("[/red]:smile:?[2J??") == 3
     assert log_line(seen).isprintable() and json_line(seen).isprintable()
+
+
+def test_a_stall_names_the_entry_that_is_not_durable_and_who_lacks_it():
+    summary = assess(status(pending(90) | waited(90))).summary
+    assert "Entry 8 " in summary and f"{B[:8]}, {C[:8]}" in summary and A[:8] not in summary
+
+
+@pytest.mark.parametrize(("codec", "advice"), [("fp32:64", "int4"), ("int4:64", "sparse"), ("sparse:12", None)])
+def test_slow_uploads_never_get_a_codec_that_sends_as_much_or_more(codec, advice):
+    changes = learner("training, uploading fragment 0") | waited(90) | {"rules": {"codec_up": {"value": codec}}}
+    [problem] = assess(status(changes)).problems
+    assert f"codec_up={advice}`" in problem.remedy if advice else "codec_up" not in problem.remedy

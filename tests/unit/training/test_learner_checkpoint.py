@@ -101,8 +101,10 @@ def test_a_flipped_bit_is_seen_and_the_checkpoint_before_is_read(tmp_path: Path,
     data = bytearray(path.read_bytes())
     data[-3] ^= 1
     path.write_bytes(data)
-    found = load_learner(tmp_path)
+    warnings = []
+    found = load_learner(tmp_path, warnings.append)
     assert found is not None and found.save == 1
+    assert len(warnings) == 1 and name in warnings[0] and "save-00000001" in warnings[0]
 
 
 def test_a_disk_that_takes_no_checkpoint_is_said_and_leaves_the_one_before(

@@ -239,7 +239,7 @@ def test_of_two_chains_that_of_the_later_term_counts_and_the_other_is_never_fold
     for seq in (3, 4):
         known.stored(theirs.events[seq])
     for _ in range(2):
-        known.chain.kept(SnapshotKept(Seq(4)))
+        known.chain.kept(SnapshotKept(Seq(4)), NOW)
     assert not known.chain._tail, "what is decided for good is forgotten"
 
 
@@ -422,8 +422,8 @@ def test_what_two_snapshots_contain_may_go_and_the_chain_is_known_all_the_same()
     known.hear(*events[2:])
     known.stored(*events[2:])
     known.durable(events[-1])
-    known.chain.kept(SnapshotKept(Seq(4)))
-    (prune,) = known.chain.kept(SnapshotKept(Seq(7)))
+    known.chain.kept(SnapshotKept(Seq(4)), NOW)
+    (prune,) = known.chain.kept(SnapshotKept(Seq(7)), NOW)
     assert prune == Prune(tuple(map(update_of, events[2:5])), tuple(event.digest for event in events[1:4]))
     assert not known.chain.election.knows(events[2].digest)
     assert known.chain.election.digest_at(Seq(2)) == events[2].digest
