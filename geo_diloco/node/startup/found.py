@@ -90,7 +90,7 @@ def _check_can_resume(folder: RunDir) -> None:
         raise RunDirError(f"{folder.root} is not a folder; give the run directory that `geo-diloco start` named")
     if not folder.manifest.exists():
         raise RunDirError(
-            f"{folder.root} is not a run directory: no manifest.json; if it is lost, copy it from any other peer's folder"
+            f"{folder.root} is not a run directory: no manifest.json; if it is lost, copy it from another peer"
         )
     if not folder.key.exists():
         raise RunDirError(
