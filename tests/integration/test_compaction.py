@@ -25,7 +25,7 @@ from tests.support.histories import extend_history, found_run
 from tests.support.stored_runs import copy_run
 from tests.support.waiting import LIMIT_S, wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
 COMPACT_EARLY = """
 import runpy
@@ -87,6 +87,7 @@ def run(tmp_path: Path) -> Iterator[CompactingRun]:
         made.stop(name)
 
 
+@pytest.mark.ci
 def test_a_learner_returns_from_behind_the_compacted_part(run: CompactingRun) -> None:
     run.start("away", *LEARNER)
     run.wait_merged("founder", 2)
@@ -120,6 +121,7 @@ def test_a_download_that_outlasts_the_entries_ends_in_training(run: CompactingRu
     run.wait_merged("founder", 2)
 
 
+@pytest.mark.ci
 def test_a_new_standby_takes_over_and_the_founder_returns(run: CompactingRun) -> None:
     def has_three_electors(name: str) -> bool:
         assert run.entries(name)
@@ -146,6 +148,7 @@ def test_a_new_standby_takes_over_and_the_founder_returns(run: CompactingRun) ->
         export(run.root / name, run.root / f"model-{name}")
 
 
+@pytest.mark.ci
 def test_a_whole_folder_opens_and_compacts_unless_history_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +189,7 @@ def test_a_whole_folder_opens_and_compacts_unless_history_is_kept(
     assert not (tmp_path / "chain-archive.jsonl").exists()
 
 
+@pytest.mark.ci
 def test_compaction_archives_the_chain_of_a_released_folder(tmp_path, monkeypatch):
     folder = copy_run("released", tmp_path) / "founder"
     whole = read_entries(folder / "chain.jsonl")

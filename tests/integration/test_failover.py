@@ -28,7 +28,7 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
 from tests.integration.test_run import LIMIT_S, Run
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
 LEASE_S = 5.0
 """Short, but longer than a busy machine keeps a syncer waiting for a processor."""
@@ -185,7 +185,7 @@ def run(tmp_path: Path) -> Iterator[ElectedRun]:
     made.close()
 
 
-@pytest.mark.parametrize("codec", ["int4", "sparse"])
+@pytest.mark.parametrize("codec", [pytest.param("int4", marks=pytest.mark.ci), "sparse"])
 def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back_as_a_peer(
     run: ElectedRun, codec: str
 ) -> None:
@@ -221,6 +221,7 @@ def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back
     assert replays["founder"].merges_redone == 0 < replays["founder"].merges_missing, "it kept no contributions"
 
 
+@pytest.mark.ci
 def test_a_syncer_that_is_told_to_leave_hands_over(run: ElectedRun) -> None:
     run.begin()
     run.founder.send_signal(signal.SIGTERM)

@@ -31,7 +31,7 @@ def run(tmp_path: Path) -> Iterator[CutRun]:
     made.close()
 
 
-@pytest.fixture(params=["namespaces", pytest.param("relays", marks=pytest.mark.ci)])
+@pytest.fixture(params=["namespaces", "relays"])
 def network(request: pytest.FixtureRequest) -> Iterator[Network]:
     if request.param == "relays":
         with RelayNetwork[int]() as relays:
