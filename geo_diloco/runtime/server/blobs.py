@@ -17,7 +17,7 @@ from aiohttp import web
 from geo_diloco.errors import BlobError, RemoteProtocolError
 from geo_diloco.manifest import Digest, PeerId
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.driver import num_processors
+from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.runtime.net.client import ByteCounters, Deadline
 from geo_diloco.runtime.net.limits import RequestQueue, address_of
 from geo_diloco.runtime.server.responses import (
