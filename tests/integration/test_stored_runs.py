@@ -24,7 +24,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.loop import make_optimizer
 from tests.fixtures.generate import COMPACTED_COMMITS, PORT
 from tests.support.owner import Owner, roster, until
-from tests.support.stored_runs import NAMES, ROLES, copy_run
+from tests.support.stored_runs import FIXTURES, NAMES, ROLES, copy_run
 
 pytestmark = pytest.mark.integration
 
@@ -148,8 +148,9 @@ def test_a_stored_run_switches_to_tls_and_roles(tmp_path: Path) -> None:
         owner.train(rotated["learner_invite"], "learner")
 
 
-def test_a_compacted_folder_resumes(tmp_path):
-    folder = copy_run("secured", tmp_path) / "compacted"
+@pytest.mark.parametrize("name", [name for name in NAMES if (FIXTURES / name / "compacted").exists()])
+def test_a_compacted_folder_resumes(tmp_path, name):
+    folder = copy_run(name, tmp_path) / "compacted"
     assert read_entries(folder / "chain.jsonl")[0].header.seq > 0
     with geo_diloco.found(folder, port=0) as founder:
         assert founder.serves and founder.status()["commits"] == COMPACTED_COMMITS

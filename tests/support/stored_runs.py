@@ -13,6 +13,6 @@ ROLES = ("founder", "standby", "learner")
 def copy_run(name: str, to: Path) -> Path:
     """Copy a fixture into a folder and make its keys private, which git does not record."""
     root = shutil.copytree(FIXTURES / name, to / name)
-    for key in (*root.glob("*/*.key"), *root.glob("*/*.pem")):
+    for key in (*root.rglob("*.key"), *root.rglob("*.pem")):
         key.chmod(0o600)
     return root
