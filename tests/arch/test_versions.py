@@ -1,0 +1,35 @@
+"""Peers that differ in what they send or store must differ in their package version."""
+
+from geo_diloco.manifest import CORE_REVISION, FORMAT_VERSION, WIRE_VERSION
+from geo_diloco.node.backup.record import BACKUP_VERSION
+from geo_diloco.runtime.wire.releases import FEATURES, THIS_RELEASE, Release, incompatibility
+from geo_diloco.tape import TAPE_VERSION
+from geo_diloco.version import __version__
+
+RELEASES = {
+    "0.1.0": {"wire": 6, "format": 5, "tape": 4, "core": 2, "backup": 1},
+    "0.2.0": {"wire": 6, "format": 5, "tape": 4, "core": 3, "backup": 1},
+}
+"""Append a row for each package version. Never edit one."""
+
+
+def test_a_changed_format_has_a_new_package_version():
+    current = {
+        "wire": WIRE_VERSION,
+        "format": FORMAT_VERSION,
+        "tape": TAPE_VERSION,
+        "core": CORE_REVISION,
+        "backup": BACKUP_VERSION,
+    }
+    assert list(RELEASES.items())[-1] == (__version__, current), "raise __version__, and append a row to RELEASES"
+
+
+def test_features_name_releases_in_order():
+    positions = [list(RELEASES).index(each.since) for each in FEATURES]
+    assert positions == sorted(positions)
+
+
+def test_every_refusal_fits_a_close_frame():
+    reasons = [incompatibility(Release("0.1.0", WIRE_VERSION), THIS_RELEASE, each) for each in FEATURES]
+    reasons += [incompatibility(Release("0.1.0", WIRE_VERSION + step), THIS_RELEASE) for step in (-1, 1)]
+    assert all(0 < len(each.encode()) <= 120 for each in reasons)
