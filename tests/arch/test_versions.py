@@ -2,7 +2,7 @@
 
 from geo_diloco.manifest import CORE_REVISION, FORMAT_VERSION, WIRE_VERSION
 from geo_diloco.node.backup.record import BACKUP_VERSION
-from geo_diloco.runtime.wire.releases import FEATURES, THIS_RELEASE, Release, incompatibility
+from geo_diloco.runtime.wire.releases import FEATURES, THIS_RELEASE, PeerRelease, incompatibility
 from geo_diloco.tape import TAPE_VERSION
 from geo_diloco.version import __version__
 
@@ -30,6 +30,6 @@ def test_features_name_releases_in_order():
 
 
 def test_every_refusal_fits_a_close_frame():
-    reasons = [incompatibility(Release("0.1.0", WIRE_VERSION), THIS_RELEASE, each) for each in FEATURES]
-    reasons += [incompatibility(Release("0.1.0", WIRE_VERSION + step), THIS_RELEASE) for step in (-1, 1)]
+    reasons = [incompatibility(PeerRelease("0.1.0", WIRE_VERSION), THIS_RELEASE, each) for each in FEATURES]
+    reasons += [incompatibility(PeerRelease("0.1.0", WIRE_VERSION + step), THIS_RELEASE) for step in (-1, 1)]
     assert all(0 < len(each.encode()) <= 120 for each in reasons)

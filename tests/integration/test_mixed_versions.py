@@ -65,7 +65,6 @@ def check_refusal(peers, reason):
     peers.wait(lambda: peers.status("founder").get("refused"), "the refusal in the status")
     text = status_text(peers.status("founder"))
     assert "(upgrade_needed)" in text and reason in text and "Wait" not in text
-    print(peers.log("learner"), text)
 
 
 def check_the_remedy(peers, invite):
@@ -90,11 +89,12 @@ def test_wire_5_peers_and_current_ones_say_who_must_upgrade(peers, tmp_path):
     peers.learner("newer", invite, "--no-elector")
     told = "the run's server has {}, the joining peer {}: the owner must upgrade".format(*versions)
     peers.wait(lambda: told in peers.log("newer"), "the new learner's warning")
-    print(peers.log("newer"))
     peers.stop("newer")
     peers.wait_commits(2)
 
     assert peers.stop("founder") == 0
+    peers.may_fail = {"learner"}
     invite = peers.found()
+    peers.may_fail = set()
     check_refusal(peers, "the joining peer must upgrade: it has {}, the run's server {}".format(*versions))
     check_the_remedy(peers, invite)

@@ -36,6 +36,7 @@ class Peers:
 
     def __init__(self, root):
         self.root, self.processes = root, {}
+        self.may_fail = set()
 
     def __enter__(self):
         return self
@@ -82,10 +83,11 @@ class Peers:
         return status
 
     def wait(self, condition, what):
-        """Fails at once if any process has failed."""
+        """Fails at once if a process that is not in `may_fail` has failed."""
 
         def check():
-            assert not any(each.poll() for each in self.processes.values()), f"a peer failed before {what}"
+            failed = {name for name, each in self.processes.items() if each.poll()} - self.may_fail
+            assert not failed, f"{failed} failed before {what}"
             return condition()
 
         wait_until(check, what)

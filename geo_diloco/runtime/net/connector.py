@@ -19,7 +19,7 @@ from aiohttp.connector import Connection
 from geo_diloco.manifest import PeerId
 from geo_diloco.proxies import TunnelConnector
 from geo_diloco.runtime.net.tls import HANDSHAKE_S, PlainTextError, TlsTransport, peer_of
-from geo_diloco.runtime.wire.releases import FIRST_VERSION, THIS_RELEASE, Release, incompatibility
+from geo_diloco.runtime.wire.releases import FIRST_VERSION, THIS_RELEASE, PeerRelease, incompatibility
 from geo_diloco.runtime.wire.urls import ANY_PEER
 
 Authorizer = Callable[[aiohttp.ClientRequest, str], None]
@@ -131,7 +131,7 @@ async def _handshake(raw: asyncio.Transport, context: ssl.SSLContext, hostname: 
         if hostname:
             hint = "the reverse proxy needs TLS 1.3 and a certificate that this machine trusts (see SSL_CERT_FILE)"
         elif isinstance(waiter.failure, PlainTextError):
-            too_old = incompatibility(THIS_RELEASE, Release(FIRST_VERSION, 5))  # the only release without TLS
+            too_old = incompatibility(THIS_RELEASE, PeerRelease(FIRST_VERSION, 5))  # the only release without TLS
             hint = f"unless another service uses that port, {too_old}"
         raise HandshakeError(f"TLS handshake failed ({reason}); {hint}")
     return transport

@@ -32,7 +32,7 @@ from geo_diloco.runtime.net.signing import CredentialRefused, sign_requests
 from geo_diloco.runtime.net.tls import peer_of
 from geo_diloco.runtime.wire.credentials import Credential
 from geo_diloco.runtime.wire.identity import Identity, is_peer_id, verify
-from geo_diloco.runtime.wire.releases import THIS_RELEASE, Release, incompatibility
+from geo_diloco.runtime.wire.releases import THIS_RELEASE, PeerRelease, incompatibility
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, MESSAGE_LINE_BYTES_MAX, Signed, open_envelope, unpack_line
 from geo_diloco.runtime.wire.urls import address_from_url, pinned
 from geo_diloco.version import __version__
@@ -447,7 +447,7 @@ async def _read_greeting(socket: aiohttp.ClientWebSocketResponse, base_url: str,
         raise RemoteProtocolError(f"{base_url} greets in no known way") from exc
     if type(wire) is not int or not 0 < wire < 10_000:
         raise RefusedError(f"{base_url} speaks an unknown wire version, and this peer has {THIS_RELEASE}")
-    if reason := incompatibility(THIS_RELEASE, Release.from_greeting(said.get("version"), wire)):
+    if reason := incompatibility(THIS_RELEASE, PeerRelease.from_greeting(said.get("version"), wire)):
         raise RefusedError(f"{base_url} speaks wire version {wire}; {reason}")
     if their_run != run:
         raise RefusedError(f"{base_url} serves run {str(their_run)[:12]}, wanted {run[:12]}")

@@ -19,22 +19,22 @@ from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.control import CLOSE_REFUSED, CLOSE_S
 from geo_diloco.runtime.net.limits import address_of
 from geo_diloco.runtime.wire.authorization import SCHEME, Authorization
-from geo_diloco.runtime.wire.releases import FIRST_VERSION, THIS_RELEASE, Release, RunFeature, incompatibility
+from geo_diloco.runtime.wire.releases import FIRST_VERSION, THIS_RELEASE, PeerRelease, RunFeature, incompatibility
 
 REFUSALS_KEPT = 16
 REFUSAL_SHOWN_S = 3600.0
 _PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Proto")
 
 
-def client_release(request: web.Request) -> Release | None:
+def client_release(request: web.Request) -> PeerRelease | None:
     """Return the client's release, or None for other software, such as a browser."""
     headers = request.headers
     agent = headers.get("User-Agent", "")
     if " aiohttp/" not in agent or headers.get("Accept-Encoding") != "identity":
-        return Release.from_user_agent(agent)
+        return PeerRelease.from_user_agent(agent)
     # The first version sent exactly those two headers. From wire 6 on it used TLS, or signed for a reverse proxy.
     is_proxied = headers.get("Authorization", "").startswith(SCHEME) or any(name in headers for name in _PROXY_HEADERS)
-    return Release(FIRST_VERSION, 6 if request.secure or is_proxied else 5)
+    return PeerRelease(FIRST_VERSION, 6 if request.secure or is_proxied else 5)
 
 
 class VersionGate:

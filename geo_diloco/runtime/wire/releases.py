@@ -35,19 +35,19 @@ def newest_feature(manifest: RunManifest, rules: RunRules) -> RunFeature | None:
 
 
 @dataclass(frozen=True)
-class Release:
+class PeerRelease:
     """The software of a peer, as it claims it."""
 
     version: str
     wire: int
 
     @classmethod
-    def from_user_agent(cls, text: str) -> Release | None:
+    def from_user_agent(cls, text: str) -> PeerRelease | None:
         match = _USER_AGENT.fullmatch(text)
         return cls(match[1], int(match[2])) if match else None
 
     @classmethod
-    def from_greeting(cls, version: object, wire: int) -> Release:
+    def from_greeting(cls, version: object, wire: int) -> PeerRelease:
         match = re.match(_VERSION, version) if isinstance(version, str) else None
         return cls(match[0] if match else FIRST_VERSION, wire)
 
@@ -62,10 +62,10 @@ class Release:
         return f"geo-diloco {self.version} (wire {self.wire})"
 
 
-THIS_RELEASE = Release(__version__, WIRE_VERSION)
+THIS_RELEASE = PeerRelease(__version__, WIRE_VERSION)
 
 
-def incompatibility(peer: Release, server: Release, feature: RunFeature | None = None) -> str:
+def incompatibility(peer: PeerRelease, server: PeerRelease, feature: RunFeature | None = None) -> str:
     """Return why a joining peer cannot work with a server, or "". The text fits a WebSocket close frame."""
     if peer.wire > server.wire:
         return f"the run's server has {server}, the joining peer {peer}: the owner must upgrade"
