@@ -113,7 +113,7 @@ COMMANDS: dict[str, list[str]] = {
     "export": ["--contact", "--dtype", "--merge", "--snapshot", "--to"],
     "snapshots": ["--json"],
     "rollback": ["--cancel", "--key", "--snapshot", "--yes"],
-    "restore": ["--force", "--json", "--key", "--run-dir"],
+    "restore": ["--force", "--json", "--key", "--run-dir", "--use-revoked"],
     "tensorboard": ["--contact", "--logdir"],
     "replay": ["--json"],
     "bench": [],
