@@ -45,6 +45,7 @@ class Site:
 
     deadline = None
     serves = True
+    rules = MANIFEST.rules()
     codecs_up = (CodecSpec(name="int4"),)
 
     def __init__(self, folder):
