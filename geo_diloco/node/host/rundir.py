@@ -272,7 +272,7 @@ def read_manifest(run_dir: RunDir) -> RunManifest:
     except OSError as exc:
         raise RunDirError(f"{run_dir.root} is not a run directory: no manifest.json") from exc
     except ManifestError as exc:
-        hint = "every peer of the run has the same file, should this one be damaged"
+        hint = "if it is damaged, copy it from any other peer's folder"
         raise RunDirError(f"{run_dir.manifest}: {exc} ({hint})") from exc
 
 
