@@ -135,7 +135,7 @@ class CrowdLearner:
                 crowd.session, url, self._identity, crowd.run, expected_peer=peer, counters=crowd.counters
             ),
             url_of=lambda peer: None,
-            take_entry=self._take_entry,
+            take_entry=lambda signed, *_: self._take_entry(signed),
             heard=self._heard,
             log=crowd.log,
         )

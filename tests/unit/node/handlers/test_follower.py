@@ -21,6 +21,7 @@ from geo_diloco.node.handlers.resync import ResyncHandler, apply_of
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
 from geo_diloco.observability import EventLog
+from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Opened
 from geo_diloco.protocol.effects import FetchEntries, KeepEntry, Prune
 from geo_diloco.protocol.events import EntryArrived, EntryStored, Event, FragmentReplaced, Tick, UpdateLost
@@ -242,6 +243,21 @@ def test_what_the_core_does_not_want_is_not_kept(tmp_path: Path) -> None:
         other = seal_entry(commit(ME.peer_id, header=replace(header(), run=RunId("9" * 40))), ME)
         with pytest.raises(RemoteProtocolError, match="of run"):
             it.follower.take_entry(other)
+
+    with_peer(tmp_path, talk)
+
+
+@pytest.mark.parametrize("role", ["learner", "standby"])
+@pytest.mark.parametrize("is_seated", [False, True])
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_only_standbys_and_electors_relay_a_revoked_signers_entries(tmp_path: Path, role, is_seated, is_revoked):
+    async def talk(it: Peer) -> None:
+        sender = Rights(peer=Identity.generate().peer_id, role=role)
+        it.core.wants, it.core.election.roster = False, [sender] * is_seated
+        it.follower._ctx.access = SimpleNamespace(has_lost_role=lambda peer: is_revoked and peer == ME.peer_id)
+        it.follower.take_entry(seal_entry(it.commits(1)[0], ME), sender)
+        is_dropped = is_revoked and role == "learner" and not is_seated
+        assert [each.role for each in it.core.told(EntryArrived)] == ([] if is_dropped else [role])
 
     with_peer(tmp_path, talk)
 
