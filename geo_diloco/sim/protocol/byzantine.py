@@ -1,26 +1,24 @@
-"""An admitted peer that sends the syncer invalid messages. It uploads nothing and is no elector."""
+"""Hostile peers that send every kind of message and entry to the hosts of a run, from its start to its end.
+
+There is one for each role: a viewer, a stranger that an open run admits as a learner, and a revoked standby whose
+credential still passes. Each signs with its own key or that of a former syncer, never with the owner's. They upload
+nothing and never acknowledge the real chain, since that would earn them a seat. Their input arrives at once and draws
+on a separate random generator, and replies are discarded.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import random
 from dataclasses import replace
+from typing import get_args
 
-from geo_diloco.manifest import (
-    WIRE_VERSION,
-    BootId,
-    BranchId,
-    FragmentId,
-    MonoMs,
-    PeerId,
-    Seq,
-    Term,
-    Version,
-)
+from geo_diloco.manifest import WIRE_VERSION, BootId, BranchId, Digest, FragmentId, MonoMs, PeerId, Seq, Term, Version
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.ballots import (
     Ack,
     Append,
     Ask,
+    EntryKind,
     Head,
     Need,
     Offer,
@@ -31,108 +29,180 @@ from geo_diloco.protocol.ballots import (
     Serving,
     Vote,
 )
-from geo_diloco.protocol.effects import Send
-from geo_diloco.protocol.events import Event
+from geo_diloco.protocol.effects import Effect
+from geo_diloco.protocol.events import Disconnected, Event, Received, Sealed
 from geo_diloco.protocol.messages import (
     BlobRef,
     Contribution,
     ContributionId,
+    Decision,
     Durable,
-    EntryHeader,
-    Finished,
     Goodbye,
     Hello,
     Message,
+    Open,
     Progress,
     RoundOpen,
     Sampled,
+    ShareCursor,
+    ShareGrant,
+    ShareReport,
     Welcome,
 )
-from geo_diloco.sim.protocol.disk import LAYOUT, RUN, SignedEntry, fake_digest, fake_peer
-from geo_diloco.sim.protocol.faults import FaultContext
-from geo_diloco.sim.protocol.network import Link
+from geo_diloco.sim.protocol.chain_checkers import lineage_at, roster_at
+from geo_diloco.sim.protocol.disk import LAYOUT, SignedEntry, fake_digest, fake_peer
+from geo_diloco.sim.protocol.forgery import forged, takeover, twin
 from geo_diloco.sim.protocol.process import Process
+from geo_diloco.sim.protocol.world import Watch, World
 
-LIAR = fake_peer("liar")
+HOSTILE: dict[AccessRole, PeerId] = {role: fake_peer(f"hostile {role}") for role in get_args(AccessRole)}
+BOOT = BootId(fake_digest("hostile")[:16])
+NOTHING = fake_digest("nothing")
+HUGE = 2**53 - 1
+"""The largest integer that the wire format accepts."""
+PAUSE_MS = (20, 500)
+LATE_ENTRIES = 12
+"""How many entries a former syncer adds to its term while its successor's is not yet durable."""
 
 
-class ByzantinePeer:
-    """Sends random false messages under its own key and ignores all replies."""
+class HostilePeers(Watch):
+    """Sends one false message, or a few forged entries, to some host several times a second."""
 
-    def __init__(self, world: FaultContext) -> None:
-        self.peer = LIAR
-        self.boot = BootId(fake_digest("liar")[:16])
-        self.role: AccessRole = "standby"
+    def __init__(self, world: World) -> None:
         self._world = world
-        self._link: Link | None = None
-        self._syncer: Process | None = None
+        self._chance = random.Random(f"hostile {world.plan.seed}")
+        self._durable_term = (0, 0)
+        """The reform number and term of the newest durable entry."""
+        self._signed: list[SignedEntry] = []
+        """All entries that hosts other than the owner have signed as syncers."""
+        self._forks: dict[PeerId, SignedEntry] = {}
+        """By host: the end of the fork that a former syncer has left there."""
+        world.clock.after(500, self._act)
 
-    def start(self) -> None:
-        self._world.clock.after(500, self._say)
+    def sealed(self, process: Process, signed: SignedEntry) -> None:
+        if signed.signer != self._world.rules.founder:
+            self._signed.append(signed)
 
-    def handle(self, event: Event) -> None:
-        """Ignore the event."""
+    def durable(self, process: Process, signed: SignedEntry) -> None:
+        self._durable_term = self._term_of(signed)
+        if isinstance(signed.entry, Open) and (fork := self._forks.get(process.peer)) is not None:
+            self._world.clock.after(0, lambda: self._take_over(process, fork))
 
-    def receive_entry(self, signed: SignedEntry) -> None:
-        """Ignore the entry."""
-
-    def lost(self, link: Link, peer: PeerId) -> None:
-        """It will find another."""
-
-    def _say(self) -> None:
-        world = self._world
-        if not world.faults_on:
-            if self._link is not None:
-                self._link.break_off()
+    def handled(self, process: Process, event: Event, effects: list[Effect]) -> None:
+        if not isinstance(event, Sealed) or process.core.election.head.digest != event.digest:
             return
-        syncer = world.syncer()
-        if syncer is not None:
-            if self._link is None or not self._link.up or self._syncer is not syncer:
-                self._syncer = syncer
-                self._link = syncer.links[self.peer] = Link(world.network, self, syncer)
-            self._lie(self._link, syncer)
-        world.clock.after(world.clock.between((20, 400)), self._say)
+        entry = self._world.entries[event.digest].entry
+        if isinstance(entry, Open):
+            last = self._world.entries[Digest(entry.header.prev)]
+            if last.signer not in (self._world.rules.founder, process.peer):
+                self._world.clock.after(0, lambda: self._leave_fork(process, last))
 
-    def _lie(self, link: Link, syncer: Process) -> None:
-        chance, election = self._world.clock.random, syncer.core.election
-        term = Term(election.head.rank.term + chance.choice((0, 0, 0, 0, 1, -1)))
-        if chance.random() < 0.1:
-            link.deliver_entry(self, self._entry(election.branch, term, election.head))
+    def _term_of(self, signed: SignedEntry) -> tuple[int, int]:
+        return lineage_at(self._world, signed.digest), signed.entry.header.term
+
+    def _act(self) -> None:
+        world, chance = self._world, self._chance
+        world.clock.after(chance.randint(*PAUSE_MS), self._act)
+        role = chance.choice(list(HOSTILE))
+        # Anybody can dial a serving peer. A learner dials only peers with a standby's credential.
+        running = world.processes() if role == "standby" else world.able_processes()
+        targets = [each for each in running if each.accepts_links and not each.frozen and each.core.ledger.heads]
+        if not targets:
             return
-        branch = election.branch if chance.random() < 0.95 else BranchId(fake_digest("fork"))
-        tell: Callable[[Process], Message] = chance.choice((self._message, self._message, self._ballot))
-        link.send(self, Send(syncer.peer, branch, term, tell(syncer)))
+        syncers = [each for each in targets if each.core.election.role == "syncer"]
+        behind = [each for each in targets if (each.core.ledger.lineage, each.core.ledger.term) < self._durable_term]
+        target = chance.choice(chance.choice((syncers, behind, targets)) or targets)
+        if chance.random() < (0.7 if target in behind else 0.3):
+            for signed in self._entries(target, role):
+                target.receive_entry(signed, role)
+        elif chance.random() < 0.03:
+            target.handle(Disconnected(HOSTILE[role], "cut"))
+        else:
+            election = target.core.election
+            term = Term(max(0, election.record.term + chance.choice((0, 0, 0, 0, 1, 5, -1))))
+            branch = election.branch if chance.random() < 0.95 else BranchId(NOTHING)
+            message = chance.choice((self._message, self._ballot))(target, role)
+            target.handle(Received(HOSTILE[role], branch, term, BOOT, message, role=role))
 
-    def _entry(self, branch: BranchId, term: Term, head: Head) -> SignedEntry:
-        """The end of the run, by its own word."""
-        chance = self._world.clock.random
-        prev = chance.choice([head.digest, fake_digest("nothing")])
-        header = EntryHeader(run=RUN, branch=branch, term=term, seq=Seq(head.rank.seq + 1), prev=prev)
-        entry = Finished(header=header, reason="a lie", tokens_total=10**400)
-        return SignedEntry(entry, fake_digest("liar", entry), self.peer)
+    # -- entries --------------------------------------------------------------------------------------------------
+
+    def _entries(self, target: Process, role: AccessRole) -> list[SignedEntry]:
+        chance, world, election = self._chance, self._world, target.core.election
+        head = world.entries[election.head.digest]
+        former = [each for each in self._signed if self._term_of(each) < self._durable_term]
+        if not former or chance.random() < 0.3:
+            parent = head if chance.random() < 0.7 else replace(head, digest=NOTHING)
+            return [forged(chance.choice(get_args(EntryKind)), parent, HOSTILE[role])]
+        old = chance.choice(former[-chance.choice((4, len(former))) :])
+        # If it were accepted, a reform on an unknown entry would reopen all durable positions.
+        far = replace(head.entry, header=replace(head.entry.header, seq=Seq(10**9)))
+        entries = [forged("reform", SignedEntry(far, NOTHING, head.signer), HOSTILE[role])] * chance.randrange(2)
+        is_held = election.knows(old.digest) and self._term_of(old) < self._term_of(head)
+        if (is_held and old.signer != target.peer) or self._must_refuse(target, role, old):
+            entries.append(twin(old))
+        parent = chance.choice((old, head, self._forks.get(target.peer, old)))
+        if parent.signer != world.rules.founder and self._must_refuse(target, role, parent):
+            if chance.random() < 0.5:
+                return entries + takeover(parent, roster_at(world, parent.digest))
+            entries.append(forged(chance.choice(get_args(EntryKind)), parent, parent.signer))
+        return entries
+
+    def _must_refuse(self, target: Process, role: AccessRole, signed: SignedEntry) -> bool:
+        """Whether the core alone must protect the target from whoever holds the key of this entry's term.
+
+        A peer that knows nothing durable after that term, or awaits a reform, still takes entries from a standby, and
+        from a learner if it depends on one. Only the access policy, which is not simulated, stops a former syncer then.
+        """
+        term, ledger = self._term_of(signed), target.core.ledger
+        if term >= self._durable_term or signed.signer == target.peer:
+            return False
+        if role == "viewer" or (role == "learner" and not target.core.election.needs_learners(target.mono())):
+            return True
+        return term < (ledger.lineage, ledger.term) and ledger.lineage == self._world.newest_reform
+
+    def _leave_fork(self, successor: Process, last: SignedEntry) -> None:
+        """Send a new syncer a twin of the previous term's last entry, then valid entries that could be late ones."""
+        if successor.frozen or self._term_of(last) < self._durable_term or last.entry.kind == "finished":
+            return
+        successor.receive_entry(twin(last), "standby")
+        for _ in range(LATE_ENTRIES):
+            last = forged("record", last, last.signer)
+            self._world.entries[last.digest] = self._forks[successor.peer] = last
+            successor.receive_entry(last, "standby")
+
+    def _take_over(self, successor: Process, fork: SignedEntry) -> None:
+        """Continue that fork once the successor's term is durable."""
+        if not successor.frozen and self._must_refuse(successor, "standby", fork):
+            for signed in takeover(fork, roster_at(self._world, fork.digest)):
+                successor.receive_entry(signed, "standby")
 
     # -- messages -------------------------------------------------------------------------------------------------
 
-    def _message(self, syncer: Process) -> Message:
-        chance, ledger = self._world.clock.random, syncer.core.ledger
+    def _message(self, target: Process, role: AccessRole) -> Message:
+        chance, ledger = self._chance, target.core.ledger
         p = FragmentId(chance.choice([0, 0, len(self._world.plan.num_elements), -1, 10**6]))
-        base = chance.choice([ledger.heads[0].base, fake_digest("nothing")])
-        somebody = self._world.hosts[chance.randrange(len(self._world.hosts))].peer
-        claim = ContributionId(chance.choice([self.peer, somebody]), p, base, chance.choice([7, 0, 10**400]))
+        base = chance.choice([ledger.heads[0].base, NOTHING])
+        somebody = chance.choice(self._world.hosts).peer
+        claim = ContributionId(chance.choice([HOSTILE[role], somebody]), p, base, chance.choice([7, 0, HUGE]))
+        shares = (ShareCursor(chance.choice([0, -1, HUGE]), HUGE),)
         lies: list[Message] = [
+            self._hello(claim),
             self._hello(claim),
             self._contribution(claim, ledger.heads[0].version),
             self._progress(),
-            Sampled(round=1, fragment=p, attempt=1),
+            Sampled(round=chance.choice([1, ledger.num_commits + 1]), fragment=p, attempt=1),
             RoundOpen(round=1, fragment=p, attempt=1, version=Version(0), base=base, collect_at=""),
+            Decision(id=claim, verdict="rejected", reason="a lie"),
+            ShareReport(shares=shares, wanted=10**6),
+            ShareGrant(seq=Seq(10**6), shares=shares),
             Goodbye(reason="not really"),
-            Durable(seq=Seq(10**6), digest=fake_digest("nothing")),
-            Welcome(head_seq=Seq(10**6), head_digest=base, merged_until=(), resume_step=10**400, allotment=None),
+            Durable(seq=target.core.election.head.rank.seq, digest=target.core.election.head.digest),
+            Welcome(head_seq=Seq(10**6), head_digest=base, merged_until=(), resume_step=HUGE, allotment=None),
         ]
         return chance.choice(lies)
 
     def _contribution(self, claim: ContributionId, version: Version) -> Contribution:
-        chance = self._world.clock.random
+        chance = self._chance
         return Contribution(
             id=claim,
             round=chance.choice([1, -5]),
@@ -140,22 +210,21 @@ class ByzantinePeer:
             base_version=Version(chance.choice([version, 3])),
             first_step=chance.choice([0, 5, -1]),
             steps=chance.choice([1, 7, 0]),
-            tokens=chance.choice([100, 10**400, 0]),
-            tokens_unmerged=chance.choice([100, 10**400]),
-            cursor=chance.choice([0, 10**30]),
+            tokens=chance.choice([100, HUGE, 0]),
+            tokens_unmerged=chance.choice([100, HUGE]),
+            cursor=chance.choice([0, HUGE]),
             blob=BlobRef(fake_digest("lie", chance.random()), chance.choice([50, 10**12, 0])),
         )
 
     def _hello(self, claim: ContributionId) -> Hello:
-        chance = self._world.clock.random
         return Hello(
             wire_version=WIRE_VERSION,
             layout_digest=LAYOUT,
-            trains=chance.random() < 0.2,
+            trains=self._chance.random() < 0.2,
             host="liar",
             software="",
             address="",
-            step=chance.choice([0, 10**400]),
+            step=self._chance.choice([0, HUGE]),
             tokens=0,
             head_seq=Seq(10**9),
             undecided=(claim,),
@@ -165,42 +234,33 @@ class ByzantinePeer:
     def _progress(self) -> Progress:
         return Progress(
             step=10**6,
-            tokens=10**400,
-            step_time_us=self._world.clock.random.choice([0, -5, 1, 10**30]),
+            tokens=HUGE,
+            step_time_us=self._chance.choice([0, -5, 1, HUGE]),
             upload_bytes_per_s=-1,
             loss=float("nan"),
-            cursor=10**30,
+            cursor=HUGE,
         )
 
-    # -- ballots --------------------------------------------------------------------------------------------------
-
-    def _ballot(self, syncer: Process) -> Message:
-        """Of one who has no seat. It never claims to hold what the run has: that would earn it one."""
-        chance = self._world.clock.random
-        head = Head(Rank(chance.choice([0, 1]), Term(10**9), Seq(10**9)), fake_digest("nothing"))
+    def _ballot(self, target: Process, role: AccessRole) -> Message:
+        chance, election, peer = self._chance, target.core.election, HOSTILE[role]
+        head = Head(Rank(chance.choice([0, 1]), Term(10**9), Seq(10**9)), NOTHING)
         if chance.random() < 0.5:
-            head = replace(head, rank=syncer.core.election.head.rank)
-        me, other = PeerBoot(self.peer, self.boot), PeerBoot(syncer.peer, syncer.boot)
-        enrolment = chance.choice(["liar", syncer.core.election.record.enrolment])
-        offer = Offer(
-            held=head.rank,
-            can_serve=head,
-            enrolment=enrolment,
-            host="liar",
-            address=chance.choice(["", "liar:1"]),
-            free=True,
-        )
-        at = chance.choice([MonoMs(0), syncer.mono(), MonoMs(10**400)])
+            head = replace(head, rank=election.head.rank)
+        known = head if role == "standby" else election.head  # a standby may stand for election
+        candidate = chance.choice([PeerBoot(peer, BOOT), PeerBoot(target.peer, target.boot)])
+        enrolment = chance.choice(["liar", election.record.enrolment])
+        address = chance.choice(["", "liar:1"])
+        at = chance.choice([MonoMs(0), target.mono(), MonoMs(HUGE)])
+        reason = chance.choice(["term", "branch", "vote", "not_serving", "token"])
         lies: list[Message] = [
-            offer,
-            Need(points=(head,)),
-            Need(points=()),
-            Ask(head=head),
-            Vote(candidate=chance.choice([me, other]), head=head.digest, enrolment=enrolment),
+            Offer(held=head.rank, can_serve=head, enrolment=enrolment, host="liar", address=address, free=True),
+            Need(points=chance.choice([(), (head,)])),
+            Ask(head=known),
+            Vote(candidate=candidate, head=election.best.digest, enrolment=enrolment),
             Append(head=head, durable_seq=Seq(10**9), sent_at=at),
-            Ack(acked=head, sent_at=at, enrolment=enrolment, host="liar", address="liar:1"),
-            Release(to=self.peer),
-            Serving(term=Term(10**9), syncer=self.peer),
-            Refuse(reason=chance.choice(["term", "branch", "vote", "not_serving"]), detail="a lie", term=Term(10**9)),
+            Ack(acked=head, sent_at=at, enrolment=enrolment, host="liar", address=address),
+            Release(to=peer),
+            Serving(term=Term(10**9), syncer=chance.choice([peer, chance.choice(self._world.hosts).peer])),
+            Refuse(reason=reason, detail="a lie", term=Term(10**9)),
         ]
         return chance.choice(lies)

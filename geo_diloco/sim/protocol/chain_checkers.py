@@ -8,16 +8,33 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import replace
 
-from geo_diloco.manifest import Digest, Term
-from geo_diloco.protocol.ballots import Ack, Append, Ask, Elector, EntryFacts, PeerBoot, Rank, Release, Vote, VoteRecord
+from geo_diloco.manifest import Digest, Seq, Term
+from geo_diloco.protocol.ballots import (
+    Ack,
+    Append,
+    Ask,
+    Elector,
+    EntryFacts,
+    Head,
+    PeerBoot,
+    Rank,
+    Release,
+    Vote,
+    VoteRecord,
+)
 from geo_diloco.protocol.chain.ledger import facts_of
-from geo_diloco.protocol.effects import Effect, Seal, Send
-from geo_diloco.protocol.events import Event, Tick
+from geo_diloco.protocol.effects import Effect, FetchEntries, Seal, Send
+from geo_diloco.protocol.events import EntryArrived, Event, Received, Tick
 from geo_diloco.protocol.messages import Entry, Found, Open, Reform, RosterChange
 from geo_diloco.sim.protocol.disk import Disk, SignedEntry
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.world import Watch, World
+
+STALL_CHECK_MS = 500
+STALL_MS = 2_000
+"""Allowed beyond one lease for an entry on a majority's disks to become durable."""
 
 
 class ElectionInvariants:
@@ -286,6 +303,80 @@ class BranchChecker(Watch):
             lineage = lineage_at(self._world, signed.digest)
             entered = self._entered[process.core.election.record.enrolment]
             assert lineage >= entered, f"host {process.host.index} opens a term in branch {lineage} after {entered}"
+
+
+class AuthorityChecker(Watch):
+    """I13: a forged entry, or a message from a peer that is neither standby nor elector, moves no term and no chain."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._before: dict[str, tuple[VoteRecord, tuple[Head, Head, Seq]]] = {}
+        """By boot: the state after its previous event."""
+
+    def handled(self, process: Process, event: Event, effects: list[Effect]) -> None:
+        election = process.core.election
+        record, chain = after = election.record, (election.head, election.best, process.core.ledger.seq)
+        old_record, old_chain = self._before.get(process.boot, after)
+        self._before[process.boot] = after
+        if isinstance(event, EntryArrived) and event.digest not in self._world.entries:
+            what = f"I13: a {event.role}'s forged {event.entry.kind}"
+            assert not election.knows(event.digest), f"{what} was accepted by host {process.host.index}"
+        elif isinstance(event, Received) and event.sender not in self._world.by_peer and event.role != "standby":
+            what = f"I13: a {event.role}'s {event.message.kind}"
+        else:
+            return
+        assert chain == old_chain, f"{what} moved head, best and ledger from {old_chain} to {chain}"
+        # Any event may be the one at which a candidate's timer is found to be due.
+        asking = replace(old_record, term=Term(old_record.term + 1), voted_for=PeerBoot(process.peer, process.boot))
+        stands = record.voted_for == asking.voted_for and (election.role == "candidate" or record == asking)
+        assert record == old_record or stands, f"{what} changed the vote record from {old_record} to {record}"
+        if isinstance(event, Received):
+            assert not any(isinstance(each, FetchEntries) for each in effects), f"{what} started a download"
+
+
+class StallChecker(Watch):
+    """I14: also during faults, a syncer makes an entry durable soon after a healthy majority has it on disk."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._patience_ms = round(world.plan.election.lease_seconds * 1000) + STALL_MS
+        self._due_since: dict[tuple[str, Digest], int] = {}
+        """By syncer's boot and entry: since when it could have been durable."""
+        world.clock.after(STALL_CHECK_MS, self._check)
+
+    def _check(self) -> None:
+        clock, before, self._due_since = self._world.clock, self._due_since, {}
+        for syncer in self._world.able_processes():
+            head, durable_seq = syncer.core.election.head, syncer.core.election.durable_seq
+            if syncer.core.election.role != "syncer" or durable_seq == head.rank.seq or not self._is_healthy(syncer):
+                continue
+            entry = head.digest if durable_seq is None else syncer.core.election.digest_at(Seq(durable_seq + 1))
+            assert entry is not None
+            roster = syncer.core.election.roster
+            if 2 * sum(self._can_acknowledge(each, syncer, entry) for each in roster) > len(roster):
+                since = self._due_since[syncer.boot, entry] = before.get((syncer.boot, entry), clock.now)
+                assert clock.now - since <= self._patience_ms, (
+                    f"I14: not live: host {syncer.host.index} has made nothing durable since {since} ms"
+                )
+        clock.after(STALL_CHECK_MS, self._check)
+
+    def _is_healthy(self, process: Process) -> bool:
+        network, now = self._world.network, self._world.clock.now
+        cut_until = max(network.mute_until.get(process.peer, 0), network.deaf_until.get(process.peer, 0))
+        return not process.frozen and not process.disk.damaged and now >= max(cut_until, process.host.slow_disk_until)
+
+    def _can_acknowledge(self, elector: Elector, syncer: Process, entry: Digest) -> bool:
+        process, link = self._world.by_peer[elector.peer].process, syncer.links.get(elector.peer)
+        if process is None or process.disk.enrolment != elector.enrolment or not self._is_healthy(process):
+            return False
+        if process is not syncer and (link is None or not link.up):
+            return False
+        # After a reform, an elector may first need a snapshot of the new branch.
+        disk = process.disk
+        snapshot = disk.snapshot if disk.checkpoint is None else disk.checkpoint.accounts.resume_at
+        return (0 if snapshot is None else snapshot.lineage) == lineage_at(self._world, entry) and disk.holds_up_to(
+            entry
+        )
 
 
 def lineage_at(world: World, digest: Digest) -> int:

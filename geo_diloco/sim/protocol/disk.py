@@ -71,7 +71,7 @@ class Disk:
     blobs: set[Digest] = field(default_factory=set)
     """Updates and contributions."""
     damaged: set[Digest] = field(default_factory=set)
-    """Updates in `blobs` that can no longer be sent to others."""
+    """Updates in `blobs` that cannot be sent to others until they are fetched again."""
     snapshot: SnapshotLoaded | None = None
     base: ChainBase | None = None
     checkpoint: Checkpoint | None = None

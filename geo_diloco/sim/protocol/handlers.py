@@ -8,6 +8,7 @@ from functools import partial
 from typing import Protocol
 
 from geo_diloco.manifest import Digest, FragmentId, PeerId, Seq, Version
+from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.chain.base import base_of
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import (
@@ -145,10 +146,10 @@ class SimChainHandler:
 
     # -- entries --------------------------------------------------------------------------------------------------
 
-    def arrived(self, signed: SignedEntry) -> None:
-        """From a link, or from a donor."""
+    def arrived(self, signed: SignedEntry, role: AccessRole = "standby") -> None:
+        """Take an entry from a donor, or from a link whose peer has that role."""
         self.signed.setdefault(signed.digest, signed)
-        self._process.handle(EntryArrived(signed.entry, signed.digest, signed.signer))
+        self._process.handle(EntryArrived(signed.entry, signed.digest, signed.signer, role=role))
 
     def entries_from(self, seq: int) -> list[SignedEntry]:
         """Of the chain that counts here."""
@@ -223,7 +224,7 @@ class SimChainHandler:
     def _kept(self, signed: SignedEntry, update: BlobRef | None) -> None:
         process = self._process
         process.disk.write(signed)
-        if update is None or update.digest in process.disk.blobs:
+        if update is None or process.disk.can_send(update.digest):
             process.handle(EntryStored(signed.digest))
             return
         fetching = update.digest in self._wanted
@@ -266,6 +267,7 @@ class SimChainHandler:
 
     def _update_stored(self, update: Digest) -> None:
         self._process.disk.blobs.add(update)
+        self._process.disk.damaged.discard(update)
         for digest in sorted(self._wanted.pop(update, ())):
             self._process.handle(EntryStored(digest))
 

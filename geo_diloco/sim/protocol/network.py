@@ -31,7 +31,7 @@ class Endpoint(Protocol):
     role: AccessRole
 
     def handle(self, event: Event) -> None: ...
-    def receive_entry(self, signed: SignedEntry) -> None: ...
+    def receive_entry(self, signed: SignedEntry, role: AccessRole) -> None: ...
     def lost(self, link: Link, peer: PeerId) -> None: ...
 
 
@@ -51,8 +51,7 @@ class Link:
         self._ends = (dialer, accepter)
         self.up = True
         self._arrives = {dialer.peer: 0, accepter.peer: 0}
-        hosts = [network.hosts.get(process.peer) for process in self._ends]  # a liar is nobody's
-        own_ms = sum(host.plan.delay_ms for host in hosts if host is not None)
+        own_ms = sum(network.hosts[process.peer].plan.delay_ms for process in self._ends)
         self._delay_ms = (own_ms, own_ms) if own_ms else world.plan.delay_ms
 
     def other(self, process: Endpoint) -> Endpoint:
@@ -78,7 +77,7 @@ class Link:
         receiver, clock = self.other(sender), self._world.clock
         when = max(self._arrives[receiver.peer], clock.now + clock.between(self._delay_ms))
         self._arrives[receiver.peer] = when
-        clock.at(when, lambda: receiver.receive_entry(signed) if self.up else None)
+        clock.at(when, lambda: receiver.receive_entry(signed, sender.role) if self.up else None)
 
     def break_off(self) -> None:
         if not self.up:

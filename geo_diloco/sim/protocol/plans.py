@@ -161,7 +161,7 @@ class Plan:
     is_watched: bool = True
     """Whether checkers may look: work is followed step by step, effects are hashed. It takes a third of the time."""
     has_liar: bool = False
-    """Somebody lies to whoever serves, until faults end."""
+    """Hostile peers (`byzantine.py`) send to every host for the whole run."""
 
     @property
     def learners(self) -> tuple[int, ...]:
@@ -220,6 +220,7 @@ def drawn_plan(seed: int, *, seconds: float = 60.0, num_hosts: tuple[int, int] =
         faults_until_ms=until_ms,
         forgets_uploads=chance.random() < 0.5,
         updates_bytes_kept=chance.choice((0, 0, 20_000, None)),
+        has_liar=True,
     )
     return replace(plan, entries_kept=0) if plan.updates_bytes_kept == 0 else plan
 

@@ -405,9 +405,9 @@ class Process:
             return None
         return host.process if self.world.network.can_dial(self.host, host) else None
 
-    def receive_entry(self, signed: SignedEntry) -> None:
+    def receive_entry(self, signed: SignedEntry, role: AccessRole) -> None:
         if self.alive:
-            self.chain.arrived(signed)
+            self.chain.arrived(signed, role)
 
     def push_update(self, receiver: Endpoint, update: Digest) -> None:
         assert isinstance(receiver, Process)

@@ -10,7 +10,15 @@ from itertools import pairwise
 
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.messages import Commit
-from geo_diloco.sim.protocol.chain_checkers import BranchChecker, DurableChecker, ElectionChecker, LeaseChecker
+from geo_diloco.sim.protocol.byzantine import HostilePeers
+from geo_diloco.sim.protocol.chain_checkers import (
+    AuthorityChecker,
+    BranchChecker,
+    DurableChecker,
+    ElectionChecker,
+    LeaseChecker,
+    StallChecker,
+)
 from geo_diloco.sim.protocol.checkers import (
     CommitChecker,
     ContributionWatch,
@@ -97,6 +105,8 @@ class Run:
             self.rules,
             self.contributions,
         )
+        if plan.has_liar:
+            self.world.watches += (AuthorityChecker(self.world), StallChecker(self.world), HostilePeers(self.world))
 
     @property
     def learners(self) -> list[Process]:

@@ -10,11 +10,10 @@ from collections import deque
 
 from geo_diloco.manifest import BranchId, Digest, RunRules, Seq, Term, Version
 from geo_diloco.protocol.effects import Effect, Note, Send
-from geo_diloco.protocol.events import Event, SnapshotLoaded
+from geo_diloco.protocol.events import Event, Received, SnapshotLoaded
 from geo_diloco.protocol.messages import FragmentHead, Reform
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.clock import EventQueue
-from geo_diloco.sim.protocol.byzantine import LIAR, ByzantinePeer
 from geo_diloco.sim.protocol.disk import LAYOUT, Disk, SignedEntry, fake_digest, fake_peer
 from geo_diloco.sim.protocol.faults import FaultInjector, reform_if_stuck
 from geo_diloco.sim.protocol.network import Network
@@ -94,6 +93,8 @@ class World:
         """Number of the reform behind an entry, as far as anybody asked (`chain_checkers.lineage_at`)."""
         self.lineage = 0
         """Of what is durable."""
+        self.newest_reform = 0
+        """The highest reform number that the owner has signed."""
         self.event_log: deque[str] = deque(maxlen=LOG_LINES)
         self.num_events = 0
         self.events_per_check = max(EVENTS_PER_CHECK, len(self.hosts) // MANY_HOSTS)
@@ -166,8 +167,6 @@ class World:
         for host in self.hosts:
             if host.index not in late:
                 self.start(host)
-        if self.plan.has_liar:
-            ByzantinePeer(self).start()
         self._faults.schedule()
 
     def start(self, host: Host) -> None:
@@ -206,8 +205,8 @@ class World:
         for effect in effects:
             if isinstance(effect, Note):
                 self.event_log.append(f"{self.clock.now:>7} {process.host.index}: {effect.topic}: {effect.text}")
-                of_liar = self.plan.has_liar and LIAR[:8] in effect.text
-                assert not effect.text.startswith("ALARM") or of_liar, effect.text
+                is_provoked = isinstance(event, Received) and event.sender not in self.by_peer
+                assert not effect.text.startswith("ALARM") or is_provoked, effect.text
         for watch in self.watches:
             watch.handled(process, event, effects)
         for effect in effects:
@@ -226,7 +225,9 @@ class World:
 
     def reformed(self, signed: SignedEntry) -> None:
         """The owner has signed it."""
+        assert isinstance(signed.entry, Reform)
         self.num_acts += 1
+        self.newest_reform = max(self.newest_reform, signed.entry.lineage)
         header = signed.entry.header
         self.event_log.append(f"{self.clock.now:>7} the owner reforms after {header.seq - 1}: {signed.entry}")
         self.entries[signed.digest] = signed

@@ -12,7 +12,7 @@ from statistics import median
 import pytest
 
 from geo_diloco.sim.protocol.plans import FaultKind, Odds
-from geo_diloco.sim.protocol.run import Run, Violation, simulate
+from geo_diloco.sim.protocol.run import Run, simulate
 from tests.support.protocol.election_mutants import MUTANTS, Mutant, found_by
 from tests.support.protocol.election_plans import THREE, VOTER, election_plan, fault, plan_of, storm_plan
 
@@ -37,11 +37,10 @@ def test_storms_break_no_invariant_and_commits_resume_in_time(first: int) -> Non
     assert sizes >= {3, 5, 7}
 
 
-@pytest.mark.slow
-def test_data_loss_on_two_electors_can_stall_a_run_but_is_safe() -> None:
-    """A known limit: a damaged update is not fetched again, so its elector acks nothing until its next snapshot."""
-    with pytest.raises(Violation, match="ms: not live"):
-        simulate(plan_of(fault("lose blob", 12, host=1), fault("lose disk", 13, 1, 2), snapshot_every_ms=10**6))
+def test_a_run_survives_data_loss_on_two_electors_without_a_snapshot() -> None:
+    run = Run(plan_of(fault("lose blob", 12, host=1), fault("lose disk", 13, 1, 2), snapshot_every_ms=10**6))
+    run.go()
+    assert not run.world.hosts[1].disk.damaged
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)

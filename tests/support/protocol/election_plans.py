@@ -96,12 +96,11 @@ def storm_plan(seed: int) -> Plan:
         kind = rng.choice([*kinds, "hand over", "leave"])
         drawn = fault(kind, at_s, min(rng.choice((0.3, 2, 9, 15)), 59 - at_s), host)
         faults.append(replace(drawn, side=side, trigger=trigger, delay_ms=rng.choice((0, 100))))
-    losses = [each for each in faults if each.kind in ("lose disk", "lose blob")]
-    if size == 3 and losses and losses[0].kind == "lose disk":
+    if size == 3 and any(each.kind == "lose disk" for each in faults):
         # An exit passes through a roster of two, which needs a reform if it loses a disk.
         faults = [each for each in faults if each.kind != "leave"]
     return plan_of(
-        *(each for each in faults if each not in losses[1:]),
+        *faults,
         seed=seed,
         hosts=tuple(replace(host, rate_ppm=rng.randint(-9_900, 9_900)) for host in hosts),
         lease_s=rng.choice((4, 4, 6, 10)),
