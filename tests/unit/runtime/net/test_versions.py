@@ -52,7 +52,7 @@ def test_control_connections_are_refused_for_good_and_the_list_is_bounded(tmp_pa
             for _ in range(REFUSALS_KEPT + 1):
                 async with connect_control(it.session, it.url, me := Identity.generate(), RUN) as link:
                     link.send(seal_envelope(envelope(me.peer_id, link.peer, hello(), nonce=link.nonce, number=1), me))
-                    assert await link.receive() is None and link.is_refused
+                    assert await asyncio.wait_for(link.receive(), 10) is None and link.is_refused
                     assert f"{THIS_RELEASE.version}, and the run needs 99.0.0" in link.close_reason
             refused = it.server.versions.refused()
             assert (len(refused), refused[-1]["peer"], it.port.heard) == (REFUSALS_KEPT, me.peer_id, [])
