@@ -76,7 +76,7 @@ class Links:
         *,
         connect: Connect,
         url_of: Callable[[PeerId], str | None],
-        take_entry: Callable[[Signed], None],
+        take_entry: Callable[[Signed, Rights], None],
         heard: Callable[[PeerId, Message], None],
         log: EventLog,
         take_policy: Callable[[str], object] = lambda signed: None,
@@ -151,7 +151,7 @@ class Links:
                 if item.purpose == "amendment":
                     self._take_policy(item.to_line())
                 elif link.rights.role != "viewer":  # a learner may be an elector, which passes entries on
-                    self._take_entry(item)
+                    self._take_entry(item, link.rights)
             except RemoteProtocolError as exc:
                 link.close(str(exc), code=CLOSE_PROTOCOL)
         elif self._is_fine(link, item):

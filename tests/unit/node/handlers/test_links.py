@@ -144,6 +144,7 @@ class Peer:
         self.network = network or Network({})
         self.heard: list[Any] = []
         self.entries: list[Signed] = []
+        self.senders: list[Rights] = []
         self.links = Links(
             self.driver,
             Sealer(Identity.generate(), run=RUN, boot=BootId("0" * 16)),
@@ -155,10 +156,11 @@ class Peer:
         )
         self._do = self.links.interpreters()
 
-    def _take(self, signed: Signed) -> None:
+    def _take(self, signed: Signed, sender: Rights) -> None:
         if signed.body == "forged":
             raise RemoteProtocolError("forged")
         self.entries.append(signed)
+        self.senders.append(sender)
 
     def do(self, effect: Any) -> None:
         self._do[type(effect)](effect)
@@ -178,6 +180,17 @@ def with_peer(talk: Callable[[Peer], Awaitable[None]], links: Callable[[], dict[
 async def settle() -> None:
     for _ in range(10):
         await asyncio.sleep(0)
+
+
+def test_an_entry_is_passed_on_with_its_senders_rights() -> None:
+    async def talk(it: Peer) -> None:
+        link = Link()
+        link.rights = Rights(peer=ANN, role="learner")
+        it.links.opened(link, saying(0))
+        it.links.received(link, Signed(purpose="entry", signer=SYNCER, signature="", body=""))
+        assert it.senders == [link.rights]
+
+    with_peer(talk)
 
 
 def test_a_hello_that_lists_more_than_a_learner_can_have_ends_the_link_unheard() -> None:
