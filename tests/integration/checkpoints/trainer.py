@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -75,7 +76,7 @@ class Trainer:
             first = ZeroRedundancyOptimizer(model.block.parameters(), torch.optim.AdamW, lr=0.1)
         self.optimizers = [first, torch.optim.SGD(model.embedding.parameters(), lr=0.1, momentum=0.9)]
         self.schedulers = [torch.optim.lr_scheduler.ExponentialLR(each, 0.5) for each in self.optimizers]
-        self.state = TrainingState(self.model, self.optimizers, layout, weights=lambda *_: None)
+        self.state = TrainingState(self.model, self.optimizers, layout, weights=lambda *_: SimpleNamespace(device=None))
         self.state.saved.set_rank(self.rank, self.size)
         self.average = Box({name: tensor.detach().clone() for name, tensor in self.state.tensors.items()})
         self.loader = Box({"position": 0, "order": np.arange(7), "best": float("inf")})
