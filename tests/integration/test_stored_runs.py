@@ -27,6 +27,7 @@ from tests.support.owner import Owner, roster, until
 from tests.support.stored_runs import FIXTURES, NAMES, ROLES, copy_run
 
 pytestmark = pytest.mark.integration
+on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
 
 
 @pytest.fixture(params=NAMES)
@@ -57,6 +58,7 @@ def test_export_has_the_committed_weights(root: Path, role: str) -> None:
     assert exported == {commit.fragment: commit.state_digest for commit in commits}
 
 
+@on_fixed_ports
 def test_resume_with_the_stored_invite(root: Path) -> None:
     invite = (root / "invite.txt").read_text().strip()
     before = json.loads((root / "learner" / "summary.json").read_text())
@@ -108,6 +110,7 @@ def test_a_new_wire_version_leaves_stored_data_valid(root: Path) -> None:
     subprocess.run([sys.executable, "-c", WITH_NEXT_WIRE_VERSION, *(root / role for role in ROLES)], check=True)
 
 
+@on_fixed_ports
 def test_a_full_restart_continues_the_data(root: Path) -> None:
     def train() -> set[bytes]:
         with (
@@ -127,6 +130,7 @@ def test_a_full_restart_continues_the_data(root: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@on_fixed_ports
 def test_a_stored_run_switches_to_tls_and_roles(tmp_path: Path) -> None:
     owner = Owner(copy_run("released", tmp_path))
     old = (owner.root / "invite.txt").read_text().strip()
