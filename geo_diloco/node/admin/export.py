@@ -203,5 +203,5 @@ def _report(weights: StoredWeights, manifest: RunManifest, log: EventLog, *, is_
         why = "has no record of the run's end, and the run may have gone on under another peer"
         if not weights.is_complete:
             why = "lacks the updates of later commits"
-        remedy = "for a newer model, export from the invite or the folder of the peer that served last"
+        remedy = "the invite, or the folder of the peer that served last, may give a newer model"
         log.note("export", f"{which} is not the final model: {weights.folder.root} {why}; {remedy}", level="warning")

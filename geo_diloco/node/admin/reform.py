@@ -89,13 +89,15 @@ class ReformPlan:
 
     def text(self) -> str:
         names = ", ".join(each.elector.peer[:8] for each in self.roster)
-        gone = ", ".join(peer[:8] for peer in self.gone) or "none"
+        gone = ", ".join(peer[:8] for peer in self.gone)
         rank = self.parent[0]
         behind = [each.elector.peer[:8] for each in self.roster if each.held > rank]
         lines = [
             f"reform {self.lineage}: the run goes on after entry {rank.seq} of term {rank.term}",
             f"new electors: {names}",
-            f"gone for good are then {len(self.gone)} of {self.num_old} electors: {gone}",
+            f"gone for good are then {len(self.gone)} of {self.num_old} electors: {gone}"
+            if self.gone
+            else "no elector is missing",
             "any later entries are discarded, along with the training work in them",
         ]
         if self.left_out:

@@ -69,6 +69,8 @@ class ResyncHandler:
                 self._offered = -math.inf, []
                 await backoff.wait()
                 event = await self._from_own_disk(fragment, version)  # a peer may have sent the missing update
+                if event is not None:
+                    self._ctx.log.note("damage", f"fragment {fragment} is repaired, and nothing was lost")
         return event
 
     # ---- from our own disk

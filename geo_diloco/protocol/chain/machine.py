@@ -428,7 +428,7 @@ class Chain:
         self.ledger.become(after)
         self._tail.skip()
         self._history = History(after.copy(), entries_kept=self._entries_kept)
-        text = f"the run was restored or reformed from before this peer joined; continuing at entry {after.seq}"
+        text = f"the run was restored or reformed, and this peer cannot roll back; continuing at entry {after.seq}"
         replaced = self.fold.rewind(held, after.heads, unrelated=True)
         return [Note("chain", text, "warning"), *self._on_rewound(NO_SEQ), *replaced]
 
