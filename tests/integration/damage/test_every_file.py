@@ -84,6 +84,7 @@ def make_template(root, *, with_standby):
         wait_until(lambda: founder.handle or founder.error, "the founder")
         create_invite(founder.folder, role="viewer", name="revoked")
         revoke(founder.folder, "revoked")
+        wait_until(lambda: any(founder.folder.glob("snapshots/*/snapshot.json")), "the initial weights' archive")
         servers = [founder]
         if with_standby:
             servers.append(stack.enter_context(ThreadedServer(live / "standby", founder.handle.invite)))
@@ -101,7 +102,10 @@ def make_template(root, *, with_standby):
             crash_image(server, images / server.folder.name)
     shutil.copytree(live / "learner", images / "learner")
     for server in servers:
-        shutil.copy(server.folder / "summary.json", images / server.folder.name)
+        image = images / server.folder.name
+        shutil.copy(server.folder / "summary.json", image)
+        # A standby would archive its own weights only after a minute.
+        shutil.copytree(founder.folder / "snapshots", image / "snapshots", dirs_exist_ok=True)
     return images
 
 

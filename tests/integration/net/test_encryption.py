@@ -153,6 +153,7 @@ def test_a_private_run_behind_nginx(tmp_path: Path) -> None:
     assert "PUT /v1/blobs" in log and "GET /v1/control" in log
 
 
+@pytest.mark.xdist_group("fixture-ports")
 def test_a_stored_run_switches_without_a_restart(tmp_path: Path) -> None:
     root = copy_run(NAMES[0], tmp_path)
     invite = (root / "invite.txt").read_text().strip()
