@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+from contextlib import suppress
 
 from typer.testing import CliRunner
 
 from geo_diloco.cli.app import app
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.storage.chain import read_entries
-from geo_diloco.runtime.storage.snapshots import snapshots_in
 from tests.support.waiting import wait_until
 
 
@@ -34,11 +34,6 @@ def commits_in(folder):
     return [entry for entry in read_entries(folder / "chain.jsonl") if isinstance(entry, Commit)]
 
 
-def unsaved_commits(folder):
-    """Return the commits that the folder's newest snapshot lacks."""
-    return [each for each in commits_in(folder) if each.header.seq > snapshots_in(folder / "state")[-1].seq]
-
-
 def update_path(folder, commit):
     return folder / "blobs" / commit.update.digest
 
@@ -50,9 +45,15 @@ def save_snapshot(server):
 
 
 def crash_image(server, to):
-    """Copy an idle server's folder as a crash would leave it."""
-    wait_until(lambda: server.commits == len(commits_in(server.folder)), "the server to be idle")
-    return shutil.copytree(server.folder, to, ignore=shutil.ignore_patterns(".*", "*.sock"))
+    """Copy a server's folder as a crash would leave it. Its event loop waits meanwhile."""
+    ignored = shutil.ignore_patterns(".*", "*.sock")
+
+    def copy():
+        with suppress(shutil.Error):  # another thread may delete a merged contribution
+            shutil.copytree(server.folder, to, ignore=ignored)
+
+    server.handle._thread.call(copy, timeout_s=60.0)
+    return to
 
 
 def train(learner, commits, founder, *others):

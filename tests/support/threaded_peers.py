@@ -98,8 +98,6 @@ class ThreadedServer(ThreadedPeer):
 class ThreadedLearner(ThreadedPeer):
     def __init__(self, folder, invite, **settings):
         self._invite, self._settings = invite, {"pace_ms": 40, "port_mapping": False} | settings
-        self.training = threading.Event()
-        self.training.set()
         super().__init__(folder)
 
     def _run(self):
@@ -109,8 +107,6 @@ class ThreadedLearner(ThreadedPeer):
             learner = peer.learner(model, optimizer)
             self.handle = peer
             for batch in peer.data():
-                while not (self.training.wait(0.05) or self._stop.is_set()):
-                    pass
                 if self._stop.is_set():
                     break
                 model(input_ids=batch, labels=batch).loss.backward()

@@ -454,7 +454,10 @@ class Chain:
         """Only the owner's reform leaves behind what was durable."""
         if moved.head.rank.lineage <= self.ledger.lineage:
             return []
-        outcome = self._rewind(moved.fork) if moved.fork < self.ledger.seq else []
+        fork = moved.fork
+        if self.election.rules.revision >= 3:  # a later term on the way to the reform may have moved the chain already
+            fork = min(fork, self._history.last_shared(self.election.digest_at))
+        outcome = self._rewind(fork) if fork < self.ledger.seq else []
         if self._durable is not None and self.election.digest_at(self._durable.rank.seq) != self._durable.digest:
             self._durable = self.election.head_at(self.ledger.seq)
         return outcome

@@ -9,6 +9,7 @@ A reform can abandon durable entries, so `History` keeps a second, older ledger.
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from geo_diloco.manifest import Digest, FragmentId, Seq
@@ -48,6 +49,11 @@ class History:
 
     def find(self, digest: Digest) -> Entry | None:
         return next((entry for entry, each in reversed(self._folded) if each == digest), None)
+
+    def last_shared(self, digest_at: Callable[[Seq], Digest | None]) -> Seq:
+        """Return the newest folded entry that is on the given chain, or else the floor."""
+        shared = (entry.header.seq for entry, digest in reversed(self._folded) if digest_at(entry.header.seq) == digest)
+        return next(shared, self.floor)
 
     def settle(self, floor: Seq) -> None:
         """Up to `floor` snapshots contain everything: what is too much may go."""

@@ -97,8 +97,7 @@ def make_template(root, *, with_standby):
                 save_snapshot(server)
                 if visit == 0:  # stands in for a compaction
                     shutil.copy(spare_base_path(RunDir(server.folder)), server.folder)
-        for server in servers:
-            wait_until(lambda server=server: server.commits == founder.commits, "the standby to catch up")
+        for server in reversed(servers):  # the founder last, so that no copy is ahead of it
             crash_image(server, images / server.folder.name)
     shutil.copytree(live / "learner", images / "learner")
     for server in servers:

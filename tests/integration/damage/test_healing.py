@@ -36,17 +36,13 @@ class LoneRun(ExitStack):
     def join(self, name="learner"):
         return self.enter_context(ThreadedLearner(self.root / name, self.invite, elector=False))
 
-    def image(self, learner, name="image"):
-        learner.training.clear()
-        time.sleep(1.0)
-        image = crash_image(self.founder, self.root / name)
-        learner.training.set()
-        return image
-
-    def restart_from(self, image):
+    def crash(self):
+        """Stop the founder without its last snapshot, and return its commits."""
+        self.founder.handle._node.keeper.save_last = lambda: asyncio.sleep(0)
         self.founder.stop()
-        shutil.rmtree(self.folder)
-        image.rename(self.folder)
+        return commits_in(self.folder)
+
+    def restart(self):
         self.founder = self.enter_context(ThreadedServer(self.folder))
 
     def problem(self, code):
@@ -107,16 +103,12 @@ def test_damage_found_while_a_slow_snapshot_is_written_does_not_stop_commits(run
 def test_a_learner_supplies_the_update_that_the_founder_lost(run, how, learner_restarts):
     learner = run.join()
     train(learner, 6, run.founder)
-    learner.training.clear()
-    time.sleep(1.0)
-    image = crash_image(run.founder, run.root / "image")
     if learner_restarts:
         learner.stop()
-    before = commits_in(image)
-    how(update_path(image, before[-3]))
-    run.restart_from(image)
+    before = run.crash()
+    how(update_path(run.folder, before[3]))
+    run.restart()
     learner = run.join() if learner_restarts else learner
-    learner.training.set()
     train(learner, 3, run.founder)
     assert commits_in(run.folder)[: len(before)] == before
     run.check_export()
@@ -127,10 +119,9 @@ def test_an_update_that_nobody_has_is_named_with_a_reform_that_works(run, how):
     learner = run.join()
     train(learner, 6, run.founder)
     learner.stop()
-    image = crash_image(run.founder, run.root / "image")
-    before = commits_in(image)
-    how(update_path(image, before[3]))
-    run.restart_from(image)
+    before = run.crash()
+    how(update_path(run.folder, before[3]))
+    run.restart()
     found = run.problem("data_damaged")
     assert before[3].update.digest in found.cause and f"Entries {before[3].header.seq} to" in found.cause
     run_remedy(found.remedy, "reform", run.folder, "--yes")
@@ -144,14 +135,17 @@ def test_an_update_that_nobody_has_is_named_with_a_reform_that_works(run, how):
 def test_a_founder_from_an_old_disk_image_notices_and_learners_follow_its_reform(run, joined_later):
     learner = run.join()
     train(learner, 3, run.founder)
-    image = run.image(learner)
+    image = crash_image(run.founder, run.root / "image")
     train(learner, 6, run.founder)
     if joined_later:  # it knows none of the history that the image has
         learner.stop()
         save_snapshot(run.founder)
         learner = run.join("newcomer")
         train(learner, 4, run.founder)
-    run.restart_from(image)
+    run.crash()
+    shutil.rmtree(run.folder)
+    image.rename(run.folder)
+    run.restart()
     run_remedy(run.problem("history_lost").remedy, "reform", run.folder, "--yes")
     goal = len(commits_in(run.folder)) + 6
     wait_until(lambda: learner.error or run.founder.commits >= goal, "commits after the reform")
