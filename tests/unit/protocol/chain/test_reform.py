@@ -435,3 +435,19 @@ def test_in_whatever_order_entries_come_the_latest_reform_goes_on(order: list[En
     durable(learning, SECOND)
     assert learning.core.ledger.heads == SECOND.ledger().heads
     assert (learning.core.ledger.lineage, learning.core.ledger.head_digest) == (2, SECOND.events[-1].digest)
+
+
+def test_a_reform_after_a_term_that_a_learner_never_saw_rolls_back_to_the_fork() -> None:
+    chain = ChainBuilder.opened()
+    learning, _ = begun(chain)
+    old_copy = chain.fork(1)
+    for fragment in (0, 1, 0):
+        known(learning, chain.commit(fragment))
+    learning.durable(chain.events[-1])
+    assert learning.core.ledger.seq == 4
+    opened = old_copy.open(2)
+    branch = reformed(old_copy, 2)
+    for event in (branch.events[3], opened, branch.events[4]):
+        learning.give(event)
+    assert learning.core.election.head.digest == branch.events[4].digest
+    assert learning.core.ledger.head_digest == chain.events[1].digest
