@@ -9,7 +9,6 @@ import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,10 +20,8 @@ from geo_diloco.manifest import EvalSpec, ModelSpec, PeerId, RunManifest, SyncSp
 from geo_diloco.node import export, folder_status, found, join, replay
 from geo_diloco.node.api.launch import _settings
 from geo_diloco.node.api.thread import NodeThread
-from geo_diloco.node.host.rundir import IdentityLock, RunDir, disk_failure, hold, hold_slot
-from geo_diloco.node.roles.listening import ListeningNode
+from geo_diloco.node.host.rundir import IdentityLock, disk_failure, hold, hold_slot
 from geo_diloco.node.startup.found import discard_if_never_founded, prepare_founder
-from geo_diloco.protocol.ballots import Elector
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.models.builder import model_factory
 
@@ -105,10 +102,14 @@ def test_a_copied_folder_does_not_start_beside_its_original(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     "harm", [Path.unlink, lambda token: token.write_text("\n"), lambda token: token.write_bytes(b"\xff")]
 )
-def test_a_run_whose_token_is_lost_does_not_open_to_everybody(tmp_path: Path, harm: Any) -> None:
+def test_a_run_whose_token_is_lost_does_not_open_to_everybody(tmp_path: Path, harm: Any, monkeypatch) -> None:
     prepare(replace(MANIFEST, admission="token"), tmp_path)
-    prepare(tmp_path, None)
+    token = (tmp_path / "token").read_text()
     harm(tmp_path / "token")
+    prepare(tmp_path, None)
+    assert (tmp_path / "token").read_text() == token
+    harm(tmp_path / "token")
+    monkeypatch.setattr("geo_diloco.node.startup.found.derive_token", lambda *arguments: "as-for-a-random-token")
     with pytest.raises(RunDirError, match=r"token is (missing or empty|damaged).* in invite.txt"):
         prepare(tmp_path, None)
 
@@ -246,31 +247,14 @@ def test_nobody_is_told_to_throw_away_a_founders_key(tmp_path: Path) -> None:
         prepare(tmp_path, None)
 
 
-@pytest.mark.parametrize(("held", "is_told"), [([0, 0, -1], False), ([0, 1, 7], True)])
-def test_a_founder_without_the_chain_that_it_held_says_what_it_waits_for(
-    tmp_path: Path, held: list[int], is_told: bool
-) -> None:
+def test_a_founder_that_lost_its_chain_and_snapshots_does_not_found_the_run_again(tmp_path: Path) -> None:
     prepare(MANIFEST, tmp_path)
-    vote = {"branch": "", "lineage": 0, "term": 1, "voted_for": None, "held": held, "enrolment": "ab"}
+    vote = {"branch": "", "lineage": 0, "term": 1, "voted_for": None, "held": [0, 0, -1], "enrolment": "ab"}
     (tmp_path / "vote.json").write_text(json.dumps(vote))
     prepare(tmp_path, None)
-    said = (tmp_path / "log.jsonl").read_text()
-    assert ("has lost entries" in said) == is_told
-
-
-@pytest.mark.parametrize(("roster", "said"), [((), "slow"), (("ab",), "slow"), (("cd",), "geo-diloco reform /run ")])
-def test_a_founder_that_lost_its_vote_record_says_how_its_run_goes_on(roster: tuple[str, ...], said: str) -> None:
-    election = SimpleNamespace(
-        roster=[Elector(PEER, enrolment, "host") for enrolment in roster],
-        record=SimpleNamespace(enrolment="ab"),
-        status=lambda now: SimpleNamespace(candidacy="the disk is slow"),
-    )
-    node: Any = SimpleNamespace(
-        core=SimpleNamespace(election=election),
-        driver=SimpleNamespace(now=lambda: 0),
-        ctx=SimpleNamespace(run_dir=RunDir(Path("/run"))),
-    )
-    assert said in ListeningNode._why_not_open(node)
+    (tmp_path / "vote.json").write_text(json.dumps(vote | {"held": [0, 1, 7]}))
+    with pytest.raises(RunDirError, match=r"chain.jsonl has no entries.*geo-diloco restore"):
+        prepare(tmp_path, None)
 
 
 @pytest.mark.parametrize("size", [0, 100])

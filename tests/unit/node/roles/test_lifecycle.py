@@ -21,6 +21,7 @@ from geo_diloco.node.roles import outbound
 from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.roles.outbound import OutboundNode
 from geo_diloco.numerics.fragments import fragment_digest, layout_from_module
+from geo_diloco.observability import EventLog
 from geo_diloco.protocol.identity import HelloFacts
 from geo_diloco.runtime.wire.identity import Identity
 from tests.unit.node.contexts import node_context
@@ -30,7 +31,7 @@ LAYOUT = layout_from_module(torch.nn.ParameterList([torch.zeros(8)]), num_fragme
 
 
 def outbound_node(**join: Any) -> OutboundNode:
-    return OutboundNode(SimpleNamespace(bulk=None, book=None, directory=None, **join), PeerConfig())
+    return OutboundNode(SimpleNamespace(bulk=None, book=None, directory=None, log=EventLog(), **join), PeerConfig())
 
 
 @pytest.mark.parametrize(

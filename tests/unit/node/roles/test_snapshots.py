@@ -41,13 +41,17 @@ class Core:
     """A syncer whose outer state stands at `at`, of which everything up to `durable` is durable."""
 
     deadline = None
+    serves = True
+    chain = SimpleNamespace(awaits_snapshot=lambda seq: False)
 
     def __init__(self, outer: OuterState) -> None:
         self.heard: list[Event] = []
         self.at: int | None = 5
         self.durable = 5
         self.fork: dict[int, Digest] = {}
-        self.election = SimpleNamespace(role="syncer", digest_at=lambda seq: self.fork.get(seq, digest_of(seq)))
+        self.election = SimpleNamespace(
+            role="syncer", first_missing=None, digest_at=lambda seq: self.fork.get(seq, digest_of(seq))
+        )
         self._head = FragmentHead(
             version=Version(0),
             base=digest_of(0),

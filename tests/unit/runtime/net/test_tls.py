@@ -68,7 +68,7 @@ def test_an_unknown_server_must_name_its_own_key(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(
         app,
         "greeting",
-        lambda access, nonce: greeting(access, nonce).replace(access.own.identity.peer_id, OTHER.peer_id),
+        lambda access, *more: greeting(access, *more).replace(access.own.identity.peer_id, OTHER.peer_id),
     )
 
     async def scenario(it: Served, port: int) -> None:
