@@ -193,12 +193,21 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext
     layout = run_layout(manifest, run_dir.assets)
     check_resources(manifest, layout, "syncer", config, run_dir.root)
     ctx = _open(run_dir, manifest, layout, config, quiet=quiet)
-    entries = ctx.chain.entries()
-    check_served_corpus(manifest, ctx.assets, ctx.log)
-    record_founder(ctx.run)
-    if restore_state(ctx):
-        return ctx
-    _start_from_theta_0(ctx, build_model(manifest.model, with_weights=True))
+    try:
+        check_served_corpus(manifest, ctx.assets, ctx.log)
+        record_founder(ctx.run)
+        if not restore_state(ctx):
+            _restart_from_theta_0(ctx)
+    except BaseException:
+        ctx.chain.close()
+        ctx.log.close()
+        raise
+    return ctx
+
+
+def _restart_from_theta_0(ctx: NodeContext) -> None:
+    run_dir, entries = ctx.run_dir, ctx.chain.entries()
+    _start_from_theta_0(ctx, build_model(ctx.manifest.model, with_weights=True))
     if (base := ctx.chain.base) is not None:
         entries = [(base.proof[0], ctx.chain.verify(base.proof[0]))]
     elif not entries and (record := read_vote_record(run_dir.vote)) is not None and record.held.seq >= 0:
@@ -209,7 +218,6 @@ def _take_up(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext
             raise RunDirError(f"{run_dir.chain} does not begin with `found`; {_REPAIR}")
         _check_theta_0(ctx, found)
         ctx.loaded = loaded_from_found(found, signed)
-    return ctx
 
 
 def _check_manifest(run_dir: RunDir, manifest: RunManifest) -> None:
