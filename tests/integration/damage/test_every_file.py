@@ -189,9 +189,8 @@ def test_the_run_goes_on_or_a_remedy_works(templates, tmp_path, role, kind, how)
 
 def follow_advice(message, path, original):
     """Only secrets may have to come from the owner's copy, and shared files from another peer."""
-    advice = message.partition(";")[2] or message
-    if re.search(r"remove (it|that file)", advice):
+    if re.search(r"remove (it|that file)", message):
         path.unlink()
     else:
-        assert re.search(r"restore|copy it", advice) and path.name in ("key.pem", "manifest.json"), message
+        assert re.search(r"restore|copy it", message) and path.name in ("key.pem", "manifest.json"), message
         shutil.copy(original, path)
