@@ -176,6 +176,9 @@ class FollowerHandler:
         """Record and update. A full disk is waited out."""
         await self._write(effect.digest)
         if effect.update is not None and not self._ctx.store.has(effect.update):
+            if (truncated := self._ctx.store.find(effect.update.digest)) is not None:
+                with suppress(BlobError):  # reading drops it; otherwise a peer with a copy would see it as complete
+                    await asyncio.to_thread(self._ctx.store.get, truncated)
             try:
                 await self._fetch_update(effect.update)
             except TransferRefused as exc:

@@ -98,7 +98,7 @@ def test_damage_found_while_a_slow_snapshot_is_written_does_not_stop_commits(run
 
 
 @pytest.mark.parametrize(
-    ("how", "learner_restarts"), [(damage.flip, False), (damage.delete, False), (damage.flip, True)]
+    ("how", "learner_restarts"), [(damage.flip, False), (damage.truncate, False), (damage.flip, True)]
 )
 def test_a_learner_supplies_the_update_that_the_founder_lost(run, how, learner_restarts):
     learner = run.join()
