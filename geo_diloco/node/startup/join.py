@@ -166,7 +166,8 @@ async def enter(
     Raises RefusedError if the run can't be understood here, DirectoryError if p2pd can't be started, RunOverError if
     nobody is found and the run is known to be finished.
     """
-    identity = Identity.load_or_create(run_dir.identity_key)
+    repair = "restore it, or remove it to become a new peer, and then remove the folder `checkpoint` if there is one"
+    identity = Identity.load_or_create(run_dir.identity_key, repair=repair)
     run_dir.appear_as(identity.peer_id)
     if proxy := _proxy_to((*config.contacts, *invite.contacts)):
         log.note("proxy", f"connecting through {proxy}")

@@ -189,8 +189,10 @@ def test_the_run_goes_on_or_a_remedy_works(templates, tmp_path, role, kind, how)
 
 def follow_advice(message, path, original):
     """Only secrets may have to come from the owner's copy, and shared files from another peer."""
+    if starts_afresh := "remove the folder `checkpoint`" in message:
+        shutil.rmtree(path.parent / "checkpoint", ignore_errors=True)
     if re.search(r"remove (it|that file)", message):
         path.unlink()
-    else:
+    elif not starts_afresh:
         assert re.search(r"restore|copy it", message) and path.name in ("key.pem", "manifest.json"), message
         shutil.copy(original, path)
