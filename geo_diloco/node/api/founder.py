@@ -148,6 +148,7 @@ class Founder(ListeningPeer):
         return self.info.run_dir
 
     def _release_folder(self) -> None:
+        self._ctx.chain.close()  # the node has done so, unless the start failed before it was built
         self._ctx.log.close()
         discard_if_never_founded(self._ctx)
         self._ctx.run_dir.release()
