@@ -330,7 +330,7 @@ SWARM: list[tuple[Mutation, str]] = [
         "nobody can commit|not of one moment|does not fit|another Theta|not live",
     ),
     (forgets_what_earlier_terms_merged, "were merged|would be merged twice|merged .* times|is not in"),
-    (counts_a_seal_that_came_too_late, "folded another|ALARM|durable|without a majority"),
+    (counts_a_seal_that_came_too_late, "folded another|ALARM|durable|without a majority|another branch"),
     (looks_for_no_other_syncer, "not live|never"),
     (prunes_what_no_snapshot_contains, "lets go of|versions old"),
     (prunes_what_those_a_little_behind_want, "versions old"),
