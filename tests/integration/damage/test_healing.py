@@ -149,7 +149,7 @@ def test_a_founder_from_an_old_disk_image_notices_and_learners_follow_its_reform
     run_remedy(run.problem("history_lost").remedy, "reform", run.folder, "--yes")
     goal = len(commits_in(run.folder)) + 6
     wait_until(lambda: learner.error or run.founder.commits >= goal, "commits after the reform")
-    assert learner.error is None and health_of(run.founder.handle.status()).state == "healthy"
+    assert learner.error is None and run.founder.handle.status()["damage"] is None
     learner.stop()
     assert replay(learner.folder / "tape.jsonl").divergence is None
     train(run.join(learner.folder.name), 2, run.founder)
