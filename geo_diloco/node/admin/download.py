@@ -16,8 +16,8 @@ from geo_diloco.errors import DirectoryError, RemoteProtocolError, ResourceError
 from geo_diloco.manifest import Asset, Digest, RunManifest
 from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder
 from geo_diloco.node.admin.weights import Chain, StoredWeights, check_layout, from_snapshot
-from geo_diloco.node.host.memory import available_memory
-from geo_diloco.node.host.preflight import check_assets, check_update, checked_layout
+from geo_diloco.node.host.memory import available_memory, is_on_ram_disk
+from geo_diloco.node.host.preflight import can_map, check_assets, check_update, checked_layout
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.search import fetch_authority, known_contacts
 from geo_diloco.node.startup.base_model import fetch_base
@@ -142,14 +142,18 @@ def _check_fits(syncer: _Syncer, folder: RunDir, *, merge: bool) -> None:
     if merge:  # usually stored in 16 bits, and merged in 32
         size += 2 * sum(asset.size for asset in base_assets(syncer.manifest))
     disk = shutil.disk_usage(folder.root).free + folder.num_bytes()
-    for needed, free, what in ((size, available_memory(), "memory"), (2 * size, disk, "disk space at --to")):
+    memory, copies = size, 2
+    in_files = can_map(syncer.manifest) and not is_on_ram_disk(folder.root)
+    if in_files and size + (working := 16 * max(found.num_elements)) > available_memory():
+        memory, copies = min(size, working), 3  # `export` then builds the model in scratch files
+    for needed, free, what in ((memory, available_memory(), "memory"), (copies * size, disk, "disk space at --to")):
         if needed > free:
             need, available = compared_sizes(needed, free)
             raise ResourceError(
                 f"this export needs {need} of {what}, and {available} are available; free some, or use another machine"
             )
-    check_assets(syncer.manifest)
-    check_layout(checked_layout(syncer.manifest).digest, found.layout_digest)
+    check_assets(syncer.manifest, in_files=in_files)
+    check_layout(checked_layout(syncer.manifest, in_files=in_files).digest, found.layout_digest)
 
 
 async def _newest_state(session: Session, syncer: _Syncer, log: EventLog) -> tuple[Snapshot, Chain]:

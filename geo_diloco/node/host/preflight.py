@@ -24,16 +24,23 @@ ASSET_BYTES_MAX = {"tokenizer/": 128 << 20, "model/": 16 << 20, "": 512 << 20}
 SMALL_DOWNLOAD_BYTES = 1 << 20
 
 
-def checked_layout(manifest: RunManifest, config: PeerConfig | None = None, *, compact: bool = True) -> Layout:
+def can_map(manifest: RunManifest) -> bool:
+    """Return whether the model's trained weights can be built in scratch files instead of memory."""
+    return manifest.model.config is not None and manifest.model.lora is None
+
+
+def checked_layout(
+    manifest: RunManifest, config: PeerConfig | None = None, *, compact: bool = True, in_files: bool = False
+) -> Layout:
     """Return the run's layout. Raises ResourceError if its model cannot be built within this machine's memory.
 
-    Without `compact`, a LoRA run's base must fit in float32. A standby, which has `announce` set, may keep the
-    trained weights of a model that is built from a config in files.
+    Without `compact`, a LoRA run's base must fit in float32. With `in_files`, and on a standby, which has
+    `announce` set, the trained weights need not fit if `can_map` holds.
     """
     if config is not None and not config.resource_check:
         return run_layout(manifest)
     spec, memory = manifest.model, _memory_bytes(config)
-    may_map = config is not None and bool(config.announce) and spec.config is not None and spec.lora is None
+    may_map = (in_files or (config is not None and bool(config.announce))) and can_map(manifest)
     try:
         skeleton = bounded_skeleton(spec, memory * (manifest.sync.num_fragments if may_map else 1), compact=compact)
         if may_map:
@@ -75,7 +82,7 @@ def learner_layout(model: nn.Module, manifest: RunManifest, known: Layout | None
     return layout
 
 
-def check_assets(manifest: RunManifest, config: PeerConfig | None = None) -> None:
+def check_assets(manifest: RunManifest, config: PeerConfig | None = None, *, in_files: bool = False) -> None:
     """Raise ResourceError if the run's files, or the model that they belong to, are too large."""
     if config is not None and not config.resource_check:
         return
@@ -90,7 +97,7 @@ def check_assets(manifest: RunManifest, config: PeerConfig | None = None) -> Non
             raise _refusal(ResourceError(f"the run's assets/{prefix} is too large: it has {sizes}"), config)
     if manifest.model.config is not None and sum(each.size for each in manifest.assets) > SMALL_DOWNLOAD_BYTES:
         with suppress(ModelError):  # a script may bring its own model
-            checked_layout(manifest, config)
+            checked_layout(manifest, config, in_files=in_files)
 
 
 def check_update(entry: Entry, num_elements: tuple[int, ...]) -> None:
