@@ -44,7 +44,7 @@ PROMISED = {
 PATIENT_DEMO = f"""
 import runpy
 from geo_diloco.cli.demo import director
-director._LEAVE_S = director._INTERRUPTED_LEAVE_S = {LIMIT_S}
+director._LEAVE_S = {LIMIT_S}
 runpy.run_module("geo_diloco", run_name="__main__")
 """
 """The demo kills processes that are slow to leave, and on a busy machine they all are."""

@@ -24,8 +24,7 @@ from geo_diloco.runtime.wire.status import RunStatus
 
 _FRAME_S = 0.25
 _LEAVE_S = 45.0
-"""Timeout for each stage of a normal shutdown: the learners exit, then the founder, then the bootstrap."""
-_INTERRUPTED_LEAVE_S = 8.0
+"""Timeout for each stage of a shutdown: the learners exit, then the founder, then the bootstrap."""
 _JOIN_S = 180.0
 """Timeout for the first learner to start training."""
 _FINISH_S = 90.0
@@ -188,12 +187,27 @@ class Director:
             if len(away) == len(self._learners) and not (chaos is not None and chaos.is_restarting):
                 break
             self._check_overdue(stages, now)
-            time.sleep(_FRAME_S)
-            if self._interruption.asked.is_set():
-                raise KeyboardInterrupt
-        status = poller.poll()
-        if status is None or not status.finished:
+            self._pause()
+        if not self._final_status(poller).finished:
             raise ChildFailed("and all other learners left, but the run is not finished", child=away[0])
+
+    def _pause(self) -> None:
+        time.sleep(_FRAME_S)
+        if self._interruption.asked.is_set():
+            raise KeyboardInterrupt
+
+    def _final_status(self, poller: StatusPoller) -> RunStatus:
+        """Poll until the founder answers, unless it has already reported the end. Raises ChildFailed."""
+        assert self._founder is not None
+        deadline = time.monotonic() + _LEAVE_S
+        while (status := poller.poll()) is None:
+            if poller.latest is not None and poller.latest.finished:
+                return poller.latest
+            self._children.check()
+            if time.monotonic() > deadline:
+                raise ChildFailed(f"did not answer for {_LEAVE_S:.0f} s: {poller.failure}", child=self._founder)
+            self._pause()
+        return status
 
     def _check_overdue(self, stages: _Stages, now: float) -> None:
         assert self._founder is not None
@@ -223,9 +237,7 @@ class Director:
         stages = ([*self._learners.values()], [self._founder], [self._bootstrap])
         for stage in stages:
             children = [child for child in stage if child is not None]
-            killed = self._children.end(
-                children, signal.SIGTERM, limit_s=_INTERRUPTED_LEAVE_S, hurry=self._interruption.again
-            )
+            killed = self._children.end(children, signal.SIGTERM, limit_s=_LEAVE_S, hurry=self._interruption.again)
             for child in killed:
                 self._view.say(f"{child.name} did not leave in time and was killed; its log is {child.log}")
 

@@ -13,12 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from geo_diloco.cli.demo.director import DemoOptions, Director, Interruption, _Stages
+from geo_diloco.cli.demo.director import _LEAVE_S, DemoOptions, Director, Interruption, _Stages
+from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.cli.demo.view import DemoFrame
 from geo_diloco.demo.files import DemoFiles, create_demo_files
 from geo_diloco.demo.processes import ChildFailed, Children
 from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.training.lifecycle.deadline import plan_leave
 
 FAKE = Path(__file__).with_name("fake_program.py")
 
@@ -71,8 +73,7 @@ def direct(
 ) -> Director:
     monkeypatch.setenv("FAKE_MISDEED", misdeed)
     monkeypatch.setenv("FAKE_SHOWN", str(files.logs.parent))
-    for limit in ("director._INTERRUPTED_LEAVE_S", "status._ANSWER_S"):  # for a busy machine
-        monkeypatch.setattr(f"geo_diloco.cli.demo.{limit}", 60.0)
+    monkeypatch.setattr("geo_diloco.cli.demo.status._ANSWER_S", 60.0)  # for a busy machine
     interruption = interruption or Interruption()
     program = (sys.executable, str(FAKE))
     options = DemoOptions(num_learners=2, chaos=chaos)
@@ -109,6 +110,30 @@ def test_a_child_that_dies_ends_the_demo_by_name(
 def test_learners_that_leave_an_unfinished_run_are_a_failure(files: DemoFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ChildFailed, match="the run is not finished"):
         direct(files, Seen(), monkeypatch, misdeed="learners leave early")
+
+
+def fail_final_polls(monkeypatch, count):
+    """Make the first `count` polls fail. No poll happens before the learners have left."""
+    poll, attempts = StatusPoller.poll, iter(range(count))
+    monkeypatch.setattr(StatusPoller, "_follow", lambda self: None)
+    monkeypatch.setattr(StatusPoller, "poll", lambda self: poll(self) if next(attempts, None) is None else None)
+
+
+def test_a_failed_final_poll_is_repeated(files, monkeypatch):
+    fail_final_polls(monkeypatch, 2)
+    assert direct(files, Seen(), monkeypatch).last_status.finished
+
+
+def test_a_founder_that_stays_silent_at_the_end_is_named(files, monkeypatch):
+    fail_final_polls(monkeypatch, 1000)
+    monkeypatch.setattr("geo_diloco.cli.demo.director._LEAVE_S", 0.0)
+    with pytest.raises(ChildFailed, match=r"^founder did not answer"):
+        direct(files, Seen(), monkeypatch)
+
+
+def test_a_stopped_learner_has_time_to_upload_and_exit():
+    plan = plan_leave(None, None)
+    assert plan.upload_s + plan.reserved_s < _LEAVE_S
 
 
 def test_an_interrupted_demo_asks_all_to_leave_and_is_no_failure(
