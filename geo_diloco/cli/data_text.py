@@ -39,8 +39,7 @@ def source_lines(manifest: RunManifest, sources: Sequence[SampledSource]) -> lis
     for source, weight in zip(sources, spec.weights(), strict=True):
         found, length = source.survey, spec.sequence_length
         about = "" if found.is_exact else "about "
-        kind = "conversations" if source.files.is_chat else "documents"
-        text = f"{printable(source.name)}: {about}{found.rows:,} {kind}, {about}{found.tokens:,} tokens"
+        text = f"{printable(source.name)}: {_rows_text(source)}, {about}{found.tokens:,} tokens"
         if source.files.is_chat:
             text += f", of which {found.trained_share:.0%} are trained on"
         if spec.mix:
@@ -49,3 +48,13 @@ def source_lines(manifest: RunManifest, sources: Sequence[SampledSource]) -> lis
         losses = found.loss_lines(length) or ["no row is cut or skipped" + ("" if found.is_exact else " in the sample")]
         lines += [text, *(f"  {line}" for line in losses)]
     return lines
+
+
+def _rows_text(source: SampledSource) -> str:
+    """Count a source's rows. A text file is one document, whose end a sample may miss, so those are not estimated."""
+    files, found = source.files, source.survey
+    if not found.is_exact and all(each.format == "text" for each in files.train):
+        count, about = sum(each.extent > 0 for each in files.train), ""
+    else:
+        count, about = max(1, found.rows), "" if found.is_exact else "about "
+    return f"{about}{count:,} {'conversation' if files.is_chat else 'document'}{'s' * (count != 1)}"

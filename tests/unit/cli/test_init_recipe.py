@@ -156,3 +156,13 @@ def test_settings_are_valid_at_every_size() -> None:
         read = manifest_from_toml(to_toml(recipe))
         assert (read.data, read.inner, read.rules()) == (chosen.data, chosen.inner, chosen.rules())
         assert read.stop.tokens >= 10 * read.sync.interval_steps * read.rules().tokens_per_step
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_text_files_that_exceed_the_sample_are_counted_exactly(monkeypatch, count):
+    monkeypatch.setattr("geo_diloco.training.data.survey.SAMPLE_BYTES", 1 << 14)
+    Path("texts").mkdir()
+    for number in range(count):
+        Path(f"texts/{number}.txt").write_text(f"{number}\n" + Path(CORPUS).read_text())
+    said = init("--model", "tiny", "--data", "texts")[1]
+    assert f": {count} document{'s' * (count > 1)}, about " in said
