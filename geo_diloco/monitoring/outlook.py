@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Literal
 
-from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.common.wording import text_of
+from geo_diloco.protocol.reasons import Why
+from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
 
 IMPROVING = 0.001
 RISING = 0.02
@@ -123,7 +125,15 @@ def failover(status: RunStatus) -> Failover:
         return Failover(False, text, len(election.electors) > 1 or bool(election.unreachable) or election.term > 1)
     voters = [each for each in election.electors if each.here and each.peer != election.seat.peer]
     if len(voters) <= len(election.electors) // 2:
-        return Failover(
-            False, "The electors have no majority without the syncer; failover needs three machines online.", True
-        )
+        return Failover(False, f"The electors have no majority without the syncer; {_roster_advice(election)}.", True)
     return Failover(True, f"{len(standbys)} standby{'s' * (len(standbys) > 1)} can take over from the syncer.", True)
+
+
+def _roster_advice(election: ElectionInfo) -> str:
+    """Say what the electors lack. Only the syncer's plan tells whether they must be on different machines."""
+    if missing := [each.peer[:8] for each in election.electors if not each.here]:
+        return f"restart {', '.join(missing[:8])}, or add a standby"
+    for code in (Why.NEEDS_THIRD_PEER, Why.NEEDS_THIRD_MACHINE):
+        if election.roster_plan_code == code.name:
+            return text_of(code())
+    return "failover needs three electors"

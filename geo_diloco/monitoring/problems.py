@@ -101,7 +101,7 @@ def find_problems(status: RunStatus) -> Iterator[Problem]:
     ):
         names = ", ".join(each.peer[:8] for each in election.unreachable[:4]) or status.peer[:8]
         yield problem("standby_unreachable", "degraded", f"The syncer cannot reach standby {names}.")
-    if 0 < (status.bootstraps.silent_since or 0) < 1e11:
+    if status.bootstraps.count and 0 < (status.bootstraps.silent_since or 0) < 1e11:
         yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
     if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:
         yield problem("backup_overdue", "degraded", f"No backup has succeeded for {duration_text(backup.pending_s)}.")

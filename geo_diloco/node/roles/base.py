@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
+from urllib.parse import urlsplit
 
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import RefusedError, RunDirError
@@ -61,6 +62,7 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, Commit, Hello, Message, RoundOpen, Welcome
 from geo_diloco.runtime.discovery.dht import Directory
+from geo_diloco.runtime.discovery.records import tcp_of_maddr
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import ControlLink, connect_control
 from geo_diloco.runtime.net.signing import sign_requests
@@ -69,6 +71,8 @@ from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.urls import url_from_address
 from geo_diloco.tape import Boot, TapeWriter
 from geo_diloco.tape.writer import TAPE_BYTES_KEPT
 
@@ -412,9 +416,18 @@ class Node(ABC):
             ctx.log.note("leave", f"the summary could not be written: {exc}", level="warning")
 
 
-def directory_status(directory: Directory) -> dict[str, Any]:
+def directory_status(directory: Directory, invite: Invite | None) -> dict[str, Any]:
     """Return the status fields on how many bootstraps this peer knows, and since when they have not answered."""
-    return {"bootstraps": {"count": directory.num_bootstraps, "silent_since": directory.silent_since}}
+    count = directory.num_bootstraps - (0 if invite is None else len(_author_maddrs(invite)))
+    return {"bootstraps": {"count": count, "silent_since": directory.silent_since}}
+
+
+def _author_maddrs(invite: Invite) -> set[str]:
+    """Return the DHT addresses of the peer that wrote the invite. They come last, and one is on a contact's host."""
+    identities = {maddr: maddr.rpartition("/")[2] for maddr in invite.bootstraps}
+    last = {maddr for maddr, identity in identities.items() if identity == identities[invite.bootstraps[-1]]}
+    hosts = {urlsplit(url_from_address(each)).hostname for each in invite.contacts}
+    return last if any(place and place[0] in hosts for place in map(tcp_of_maddr, last)) else set()
 
 
 def _local_peer(ctx: NodeContext) -> LocalPeer:

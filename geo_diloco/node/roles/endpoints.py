@@ -224,7 +224,7 @@ class Endpoints:
             version=__version__,
             refused=self._server.versions.refused(),
             **(self.rollback.status() if self.rollback else {}),
-            **directory_status(node.directory),
+            **directory_status(node.directory, ctx.invite),
             **node.transfers.bandwidth.status(),
         ).to_json()
 

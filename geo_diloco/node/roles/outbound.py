@@ -248,7 +248,7 @@ class OutboundNode(Node):
             "bytes_out": join.counters.blob_out + join.counters.control_out,
         }
         fields |= {"pace_ms": self._config.pace_ms} if self._config.pace_ms else {}
-        fields |= join.transfers.bandwidth.status() | directory_status(join.directory)
+        fields |= join.transfers.bandwidth.status() | directory_status(join.directory, join.invite)
         if not self._is_built:
             return RunStatus(**fields).to_json()
         status = self.core.status(self.driver.now())

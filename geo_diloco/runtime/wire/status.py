@@ -260,7 +260,7 @@ class DamageInfo(_StatusModel):
 
 
 class BootstrapInfo(_StatusModel):
-    count: int = 0
+    count: int = 0  # 0 if the peer knows only the DHT address of the invite's author
     silent_since: float | None = None
 
 

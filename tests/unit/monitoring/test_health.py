@@ -95,7 +95,8 @@ def status(changes):
         ({"role": "learner", "election": None, "connected": False}, "degraded disconnected"),
         (losses(2, 3) | {"disk_full": "1 MB left"}, "stalled disk_full loss_rising"),
         ({"election": election(unreachable=[seat(C)])}, "degraded standby_unreachable"),
-        ({"bootstraps": {"silent_since": 1.0}}, "degraded bootstraps_silent"),
+        ({"bootstraps": {"count": 1, "silent_since": 1.0}}, "degraded bootstraps_silent"),
+        ({"bootstraps": {"count": 0, "silent_since": 1.0}}, "healthy"),
         ({"backup": {"pending_s": 9000}}, "degraded backup_overdue"),
         ({"schedule": {"stop_tokens": 10**400}}, "unknown invalid_status"),
     ],
@@ -148,6 +149,20 @@ def test_the_nearest_limit_ends_the_run_and_only_minutes_pass_in_a_stall():
 def test_failover_needs_a_standby_and_a_majority_without_the_syncer():
     cases = election(), election(standbys=[]), election(electors=[seat(A), seat(B, here=False), seat(C)]), None
     assert [assess(status({"election": each})).failover.possible for each in cases] == [True, False, False, None]
+
+
+@pytest.mark.parametrize(
+    ("electors", "plan", "advice"),
+    [
+        ([seat(A)], "needs_third_peer", "failover needs a learner or a second standby."),
+        ([seat(A)], "needs_third_machine", "a learner or a second standby on a third machine."),
+        ([seat(A), seat(B)], "", "failover needs three electors."),
+        ([seat(A), seat(B, here=False), seat(C)], "", f"restart {B[:8]}, or add a standby."),
+    ],
+)
+def test_failover_advice_asks_for_a_machine_only_if_the_roster_needs_one(electors, plan, advice):
+    given = election(electors=electors) | {"roster_plan_code": plan}
+    assert assess(status({"election": given})).failover.text.endswith(advice)
 
 
 def test_the_verdict_names_lost_failover_but_not_in_a_run_without_standbys():
