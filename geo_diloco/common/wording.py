@@ -243,7 +243,7 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.LAYOUT_MISMATCH: "the peer's model has layout {layout:.12}, but this run has {run_layout:.12}",
     Why.SYNCER_CHANGED: "another peer is the syncer of term {term}",
     Why.HELLO_UNANSWERED: "no answer to the Hello message",
-    Why.BECAME_SYNCER: "elected",
+    Why.BECAME_SYNCER: "the peer that closed the connection is the syncer now",
     Why.REFUSED: "{refusal}: {reason}",
     Why.REFUSED_FOR_TERM: "the run continues in another term: {reason}",
     # What a learner is doing

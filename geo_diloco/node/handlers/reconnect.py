@@ -225,12 +225,11 @@ class Reconnector:
         reason = self._end_reason(dial)
         if reason and not self._is_leaving:
             address = address_from_url(dial.place[1])
-            text = (
-                "lost the syncer, searching for it" if dial.has_served else "no syncer at this address, still searching"
-            )
-            is_expected = self._is_finished() or (dial.task.cancelled() and not dial.has_served)
+            text = "lost the syncer" if dial.has_served else "found no syncer here"
+            text = f"{text} ({reason})" + "; searching for it" * (not self._is_syncer())
+            is_expected = self._is_finished() or self._is_syncer() or (dial.task.cancelled() and not dial.has_served)
             level: Level = "debug" if is_expected else "warning"
-            self._log.note(f"link {address}", f"{text}: {reason}", level=level)
+            self._log.note(f"link {address}", text, level=level)
             self._log.forget("syncer")
         return dial.is_up and self._driver.now() - dial.began > LASTED_S * 1000
 

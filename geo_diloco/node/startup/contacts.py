@@ -49,9 +49,13 @@ class ContactBook:
         own: Path | None = None,
         given: Sequence[str] = (),
         invited: Sequence[str] = (),
+        own_address: str = "",
     ) -> None:
-        """Use the file `own` besides the shared one. `given` comes from --contact, and `invited` from the invite."""
-        self._log = log
+        """Use the file `own` besides the shared one. `given` comes from --contact, and `invited` from the invite.
+
+        `own_address` is where this peer listened before a restart. It stays in the files, but is not a known contact.
+        """
+        self._log, self._own_address = log, own_address
         machine = RunDir(default_root(run)).contacts
         self._paths = [machine] if own is None else list(dict.fromkeys((machine, own)))
         self.given = Contacts(tuple(given))
@@ -61,7 +65,8 @@ class ContactBook:
     @property
     def known(self) -> Contacts:
         """The contacts from --contact, then the invite's, then the saved ones."""
-        return self.given.before(self._invited).before(self._saved)
+        others = tuple(each for each in self._saved.addresses if each != self._own_address)
+        return self.given.before(self._invited).before(Contacts(others, self._saved.maddrs))
 
     def origin(self, address: str) -> str:
         if address in self.given.addresses:

@@ -39,7 +39,7 @@ from geo_diloco.node.host.preflight import check_assets
 from geo_diloco.node.host.registry import register_folder
 from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot
-from geo_diloco.node.host.settings import directory_addresses, transfer_context_for
+from geo_diloco.node.host.settings import directory_addresses, http_address, read_ports, transfer_context_for
 from geo_diloco.node.search import (
     CANDIDATES_MAX,
     cancel_all,
@@ -150,8 +150,12 @@ class JoinContext:
             return []
         with suppress(DirectoryError, TimeoutError):
             async with asyncio.timeout(HEAD_START_S):
-                return await self.directory.find(self.invite.run)
+                return await self.other_records()
         return []
+
+    async def other_records(self) -> list[PeerRecord]:
+        """Return the run's records, without one that this peer left before a restart. Raises DirectoryError."""
+        return [each for each in await self.directory.find(self.invite.run) if each.peer != self.identity.peer_id]
 
     async def _find_mirrors(self) -> list[str]:
         """Return base URLs from the directory, then from the contacts."""
@@ -180,7 +184,8 @@ async def enter(
     run_dir.lock_identity(identity.peer_id)
     if proxy := _proxy_to((*config.contacts, *invite.contacts)):
         log.note("proxy", f"connecting through {proxy}")
-    where = directory_addresses(config)
+    where, port = directory_addresses(config), read_ports(run_dir).http
+    earlier = http_address(config, port) if serves and port else ""
     directory = await FallbackDirectory.start(
         initial_peers=[*invite.all_bootstraps, *config.bootstraps],
         addresses=where,
@@ -189,7 +194,9 @@ async def enter(
         state_dir=run_dir.directory,
         on_status=lambda status: log.note("directory", status, level="debug" if proxy else "info"),
     )
-    book = ContactBook(invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts)
+    book = ContactBook(
+        invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts, own_address=earlier
+    )
     join = JoinContext(invite, run_dir, identity, log, directory, transfer_context_for(config, run_dir), book)
     try:
         async with join.until_refused():
@@ -298,7 +305,7 @@ async def _by_directory(join: JoinContext) -> tuple[bytes, str]:
     await join.directory.wait_readable()
     while True:
         try:
-            candidates = directory_candidates(await join.directory.find(run), CANDIDATES_MAX)
+            candidates = directory_candidates(await join.other_records(), CANDIDATES_MAX)
         except DirectoryError as exc:
             join.log.note("directory", str(exc), level="warning", cause=exc)
         else:

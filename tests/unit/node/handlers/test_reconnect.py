@@ -136,6 +136,20 @@ def with_peer(monkeypatch: pytest.MonkeyPatch, script: Callable[[Peer], Awaitabl
     asyncio.run(scenario())
 
 
+def test_a_peer_that_is_elected_does_not_warn_of_the_link_that_it_closes(monkeypatch):
+    async def script(it):
+        ends = it.up("a:1")
+        it.hint(ANN, "a:1")
+        await it.wait_dialed("a:1")
+        it.core.election.role = "syncer"
+        ends.set_result("elected")
+        await asyncio.sleep(1)  # in virtual time
+        assert it.found == ["a:1", ""]
+        assert "a:1" not in it.log_text.getvalue()
+
+    with_peer(monkeypatch, script)
+
+
 def test_warnings_name_a_lost_syncer_and_stop_once_the_run_is_finished(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(it: Peer) -> None:
         ends = it.up("a:1")
@@ -145,8 +159,8 @@ def test_warnings_name_a_lost_syncer_and_stop_once_the_run_is_finished(monkeypat
         it.directory = [(EVE, "c:1")]
         ends.set_result("connection lost")
         await it.wait_until(lambda: it.dialed.count("c:1") == 2)
-        assert "link a:1: lost the syncer, searching for it: connection lost" in it.log_text.getvalue()
-        assert "link c:1: no syncer at this address, still searching: nobody is there" in it.log_text.getvalue()
+        assert "link a:1: lost the syncer (connection lost); searching for it" in it.log_text.getvalue()
+        assert "link c:1: found no syncer here (nobody is there); searching for it" in it.log_text.getvalue()
         it.up("b:1")
         it.hint(BOB, "b:1")
         await it.wait_dialed("b:1")

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -279,6 +280,22 @@ def test_joining_through_a_contact_is_logged_and_seeds_the_directory(tmp_path: P
         log.close()
         texts = [line["text"] for line in lines_of(tmp_path / "log.jsonl")]
         assert texts[0] == f"no bootstrap answers: joining through {good}, given by --contact"
+
+    with_session(go)
+
+
+def test_a_restarted_standby_does_not_look_for_the_run_at_its_own_address(tmp_path):
+    async def go(session):
+        joiner = joiner_in(tmp_path / "peer", session, EventLog())
+        await joiner.book.remember(Contacts(("127.0.0.1:1", "127.0.0.1:2")))
+        book = ContactBook(RUN, EventLog(), own_address="127.0.0.1:1")
+        assert (await book.read()).addresses == ("127.0.0.1:2",)
+        await book.remember(Contacts(("127.0.0.1:3",)))
+        assert "127.0.0.1:1" in (await joiner.book.read()).addresses, "other peers of this machine still need it"
+
+        records = [SimpleNamespace(peer=peer) for peer in (joiner.identity.peer_id, FOUNDER.peer_id)]
+        joiner.directory.can_find, joiner.directory.find = True, lambda run: asyncio.sleep(0, records)
+        assert await joiner.find_records() == records[1:]
 
     with_session(go)
 
