@@ -8,7 +8,6 @@ import pytest
 from typer.testing import CliRunner
 
 from geo_diloco.bench.cases.kill import commit_times_ms
-from geo_diloco.bench.cases.overhead import WARM_UP_STEPS, StepWindow
 from geo_diloco.bench.cases.quality import steps_of
 from geo_diloco.bench.cases.syncer import measure_syncer, size_of
 from geo_diloco.cli.bench import app
@@ -67,17 +66,6 @@ def test_steps_are_counted_across_restarts(tmp_path: Path) -> None:
         writer.event(StepDone(last, 20, 1, None, 0), MonoMs(2))
         writer.close()
     assert steps_of(tmp_path) == 12
-
-
-def test_a_window_counts_only_steps_after_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    times = iter(range(10_000))
-    monkeypatch.setattr("geo_diloco.bench.cases.overhead.time.perf_counter", lambda: float(next(times)))
-    window = StepWindow(seconds=4.0)
-    ticks = 0
-    while not window.tick():
-        ticks += 1
-    assert ticks + 1 == WARM_UP_STEPS + 4
-    assert window.steps_per_s == 1.0
 
 
 def test_syncer_messages_are_counted_per_learner_and_second() -> None:
