@@ -28,6 +28,8 @@ from geo_diloco.tape.old_wording import OLD_WORDING
 TAPE_VERSION = 5
 CODES_SINCE = 5
 """The first tape version that hashes the codes of reasons instead of their sentences."""
+_SCALARS = frozenset({int, float, str, bool, type(None)})
+_SORTED_JSON = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False)
 
 
 def effects_hash(effects: Sequence[Effect], tape_version: int = TAPE_VERSION) -> str:
@@ -40,8 +42,7 @@ def effects_hash(effects: Sequence[Effect], tape_version: int = TAPE_VERSION) ->
     else:
         messages: dict[int, Any] = {}
         records = [_effect_json(effect, messages) for effect in effects]
-    text = json.dumps(records, sort_keys=True, separators=(",", ":"))
-    return hashlib.blake2s(text.encode(), digest_size=8).hexdigest()
+    return hashlib.blake2s(_SORTED_JSON.encode(records).encode(), digest_size=8).hexdigest()
 
 
 def _effect_json(effect: Effect, messages: dict[int, Any]) -> dict[str, Any]:
@@ -62,15 +63,18 @@ def to_json(thing: Event | Effect) -> dict[str, Any]:
 
 def plain(thing: Any) -> Any:
     """Convert a dataclass to JSON values, without its class name."""
-    if dataclasses.is_dataclass(thing) and not isinstance(thing, type):
-        fields = {name: plain(getattr(thing, name)) for name in _field_names(type(thing))}
-        for name, spec in _optional_fields(type(thing)).items():
-            if is_omitted(spec, getattr(thing, name)):
-                del fields[name]
-        return fields
     if isinstance(thing, (tuple, list)):
-        return [plain(item) for item in thing]
-    return thing
+        return [item if type(item) in _SCALARS else plain(item) for item in thing]
+    if not hasattr(type(thing), "__dataclass_fields__"):
+        return thing
+    fields = {}
+    for name in _field_names(type(thing)):
+        value = getattr(thing, name)
+        fields[name] = value if type(value) in _SCALARS else plain(value)
+    for name, spec in _optional_fields(type(thing)).items():
+        if is_omitted(spec, getattr(thing, name)):
+            del fields[name]
+    return fields
 
 
 @functools.cache

@@ -23,6 +23,7 @@ TAPE_BYTES_KEPT = 28 << 20
 SEGMENTS_KEPT = 6
 """The number of rotated tape files kept: the first one, the two in which this process began, and the newest ones."""
 WAITING_BYTES_MAX = 64 << 20
+_JSON = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 
 
 class TapeWriter:
@@ -89,7 +90,7 @@ class TapeWriter:
         self._bytes_since_totals = 0
 
     def _write(self, record: dict[str, Any]) -> None:
-        line = json.dumps(record, separators=(",", ":")).encode() + b"\n"
+        line = _JSON.encode(record).encode() + b"\n"
         self._inputs.update(line)
         self._bytes_since_totals += len(line)
         self._file.write(line)

@@ -25,7 +25,8 @@ from geo_diloco.protocol.messages import ShareCursor
 from geo_diloco.protocol.shares.table import END
 from geo_diloco.runtime.driver import Driver
 
-PREFETCH_BATCHES = 8
+PREFETCH_BATCHES = 16
+"""The most batches that are read ahead. Reading resumes when half of them are left, which saves thread switches."""
 GRANT_WAIT_S = 10.0
 """How long a connected learner without shares waits before it reads data that is not leased to it."""
 POLL_S = 0.1
@@ -82,7 +83,9 @@ class LeasedBatches:
         rows: list[NDArray[Any]] = []
         with self._changed:
             while len(rows) < self._spec.batch_size:
-                self._wait_for_item(check)
+                if not self._queue:
+                    self._changed.notify_all()
+                    self._wait_for_item(check)
                 number, cursor, tokens = self._queue.popleft()
                 if number != _UNLEASED:
                     if not self._unreported:
@@ -90,8 +93,9 @@ class LeasedBatches:
                     self._taken[number] = self._unreported[number] = cursor
                 if tokens is not None:
                     rows.append(tokens)
+            if 2 * len(self._queue) <= PREFETCH_BATCHES * self._spec.batch_size:
                 self._changed.notify_all()
-        return torch.from_numpy(np.stack(rows).astype(np.int64, copy=False))
+        return torch.from_numpy(np.array(rows, dtype=np.int64))
 
     def close(self) -> None:
         """Stop reading. A read that is blocked is left to end in the background."""

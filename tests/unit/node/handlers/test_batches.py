@@ -46,7 +46,7 @@ class Loader:
             raise DataError("unreadable")
         for index in range(cursor, self.lengths[share]):
             self.num_read += 1
-            if self.num_read > 2 * batches.PREFETCH_BATCHES:
+            if self.num_read > 2 * batches.PREFETCH_BATCHES - 2:  # the end of a share also takes a place
                 self.is_full.set()
             yield np.array([epoch, share, index], dtype=np.uint16), index + 1
 
@@ -82,6 +82,13 @@ def test_batches_span_shares_and_a_checkpoint_counts_only_what_was_taken(loader:
     loader.feed(Saved(1, 1, 6))
     assert dict(loader.saves[0].shares) == {0: END, 1: END, 6: 1}
     assert loader.num_read <= 2 * batches.PREFETCH_BATCHES + 3
+
+
+def test_reading_resumes_after_the_queue_was_full(loader: Loader) -> None:
+    loader.grant({2: 0})
+    assert loader.is_full.wait(60)
+    count = 3 * batches.PREFETCH_BATCHES
+    assert [row[2] for _ in range(count) for row in loader.take()] == list(range(2 * count))
 
 
 def test_prefetched_data_of_a_revoked_share_is_dropped(loader: Loader) -> None:
