@@ -17,6 +17,11 @@ TEST_COMMAND = (
 CODE = re.compile(r"^```.*?^```|``.+?``|`[^`\n]+`", re.M | re.S)
 LINK = re.compile(r"\]\(\s*<?([^)\s>]+)>?(?:\s+\"[^\"]*\")?\s*\)|^ {0,3}\[[^\]^]+\]:\s*<?(\S+?)>?\s*$", re.M)
 URL_SCHEME = re.compile(r"[a-z][a-z0-9+.-]*:", re.I)
+VERSION = re.compile(r"(?<![\d.])\d+\.\d+\.\d+(?!\.?\d)")
+LABEL = re.compile(r"\bmeasured\s+(?:[\w-]+\s+){0,3}?version\s+(\d+\.\d+\.\d+)", re.I)
+BASELINE = re.compile(r"^\*Measured [^*]*against\s+(\d+\.\d+\.\d+)\s+in\s+the\s+same\s+run", re.M)
+COMMAND = re.compile(r"(?:`|^)(?:geo-diloco )?(?:bench \w|demo\b|simulate \w|python -m \w|pytest )", re.M)
+FIGURE = re.compile(r"\|\s*[-+]?\d[\d.,]*\s*(?:%|\w{1,2})?\s*\||\d(?:%| times\b)")
 
 
 def test_the_readme_has_both_commands_word_for_word(repository: Path) -> None:
@@ -90,6 +95,41 @@ def test_the_index_and_the_navigation_list_every_page(repository: Path) -> None:
     indexed = {target.partition("#")[0] for target in _links((docs / "index.md").read_text("utf-8"))}
     assert pages - indexed == {"index.md"}
     assert set(re.findall(r"[\w/-]+\.md", (repository / "mkdocs.yml").read_text("utf-8"))) == pages
+
+
+def _unsupported_figures(page: str, version: str) -> Iterator[str]:
+    """Yield a description of each section of a benchmark page that is outdated, or lacks its label or command."""
+    for section in re.split(r"^#{2,} ", page, flags=re.M)[1:]:
+        heading = section.partition("\n")[0]
+        if set(VERSION.findall(section)) - {version, *BASELINE.findall(section)}:
+            yield f"{heading}: names another version"
+        if FIGURE.search(CODE.sub("", section)) and not LABEL.search(section):
+            yield f"{heading}: has no label"
+        if LABEL.search(section) and not COMMAND.search(section):
+            yield f"{heading}: has no command"
+
+
+def test_every_figure_is_of_this_version_and_has_its_command(repository: Path) -> None:
+    """After a change of version, measure each figure again or delete it."""
+    version, docs = geo_diloco.__version__, repository / "docs"
+    labels = [(page.name, each) for page in docs.rglob("*.md") for each in LABEL.findall(page.read_text("utf-8"))]
+    assert labels and not [label for label in labels if label[1] != version]
+    assert not list(_unsupported_figures((docs / "reference/benchmarks.md").read_text("utf-8"), version))
+
+
+def test_the_figure_checker_finds_old_and_unsupported_figures() -> None:
+    page = (
+        "# Benchmarks\n"
+        "## Good\n*Measured with version 2.0.0, against 1.0.0 in the same run.*\n`bench a`: 5%, and 9% with 1.0.0.\n"
+        "## Method\n`bench b --share 5%` starts 4 learners on 127.0.0.1.\n"
+        "## Old\n*Measured with version 1.0.0.*\n`bench c`: 5%.\n"
+        "## Mixed\n*Measured with version 2.0.0.*\n`bench d`: 5%, and 9% with version 1.0.0.\n"
+        "### Unlabelled\n`bench e`\n| int4 | 0.47 GB |\n"
+        "## Bare\n*Measured with version 2.0.0.*\n`Learner.step` takes 5%.\n"
+    )
+    assert list(_unsupported_figures(page, "2.0.0")) == [
+        "Old: names another version", "Mixed: names another version", "Unlabelled: has no label", "Bare: has no command",
+    ]  # fmt: skip
 
 
 def test_the_api_reference_lists_every_public_name(repository: Path) -> None:
