@@ -18,6 +18,8 @@ __all__ = ["CODES", "STATES", "Failover", "Health", "Observation", "Problem", "T
 HealthState = Literal["healthy", "starting", "degraded", "stalled", "finished", "unknown"]
 STATES: tuple[HealthState, ...] = get_args(HealthState)
 CODES = tuple(REMEDIES)
+_DELAYS = ("not_durable", "commits_blocked", "round_overdue", "overloaded", "loss_rising")
+"""The problems that a rollback in progress may explain."""
 _NO_TREND = Trend("unknown", "The current loss is unknown.")
 _NO_FAILOVER = Failover(None, "Unknown without a current status.")
 
@@ -95,16 +97,25 @@ def _assess(status: RunStatus) -> Health:
     problems = [] if status.finished else list(find_problems(status))
     if trend.state == "rising" and not status.finished:
         problems.append(problem("loss_rising", "degraded", trend.text))
+    if note := _rollback_text(status):
+        problems = [replace(each, cause=f"{each.cause} {note}") if each.code in _DELAYS else each for each in problems]
     problems.sort(key=lambda each: get_args(Severity).index(each.severity))
     state, summary = (problems[0].severity, problems[0].cause) if problems else _normal_state(status)
     eta_s, eta_text = time_left(status, is_stalled=state == "stalled")
     return Health(state, summary, tuple(problems), trend, eta_s, eta_text, failover(status))
 
 
+def _rollback_text(status: RunStatus) -> str:
+    text = printable(status.rollback_progress[:300])
+    return text and f"{text[0].upper()}{text[1:]}."
+
+
 def _normal_state(status: RunStatus) -> tuple[HealthState, str]:
     if status.finished:
         reason = f": {printable(status.finish_reason[:200])}" if status.finish_reason else ""
         return "finished", f"The run is finished{reason}."
+    if note := _rollback_text(status):
+        return "healthy", note
     if not status.commits:
         return "starting", "Waiting for the first commit."
     count = sum(each.state == "training" for each in status.learners)

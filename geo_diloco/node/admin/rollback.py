@@ -94,7 +94,8 @@ def rollback(
         return "the rollback is cancelled, and the run continues from its current weights"
     peer = Identity.load_or_create(folder.key if folder.key.exists() else folder.identity_key).peer_id
     name = f"snapshot {record.commit}" + ("" if record.loss is None else f" (held-out loss {record.loss:.4f})")
-    if not confirm(f"The model goes back to {name}. All training since then is discarded."):
+    pause = "Merging pauses while the standbys and learners download that model."
+    if not confirm(f"The model goes back to {name}. All training since then is discarded. {pause}"):
         return "nothing is rolled back"
     asyncio.run(_roll_back(run, peer, record.commit))
     return f"the run continues from {name}"

@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
+from geo_diloco.common.observability import size_text
 from geo_diloco.errors import GeoDilocoError, RefusedError
 from geo_diloco.manifest import CodecSpec, FragmentId
 from geo_diloco.node.host.context import NodeContext
@@ -48,6 +49,8 @@ class RollbackHandler:
         self._put_update, self._has_diverged = put_update, has_diverged
         self._archive = SnapshotArchive(ctx.run_dir.snapshots)
         self._is_busy = False
+        self._ordered_at = 0
+        """The chain's newest entry when the last order arrived."""
         self.failure = ""
         """Why the last order was not carried out."""
 
@@ -69,12 +72,29 @@ class RollbackHandler:
         is_live, problem = self._driver.core.ledger.finished is None, self.loss_problem()
         return problem and f"{problem}; {REMEDY if is_live else 'use `geo-diloco export RUN_DIR --snapshot best`'}"
 
+    def progress(self) -> str:
+        """On the syncer, say what merging waits for between a rollback order and the first merge after it."""
+        ledger = self._driver.core.ledger
+        if not self._driver.core.serves:
+            return ""
+        if self._is_busy:
+            done = sum(head.rollback > self._ordered_at for head in ledger.heads)
+            return f"rolling back: the electors have stored {done} of {len(ledger.heads)} fragments; {self._pause_text}"
+        is_newest = self.completed and ledger.timeline and not ledger.timeline[-1].participants
+        return f"the model is rolled back; {self._pause_text}" if is_newest else ""
+
+    @property
+    def _pause_text(self) -> str:
+        size = size_text(4 * sum(self._ctx.layout.num_elements))
+        return f"merging resumes once the learners have downloaded the model ({size}) and trained on it"
+
     def status(self) -> dict[str, Any]:
         core = self._driver.core
         return {
             "loss_warning": self.warning(),
             "loss_problem": self.loss_problem(),
             "rollback": self.completed,
+            "rollback_progress": self.progress(),
             "rollback_error": self.failure,
             "rollback_interrupted": core.serves and not self._is_busy and is_partly_restored(core.ledger.heads),
         }
@@ -110,8 +130,8 @@ class RollbackHandler:
         return self._begin(f"snapshot {record.commit}", partial(self._prepare_archived, record))
 
     def _begin(self, target: str, prepare: Callable[[], Awaitable[RollbackAsked]]) -> str:
-        self._is_busy, self.failure = True, ""
-        self._ctx.log.note("rollback", f"the run's owner requested a rollback to {target}")
+        self._is_busy, self._ordered_at, self.failure = True, self._driver.core.ledger.seq, ""
+        self._ctx.log.note("rollback", f"the run's owner requested a rollback to {target}; {self._pause_text}")
         self._driver.start(self._restore(target, prepare), name="rollback")
         return f"rolling back to {target}"
 

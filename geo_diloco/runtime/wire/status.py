@@ -384,6 +384,7 @@ class RunStatus(_StatusModel):
     loss_warning: str = ""  # set while the held-out loss is far above its best, or not finite
     loss_problem: str = ""  # `loss_warning` without its remedy; empty before 0.4.0
     rollback: int = 0  # the entry at which the last complete rollback began
+    rollback_progress: str = ""  # on the syncer: what merging waits for, from a rollback order to the next merge
     rollback_error: str = ""  # why this peer could not carry out the last rollback order
     rollback_interrupted: bool = False  # the syncer merges nothing until the owner repeats or cancels a rollback
     mirror: str | None = None  # why the peer does not mirror blobs

@@ -108,13 +108,16 @@ def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
             rollback(folder, 0)
         assert not any(each.restores for each in commits(folder))
 
+        assert not founder.status()["rollback_progress"]
         assert f"continues from snapshot {kept['snapshot']}" in command("rollback", folder, "--yes")
+        wait_until(lambda: "rolled back; merging resumes" in founder.status()["rollback_progress"], "the explanation")
         trainer.wait_for_weights(tmp_path / "best")
         trainer.wait_for_weights(export(tmp_path / "learner", tmp_path / "newest"))
         wait_until(lambda: loss_after_rollback(founder), "a measurement")
         assert loss_after_rollback(founder) == kept["heldout_loss"]
         wait_until(lambda: not founder.status().get("loss_warning"), "the warning to end")
         trainer.train(lambda: best(folder)["heldout_loss"] < kept["heldout_loss"])
+        assert not founder.status()["rollback_progress"]
     results = [replay(tmp_path / name / "tape.jsonl") for name in ("founder", "learner")]
     assert [(each.divergence, each.merges_missing) for each in results] == [(None, 0)] * 2
 

@@ -122,6 +122,13 @@ def test_a_standby_that_lost_the_syncer_is_not_blamed():
     assert found.cause == "Syncer abababab does not answer standby efefefef." and "doctor" not in found.remedy
 
 
+@pytest.mark.parametrize("changes", [{}, pending(20), waited(90), losses(1, 2)])
+def test_a_rollback_explains_the_pause_without_hiding_a_problem(changes):
+    health = assess(status(changes | {"rollback_progress": "rolling back: 3 of 24 fragments"}))
+    assert health.summary.endswith("Rolling back: 3 of 24 fragments.")
+    assert health.state == assess(status(changes)).state
+
+
 def test_the_guide_lists_every_code():
     guide = (Path(__file__).parents[3] / "docs/guides/health.md").read_text()
     assert [code for code in CODES if f"`{code}`" not in guide] == []
