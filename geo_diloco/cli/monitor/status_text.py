@@ -259,7 +259,11 @@ def _bootstrap_lines(status: RunStatus) -> list[str]:
     from geo_diloco.runtime.discovery.directory import silence_text
 
     since = status.bootstraps.silent_since
-    return [silence_text(since)] if since is not None and 0 < since < 1e11 else []
+    if since is None or not 0 < since < 1e11:
+        return []
+    if not status.bootstraps.count:
+        return ["the DHT address in this peer's invite does not answer; new peers may need --contact HOST:PORT"]
+    return [silence_text(since)]
 
 
 # ---- learners and rounds -----------------------------------------------------------------------------------------
@@ -337,10 +341,11 @@ def _bulk_lines(status: RunStatus) -> list[str]:
     for item in status.transfers:
         left = "stalled" if item.left_s is None else f"{item.left_s:.0f} s left"
         resumed = f", resumed {item.resumed} times" if item.resumed else ""
+        peers = ", ".join(each.removeprefix("http://") for each in item.addresses)  # transfers use TLS
         moved = f"{item.bytes / 1e6:.1f} of {item.bytes_total / 1e6:.1f} MB"
         lines.append(
             f"  {item.direction} {plain_text(item.what)}: {moved}, {item.bytes_per_s * 8 / 1e6:.2f} Mbit/s, "
-            f"{left}, with {plain_text(', '.join(item.addresses)) or 'no peer yet'}{resumed}"
+            f"{left}, with {plain_text(peers) or 'no peer yet'}{resumed}"
         )
     return lines
 

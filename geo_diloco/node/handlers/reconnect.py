@@ -225,8 +225,8 @@ class Reconnector:
         reason = self._end_reason(dial)
         if reason and not self._is_leaving:
             address = address_from_url(dial.place[1])
-            text = "lost the syncer" if dial.has_served else "found no syncer here"
-            text = f"{text} ({reason})" + "; searching for it" * (not self._is_syncer())
+            text = "lost the syncer, searching for it" if dial.has_served else "found no syncer here, trying others"
+            text = "this peer is the syncer now" if self._is_syncer() else f"{text}: {reason}"
             is_expected = self._is_finished() or self._is_syncer() or (dial.task.cancelled() and not dial.has_served)
             level: Level = "debug" if is_expected else "warning"
             self._log.note(f"link {address}", text, level=level)
@@ -264,7 +264,7 @@ class Reconnector:
         """Return why a dial ended, or an empty string if another connected first. Record a final refusal."""
         task = dial.task
         if task.cancelled():
-            return "" if dial.is_superseded else "that peer is not the syncer"
+            return "" if dial.is_superseded else f"that peer is {'no longer' if dial.has_served else 'not'} the syncer"
         failure = task.exception()
         if isinstance(failure, RefusedError) and self._is_final(dial.place[0]):
             self.refused = failure

@@ -163,7 +163,7 @@ class ProgressLogger:
 
     def _syncer_text(self, status: PeerStatus) -> str:
         opened = self._driver.core.election.opened
-        if opened is None or not self._is_connected():
+        if opened is None or opened.syncer == self._driver.core.peer or not self._is_connected():
             return "not connected to a syncer" + ("" if status.training is None else ", training continues")
         return f"{opened.syncer[:8]} is the syncer"
 

@@ -353,6 +353,9 @@ def test_status_asks_contacts_and_says_if_new_peers_need_one(node: FakeNode) -> 
     node.more_status = {"bootstraps": {"count": 1, "silent_since": at}}
     said = "no bootstrap answers since 14:02; the run goes on, new peers need a contact (--contact HOST:PORT)"
     assert said in run("status", LOCAL.to_string(), "--verbose").stdout.splitlines()
+    node.more_status = {"bootstraps": {"count": 0, "silent_since": at}, "transfers": [{"with": ["http://a:1"]}]}
+    said = run("status", LOCAL.to_string(), "--verbose").stdout
+    assert "bootstrap" not in said and "may need --contact" in said and "with a:1" in said
     node.more_status = {"bootstraps": {"count": 1, "silent_since": 1e300}}
     assert "bootstrap" not in run("status", LOCAL.to_string(), "--verbose").stdout
 

@@ -55,8 +55,8 @@ def test_status_names_limits_and_what_each_transfer_is_doing() -> None:
     lines = status_text(STATUS | transfers).splitlines()[-3:]
     assert lines == [
         "limits of abababab: max up 10 Mbit/s, 0.50 of 50 GB used today, not mirroring: used up",
-        "  down blob 12ab?: 12.0 of 100.0 MB, 10.00 Mbit/s, 70 s left, with http://192.0.2.1:31340, resumed 2 times",
-        "  down blob 12ab?: 12.0 of 100.0 MB, 10.00 Mbit/s, stalled, with http://192.0.2.1:31340",
+        "  down blob 12ab?: 12.0 of 100.0 MB, 10.00 Mbit/s, 70 s left, with 192.0.2.1:31340, resumed 2 times",
+        "  down blob 12ab?: 12.0 of 100.0 MB, 10.00 Mbit/s, stalled, with 192.0.2.1:31340",
     ]
 
 

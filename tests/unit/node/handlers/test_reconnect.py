@@ -159,8 +159,8 @@ def test_warnings_name_a_lost_syncer_and_stop_once_the_run_is_finished(monkeypat
         it.directory = [(EVE, "c:1")]
         ends.set_result("connection lost")
         await it.wait_until(lambda: it.dialed.count("c:1") == 2)
-        assert "link a:1: lost the syncer (connection lost); searching for it" in it.log_text.getvalue()
-        assert "link c:1: found no syncer here (nobody is there); searching for it" in it.log_text.getvalue()
+        assert "link a:1: lost the syncer, searching for it: connection lost" in it.log_text.getvalue()
+        assert "link c:1: found no syncer here, trying others: nobody is there" in it.log_text.getvalue()
         it.up("b:1")
         it.hint(BOB, "b:1")
         await it.wait_dialed("b:1")

@@ -30,7 +30,7 @@ class Peer:
 
     def __init__(self, folder: Path, *, may_serve: bool = True) -> None:
         self.ms = 1_000_000
-        self.serves = False
+        self.serves, self.peer = False, ANN
         self.ledger = SimpleNamespace(finished=None)
         self.election = SimpleNamespace(opened=SimpleNamespace(syncer=SYNCER), record=SimpleNamespace(term=2))
         self.is_connected = True
@@ -90,6 +90,11 @@ class Peer:
 @pytest.fixture
 def peer(tmp_path: Path) -> Peer:
     return Peer(tmp_path)
+
+
+def test_a_peer_that_has_handed_over_does_not_name_itself_as_the_syncer(peer):
+    peer.peer = SYNCER
+    assert peer.poll(FIRST_S)[0].endswith("not connected to a syncer")
 
 
 def test_a_learner_logs_its_progress_once_a_minute(peer: Peer) -> None:
