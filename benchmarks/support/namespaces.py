@@ -143,6 +143,10 @@ class Namespaces:
     def address(host: int) -> str:
         return f"10.77.0.{host + 1}"
 
+    def path(self, host: int) -> str:
+        """Return the file through which other processes can enter the host's namespace."""
+        return f"/proc/{os.getpid()}/fd/{self._hosts[host]}"
+
     def run(self, host: int, *commands: str) -> None:
         """Run configuration commands on a host."""
         with self.inside(host):
@@ -151,7 +155,7 @@ class Namespaces:
 
     def place_behind(self, host: int, router: int, *, nat: bool) -> str:
         """Move a host into a router's LAN and return the router's address there. Without `nat`, nothing gets out."""
-        lan, device, namespace = f"192.168.{host}", f"lan{host}", f"/proc/{os.getpid()}/fd/{self._hosts[host]}"
+        lan, device, namespace = f"192.168.{host}", f"lan{host}", self.path(host)
         self.run(
             router,
             f"ip link add name {device} up type veth peer name lan netns {namespace}",
@@ -192,6 +196,12 @@ class Namespaces:
 
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+def enter_namespace(path: str) -> None:
+    """Move the current thread for good to the host with this `Namespaces.path`."""
+    with open(path, "rb") as file:
+        _enter(file.fileno())
 
 
 def _open_own() -> int:

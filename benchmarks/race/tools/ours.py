@@ -1,0 +1,93 @@
+"""geo_diloco: a founder, two standbys, and learners with their own model and loop."""
+
+from __future__ import annotations
+
+import time
+import traceback
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+import torch
+
+import geo_diloco
+from benchmarks.race.task import BATCH, CONTEXT, ByteTransformer, heldout_rows, inner_optimizer
+from benchmarks.race.worker import PORT, Job, PacedSteps, publish
+from geo_diloco.node import run_standby
+from geo_diloco.runtime.discovery.dht import load_library
+from geo_diloco.training.evaluate import Evaluator
+
+ELECTORS = 3
+
+load_library()  # like the imports above, this happens once, before the jobs are forked
+
+
+@geo_diloco.model_factory
+class PublishingTransformer(ByteTransformer):
+    """The race's model, which gives the referee the merged weights whenever a server measures them."""
+
+    def __init__(self, seed: int, folder: str, corpus: str) -> None:
+        super().__init__(seed)
+        self._folder, self._rows = Path(folder), heldout_rows(Path(corpus))[:16]
+
+    def heldout_loss(self) -> float:
+        is_audit = any(frame.f_code is Evaluator.sample.__code__ for frame, _ in traceback.walk_stack(None))
+        if not is_audit:  # an audit tries out one learner's contribution
+            publish(self._folder, self.parameters())
+        with torch.no_grad():
+            return float(self(self._rows))
+
+
+def write_manifest(job: Job) -> Path:
+    """Write what `init --factory` would, with more frequent evaluation and the trial's settings."""
+    arguments = {"seed": job.seed, "folder": job.race_dir, "corpus": job.corpus}
+    tables: dict[str, dict[str, Any]] = {
+        "model": {"factory": "benchmarks.race.tools.ours:PublishingTransformer", "factory_arguments": arguments},
+        "data": {"own": "script", "sequence_length": CONTEXT, "batch_size": BATCH},
+        "inner": {"schedule": "constant"},
+        "sync": {"interval_steps": 24, "num_fragments": 4},
+        "stop": {"minutes": 60.0},
+        "election": {"one_machine": True},  # the emulated hosts have one machine id
+        "evaluation": {"every_seconds": 2.0},
+    }
+    for key, value in job.settings.items():
+        *parents, name = key.split(".")
+        table: dict[str, Any] = tables
+        for parent in parents:
+            table = table.setdefault(parent, {})
+        table[name] = value
+    path = job.folder / "run.toml"
+    path.write_text(tomli_w.dumps(tables), "utf-8")
+    return path
+
+
+def machine_settings(job: Job) -> dict[str, Any]:
+    settings = {"run_dir": job.folder / job.name, "threads": 1, "device": "cpu"}
+    return settings if job.role == "learner" else settings | {"host": "0.0.0.0", "announce": job.address, "port": PORT}
+
+
+def coordinator(job: Job) -> None:
+    source = job.folder / job.name if job.has_started else write_manifest(job)
+    with geo_diloco.found(source, **machine_settings(job)) as founder:
+        job.share("invite", founder.invite)
+        while not job.has_started and len(founder.status()["election"]["electors"]) < ELECTORS:
+            time.sleep(0.5)
+        job.wait_for_start()
+        founder.wait_finished()
+
+
+def standby(job: Job) -> None:
+    run_standby(job.shared("invite"), geo_diloco.PeerConfig(**machine_settings(job)))
+
+
+def learner(job: Job) -> None:
+    model = ByteTransformer(job.seed)
+    optimizer, steps = inner_optimizer(model.parameters()), PacedSteps(job, model)
+    with geo_diloco.join(job.shared("invite"), elector=False, **machine_settings(job)) as peer:
+        member = peer.learner(model, optimizer, sets_learning_rate=False)
+        job.wait_for_start()
+        while True:
+            steps.backward(optimizer)
+            optimizer.step()
+            if member.step(tokens=BATCH * CONTEXT):
+                break

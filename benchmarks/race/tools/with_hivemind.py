@@ -1,0 +1,127 @@
+"""`hivemind.Optimizer` with local updates, which averages the parameters in the background."""
+
+from __future__ import annotations
+
+import math
+import signal
+import time
+from typing import Any
+
+import hivemind
+from hivemind.compression import Float16Compression, NoCompression, RoleAdaptiveCompression, SizeAdaptiveCompression
+
+from benchmarks.race.task import BATCH, LEARNERS, ByteTransformer, inner_optimizer
+from benchmarks.race.worker import PORT, Job, PacedSteps, publish
+from geo_diloco.bench.cases.hivemind_codecs import UNIFORM_8BIT, averager_codec
+
+REPORT_S = 2.0
+
+
+def start_dht(job: Job, port: int, **options: Any) -> Any:
+    """Start a DHT peer that uses no relay and no public peer."""
+    return hivemind.DHT(
+        start=True,
+        host_maddrs=[f"/ip4/{job.address}/tcp/{port}"],
+        use_ipfs=False,
+        use_relay=False,
+        use_auto_relay=False,
+        auto_nat=False,
+        nat_port_map=False,
+        startup_timeout=60,
+        wait_timeout=1.5,
+        **options,
+    )
+
+
+def coordinator(job: Job) -> None:
+    dht = start_dht(job, PORT, identity_path=str(job.folder / "identity"))  # so a restart keeps its address
+    job.share("address", str(dht.get_visible_maddrs()[0]))
+    job.wait_for_start()
+    signal.pause()
+
+
+def compression(bits: int) -> Any:
+    """Return float16, or the mix of hivemind's ALBERT example: 8 bits for large tensors and float16 for the others."""
+    if bits == 16:
+        return Float16Compression()
+    return SizeAdaptiveCompression(
+        threshold=1024, less=Float16Compression(), greater_equal=averager_codec(UNIFORM_8BIT)
+    )
+
+
+def overlap_averaging(averager: Any) -> None:
+    """Let local steps continue during a round, as the documentation of `delay_state_averaging` promises.
+
+    With local updates, hivemind 1.1.12 waits for the running round before each step. This hides the round from those
+    steps. hivemind itself then adds the round's change to the newer parameters.
+    """
+    step = averager.step
+
+    def step_without_waiting(**options: Any) -> Any:
+        if not options.get("optimizer_step"):
+            return step(**options)
+        running, averager.pending_updates = averager.pending_updates, set()
+        try:
+            return step(**options)
+        finally:
+            averager.pending_updates |= running
+
+    averager.step = step_without_waiting
+
+
+def limit_reports(tracker: Any) -> None:
+    """Report progress to the DHT every `REPORT_S` and at each new epoch. A report per step would fill the thin link."""
+    report, reported_at = tracker.should_report_progress.set, -math.inf
+
+    def report_sometimes() -> None:
+        nonlocal reported_at
+        if time.monotonic() - reported_at >= REPORT_S or tracker.local_progress.samples_accumulated == 0:
+            reported_at = time.monotonic()
+            report()
+
+    tracker.should_report_progress.set = report_sometimes
+
+
+def publish_averages(job: Job, averager: Any) -> None:
+    """Publish the result of each round, which is closer to the other peers than the local model is."""
+    apply = averager._apply_averaging_results_
+
+    def publish_and_apply() -> None:
+        with averager.get_tensors() as tensors:
+            publish(job.folder, tensors)
+        apply()
+
+    averager._apply_averaging_results_ = publish_and_apply
+
+
+def learner(job: Job) -> None:
+    settings, model = job.settings, ByteTransformer(job.seed)
+    steps = PacedSteps(job, model)
+    optimizer = hivemind.Optimizer(
+        dht=start_dht(job, 0, initial_peers=[job.shared("address")]),
+        run_id="race",
+        optimizer=inner_optimizer(model.parameters()),
+        batch_size_per_step=BATCH,
+        target_batch_size=settings["epoch_steps"] * BATCH,
+        use_local_updates=True,
+        delay_state_averaging=True,
+        matchmaking_time=settings["matchmaking_s"],
+        averaging_timeout=15.0,
+        next_chunk_timeout=5.0,
+        load_state_timeout=30.0,
+        state_averaging_compression=compression(settings["bits"]),
+        load_state_compression=RoleAdaptiveCompression(parameter=Float16Compression(), default=NoCompression()),
+        averager_opts={"target_group_size": LEARNERS, "request_timeout": settings["matchmaking_s"] / 2},
+        tracker_opts={"default_refresh_period": 1.0, "max_refresh_period": 3.0, "metadata_expiration": 15.0},
+        verbose=True,
+    )
+    limit_reports(optimizer.tracker)
+    overlap_averaging(optimizer.state_averager)
+    if job.rank == 0:
+        publish_averages(job, optimizer.state_averager)
+    if job.has_started:
+        optimizer.load_state_from_peers()
+    job.wait_for_start()
+    while True:
+        steps.backward(optimizer.opt)
+        optimizer.step()
