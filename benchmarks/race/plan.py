@@ -14,10 +14,10 @@ from benchmarks.race.referee import time_to_target
 Record = Mapping[str, Any]
 RESULTS = Path(__file__).parent / "results"
 
-TARGET = 2.34
-LIMIT_S = 400.0
-STEP_S = 0.2
-MBIT_PER_S = 1.4
+TARGET = 2.39
+LIMIT_S = 360.0
+STEP_S = 0.25
+MBIT_PER_S = 1.1
 """Sending the float32 model and receiving it back takes about 24 steps at this rate."""
 ROUND_TRIP_MS = 50.0
 RESTART_S = 5.0
@@ -59,8 +59,16 @@ CONDITIONS = {
 }
 
 _HIVEMIND = {"epoch_steps": 144, "matchmaking_s": 3.0, "bits": 16}
-_TORCHFT = {"interval_steps": 24, "fragments": 2, "delay_steps": 6, "alpha": 0.5, "lr": 1.0, "momentum": 0.5}
-_FLOWER = {"interval_steps": 72, "lr": 1.0, "momentum": 0.0}
+_TORCHFT = {
+    "interval_steps": 24,
+    "fragments": 2,
+    "delay_steps": 6,
+    "alpha": 0.5,
+    "lr": 1.0,
+    "momentum": 0.5,
+    "timeout_s": 10,
+}
+_FLOWER = {"interval_steps": 60, "lr": 1.0, "momentum": 0.0}
 TRIALS: dict[str, list[tuple[str, dict[str, Any]]]] = {
     OURS: [("steady", {})],
     "hivemind": [("steady", _HIVEMIND)],

@@ -9,7 +9,8 @@ from benchmarks.race import plan
 from benchmarks.race.plan import Record, seconds_of
 
 _LEFT, _TOP, _WIDTH, _HEIGHT, _GAP = 62, 44, 246, 230, 22
-_LOSS_MIN, _LOSS_MAX = 2.3, 2.7
+_LOSS_MIN, _LOSS_MAX = 2.35, 2.8
+_TENTHS = range(24, 29)
 _HEAD = """<svg xmlns="http://www.w3.org/2000/svg" width="860" height="330" viewBox="0 0 860 330" role="img">
 <title>Held-out loss over time for four tools in three conditions</title>
 <style>
@@ -46,7 +47,7 @@ def _panel(title: str, records: Mapping[str, Record]) -> Iterator[str]:
     span_s = 50 * math.ceil(max((each["duration_s"] for each in records.values()), default=plan.LIMIT_S) / 50)
     scale = _WIDTH / span_s
     yield f'<text class="title" x="{_WIDTH / 2}" y="-16">{title}</text>'
-    for tenths in range(round(10 * _LOSS_MIN), round(10 * _LOSS_MAX) + 1):
+    for tenths in _TENTHS:
         yield f'<path class="grid" d="M0 {_y(tenths / 10)}h{_WIDTH}"/>'
     for seconds in range(0, span_s, 50 if span_s <= 300 else 100):
         yield f'<text x="{seconds * scale:.1f}" y="{_HEIGHT + 18}">{seconds}</text>'
@@ -67,7 +68,7 @@ def _panel(title: str, records: Mapping[str, Record]) -> Iterator[str]:
 def draw(records: Mapping[tuple[str, str], Record]) -> str:
     """Return the plot of one record for each condition and tool."""
     parts = [_HEAD]
-    for tenths in range(round(10 * _LOSS_MIN), round(10 * _LOSS_MAX) + 1):
+    for tenths in _TENTHS:
         parts.append(f'<text class="end" x="{_LEFT - 8}" y="{_TOP + _y(tenths / 10) + 4}">{tenths / 10}</text>')
     parts.append(f'<text transform="translate(20 {_TOP + _HEIGHT / 2}) rotate(-90)">Held-out loss</text>')
     parts.append(f'<text x="{_LEFT + 1.5 * _WIDTH + _GAP}" y="{_TOP + _HEIGHT + 42}">Seconds</text>')

@@ -61,7 +61,7 @@ class Namespaces:
                 stdout=subprocess.PIPE,
                 pass_fds=devices,
                 cwd=_ROOT,
-                start_new_session=True,  # a Ctrl-C is for the tests, which then close it
+                process_group=0,  # a Ctrl-C is for the tests, which then close it
             )
         except BaseException:
             for namespace in (*self._hosts, self._own):

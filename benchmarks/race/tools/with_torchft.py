@@ -15,7 +15,7 @@ from torchft.checkpointing import HTTPTransport
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 
-from benchmarks.race.task import ByteTransformer, inner_optimizer
+from benchmarks.race.task import LEARNERS, ByteTransformer, inner_optimizer
 from benchmarks.race.worker import PORT, Job, PacedSteps, publish
 
 TIMEOUT = timedelta(seconds=15)
@@ -46,7 +46,8 @@ class AddressedTransport(HTTPTransport):
 def coordinator(job: Job) -> None:
     lighthouse = LighthouseServer(
         bind=f"{job.address}:{PORT}",
-        min_replicas=2,
+        # A new lighthouse counts quorums from 1 again, so replicas would not notice that its first one is smaller.
+        min_replicas=LEARNERS if job.has_started else 2,
         join_timeout_ms=10_000,
         quorum_tick_ms=50,
         heartbeat_timeout_ms=1500,
@@ -58,7 +59,7 @@ def coordinator(job: Job) -> None:
 
 def start_manager(job: Job, store: TCPStore) -> Manager:
     return HalfPrecisionManager(
-        pg=ProcessGroupGloo(timeout=TIMEOUT),
+        pg=ProcessGroupGloo(timeout=timedelta(seconds=job.settings["timeout_s"])),
         load_state_dict=None,
         state_dict=None,
         min_replica_size=2,
@@ -97,7 +98,10 @@ def learner(job: Job) -> None:
         manager,
         fragments,
         optimizer,
-        [torch.optim.SGD(each.parameters(), settings["lr"], settings["momentum"], nesterov=True) for each in fragments],
+        [
+            torch.optim.SGD(each.parameters(), settings["lr"], settings["momentum"], nesterov=settings["momentum"] > 0)
+            for each in fragments
+        ],
         sync_every=period * len(fragments),
         use_bucketization=True,
         fragment_sync_delay=min(period - 1, round(settings["delay_steps"] * job.speed)),
