@@ -70,10 +70,26 @@ _TORCHFT = {
 }
 _FLOWER = {"interval_steps": 60, "lr": 1.0, "momentum": 0.0}
 TRIALS: dict[str, list[tuple[str, dict[str, Any]]]] = {
-    OURS: [("steady", {})],
-    "hivemind": [("steady", _HIVEMIND)],
-    "torchft": [("steady", _TORCHFT)],
-    "Flower": [("steady", _FLOWER)],
+    OURS: [
+        ("steady", {}),
+        ("steady", {"outer.eta": 0.8}),
+        ("steady", {"sync.interval_steps": 16, "outer.eta": 0.6, "outer.mu": 0.3}),
+    ],
+    "hivemind": [
+        ("steady", _HIVEMIND),
+        ("steady", _HIVEMIND | {"epoch_steps": 96, "bits": 8}),
+        ("steady", _HIVEMIND | {"epoch_steps": 128, "preschedule": True}),
+    ],
+    "torchft": [
+        ("steady", _TORCHFT),
+        ("steady", _TORCHFT | {"interval_steps": 32, "fragments": 4, "delay_steps": 4}),
+        ("steady", _TORCHFT | {"interval_steps": 28, "delay_steps": 7, "momentum": 0.3}),
+    ],
+    "Flower": [
+        ("steady", _FLOWER),
+        ("steady", _FLOWER | {"interval_steps": 96, "momentum": 0.3}),
+        ("steady", _FLOWER | {"interval_steps": 112, "lr": 1.1, "momentum": 0.3}),
+    ],
 }
 """Each tool's trials, as a condition and settings."""
 

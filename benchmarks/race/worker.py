@@ -80,12 +80,12 @@ class PacedSteps:
     """
 
     def __init__(self, job: Job, model: nn.Module) -> None:
-        log = job.folder / f"{job.name}.steps"
-        taken = log.read_bytes().count(b"\n") if log.exists() else 0
+        self._log = job.folder / f"{job.name}.steps"
+        self._log.touch()
+        taken = self._log.read_bytes().count(b"\n")
         self.duration_s = job.step_s / job.speed
         self._model = model
         self._batches = batches(Path(job.corpus), job.seed, job.rank, skip=taken)
-        self._log = log.open("a", buffering=1, encoding="ascii")
         self._count = 0
         self._overslept_s = 0.0
 
@@ -97,4 +97,5 @@ class PacedSteps:
         time.sleep(max(0.0, due - time.monotonic()))
         late_s = time.monotonic() - due
         self._overslept_s = min(late_s, self.duration_s / 4)  # the next step makes up for this much
-        self._log.write(f"{late_s - self._overslept_s:.4f}\n")
+        with self._log.open("a", encoding="ascii") as log:
+            log.write(f"{late_s - self._overslept_s:.4f}\n")

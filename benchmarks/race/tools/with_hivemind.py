@@ -117,6 +117,8 @@ def learner(job: Job) -> None:
     )
     limit_reports(optimizer.tracker)
     overlap_averaging(optimizer.state_averager)
+    if settings.get("preschedule"):  # hivemind forms groups ahead of time only once this estimate has a value
+        optimizer.delay_before_state_averaging.update(task_size=1, interval=0.01)
     if job.rank == 0:
         publish_averages(job, optimizer.state_averager)
     if job.has_started:
