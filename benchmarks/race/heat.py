@@ -26,6 +26,8 @@ from geo_diloco.demo.processes import child_environment
 
 READY_S = 120.0
 POLL_S = 0.25
+BACKGROUND_NICENESS = 10
+"""Imports and the referee yield to the tools of all running heats."""
 ENVIRONMENT = {
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
@@ -126,11 +128,13 @@ class Supervised:
 def run_heat(heat: plan.Heat, venue: Venue, folder: Path) -> dict[str, Any]:
     """Run a heat in a new folder, and return its record. Raises HeatError."""
     (folder / "weights").mkdir(parents=True)
+    os.setpriority(os.PRIO_PROCESS, 0, BACKGROUND_NICENESS)  # of this thread, which the launcher inherits
     with ExitStack() as stack:
         with _STARTING:
             if venue.stop.is_set():
                 raise HeatError("the race was stopped")
             namespaces = stack.enter_context(Namespaces(LEARNERS))
+            os.setpriority(os.PRIO_PROCESS, namespaces.switch_pid, 0)
             for host in range(LEARNERS):
                 namespaces.shape(host, delay_ms=plan.ROUND_TRIP_MS / 4, mbit_per_s=plan.MBIT_PER_S)
             with namespaces.inside(0):

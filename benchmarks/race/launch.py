@@ -23,6 +23,7 @@ def run_job(tool: ModuleType, job: Job) -> None:
     """Move to the job's host, and call the tool's function for its role."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.setpgid(0, 0)
+    os.setpriority(os.PRIO_PROCESS, 0, 0)
     enter_namespace(job.namespace)
     log = os.open(job.folder / f"{job.name}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     for stream, file in enumerate((os.open(os.devnull, os.O_RDONLY), log, log)):

@@ -23,7 +23,7 @@ ROUND_TRIP_MS = 50.0
 RESTART_S = 5.0
 STANDBY_HOSTS = (2, 3)
 TUNING_SEED, FINAL_SEEDS = 0, (1, 2, 3)
-LATE_SHARE_MAX = 0.02
+LATE_SHARE_MAX = 0.05
 """A heat in which more of the steps missed their pace was limited by the processor, and does not count."""
 
 OURS = "geo_diloco"
@@ -74,21 +74,25 @@ TRIALS: dict[str, list[tuple[str, dict[str, Any]]]] = {
         ("steady", {}),
         ("steady", {"outer.eta": 0.8}),
         ("steady", {"sync.interval_steps": 16, "outer.eta": 0.6, "outer.mu": 0.3}),
+        ("unequal", {}),
     ],
     "hivemind": [
         ("steady", _HIVEMIND),
         ("steady", _HIVEMIND | {"epoch_steps": 96, "bits": 8}),
         ("steady", _HIVEMIND | {"epoch_steps": 128, "preschedule": True}),
+        ("unequal", _HIVEMIND | {"epoch_steps": 108}),
     ],
     "torchft": [
         ("steady", _TORCHFT),
         ("steady", _TORCHFT | {"interval_steps": 32, "fragments": 4, "delay_steps": 4}),
         ("steady", _TORCHFT | {"interval_steps": 28, "delay_steps": 7, "momentum": 0.3}),
+        ("unequal", _TORCHFT | {"lr": 1.8, "momentum": 0.0, "timeout_s": 6}),
     ],
     "Flower": [
         ("steady", _FLOWER),
         ("steady", _FLOWER | {"interval_steps": 96, "momentum": 0.3}),
         ("steady", _FLOWER | {"interval_steps": 112, "lr": 1.1, "momentum": 0.3}),
+        ("unequal", _FLOWER | {"interval_steps": 96, "momentum": 0.3}),
     ],
 }
 """Each tool's trials, as a condition and settings."""

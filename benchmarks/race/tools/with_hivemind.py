@@ -49,15 +49,17 @@ def compression(bits: int) -> Any:
     )
 
 
-def overlap_averaging(averager: Any) -> None:
+def overlap_averaging(averager: Any, weight: float) -> None:
     """Let local steps continue during a round, as the documentation of `delay_state_averaging` promises.
 
     With local updates, hivemind 1.1.12 waits for the running round before each step. This hides the round from those
-    steps. hivemind itself then adds the round's change to the newer parameters.
+    steps. hivemind itself then adds the round's change to the newer parameters. Each round gives this peer `weight`.
     """
     step = averager.step
 
     def step_without_waiting(**options: Any) -> Any:
+        if options.get("averaging_round"):
+            options["averaging_opts"]["weight"] = weight
         if not options.get("optimizer_step"):
             return step(**options)
         running, averager.pending_updates = averager.pending_updates, set()
@@ -116,7 +118,7 @@ def learner(job: Job) -> None:
         verbose=True,
     )
     limit_reports(optimizer.tracker)
-    overlap_averaging(optimizer.state_averager)
+    overlap_averaging(optimizer.state_averager, weight=job.speed)
     if settings.get("preschedule"):  # hivemind forms groups ahead of time only once this estimate has a value
         optimizer.delay_before_state_averaging.update(task_size=1, interval=0.01)
     if job.rank == 0:

@@ -24,8 +24,11 @@ TIMEOUT = timedelta(seconds=15)
 class HalfPrecisionManager(Manager):
     """Averages in float16, because torchft's own quantization needs Triton and a GPU."""
 
+    weight = 1.0
+    """The factor for this replica's change, so that slow replicas count less."""
+
     def allreduce(self, tensor: Tensor, should_quantize: bool = False) -> Any:
-        half = tensor.half()
+        half = (self.weight * tensor).half()
         work = super().allreduce(half)
         work.get_future().then(lambda _: tensor.copy_(half))
         return work
@@ -92,6 +95,7 @@ def learner(job: Job) -> None:
     optimizer, steps = inner_optimizer(model.parameters()), PacedSteps(job, model)
     store = TCPStore(job.address, 0, is_master=True, wait_for_workers=False)
     manager, fragments = start_manager(job, store), split(model, settings["fragments"])
+    manager.weight = job.speed
     # A slow replica takes fewer steps between two rounds, so that the others do not wait for it.
     period = max(1, int(settings["interval_steps"] / len(fragments) * job.speed))
     diloco = DiLoCo(
