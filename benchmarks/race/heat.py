@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -73,13 +74,16 @@ class Launcher:
                 env=child_environment(os.environ) | ENVIRONMENT | homes,
                 process_group=0,
             )
+        os.setpriority(os.PRIO_PROCESS, self._process.pid, BACKGROUND_NICENESS)
 
     def start(self, job: Job) -> psutil.Process:
         """Raises HeatError."""
         assert self._process.stdin is not None and self._process.stdout is not None
         try:
             self._process.stdin.write(json.dumps(asdict(job)).encode() + b"\n")
-            return psutil.Process(int(self._process.stdout.readline()))
+            pid = int(self._process.stdout.readline())
+            os.setpriority(os.PRIO_PROCESS, self._process.pid, 0)  # its imports are done
+            return psutil.Process(pid)
         except (OSError, ValueError, psutil.Error):
             raise HeatError(f"the tool did not start; see {self._log}") from None
 
@@ -95,6 +99,7 @@ class Supervised:
         self.job, self.process, self._launcher = job, launcher.start(job), launcher
         self._ended_at: float | None = None
         self.cpu_s, self.crashes = 0.0, 0
+        self.down_s: list[float] = []
 
     @property
     def is_alive(self) -> bool:
@@ -122,19 +127,19 @@ class Supervised:
             self.crashes += 1
             self.kill()
         elif self._ended_at is not None and time.monotonic() - self._ended_at >= plan.RESTART_S:
-            self.process, self._ended_at = self._launcher.start(self.job), None
+            self.process = self._launcher.start(self.job)
+            self.down_s.append(round(time.monotonic() - self._ended_at, 1))
+            self._ended_at = None
 
 
 def run_heat(heat: plan.Heat, venue: Venue, folder: Path) -> dict[str, Any]:
     """Run a heat in a new folder, and return its record. Raises HeatError."""
     (folder / "weights").mkdir(parents=True)
-    os.setpriority(os.PRIO_PROCESS, 0, BACKGROUND_NICENESS)  # of this thread, which the launcher inherits
     with ExitStack() as stack:
         with _STARTING:
             if venue.stop.is_set():
                 raise HeatError("the race was stopped")
             namespaces = stack.enter_context(Namespaces(LEARNERS))
-            os.setpriority(os.PRIO_PROCESS, namespaces.switch_pid, 0)
             for host in range(LEARNERS):
                 namespaces.shape(host, delay_ms=plan.ROUND_TRIP_MS / 4, mbit_per_s=plan.MBIT_PER_S)
             with namespaces.inside(0):
@@ -146,7 +151,9 @@ def run_heat(heat: plan.Heat, venue: Venue, folder: Path) -> dict[str, Any]:
         _wait_until_ready(list(processes.values()), venue.stop)
         namespaces.late_s()
         referee = Referee(venue.corpus)
-        duration_s = _race(heat, processes, referee, folder, venue.stop)
+        scorer = ThreadPoolExecutor(1, initializer=os.setpriority, initargs=(os.PRIO_PROCESS, 0, BACKGROUND_NICENESS))
+        stack.enter_context(scorer)
+        duration_s = _race(heat, processes, referee, scorer, folder, venue.stop)
         sent, _ = device_bytes(processes["learner-0"].process.pid)
         switch_late_s = namespaces.late_s()
     late = [
@@ -159,6 +166,7 @@ def run_heat(heat: plan.Heat, venue: Venue, folder: Path) -> dict[str, Any]:
         "switch_late_s": round(switch_late_s, 3),
         "cpu_s": round(sum(each.cpu_s for each in processes.values()), 1),
         "crashes": sum(each.crashes for each in processes.values()),
+        "down_s": [seconds for each in processes.values() for seconds in each.down_s],
         "host_0_sent_mb": round(sent / 1e6, 2),
         "curve": referee.curve,
     }
@@ -198,13 +206,19 @@ def _wait_until_ready(processes: list[Supervised], stop: threading.Event) -> Non
 
 
 def _race(
-    heat: plan.Heat, processes: dict[str, Supervised], referee: Referee, folder: Path, stop: threading.Event
+    heat: plan.Heat,
+    processes: dict[str, Supervised],
+    referee: Referee,
+    scorer: ThreadPoolExecutor,
+    folder: Path,
+    stop: threading.Event,
 ) -> float:
     """Start the clock, and return its seconds once the target is held or the time is over."""
     condition = plan.CONDITIONS[heat.condition]
     kills = list(condition.kills_s)
     started_at = time.monotonic()
     (folder / "start").touch()
+    scoring = scorer.submit(referee.score, folder / "weights", started_at)
     while time_to_target(referee.curve, heat.target) is None and time.monotonic() - started_at < heat.limit_s:
         if stop.wait(POLL_S):
             raise HeatError("the race was stopped")
@@ -213,5 +227,7 @@ def _race(
             processes[condition.victim].kill()
         for each in processes.values():
             each.supervise()
-        referee.score(folder / "weights", started_at)
+        if scoring.done():  # on another thread, so that it can't delay a kill or a restart
+            scoring.result()
+            scoring = scorer.submit(referee.score, folder / "weights", started_at)
     return time.monotonic() - started_at
