@@ -25,5 +25,5 @@ def test_a_heat_reaches_an_easy_target_although_its_coordinator_is_killed(tmp_pa
     record = run_heat(heat, venue, tmp_path / "heat")
 
     assert 2 < plan.seconds_of(record) < record["duration_s"] < heat.limit_s
-    assert record["curve"][0][1] > heat.target
+    assert record["down_s"][0] >= plan.RESTART_S
     assert min(record["steps"]) > 0 and record["host_0_sent_mb"] > 0
