@@ -25,7 +25,7 @@ from benchmarks.support.namespace_links import device_bytes
 from benchmarks.support.namespaces import Namespaces
 from geo_diloco.demo.processes import child_environment
 
-READY_S = 120.0
+READY_S = 600.0
 POLL_S = 0.25
 BACKGROUND_NICENESS = 10
 """Imports and the referee yield to the tools of all running heats."""
