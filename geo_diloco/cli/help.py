@@ -58,7 +58,7 @@ SECTIONS = {
     },
     "simulate train": {
         "Machines and links": "--speeds --step-ms --up --down --delay-ms --add-at --faults --lockstep",
-        "Output": "--out --plot --json",
+        "Output": "--speedup --out --plot --json",
     },
     "simulate goodput": {
         "Your own machines": "--fleet --from-tape --hold-out",

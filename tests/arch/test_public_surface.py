@@ -142,7 +142,7 @@ SIMULATE_TRAIN = sorted(
     [
         *("--arm", "--model", "--learners", "--speeds", "--step-ms", "--up", "--down", "--delay-ms"),
         *("--tokens", "--seconds", "--seed", "--seeds", "--faults", "--lockstep", "--json"),
-        *("--add-at", "--out", "--plot", "--behave"),
+        *("--add-at", "--out", "--plot", "--behave", "--speedup"),
     ]
 )
 SIMULATE_PROTOCOL = ["--hosts", "--jobs", "--json", "--scenario", "--seconds", "--seed", "--seeds"]

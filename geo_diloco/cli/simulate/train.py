@@ -85,6 +85,14 @@ Behave = Annotated[
         "(batch=8, prose); after=0.5 starts them midway. Decoupled arms only. Repeatable.",
     ),
 ]
+Speedup = Annotated[
+    bool,
+    typer.Option(
+        "--speedup",
+        help="Also train on one machine, and show how many times as soon each arm reaches its loss. Adds data-parallel "
+        "training on an ideal network as the limit.",
+    ),
+]
 Out = Annotated[Path | None, typer.Option(help="Cache results in this folder, and run only those that are missing.")]
 
 
@@ -108,12 +116,13 @@ def train(
     plot: Annotated[Path | None, typer.Option(help="Draw curves into this file (.png, .svg, .pdf).")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines, with a summary last.")] = False,
     behave: Behave = None,
+    speedup: Speedup = False,
 ) -> None:
     """Compare training methods on a small real model, in one process with virtual time."""
     from geo_diloco.cli.simulate.goodput_plot import check_plot
     from geo_diloco.cli.simulate.train_plot import plot_training
     from geo_diloco.cli.simulate.train_table import table
-    from geo_diloco.sim.train.arms import DEFAULT_ARMS, arms_from, base_manifest
+    from geo_diloco.sim.train.arms import DEFAULT_ARMS, arms_from, base_manifest, with_ideal_arm
     from geo_diloco.sim.train.results import summarize
 
     check_number("--learners", learners, 1, LEARNERS_MAX)
@@ -125,12 +134,16 @@ def train(
     base = base_manifest(
         num_learners=fleet.num_learners, tokens=budget, lockstep=lockstep, model=_model(model), seconds=seconds
     )
-    arms = arms_from(arm or (["decoupled"] if behave else list(DEFAULT_ARMS)), base, num_learners=learners)
+    if speedup:  # the learners together must read the whole corpus, as one machine does
+        base = replace(base, data=replace(base.data, num_shares=fleet.num_learners))
+    arms = arms_from(arm or (["decoupled"] if behave or speedup else list(DEFAULT_ARMS)), base, num_learners=learners)
     if behave:
         fleet = _with_behaviours(fleet, behave, arms, is_text=model != "vit")
+    if speedup:
+        arms = with_ideal_arm(arms, base)
     if plot is not None:
         check_plot(plot)
-    results, failures = _run_comparison(arms, fleet, chosen, out=out, as_json=as_json)
+    results, failures = _run_comparison(arms, fleet, chosen, out=out, as_json=as_json, speedup=speedup)
     num_missing = len(arms) * len(chosen) - len(results)
     complete = [arm for arm in arms if sum(result.arm == arm.text for result in results) == len(chosen)]
     results = [result for result in results if result.arm in {arm.text for arm in complete}]
@@ -141,10 +154,12 @@ def train(
             "joins": joins,
             "tokens": base.stop.tokens,
             "seconds": seconds,
+            "seeds": chosen,
+            "lockstep": lockstep,
         }
-        answer(json.dumps(summarize(tuple(complete), results, settings | {"seeds": chosen, "lockstep": lockstep})))
+        answer(json.dumps(summarize(tuple(complete), results, settings, with_speedup=speedup)))
     elif complete:
-        answer(table(results))
+        answer(table(results, with_speedup=speedup))
         for each in results if behave else ():
             counts, excluded = (", ".join(map(str, numbers)) or "none" for numbers in (each.rejected, each.excluded))
             answer(f"{each.arm}, seed {each.seed}: rejected per learner: {counts}; excluded: {excluded}")
@@ -184,7 +199,7 @@ def _with_behaviours(fleet: TrainingFleet, texts: list[str], arms: tuple[Arm, ..
 
 
 def _run_comparison(
-    arms: tuple[Arm, ...], fleet: TrainingFleet, seeds: list[int], *, out: Path | None, as_json: bool
+    arms: tuple[Arm, ...], fleet: TrainingFleet, seeds: list[int], *, out: Path | None, as_json: bool, speedup: bool
 ) -> tuple[list[ArmResult], list[ConfigError]]:
     """Train every arm with every seed, caching results in `out`. Return the results and the failures."""
     from geo_diloco.cli.simulate.train_progress import ProgressDisplay
@@ -193,7 +208,7 @@ def _run_comparison(
 
     store = None if out is None else ResultStore(out, lambda line: say(line, err=True), version=__version__)
     with ProgressDisplay(len(arms) * len(seeds), as_json=as_json) as display:
-        return compare(arms, fleet, seeds, display, kept=store)
+        return compare(arms, fleet, seeds, display, kept=store, with_speedup=speedup)
 
 
 def _budget(tokens: str | None, seconds: float | None) -> int:

@@ -60,14 +60,17 @@ class ProgressDisplay:
             self._bar.update(self._bar.task_ids[0], completed=share)
 
     def ends(self, result: ArmResult, *, kept: bool) -> None:
-        self._hide()
         self._done += 1
+        self.reference_ends(result, kept=kept)
+        if self._as_json:
+            answer(json.dumps(result.to_json()))
+
+    def reference_ends(self, result: ArmResult, *, kept: bool) -> None:
+        self._hide()
         loss = "not finite" if result.heldout is None else f"{result.heldout:.4f}"
         right = "" if result.accuracy is None else f", {result.accuracy:.1%} right"
         took = "kept from before" if kept else f"{result.wall_s:.0f} s"
         say(f"{result.arm}, seed {result.seed}: held-out loss {loss}{right}, {took}", err=True)
-        if self._as_json:
-            answer(json.dumps(result.to_json()))
 
     def fails(self, failure: ConfigError) -> None:
         self._hide()

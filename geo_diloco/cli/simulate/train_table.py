@@ -23,7 +23,7 @@ UNFINISHED_MAX = 0.15
 """Fraction of unmerged tokens above which the table warns that a run is too short to judge its method."""
 
 
-def table(results: Sequence[ArmResult]) -> str:
+def table(results: Sequence[ArmResult], *, with_speedup: bool = False) -> str:
     """Format the results as plain text, with one row per arm in order of first appearance."""
     grid = Table(show_edge=False, pad_edge=False)
     grid.add_column("arm", overflow="fold", max_width=60)
@@ -34,6 +34,7 @@ def table(results: Sequence[ArmResult]) -> str:
     if any(result.accuracy is not None for result in results):
         headings.append("accuracy")
     headings += ["against the first"] if len(arms) > 1 else []
+    headings += ["speed-up"] if with_speedup else []
     at_equal_tokens = len({result.tokens_trained for result in results}) == 1
     if not at_equal_tokens:
         headings.append("tokens")
@@ -54,11 +55,16 @@ def table(results: Sequence[ArmResult]) -> str:
     for arm in arms:
         runs = [result for result in results if result.arm == arm]
         against = [] if len(arms) == 1 else [_against(runs, None if arm == arms[0] else first)]
-        grid.add_row(Text(arm), *_losses(runs), *against, *_cells(runs, with_tokens=not at_equal_tokens))
+        speedup = [_speedup(runs)] if with_speedup else []
+        grid.add_row(Text(arm), *_losses(runs), *against, *speedup, *_cells(runs, with_tokens=not at_equal_tokens))
     unbalanced = [result.arm for result in results if not result.tokens_balance]
     unit = "token" if results[0].accuracy is None else "image"
     when = f"at {results[0].tokens_trained:,} tokens trained" if at_equal_tokens else "when the budget is spent"
     lines = [f"held-out nats/{unit} of Theta {when}", as_text(grid)]
+    if with_speedup:
+        lines.append(
+            "speed-up: the time that the fastest machine needs alone to reach the arm's loss, over the arm's time"
+        )
     for arm in arms:
         if (share := _unmerged_share([result for result in results if result.arm == arm])) > UNFINISHED_MAX:
             lines.append(
@@ -92,6 +98,14 @@ def _against(runs: Sequence[ArmResult], first: Sequence[float | None] | None) ->
         return "-"
     margin = "" if paired.margin is None else f" +- {100 * paired.margin:.2f}"
     return f"{100 * paired.mean:+.2f}{margin} %"
+
+
+def _speedup(runs: Sequence[ArmResult]) -> str:
+    """Format the mean speed-up, and the range of several seeds."""
+    known = [run.speedup for run in runs if run.speedup is not None]
+    if len(known) < len(runs):
+        return "-"
+    return f"{fmean(known):.2f}x" + (f" ({min(known):.2f} to {max(known):.2f})" if len(runs) > 1 else "")
 
 
 def _cells(runs: Sequence[ArmResult], *, with_tokens: bool) -> list[str]:

@@ -4,11 +4,12 @@
 
 Keys are manifest settings, or the paper's symbols for them, and omitted settings are the demo's. Each arm is validated
 as a run manifest, so it cannot use settings that a real run would refuse. Two keys are not manifest settings: `links`
-multiplies all link rates, and `faults=off` ignores the fault plan.
+multiplies all link rates (`inf` also removes their delay), and `faults=off` ignores the fault plan.
 """
 
 from __future__ import annotations
 
+import math
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -133,6 +134,15 @@ def arms_from(texts: Sequence[str], base: RunManifest, *, num_learners: int) -> 
     return tuple(_arm(text, base, num_learners) for text in texts)
 
 
+def with_ideal_arm(arms: tuple[Arm, ...], base: RunManifest) -> tuple[Arm, ...]:
+    """Append data-parallel training on an ideal network, with the first arm's optimizer, unless an arm already is."""
+    if any(arm.kind == "data-parallel" and arm.links == math.inf for arm in arms):
+        return arms
+    settings = arms[0].text.partition(":")[2].split(",")
+    shared = [each for each in settings if _SYMBOLS.get(key := each.partition("=")[0], key) in _INNER]
+    return (*arms, _arm(f"data-parallel:{','.join([*shared, 'links=inf', 'faults=off'])}", base, base.sync.quorum))
+
+
 def _arm(text: str, base: RunManifest, num_learners: int) -> Arm:
     name, _, settings = text.partition(":")
     kinds: dict[str, ArmKind] = {kind: kind for kind in get_args(ArmKind)}
@@ -165,8 +175,9 @@ def _arm(text: str, base: RunManifest, num_learners: int) -> Arm:
 def _links(given: dict[str, Any], text: str) -> float:
     links = given.get(_LINKS, 1.0)
     low, high = _LINKS_RANGE
-    if not isinstance(links, int | float) or isinstance(links, bool) or not low <= links <= high:
-        raise ConfigError(f"--arm {text}: links = {shown(links)}; allowed is a number from {low:g} to {high:g}")
+    is_number = isinstance(links, int | float) and not isinstance(links, bool)
+    if not is_number or not (low <= links <= high or links == math.inf):
+        raise ConfigError(f"--arm {text}: links = {shown(links)}; allowed is a number from {low:g} to {high:g}, or inf")
     return float(links)
 
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import Any, Protocol
 
@@ -19,9 +21,10 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.sim.train.arms import Arm
 from geo_diloco.sim.train.budget import Budget
 from geo_diloco.sim.train.fleet import TrainingFleet
-from geo_diloco.sim.train.result_store import ResultStore
+from geo_diloco.sim.train.result_store import ResultStore, key_of
 from geo_diloco.sim.train.results import ArmResult
 from geo_diloco.sim.train.run import CurvePoint, LossCurve, Simulation
+from geo_diloco.sim.train.speedup import speedup
 from geo_diloco.sim.train.timetable import FLOAT32_BYTES, Timetable, Turn
 from geo_diloco.tape.figures import TokenFigures, chain_figures, token_figures
 from geo_diloco.training.baselines import BaselineResult, Watch, elastic_data_parallel, synchronous_diloco
@@ -183,6 +186,9 @@ class ComparisonObserver(Protocol):
     def ends(self, result: ArmResult, *, kept: bool) -> None:
         """Called with each result. `kept` says that it came from the result store."""
 
+    def reference_ends(self, result: ArmResult, *, kept: bool) -> None:
+        """Called instead of `ends` for a training of one machine, which a speed-up is measured against."""
+
     def fails(self, failure: ConfigError) -> None:
         """Called when the current arm fails. The comparison continues with the next."""
 
@@ -194,29 +200,46 @@ def compare(
     observer: ComparisonObserver,
     *,
     kept: ResultStore | None = None,
+    with_speedup: bool = False,
 ) -> tuple[list[ArmResult], list[ConfigError]]:
     """Run every arm with every seed, and return the results and the errors.
 
     Results found in the store `kept` are reused, and new ones are added to it. Neither a stalled arm nor a full disk
     loses the other results.
     """
-    results, failures = [], []
+    results: list[ArmResult] = []
+    failures: list[ConfigError] = []
+    references: dict[str, ArmResult] = {}
+
+    def train(arm: Arm, fleet: TrainingFleet, seed: int) -> tuple[ArmResult, bool]:
+        if kept is not None and (cached := kept.get(kept.key(arm, fleet, seed), arm)) is not None:
+            return cached, True
+        observer.begins(arm, seed)
+        result = run_arm(arm, fleet, seed, observer.progress)
+        if kept is not None:
+            try:
+                kept.add(kept.key(arm, fleet, seed), result)
+            except ConfigError as exc:  # the result is still reported
+                failures.append(exc)
+        return result, False
+
+    def train_reference(arm: Arm, fleet: TrainingFleet, seed: int) -> ArmResult:
+        key = key_of(arm, fleet, seed, version="")
+        if key not in references:
+            references[key], is_cached = train(arm, fleet, seed)
+            observer.reference_ends(references[key], kept=is_cached)
+        return references[key]
+
     for seed in seeds:
         for arm in arms:
-            result = cached = None if kept is None else kept.get(kept.key(arm, fleet, seed), arm)
-            if result is None:
-                observer.begins(arm, seed)
-                try:
-                    result = run_arm(arm, fleet, seed, observer.progress)
-                except ConfigError as exc:
-                    failures.append(exc)
-                    observer.fails(exc)
-                    continue
-                if kept is not None:
-                    try:
-                        kept.add(kept.key(arm, fleet, seed), result)
-                    except ConfigError as exc:  # the result is still reported
-                        failures.append(exc)
+            try:
+                result, is_cached = train(arm, fleet, seed)
+                if with_speedup:
+                    result = replace(result, speedup=speedup(arm, fleet, result, partial(train_reference, seed=seed)))
+            except ConfigError as exc:
+                failures.append(exc)
+                observer.fails(exc)
+                continue
             results.append(result)
-            observer.ends(result, kept=cached is not None)
+            observer.ends(result, kept=is_cached)
     return results, failures

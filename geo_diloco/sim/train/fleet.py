@@ -6,6 +6,7 @@ size / rate + delay, and a control message only the delay.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
@@ -59,9 +60,15 @@ class TrainingFleet:
         return len(self.machines) - len(self.joins)
 
     def with_links(self, factor: float) -> TrainingFleet:
-        """Return the fleet with all link rates multiplied by `factor`."""
+        """Return the fleet with all link rates multiplied by `factor`. Infinitely fast links have no delay either."""
         machines = (
-            replace(each, up_mbit=factor * each.up_mbit, down_mbit=factor * each.down_mbit) for each in self.machines
+            replace(
+                each,
+                up_mbit=factor * each.up_mbit,
+                down_mbit=factor * each.down_mbit,
+                delay_ms=0 if factor == math.inf else each.delay_ms,
+            )
+            for each in self.machines
         )
         return replace(self, machines=tuple(machines))
 

@@ -107,6 +107,7 @@ def _read(line: bytes) -> tuple[str, ArmResult] | None:
         return None
     for name in ("rejected", "excluded"):  # older results lack these
         values.setdefault(name, [])
+    values.setdefault("speedup", None)
     if set(values) != {field.name for field in fields(ArmResult)}:
         return None
     kinds = {field.name: str(field.type) for field in fields(ArmResult)}

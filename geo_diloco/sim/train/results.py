@@ -53,12 +53,16 @@ class ArmResult:
     """For each learner, how many of its contributions the defences rejected; empty for a baseline."""
     excluded: tuple[int, ...] = ()
     """The excluded learners, counted from 1."""
+    speedup: float | None = None
+    """One machine's time to this loss, divided by `virtual_ms`. None if it was not measured or not reached."""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
 
 
-def summarize(arms: tuple[Arm, ...], results: list[ArmResult], settings: dict[str, Any]) -> dict[str, Any]:
+def summarize(
+    arms: tuple[Arm, ...], results: list[ArmResult], settings: dict[str, Any], *, with_speedup: bool = False
+) -> dict[str, Any]:
     """Return the last line of `--json`: each arm's held-out losses by seed, their mean, and their difference from the
     first arm's.
     """
@@ -72,6 +76,9 @@ def summarize(arms: tuple[Arm, ...], results: list[ArmResult], settings: dict[st
         accuracies = [each.accuracy for each in results if each.arm == arm.text]
         if any(accuracy is not None for accuracy in accuracies):
             row |= {"accuracy": accuracies, "accuracy_mean": mean_loss(accuracies)}
+        if with_speedup:
+            speedups = [each.speedup for each in results if each.arm == arm.text]
+            row |= {"speedup": mean_loss(speedups), "speedups": speedups}
         rows.append(row)
     return {"summary": True, **settings, "arms": rows, "tokens_balance": all(each.tokens_balance for each in results)}
 
