@@ -44,10 +44,7 @@ from geo_diloco.training.schedule import MERGES_MIN, STEPS_MIN
 TOKENS_PER_PARAMETER = 20
 LORA_RATE_FACTOR = 10
 MUON_PARAMETERS_MAX = 1_000_000
-"""The largest model for which the Muon optimizer is chosen.
-
-Its benefit was measured only on a small model trained from scratch, and its cost on a CPU grows with the width.
-"""
+"""The largest model that CPUs train from scratch with Muon, whose cost grows with the width. GPUs use it for all."""
 INTERVAL_MAX = 500
 """The longest interval that is chosen for a learner's uplink, which no number of servers can relieve."""
 STUDIED_INTERVAL_MAX = 96
@@ -290,7 +287,7 @@ def choose_settings(
         rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
     if base.model.lora is not None:
         rate *= LORA_RATE_FACTOR
-    use_muon = not continues and parameters <= MUON_PARAMETERS_MAX
+    use_muon = not continues and (on_gpu or parameters <= MUON_PARAMETERS_MAX)
     if use_muon:
         rate *= MUON_RATE_FACTOR
     interval = max(1, min(96 if on_gpu else 24, steps // MERGES_MIN))

@@ -166,3 +166,11 @@ def test_text_files_that_exceed_the_sample_are_counted_exactly(monkeypatch, coun
         Path(f"texts/{number}.txt").write_text(f"{number}\n" + Path(CORPUS).read_text())
     said = init("--model", "tiny", "--data", "texts")[1]
     assert f": {count} document{'s' * (count > 1)}, about " in said
+
+
+@pytest.mark.parametrize(
+    ("on_gpu", "from_scratch", "optimizer"), [(True, True, "muon"), (False, True, "adamw"), (True, False, "adamw")]
+)
+def test_a_large_model_gets_muon_only_from_scratch_on_gpus(on_gpu: bool, from_scratch: bool, optimizer: str) -> None:
+    model = ModelSpec(pretrained="tiny", from_scratch=from_scratch, config={"max_position_embeddings": 2048})
+    assert choose_settings(RunManifest(model=model), 135_000_000, 10**10, on_gpu=on_gpu).inner.optimizer == optimizer
