@@ -25,7 +25,8 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
         _line(
             "optimizer", manifest.inner.optimizer, f'"muon" takes about {MUON_RATE_FACTOR} times the rate of "adamw"'
         ),
-        _line("learning_rate", manifest.inner.learning_rate, "with cosine decay"),
+        _line("learning_rate", manifest.inner.learning_rate, "the peak"),
+        _line("schedule", manifest.inner.schedule, "how the learning rate decays"),
         _line("warmup_steps", manifest.inner.warmup_steps),
         _line("final_share", manifest.inner.final_share, "last learning rate, as a share of the peak"),
         "\n[sync]",

@@ -45,6 +45,9 @@ TOKENS_PER_PARAMETER = 20
 LORA_RATE_FACTOR = 10
 MUON_PARAMETERS_MAX = 1_000_000
 """The largest model that CPUs train from scratch with Muon, whose cost grows with the width. GPUs use it for all."""
+SHORT_RUN_STEPS = 1000
+SHORT_RUN_RATE_FACTOR = 5 / 3
+"""With Muon, a run of fewer steps per learner starts at a higher rate, which makes up for its decay to zero."""
 INTERVAL_MAX = 500
 """The longest interval that is chosen for a learner's uplink, which no number of servers can relieve."""
 STUDIED_INTERVAL_MAX = 96
@@ -289,7 +292,7 @@ def choose_settings(
         rate *= LORA_RATE_FACTOR
     use_muon = not continues and (on_gpu or parameters <= MUON_PARAMETERS_MAX)
     if use_muon:
-        rate *= MUON_RATE_FACTOR
+        rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if steps < SHORT_RUN_STEPS else 1)
     interval = max(1, min(96 if on_gpu else 24, steps // MERGES_MIN))
     return replace(
         base,
@@ -299,7 +302,8 @@ def choose_settings(
             optimizer="muon" if use_muon else "adamw",
             learning_rate=wishes.learning_rate or _rounded(rate, 1),
             warmup_steps=min(steps // 10, 100 if on_gpu else 5 if continues else 20),
-            final_share=0.5 if steps < 2000 else 0.1,
+            schedule="linear" if use_muon else base.inner.schedule,
+            final_share=0.0 if use_muon else 0.5 if steps < 2000 else 0.1,
         ),
         sync=replace(
             base.sync,

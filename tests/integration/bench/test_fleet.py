@@ -34,8 +34,7 @@ up_mbit = 5.0
 down_mbit = 20.0
 """
 ROOM = 0.15
-"""For a run as short as this one, on a machine that has other things to do. Longer ones are within 10 %
-(docs/reference/benchmarks.md)."""
+"""For a run as short as this one, on a machine that has other things to do."""
 
 
 def test_a_real_run_has_the_rounds_and_participants_that_were_predicted(tmp_path: Path) -> None:

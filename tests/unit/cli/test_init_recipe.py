@@ -17,7 +17,8 @@ from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.training.data.tokens import batches_for
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.pretrained import prepare_model
-from geo_diloco.training.recipe import Recipe, choose_settings, to_toml
+from geo_diloco.training.presets import demo_model_config
+from geo_diloco.training.recipe import Recipe, RecipeOptions, choose_settings, to_toml
 from tests.support.model_folders import save_folder
 
 CORPUS = 'my "corpus" \U0001f30a.txt'
@@ -174,3 +175,12 @@ def test_text_files_that_exceed_the_sample_are_counted_exactly(monkeypatch, coun
 def test_a_large_model_gets_muon_only_from_scratch_on_gpus(on_gpu: bool, from_scratch: bool, optimizer: str) -> None:
     model = ModelSpec(pretrained="tiny", from_scratch=from_scratch, config={"max_position_embeddings": 2048})
     assert choose_settings(RunManifest(model=model), 135_000_000, 10**10, on_gpu=on_gpu).inner.optimizer == optimizer
+
+
+@pytest.mark.parametrize(("learners", "rate"), [(1, 6e-3), (8, 1e-2)])
+def test_muon_decays_linearly_to_zero_from_a_higher_peak_in_short_runs(learners: int, rate: float) -> None:
+    base = RunManifest(model=ModelSpec(config=demo_model_config()))
+    chosen = choose_settings(base, 200_000, 4_000_000, on_gpu=False, wishes=RecipeOptions(epochs=1, learners=learners))
+    text = to_toml(Recipe(manifest=chosen, parameters=200_000, corpus_bytes=1, corpus_tokens=1, on_gpu=False))
+    inner = manifest_from_toml(text).inner
+    assert (inner.optimizer, inner.schedule, inner.final_share, inner.learning_rate) == ("muon", "linear", 0.0, rate)
