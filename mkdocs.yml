@@ -93,6 +93,7 @@ nav:
       - reference/glossary.md
   - Measurements:
       - reference/benchmarks.md
+      - reference/race.md
       - reference/study.md
   - Design:
       - design/architecture.md

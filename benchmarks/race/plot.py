@@ -9,8 +9,8 @@ from benchmarks.race import plan
 from benchmarks.race.plan import Record, seconds_of
 
 _LEFT, _TOP, _WIDTH, _HEIGHT, _GAP = 62, 44, 246, 230, 22
-_LOSS_MIN, _LOSS_MAX = 2.35, 2.8
-_TENTHS = range(24, 29)
+_LOSS_MIN, _LOSS_MAX = 2.3, 2.8
+_TENTHS = range(23, 29)
 _HEAD = """<svg xmlns="http://www.w3.org/2000/svg" width="860" height="330" viewBox="0 0 860 330" role="img">
 <title>Held-out loss over time for four tools in three conditions</title>
 <style>

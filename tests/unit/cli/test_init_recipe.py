@@ -173,7 +173,7 @@ def test_text_files_that_exceed_the_sample_are_counted_exactly(monkeypatch, coun
     ("on_gpu", "from_scratch", "optimizer"), [(True, True, "muon"), (False, True, "adamw"), (True, False, "adamw")]
 )
 def test_a_large_model_gets_muon_only_from_scratch_on_gpus(on_gpu: bool, from_scratch: bool, optimizer: str) -> None:
-    model = ModelSpec(pretrained="tiny", from_scratch=from_scratch, config={"max_position_embeddings": 2048})
+    model = ModelSpec(pretrained="tiny", from_scratch=from_scratch, config=demo_model_config())
     assert choose_settings(RunManifest(model=model), 135_000_000, 10**10, on_gpu=on_gpu).inner.optimizer == optimizer
 
 
