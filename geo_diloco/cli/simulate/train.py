@@ -148,26 +148,23 @@ def train(
     complete = [arm for arm in arms if sum(result.arm == arm.text for result in results) == len(chosen)]
     results = [result for result in results if result.arm in {arm.text for arm in complete}]
     if as_json and complete:
-        settings = {
-            "model": model,
-            "learners": learners,
-            "joins": joins,
-            "tokens": base.stop.tokens,
-            "seconds": seconds,
-            "seeds": chosen,
-            "lockstep": lockstep,
-        }
+        settings = {"model": model, "learners": learners, "joins": joins, "tokens": base.stop.tokens}
+        settings |= {"seconds": seconds, "seeds": chosen, "lockstep": lockstep}
         answer(json.dumps(summarize(tuple(complete), results, settings, with_speedup=speedup)))
     elif complete:
         answer(table(results, with_speedup=speedup))
         for each in results if behave else ():
-            counts, excluded = (", ".join(map(str, numbers)) or "none" for numbers in (each.rejected, each.excluded))
-            answer(f"{each.arm}, seed {each.seed}: rejected per learner: {counts}; excluded: {excluded}")
+            answer(_screening_line(each))
     if plot is not None and complete:
         plot_training(results, plot)
     if failures:
         number = f"; {num_missing} trainings of {len(arms) * len(chosen)} failed" if num_missing > 1 else ""
         raise ConfigError(f"{failures[0]}{number}")
+
+
+def _screening_line(result: ArmResult) -> str:
+    counts, excluded = (", ".join(map(str, numbers)) or "none" for numbers in (result.rejected, result.excluded))
+    return f"{result.arm}, seed {result.seed}: rejected per learner: {counts}; excluded: {excluded}"
 
 
 def _with_behaviours(fleet: TrainingFleet, texts: list[str], arms: tuple[Arm, ...], *, is_text: bool) -> TrainingFleet:
