@@ -65,13 +65,14 @@ def plain(thing: Any) -> Any:
     """Convert a dataclass to JSON values, without its class name."""
     if isinstance(thing, (tuple, list)):
         return [item if type(item) in _SCALARS else plain(item) for item in thing]
-    if not hasattr(type(thing), "__dataclass_fields__"):
+    kind: type = type(thing)
+    if not hasattr(kind, "__dataclass_fields__"):
         return thing
     fields = {}
-    for name in _field_names(type(thing)):
+    for name in _field_names(kind):
         value = getattr(thing, name)
         fields[name] = value if type(value) in _SCALARS else plain(value)
-    for name, spec in _optional_fields(type(thing)).items():
+    for name, spec in _optional_fields(kind).items():
         if is_omitted(spec, getattr(thing, name)):
             del fields[name]
     return fields

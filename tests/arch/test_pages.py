@@ -128,8 +128,11 @@ def test_the_figure_checker_finds_old_and_unsupported_figures() -> None:
         "## Bare\n*Measured with version 2.0.0.*\n`Learner.step` takes 5%.\n"
     )
     assert list(_unsupported_figures(page, "2.0.0")) == [
-        "Old: names another version", "Mixed: names another version", "Unlabelled: has no label", "Bare: has no command",
-    ]  # fmt: skip
+        "Old: names another version",
+        "Mixed: names another version",
+        "Unlabelled: has no label",
+        "Bare: has no command",
+    ]
 
 
 def test_the_api_reference_lists_every_public_name(repository: Path) -> None:
