@@ -144,9 +144,9 @@ class _Replica:
 
     def _stream(self, index: int) -> Batches:
         if index not in self._streams:
-            num_shares = self._manifest.data.num_shares
-            share, pass_number = index % num_shares, index // num_shares
-            self._streams[index] = batches_for(self.model, self._manifest.data, share=share, pass_number=pass_number)
+            data, dealt = self._manifest.data, not self._manifest.sync.lockstep
+            pass_number, share = divmod(index, data.num_shares)
+            self._streams[index] = batches_for(self.model, data, share=share, pass_number=pass_number, dealt=dealt)
         return self._streams[index]
 
 

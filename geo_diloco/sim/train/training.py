@@ -93,7 +93,12 @@ class TrainingLoop(Reporter):
         machine = self._inputs.machine
         own_data = replace(data, batch_size=round((machine.batch_size or data.batch_size) * machine.behaviour.batch))
         self._stream = batches_for(
-            self._model, own_data, share=effect.share, cursor=effect.cursor, pass_number=effect.pass_number
+            self._model,
+            own_data,
+            share=effect.share,
+            cursor=effect.cursor,
+            pass_number=effect.pass_number,
+            dealt=not self._world.manifest.sync.lockstep,
         )
         if self._is_admitted:
             return

@@ -15,7 +15,7 @@ import os
 import sysconfig
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
@@ -28,6 +28,7 @@ from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.index import FileList
 from geo_diloco.training.data.local import open_files, source_in, split_pattern
+from geo_diloco.training.data.order import permutation
 from geo_diloco.training.data.sources import CorpusRecord, Location, discover, is_training_file
 from geo_diloco.training.data.streaming import DataSource, windows
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
@@ -143,9 +144,12 @@ class Batches(Protocol):
         """Return the next int64 batch, and advance the cursor by its `numel()`."""
 
 
-def batches_for(model: nn.Module, spec: DataSpec, *, share: int, cursor: int = 0, pass_number: int = 0) -> Batches:
+def batches_for(
+    model: nn.Module, spec: DataSpec, *, share: int, cursor: int = 0, pass_number: int = 0, dealt: bool = False
+) -> Batches:
     """Return a simulated learner's data: `model.batches(...)` if defined, else the manifest's text.
 
+    With `dealt`, the built-in corpus is divided by sequence, as in a run that is not in lockstep, and not by document.
     Raises DataError if the data cannot be read.
     """
     own = getattr(model, "batches", None)
@@ -156,6 +160,9 @@ def batches_for(model: nn.Module, spec: DataSpec, *, share: int, cursor: int = 0
     if spec.source != "stdlib":
         with closing(_open_source(spec)) as source:
             tokens = whole_share(source, share)
+    elif dealt and spec.num_shares > 1:
+        corpus = _all_training_tokens(replace(spec, num_shares=1))
+        return _DealtStream(spec, share=share, cursor=cursor, pass_number=pass_number, tokens=corpus)
     return TokenStream(spec, share=share, cursor=cursor, pass_number=pass_number, tokens=tokens)
 
 
@@ -220,6 +227,24 @@ class TokenStream:
             self._epoch = number
         self._window += 1
         return int(self._order[place])
+
+
+class _DealtStream(TokenStream):
+    """Shuffles all sequences of the corpus in each epoch, and reads every `num_shares`-th of them."""
+
+    def _next_index(self) -> int:
+        shares = self.spec.num_shares
+        number, place = divmod(self._window, max(1, self._num_windows // shares))
+        if number != self._epoch:
+            self._order = permutation(self._num_windows, self.spec.seed, self.pass_number, number)
+            self._epoch = number
+        self._window += 1
+        return int(self._order[(place * shares + self.share) % self._num_windows])
+
+
+@functools.lru_cache(2)
+def _all_training_tokens(spec: DataSpec) -> Tokens:
+    return share_tokens(spec, 0)
 
 
 def heldout_batches(spec: DataSpec, num_sequences: int, *, data_dir: Path | None = None) -> list[Tensor]:

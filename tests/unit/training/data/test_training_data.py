@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.tokens import (
     TokenStream,
+    batches_for,
     documents,
     evaluation_batches,
     heldout_batches,
@@ -262,3 +265,15 @@ def test_the_standard_library_is_found_and_is_enough_for_the_demo() -> None:
     assert min(sizes) > 500_000
     assert sum(len(batch) for batch in heldout_batches(spec, 64)) == 64
     assert not any("site-packages" in document.name or "/test/" in document.name for document in documents(spec))
+
+
+def test_dealt_shares_are_disjoint_and_together_cover_the_corpus_once():
+    spec = DataSpec(sequence_length=4096, batch_size=1, num_shares=3)
+    corpus = share_tokens(replace(spec, num_shares=1), 0)
+    rows = len(corpus) // 4096
+    whole = Counter(corpus[4096 * row : 4096 * (row + 1)].astype("int64").tobytes() for row in range(rows))
+    streams = [batches_for(torch.nn.Identity(), spec, share=share, dealt=True) for share in range(3)]
+    seen = Counter(stream.next_batch().numpy().tobytes() for stream in streams for _ in range(rows // 3))
+    assert not seen - whole and (whole - seen).total() == rows % 3
+    resumed = batches_for(torch.nn.Identity(), spec, share=1, cursor=streams[1].cursor, dealt=True)
+    assert torch.equal(resumed.next_batch(), streams[1].next_batch())
