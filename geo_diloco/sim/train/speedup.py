@@ -39,18 +39,22 @@ def speedup(arm: Arm, fleet: TrainingFleet, result: ArmResult, train: Train) -> 
         result.heldout,
         lambda steps: train(_one_machine(arm, steps), alone).heldout,
         run_steps=result.tokens_trained / arm.manifest.rules().tokens_per_step,
+        learners=fleet.num_learners,
     )
     return None if steps is None else steps * step_ms / result.virtual_ms
 
 
-def steps_to_reach(target: float, loss_after: Callable[[int], float | None], *, run_steps: float) -> float | None:
+def steps_to_reach(
+    target: float, loss_after: Callable[[int], float | None], *, run_steps: float, learners: int = 1
+) -> float | None:
     """Return the steps after which the loss is `target`, interpolated in their logarithm, or None past the limit.
 
     `loss_after` is called at most once for each budget, and returns None for a loss that is not finite.
     """
     longest = max(2.0, TOKENS_FACTOR_MAX * run_steps)
     budgets = sorted({round(2 ** (k / 2)) for k in range(math.floor(2 * math.log2(longest)) + 1)})
-    index = min(range(len(budgets)), key=lambda i: abs(math.log(budgets[i] / (run_steps / math.sqrt(2)))))
+    guess = run_steps / learners**0.25  # larger fleets use their tokens less efficiently
+    index = min(range(len(budgets)), key=lambda i: abs(math.log(budgets[i] / guess)))
     above: tuple[int, float | None] | None = None
     below: tuple[int, float] | None = None
     while (above is None or below is None) and 0 <= index < len(budgets):
