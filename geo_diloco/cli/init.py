@@ -189,7 +189,8 @@ def _data_keys(
     if len(sources) > 1:
         pairs = zip(sources, weights or [1.0] * len(sources), strict=True)
         keys = {"mix": [{"source": source, "weight": weight, **formats} for source, weight in pairs]}
-    if len(sources) > 1 or "text_field" not in formats or template or train_on:
+    is_text = "text_field" in formats or sources[0] == "stdlib"
+    if len(sources) > 1 or not is_text or template or train_on:
         keys["chat"] = {"template": template, "train_on": train_on or "assistant"}
     return keys
 
