@@ -7,7 +7,7 @@ tokens_per_step = 8192     # of one learner's inner step
 [sync]                     # each key has the manifest's default
 interval_steps = 24
 fragments = 24
-overlap_steps = 2
+overlap_steps = 0
 quorum = 1
 codec = "int4"
 
@@ -57,7 +57,7 @@ class FleetSync(BaseModel):
 
     interval_steps: int = Field(default=24, ge=1, le=100_000)
     fragments: int = Field(default=24, ge=1, le=10_000)
-    overlap_steps: int = Field(default=2, ge=0, le=100_000)
+    overlap_steps: int = Field(default=0, ge=0, le=100_000)
     quorum: int = Field(default=1, ge=1, le=MACHINES_MAX)
     codec: CodecName = DEFAULT_CODEC
 

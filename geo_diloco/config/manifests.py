@@ -347,7 +347,8 @@ def _adapt_defaults(parsed: Any) -> None:
     positions = (parsed.model.config or {}).get("max_position_embeddings")
     if isinstance(positions, int) and positions >= 2:
         default(data, "sequence_length", min(data.sequence_length, positions))
-    default(sync, "overlap_steps", min(sync.overlap_steps, sync.interval_steps - 1))
+    # A grace window that is sized by the overlap lasts at most one step, so distant learners miss it.
+    default(sync, "overlap_steps", min(sync.overlap_steps, sync.interval_steps - 1) if sync.lockstep else 0)
     if sync.lockstep:
         default(sync, "num_fragments", min(sync.num_fragments, sync.interval_steps))
 

@@ -242,7 +242,10 @@ class SyncSpec:
     num_fragments: int = 24
     """P: the number of fragments into which the model is divided."""
     overlap_steps: int = 2
-    """tau: the number of inner steps that a round's transfers are expected to take while training continues."""
+    """tau: the number of inner steps that a round's transfers are expected to take while training continues.
+
+    With 0, a round waits for every learner that is expected. Manifest files default to 0, except in lockstep.
+    """
     quorum: int = 1
     """K: the number of fresh contributions that a round needs to close."""
     grace: bool = True

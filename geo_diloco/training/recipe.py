@@ -48,6 +48,8 @@ MUON_PARAMETERS_MAX = 1_000_000
 SHORT_RUN_STEPS = 1000
 SHORT_RUN_RATE_FACTOR = 5 / 3
 """With Muon, a run of fewer steps per learner starts at a higher rate, which makes up for its decay to zero."""
+FRAGMENT_PARAMETERS = 1_000_000
+"""A model gets one fragment for this many trained parameters, because every round has a fixed cost for each learner."""
 INTERVAL_MAX = 500
 """The longest interval that is chosen for a learner's uplink, which no number of servers can relieve."""
 STUDIED_INTERVAL_MAX = 96
@@ -159,7 +161,7 @@ def _corpus_recipe(
     total = parameters + (sum(base_layout(manifest.model).num_elements) if model.lora else 0)
     if data.source == "stdlib" and not data.mix:
         tokens = STDLIB_BYTES // (1 if manifest.data.tokenizer == "bytes" else BYTES_PER_TOKEN)
-        manifest = choose_settings(manifest, total, tokens, on_gpu=on_gpu, wishes=wishes)
+        manifest = choose_settings(manifest, total, tokens, on_gpu=on_gpu, wishes=wishes, trained=parameters)
         return Recipe(
             manifest=manifest, parameters=parameters, corpus_bytes=STDLIB_BYTES, corpus_tokens=tokens, on_gpu=on_gpu
         )
@@ -167,7 +169,7 @@ def _corpus_recipe(
     longest = wishes.sequence_length or min(CHAT_LENGTH_MAX[on_gpu], context_length(manifest.model) or 1 << 20)
     with inspect(manifest, note, files=files, length=longest) as found:
         manifest, tokens, wishes = _fit_data(found, longest, wishes, on_gpu=on_gpu)
-        manifest = choose_settings(manifest, total, tokens, on_gpu=on_gpu, wishes=wishes)
+        manifest = choose_settings(manifest, total, tokens, on_gpu=on_gpu, wishes=wishes, trained=parameters)
         shown = max(found.sources, key=lambda source: source.files.is_chat)
         examples = found.examples(shown, 1, manifest.data.sequence_length)
     return Recipe(
@@ -202,7 +204,7 @@ def factory_recipe(factory: str, learning_rate: float | None) -> tuple[RunManife
         model=spec,
         data=DataSpec(own="script", sequence_length=2, batch_size=SCRIPT_SAMPLES // 2),
         inner=InnerSpec(learning_rate=learning_rate or 1e-3, schedule="constant"),
-        sync=SyncSpec(num_fragments=min(4, len(trained))),
+        sync=SyncSpec(num_fragments=min(4, len(trained)), overlap_steps=0),
         stop=StopSpec(minutes=60.0),
     )
     measures = any(callable(getattr(model, name, None)) for name in ("heldout_loss", "heldout_metrics"))
@@ -271,9 +273,18 @@ def _fit_data(
 
 
 def choose_settings(
-    base: RunManifest, parameters: int, corpus_tokens: int, *, on_gpu: bool, wishes: RecipeOptions | None = None
+    base: RunManifest,
+    parameters: int,
+    corpus_tokens: int,
+    *,
+    on_gpu: bool,
+    wishes: RecipeOptions | None = None,
+    trained: int | None = None,
 ) -> RunManifest:
-    """Set step size, learning rate, synchronisation, stop rule and evaluation of a resolved manifest."""
+    """Set step size, learning rate, synchronisation, stop rule and evaluation of a resolved manifest.
+
+    `trained` is the number of trained parameters, if some of `parameters` are frozen.
+    """
     wishes = wishes or RecipeOptions()
     continues = base.model.pretrained is not None and not base.model.from_scratch
     is_small, is_chat = parameters < 10_000_000, base.data.chat is not None
@@ -294,6 +305,7 @@ def choose_settings(
     if use_muon:
         rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if steps < SHORT_RUN_STEPS else 1)
     interval = max(1, min(96 if on_gpu else 24, steps // MERGES_MIN))
+    fragments = 4 if is_small else min(interval, max(4, math.ceil((trained or parameters) / FRAGMENT_PARAMETERS)))
     return replace(
         base,
         data=replace(base.data, sequence_length=length, batch_size=batch),
@@ -308,8 +320,8 @@ def choose_settings(
         sync=replace(
             base.sync,
             interval_steps=interval,
-            num_fragments=min(base.sync.num_fragments, 4 if is_small else interval),
-            overlap_steps=min(base.sync.overlap_steps, interval - 1),
+            num_fragments=min(base.sync.num_fragments, fragments),
+            overlap_steps=0,
         ),
         outer=base.outer if base.model.lora is None else LORA_OUTER,
         codec_up_choices=fallbacks(base.codec_up),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
 
 from geo_diloco.manifest.codecs import CODECS, DEFAULT_CODEC, typical_bits
@@ -25,8 +24,6 @@ LINK_SHARE = 0.5
 """Fraction of a machine's link that the run should use, leaving the rest for other traffic."""
 WORK_COVERED = 0.8
 """Fraction of the fleet's work that should come from machines whose links are fast enough."""
-MARGIN_STEPS = 2
-"""Steps added to tau beyond the transfer time, because a machine first finishes its step and speeds vary."""
 
 
 def advise(fleet: Fleet, outcome: FleetOutcome, without_volunteers: FleetOutcome) -> tuple[Fleet, tuple[Advice, ...]]:
@@ -49,10 +46,6 @@ def advise(fleet: Fleet, outcome: FleetOutcome, without_volunteers: FleetOutcome
     else:
         busy = f"and with {wanted:,.0f} steps of {_short(step_s)} s it is busy half of the time"
     beyond = f"; even {INTERVALS[-1]} is not enough for it" if wanted > INTERVALS[-1] else ""
-    transfer_s = (coded.model_up_s(slowest) + coded.model_down_s(slowest)) / fleet.fragments + slowest.rtt_s
-    transfer_steps = math.ceil(transfer_s / step_s)
-    overlap = min(interval - 1, transfer_steps + MARGIN_STEPS)
-    less = ", but tau is less than H" if overlap < transfer_steps + MARGIN_STEPS else ""
     quorum = max(1, min(without_volunteers.five_percent, round(outcome.training / 2)))
     advice = (
         Advice(
@@ -73,10 +66,9 @@ def advise(fleet: Fleet, outcome: FleetOutcome, without_volunteers: FleetOutcome
         Advice(
             rule="tau",
             now=str(fleet.overlap_steps),
-            value=str(overlap),
-            reason=f"a fragment of {slowest.name} goes up and down in {_short(transfer_s)} s, {transfer_steps:,} "
-            f"{'step' if transfer_steps == 1 else 'steps'}, plus {MARGIN_STEPS} as a margin{less}; a round that has "
-            "its quorum waits for others with what is left of tau, a step at most, and briefly for uploads under way",
+            value="0",
+            reason="a round that has its quorum then waits for every machine that is expected to deliver, whereas "
+            "a larger tau leaves out distant or slower ones; training continues in both cases",
         ),
         Advice(
             rule="codec",
@@ -87,7 +79,7 @@ def advise(fleet: Fleet, outcome: FleetOutcome, without_volunteers: FleetOutcome
             + ("" if is_sparse else ", with no measured difference in loss"),
         ),
     )
-    return replace(coded, quorum=quorum, interval_steps=interval, overlap_steps=overlap), advice
+    return replace(coded, quorum=quorum, interval_steps=interval, overlap_steps=0), advice
 
 
 def _short(number: float) -> str:

@@ -18,7 +18,7 @@ from typing import Any, Literal, get_args
 from geo_diloco.config import changed_manifest
 from geo_diloco.config.validation import nearest, shown
 from geo_diloco.errors import ConfigError, ManifestError
-from geo_diloco.manifest import EvalSpec, RunManifest, StopSpec
+from geo_diloco.manifest import EvalSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.training.digits import digits_missing
 from geo_diloco.training.presets import ModelName, preset_manifest
 
@@ -113,7 +113,9 @@ def base_manifest(
     preset = preset_manifest(model)
     tokens_per_step = preset.rules().tokens_per_step * num_learners
     stop = StopSpec(tokens=max(1, round(tokens / tokens_per_step)) * tokens_per_step)
-    sync = replace(preset.sync, lockstep=lockstep, quorum=num_learners if lockstep else preset.sync.quorum)
+    sync = preset.sync
+    if lockstep:
+        sync = replace(sync, lockstep=True, quorum=num_learners, overlap_steps=SyncSpec.overlap_steps)
     return replace(
         preset,
         name="simulated",

@@ -15,7 +15,7 @@ import pytest
 from torch import Tensor
 
 from geo_diloco.common.wording import text_of
-from geo_diloco.config import Fault
+from geo_diloco.config import Fault, manifest_from_toml
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import CodecSpec, OuterSpec, RunManifest
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable
@@ -299,3 +299,18 @@ def test_the_curve_goes_from_theta_0_to_the_end_in_equal_steps() -> None:
     assert [point.tokens for point in curve] == [0, 640, 1280, 1920, 2560]
     assert [point.virtual_ms for point in curve] == sorted(point.virtual_ms for point in curve)
     assert curve[0].heldout == pytest.approx(5.5, abs=0.2)
+
+
+def test_distant_learners_join_most_rounds_beside_one_on_the_syncers_machine() -> None:
+    """With an overlap, the near learner's quorum starts a window of one step, which ends before the others answer."""
+    near = fleet(160).machines[0]
+    machines = TrainingFleet(machines=tuple(replace(near, delay_ms=ms) for ms in (0, 100, 100, 200)))
+    default = manifest_from_toml('model.factory = "a:b"').sync
+
+    def participants(overlap_steps: int) -> float:
+        sync = {"interval_steps": 24, "overlap_steps": overlap_steps, "grace_gamma": default.grace_gamma}
+        outcome = Simulation(small_manifest(tokens=4 * 120 * TOKENS_PER_STEP, **sync), machines, 0).run()
+        return mean(len(commit.participants) for commit in commits_of(outcome))
+
+    assert participants(2) < 3.0
+    assert participants(default.overlap_steps) > 3.6

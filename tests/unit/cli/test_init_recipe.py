@@ -184,3 +184,14 @@ def test_muon_decays_linearly_to_zero_from_a_higher_peak_in_short_runs(learners:
     text = to_toml(Recipe(manifest=chosen, parameters=200_000, corpus_bytes=1, corpus_tokens=1, on_gpu=False))
     inner = manifest_from_toml(text).inner
     assert (inner.optimizer, inner.schedule, inner.final_share, inner.learning_rate) == ("muon", "linear", 0.0, rate)
+
+
+def test_the_built_in_corpus_can_be_named():
+    data = init("--data", "stdlib", "--device", "cpu")[0].data
+    assert (data.source, data.chat) == ("stdlib", None)
+
+
+@pytest.mark.parametrize(("trained", "fragments"), [(300_000, 4), (4_900_000, 5), (40_000_000, 24), (None, 24)])
+def test_the_number_of_fragments_follows_the_trained_parameters(trained, fragments):
+    base = RunManifest(model=ModelSpec(pretrained="some/model"))
+    assert choose_settings(base, 135_000_000, 10**10, on_gpu=True, trained=trained).sync.num_fragments == fragments

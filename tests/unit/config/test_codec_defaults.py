@@ -7,7 +7,7 @@ import pytest
 from geo_diloco.config import changed_manifest, manifest_from_bytes, manifest_from_toml
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.errors import ManifestError
-from geo_diloco.manifest import PeerId, RunManifest
+from geo_diloco.manifest import PeerId, RunManifest, SyncSpec
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_ETA, SPARSE_UP, fallbacks
 
 PLAIN = 'model.factory = "a:b"\n'
@@ -16,7 +16,7 @@ SPARSE = PLAIN + 'codec.up.name = "sparse"\ncodec.down.name = "sparse"\n'
 
 def test_sparse_sets_eta_densities_and_fallbacks() -> None:
     plain, sparse = manifest_from_toml(PLAIN), manifest_from_toml(SPARSE)
-    assert plain == RunManifest(model=plain.model)
+    assert plain == RunManifest(model=plain.model, sync=SyncSpec(overlap_steps=0))
     assert (sparse.outer.eta, sparse.codec_up, sparse.codec_down) == (SPARSE_ETA, SPARSE_UP, SPARSE_DOWN)
     assert sparse.codec_up_choices and all(each.density < SPARSE_UP.density for each in sparse.codec_up_choices)
     assert sparse.sync.merge_embeddings == "rda"

@@ -26,9 +26,9 @@ from geo_diloco.config import (
     state_root,
 )
 from geo_diloco.errors import ConfigError, ManifestError
-from geo_diloco.manifest import FORMAT_VERSION, CodecSpec, ModelSpec, PeerId, RunManifest
+from geo_diloco.manifest import FORMAT_VERSION, CodecSpec, ModelSpec, PeerId, RunManifest, SyncSpec
 
-TEMPLATE = manifest_template().replace("# eta = ", "eta = ").replace("# up_choices = []", "up_choices = []")
+TEMPLATE = re.sub(r"# (eta = |overlap_steps = |up_choices = \[\])", r"\1", manifest_template())
 ADDRESS = "/ip4/192.0.2.1/tcp/1/p2p/QmSoLnSGccFuZQJzRadHn95W2CrSFmZuTdDWP8HXaHca9z"
 
 
@@ -69,7 +69,7 @@ def test_the_template_is_accepted_from_a_file(tmp_path: Path) -> None:
     path.write_text(TEMPLATE)
     manifest = load_manifest(path)
     assert (manifest.founder, manifest.nonce) == ("", "")
-    assert (manifest.sync.interval_steps, manifest.sync.num_fragments, manifest.sync.overlap_steps) == (24, 4, 2)
+    assert (manifest.sync.interval_steps, manifest.sync.num_fragments, manifest.sync.overlap_steps) == (24, 4, 0)
 
 
 def test_the_template_shows_every_key_and_its_default_unless_marked() -> None:
@@ -84,7 +84,7 @@ def test_the_template_shows_every_key_and_its_default_unless_marked() -> None:
     assert config["model_type"] == "llama"
     assert shown.pop("stop") == defaults.pop("stop") | {"minutes": 10.0}
     sync = shown.pop("sync") | {"merge_embeddings": "mean"}  # commented out, because it follows the codec
-    assert sync == defaults.pop("sync") | {"num_fragments": 4, "grace_gamma": 1.0, "defences": True}
+    assert sync == defaults.pop("sync") | {"num_fragments": 4, "overlap_steps": 0, "defences": True}
     assert shown.pop("inner") == defaults.pop("inner") | {"learning_rate": 0.002, "optimizer": "adamw"}
     assert shown | {f"codec_{leg}": codec[leg] for leg in codec} == defaults
 
@@ -104,7 +104,16 @@ def test_the_template_is_the_demos_run_but_for_its_name_and_what_goes_with_its_l
 def test_an_empty_manifest_lacks_only_a_model() -> None:
     assert mistake_in("") == 'model = []; allowed is exactly one of "config", "factory", "pretrained"'
     manifest = manifest_from_toml('[model]\nfactory = "package.module:build"')
-    assert manifest == RunManifest(model=ModelSpec(factory="package.module:build"))
+    assert manifest == RunManifest(model=ModelSpec(factory="package.module:build"), sync=SyncSpec(overlap_steps=0))
+
+
+@pytest.mark.parametrize(
+    ("keys", "overlap"), [("lockstep = true", 2), ("lockstep = true\ninterval_steps = 2", 1), ("overlap_steps = 2", 2)]
+)
+def test_a_manifest_file_has_an_overlap_only_in_lockstep_or_if_it_sets_one(keys: str, overlap: int) -> None:
+    assert (
+        manifest_from_toml(f'[model]\nfactory = "package.module:build"\n[sync]\n{keys}').sync.overlap_steps == overlap
+    )
 
 
 @pytest.mark.parametrize(
@@ -180,7 +189,7 @@ def test_an_unknown_key_like_no_other_lists_what_there_is() -> None:
             "gain_max = 0.5",
             "outer.gain_max = 0.5; allowed is 0 (no limit), or a number of at least 1",
         ),
-        ("overlap_steps = 2", "overlap_steps = 24", "sync.overlap_steps = 24; allowed is less than sync."),
+        ("overlap_steps = 0", "overlap_steps = 24", "sync.overlap_steps = 24; allowed is less than sync."),
         ('schedule_by = "run"', 'schedule_by = "own"', 'inner.schedule_by = "own"; allowed is "own" only with a token'),
         ("sequence_length = 128", "sequence_length = 512", "data.sequence_length = 512; allowed is at most model."),
         ("vocab_size = 256", "vocab_size = 100", "model.config.vocab_size = 100; allowed is at least 256"),

@@ -120,7 +120,7 @@ def test_a_fleet_is_predicted_with_and_without_volunteers(
     before, after = said["fleets"]["the fleet"], said["fleets"]["with volunteers"]
     assert before["rounds_per_hour"] == pytest.approx(900, rel=0.05), "of two the faster sets the pace"
     assert after["rounds_per_hour"] == pytest.approx(900, rel=0.05)
-    assert 1.0 < before["participants"] < 2.0 < after["participants"] < 3.0, "not everybody is in every round"
+    assert (before["participants"], after["participants"]) == pytest.approx((2, 3), abs=0.05)
     assert before["tokens_per_hour"] < after["tokens_per_hour"]
     assert [each["rule"] for each in said["advice"]] == ["K", "H", "tau", "codec"]
     assert [(each["name"], each["number"]) for each in said["machines"]] == [("desk", 1), ("laptop", 1), ("late", 1)]
