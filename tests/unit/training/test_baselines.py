@@ -9,7 +9,7 @@ import torch
 
 from geo_diloco.manifest import DataSpec, EvalSpec, InnerSpec, ModelSpec, OuterSpec, RunManifest, SyncSpec
 from geo_diloco.training.baselines import alone, data_parallel, synchronous_diloco
-from geo_diloco.training.data.tokens import TokenStream
+from geo_diloco.training.data.tokens import batches_for
 from geo_diloco.training.evaluate import Evaluator
 from geo_diloco.training.loop import inner_step, make_optimizer, training_loss
 from geo_diloco.training.models.builder import build_model
@@ -58,7 +58,7 @@ def test_data_parallel_is_one_model_on_one_large_batch(manifest: RunManifest) ->
     """The mean of equal batches' gradients is the gradient of them joined: written out, with one optimizer."""
     model = build_model(manifest.model, with_weights=True)
     optimizer = make_optimizer(model, manifest.inner)
-    streams = [TokenStream(manifest.data, share=share) for share in (0, 1)]
+    streams = [batches_for(model, manifest.data, share=share, dealt=True) for share in (0, 1)]
     for _ in range(STEPS):
         batch = torch.cat([stream.next_batch() for stream in streams])
         inner_step(model, optimizer, training_loss(model, batch), gradient_clip=manifest.inner.gradient_clip)

@@ -153,7 +153,7 @@ def test_an_untrained_demo_model_knows_nothing_of_bytes() -> None:
 def test_the_demos_manifest_is_this() -> None:
     manifest = demo_manifest()
     sync = manifest.sync
-    assert (sync.interval_steps, sync.num_fragments, sync.overlap_steps, sync.quorum) == (24, 4, 2, 1)
+    assert (sync.interval_steps, sync.num_fragments, sync.overlap_steps, sync.quorum) == (24, 4, 0, 1)
     assert (sync.grace, sync.kappa, sync.lockstep) == (True, 1.0, False)
     assert (manifest.outer.eta, manifest.outer.mu) == (0.5, 0.5)
     assert {(codec.name, codec.block) for codec in (manifest.codec_up, manifest.codec_down)} == {("int4", 64)}
