@@ -92,7 +92,9 @@ def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
     with found(tmp_path, keep_contributions=True) as founder, join(founder.invite, tmp_path / "learner") as peer:
         trainer = Trainer(peer)
         trainer.train(lambda: best(folder)["snapshot"] >= 6)
-        trainer.train(lambda: "geo-diloco rollback" in (folder / "log.jsonl").read_text(), sign=-1)
+        # A small rise can come from noise, and be gone at the next measurement.
+        trainer.train(lambda: founder.status()["heldout"][-1][1] > best(folder)["heldout_loss"] + 1, sign=-1)
+        wait_until(lambda: "geo-diloco rollback" in (folder / "log.jsonl").read_text(), "the warning in the log")
         assert "warning: the held-out loss rose" in status_text(founder.status())
         kept = best(folder)
         assert f"{kept['heldout_loss']:.4f} (best)" in command("snapshots", folder)
