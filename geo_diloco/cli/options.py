@@ -91,7 +91,7 @@ LeaveWithin = Annotated[
         help="On SIGTERM, hand in work, save and exit within this time, such as 30s. [default: no limit]",
     ),
 ]
-Threads = Annotated[int | None, typer.Option(help="CPU threads for torch; 0 lets torch choose. [default: 0]")]
+Threads = Annotated[int | None, typer.Option(help="CPU threads for torch; 0 uses all cores. [default: 0]")]
 Pace = Annotated[
     int | None,
     typer.Option(

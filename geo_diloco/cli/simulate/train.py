@@ -42,7 +42,7 @@ Methods = Annotated[
         metavar="KIND[:KEY=VALUE,...]",
         help="Method to compare: decoupled, diloco, data-parallel or elastic-data-parallel. Add settings as in "
         "decoupled:K=1,kappa=0,codec_up=int8; links=0.01 scales its bandwidth, and faults=off ignores the "
-        "fault plan. Repeatable. [default: the first three]",
+        "fault plan. Repeatable. [default: the first three, or decoupled with --speedup or --behave]",
     ),
 ]
 Model = Annotated[

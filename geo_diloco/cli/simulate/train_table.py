@@ -68,8 +68,8 @@ def table(results: Sequence[ArmResult], *, with_speedup: bool = False) -> str:
     for arm in arms:
         if (share := _unmerged_share([result for result in results if result.arm == arm])) > UNFINISHED_MAX:
             lines.append(
-                f"{arm}: {share:.0%} of its tokens weren't merged yet; in a longer run that is less, so its loss says "
-                "little"
+                f"{arm}: {share:.0%} of its tokens weren't merged yet, so the run is too short to judge the method; "
+                "raise the budget until this warning is gone"
             )
     balance = f"NO: {', '.join(unbalanced)}" if unbalanced else "yes"
     lines.append(f"tokens balance (trained = merged + in flight + carried + dropped): {balance}")
