@@ -149,12 +149,10 @@ def _chain(root: Path) -> list[Entry]:
 
 def _late_losses(root: Path) -> list[float]:
     """Read the losses that a busy founder measured only after the chain had ended."""
-    from geo_diloco.node.handlers.evaluation import LATE_FILE
+    from geo_diloco.node.host.finished import late_losses
+    from geo_diloco.node.host.rundir import RunDir
 
-    try:
-        return [float(loss) for _, loss in json.loads((root / LATE_FILE).read_bytes())]
-    except (OSError, ValueError, TypeError):
-        return []
+    return [loss for _, loss in late_losses(RunDir(root))]
 
 
 def _read_summary(learner: Path) -> Mapping[str, Any] | None:

@@ -12,6 +12,8 @@ if TYPE_CHECKING:
     from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus, SeatInfo, WaitInfo
 
 STANDINGS_LISTED = 20
+RECENT_SHARE = 0.9
+"""A held-out loss counts as current if it was measured after this share of the merged tokens."""
 _REQUIRED = ("run", "name", "term", "seq", "finished", "progress", "commits", "tokens_total", "heldout", "learners")
 
 
@@ -82,12 +84,21 @@ def _loss_lines(status: RunStatus, *, verbose: bool = False) -> list[str]:
         seq, loss, _ = status.heldout[-1]
         first = "" if status.commits is None else f" (first {status.heldout[0][1]:.4f})"
         unit = " nats per token" * status.is_language_model
-        lines.append(f"held-out loss {loss:.4f}{unit}{f' at entry {seq}' * verbose}{first}")
+        lines.append(f"held-out loss {loss:.4f}{unit}{f' at entry {seq}' * verbose}{_loss_age(status)}{first}")
     lines += [f"  {plain_text(name)}: {value:.4g}" for name, value in list(status.metrics.items())[:32]]
     for each in status.heldout_sources[:32]:
         measured = "no held-out data" if each.loss is None else f"{each.loss:.4f}"
         lines.append(f"  {plain_text(each.name)} (weight {each.weight:.0%}): {measured}")
     return lines + ([f"warning: {status.loss_warning[:400]}"] if status.loss_warning else [])
+
+
+def _loss_age(status: RunStatus) -> str:
+    """Say when the newest held-out loss was measured, if the model has changed much since."""
+    if status.heldout[-1][0] < status.rollback:
+        return ", measured before the rollback"
+    if status.curve and (tokens := status.curve[-1][2]) < RECENT_SHARE * status.tokens_total:
+        return f", measured at {tokens:,} of {status.tokens_total:,} tokens"
+    return ""
 
 
 def _export_text(status: RunStatus) -> str:

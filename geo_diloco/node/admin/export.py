@@ -40,6 +40,7 @@ from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.runtime.storage.assets import file_ref
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
+from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.models.buffers import unsynchronised_statistics
 from geo_diloco.training.models.builder import build_model, build_skeleton, run_layout
 from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
@@ -116,21 +117,25 @@ def export(
 
 def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     """Return the tokens, losses and metrics of this model, as far as the folder knows them."""
-    status = (
-        ended_status(manifest.run_id(), [weights.folder])
-        or stopped_status(weights.folder)
-        or last_status(weights.folder)
-    )
-    measured = [row for row in status.curve if row[1] <= weights.commit]
-    tokens = {row[1]: row[2] for row in measured} | {status.commits: status.tokens_total}
+    last = last_status(weights.folder)
+    status = ended_status(manifest.run_id(), [weights.folder]) or stopped_status(weights.folder) or last
+    rows = [row for row in status.curve if row[1] <= weights.commit]
+    tokens = {row[1]: row[2] for row in rows} | {status.commits: status.tokens_total}
     found: dict[str, Any] = {"tokens": known} if (known := weights.tokens or tokens.get(weights.commit)) else {}
-    if measured and measured[0][1] == 0:
-        found |= {
-            "first_heldout_loss": measured[0][3],
-            "heldout_loss": measured[-1][3],
-            "heldout_commit": measured[-1][1],
-        }
-    return found | ({"metrics": status.metrics} if status.metrics and weights.is_final else {})
+    losses = [(commit, loss) for seq, commit, _, loss in rows if seq >= weights.rollback]
+    if weights.heldout_loss is not None:
+        losses.append((weights.commit, weights.heldout_loss))
+    if rows and rows[0][1] == 0:
+        found["first_heldout_loss"] = rows[0][3]
+        if losses:
+            found["heldout_commit"], found["heldout_loss"] = losses[-1]
+    return found | ({"metrics": last.metrics} if weights.is_final and _has_metrics_of(last, weights.commit) else {})
+
+
+def _has_metrics_of(status: RunStatus, commit: int) -> bool:
+    """Whether the status has metrics of this commit. A former syncer keeps those of its last measurement."""
+    is_syncer = status.served_by is None or status.served_by.peer == status.peer
+    return is_syncer and bool(status.metrics and status.curve) and status.curve[-1][1] == commit
 
 
 def _parse_source(source: Path | str | Invite) -> Path | Invite:

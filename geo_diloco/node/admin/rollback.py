@@ -12,6 +12,7 @@ from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.admin.locate import LocatedPeer
 from geo_diloco.node.admin.owner import OwnedRun, VerifyingFinder, load_owned_run, open_finder, send_order, wait_syncer
+from geo_diloco.node.admin.stopped import last_known
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, SnapshotArchive, best_snapshot
@@ -95,10 +96,20 @@ def rollback(
     peer = Identity.load_or_create(folder.key if folder.key.exists() else folder.identity_key).peer_id
     name = f"snapshot {record.commit}" + ("" if record.loss is None else f" (held-out loss {record.loss:.4f})")
     pause = "Merging pauses while the standbys and learners download that model."
-    if not confirm(f"The model goes back to {name}. All training since then is discarded. {pause}"):
+    if not confirm(f"{_position(folder)}The model goes back to {name}. All training since then is discarded. {pause}"):
         return "nothing is rolled back"
     asyncio.run(_roll_back(run, peer, record.commit))
     return f"the run continues from {name}"
+
+
+def _position(folder: RunDir) -> str:
+    """Say how far the run is and how old its newest loss is, because evaluation can lag far behind training."""
+    status = last_known(folder).status
+    if status is None or status.commits is None:
+        return ""
+    losses = [(commit, loss) for seq, commit, _, loss in status.curve if seq >= status.rollback]
+    measured = f"; the held-out loss was {losses[-1][1]:.4f} at commit {losses[-1][0]}" if losses else ""
+    return f"The run is at commit {status.commits}{measured}. "
 
 
 async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:

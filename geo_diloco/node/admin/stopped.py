@@ -71,7 +71,7 @@ def stopped_status(folder: RunDir) -> RunStatus | None:
         progress=commit.progress if commit else current.progress,
         heldout=[(seq, loss, 0.0) for seq, loss in ledger.heldout],
         curve=loss_curve(ledger.heldout, ledger.totals) if whole or ledger.totals else [],
-        rollback=summary.rollback,
+        rollback=commit.rollback if commit else summary.rollback,
         throughput=current.throughput,
         timeline=[TimedRoundInfo(**asdict(each), age_s=ages.get(each.seq)) for each in ledger.timeline],
         contributors=top_contributors(

@@ -51,6 +51,10 @@ class StoredWeights:
     """Whether the weights include every commit of the chain."""
     tokens: int | None = None
     """The tokens merged up to this commit, if known."""
+    rollback: int = 0
+    """The entry at which the last rollback before this commit began, or 0. Earlier losses are of discarded weights."""
+    heldout_loss: float | None = None
+    """The loss of exactly these weights, if it is stored with them."""
 
     @property
     def is_final(self) -> bool:
@@ -115,6 +119,7 @@ def from_archive(folder: RunDir, name: str | int) -> StoredWeights:
         commit=record.commit,
         run_is_finished=False,
         is_complete=False,
+        heldout_loss=record.loss,
     )
 
 
@@ -148,9 +153,10 @@ def _advance(
 ) -> StoredWeights:
     """Follow the chain from `start` up to the first update that the folder lacks."""
     if isinstance(start, Found):
-        seq, heads = 0, [(0, digest) for digest in start.state_digests]
+        seq, heads, rollback = 0, [(0, digest) for digest in start.state_digests], 0
     else:
         seq, heads = start.seq, [(head.version, head.state_digest) for head in start.heads]
+        rollback = max(head.rollback for head in start.heads)
     store = BlobStore(folder.blobs, is_read_only=True)
     commits = [entry for _, entry in chain if isinstance(entry, Commit)]
     # The chain of a peer that was away has a gap, which can hide a fragment's last commit.
@@ -175,4 +181,5 @@ def _advance(
         run_is_finished=ending_of([entry for _, entry in chain]) is not None,
         is_complete=is_complete,
         tokens=updates[-1].tokens_total if updates else None if isinstance(start, Found) else _tokens_of(start),
+        rollback=max([rollback, *(each.rollback for each in updates)]),
     )

@@ -27,6 +27,7 @@ from geo_diloco.errors import BlobError, DataError
 from geo_diloco.manifest import FragmentId, Seq
 from geo_diloco.node.handlers.archive import Archiver
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.finished import LATE_FILE, late_losses
 from geo_diloco.node.host.hardware import pick_device
 from geo_diloco.node.host.weights import MappedWeights
 from geo_diloco.numerics.fragments import gather, scatter_
@@ -53,7 +54,6 @@ MAPPED_BYTES_MIN = 64 << 20
 """From this size on, a model on the CPU reads its weights from a file, and the end of the run never waits for it."""
 END_WAIT_S = 10.0
 """How long the end of the run waits for any other model's measurement, so that the chain records it."""
-LATE_FILE = "heldout.json"
 ARCHIVE_POLL_S = 60.0
 Weights = tuple[int, list[Tensor]]
 """A commit count, and the fragments of Theta at that count."""
@@ -282,10 +282,7 @@ class EvaluationHandler:
             known = late or ledger.heldout
             return bool(known) and not self._is_outdated(ledger, known[-1][0])
 
-        with suppress(OSError, ValueError, TypeError):
-            late += [
-                (Seq(int(seq)), float(loss)) for seq, loss in json.loads((ctx.run_dir.root / LATE_FILE).read_bytes())
-            ]
+        late += late_losses(ctx.run_dir)
         if not has_final() and self._can_measure:
             ctx.log.note("evaluation", "training is over; measuring the final held-out loss")
             await self._idle.wait()

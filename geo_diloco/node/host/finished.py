@@ -11,7 +11,7 @@ from dataclasses import asdict
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
-from geo_diloco.manifest import Digest, RunId
+from geo_diloco.manifest import Digest, RunId, Seq
 from geo_diloco.node.host.corpus_summary import read_summary
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.protocol.amendments import rules_at
@@ -23,6 +23,7 @@ from geo_diloco.protocol.messages import Commit, Entry, Found, Record, Reform, e
 from geo_diloco.runtime.storage.chain import read_base, read_log, winning_chain
 from geo_diloco.runtime.wire.status import RunStatus, TimedRoundInfo, epoch_of, schedule_info, top_contributors
 
+LATE_FILE = "heldout.json"
 _MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training")
 """The status fields that are not in the chain, and so come from the peer's last saved status."""
 
@@ -89,7 +90,8 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
     whole, last = whole_ledger(run, folder, chain), last_status(folder)
     ledger = whole or partial_ledger([entry for _, entry in chain])
     measured = max((seq for seq, _ in ledger.heldout), default=-1)
-    heldout = [*ledger.heldout, *((seq, loss) for seq, loss, _ in last.heldout if last.finished and seq > measured)]
+    late = {Seq(seq): loss for seq, loss, _ in last.heldout if last.finished} | dict(late_losses(folder))
+    heldout = [*ledger.heldout, *sorted(row for row in late.items() if row[0] > measured)]
     ages = {each.seq: each.age_s for each in last.timeline}
     sites = {each.peer for each in last.learners if each.heldout is not None}
     return RunStatus(
@@ -102,6 +104,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
         finish_reason=text_of(finished.reason),
         heldout=[(seq, loss, 0.0) for seq, loss in heldout],
         curve=loss_curve(heldout, ledger.totals) if whole or ledger.totals else [],
+        rollback=next((each.rollback for _, each in reversed(chain) if isinstance(each, Commit)), 0),
         throughput=last.throughput,
         timeline=[TimedRoundInfo(**asdict(each), age_s=ages.get(each.seq)) for each in ledger.timeline],
         contributors=top_contributors(
@@ -154,6 +157,14 @@ def last_status(folder: RunDir) -> RunStatus:
         if isinstance(summary := json.loads(folder.summary.read_bytes()), dict):
             return RunStatus.parse(summary)
     return RunStatus()
+
+
+def late_losses(folder: RunDir) -> list[tuple[Seq, float]]:
+    """Read the held-out losses that a syncer measured after the chain had ended."""
+    try:
+        return [(Seq(int(seq)), float(loss)) for seq, loss in json.loads((folder.root / LATE_FILE).read_bytes())]
+    except (OSError, ValueError, TypeError, OverflowError, RecursionError):
+        return []
 
 
 def recorded_run_end(folder: RunDir) -> bool:

@@ -19,11 +19,12 @@ from geo_diloco.errors import BlobError, DirectoryError, RunDirError
 from geo_diloco.monitoring.problems import damage_problem
 from geo_diloco.node.backup.takeover import RESTORED_FILE, pending_reform
 from geo_diloco.node.handlers.dialback import DialBackHandler
-from geo_diloco.node.handlers.evaluation import LATE_FILE, EvaluationHandler
+from geo_diloco.node.handlers.evaluation import EvaluationHandler
 from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.extension import EXTENSION_FILE
+from geo_diloco.node.host.finished import LATE_FILE
 from geo_diloco.node.host.hardware import describe_machine
 from geo_diloco.node.host.settings import (
     address_warning,

@@ -119,9 +119,8 @@ class ProgressLogger:
     def _text(self, status: PeerStatus) -> str:
         run = f"{status.progress:.0%} of the run is done, {_plural(status.num_commits, 'commit')}"
         if self._serves:
-            return "; ".join(
-                filter(None, (run, self._learners_text(status), _loss_text(status), self._stall_text(status)))
-            )
+            parts = (run, self._learners_text(status), self._loss_text(status), self._stall_text(status))
+            return "; ".join(filter(None, parts))
         if status.training is not None:
             return f"{self._training_text(status)}; {run}; {self._syncer_text(status)}"
         if not self._may_serve:
@@ -143,6 +142,12 @@ class ProgressLogger:
             return f"no learners are connected: they can join with {where}"
         rate = sum(each.tokens_per_s or 0 for each in connected)
         return f"{_plural(len(connected), 'learner')}{f' at {rate} tokens/s' if rate else ''}"
+
+    def _loss_text(self, status: PeerStatus) -> str:
+        """Describe the newest held-out loss, unless a rollback has discarded the weights that it measured."""
+        rollback = max((head.rollback for head in self._driver.core.ledger.heads), default=0)
+        is_current = status.heldout and status.heldout[-1][0] >= rollback
+        return f"held-out loss {status.heldout[-1][1]:.4f}" if is_current else ""
 
     def _stall_text(self, status: PeerStatus) -> str:
         if status.num_commits != self._commits or not status.waiting or not status.learners:
@@ -174,17 +179,13 @@ class ProgressLogger:
         status = self._driver.core.status(self._driver.now())
         parts = [f"{_plural(status.num_commits, 'commit')}, {status.tokens_total} tokens merged"]
         if status.heldout and (not status.totals or status.heldout[-1][0] >= status.totals[-1].seq):
-            parts.append(f"final {_loss_text(status)}")
+            parts.append(f"final {self._loss_text(status)}")
         elif status.heldout:
             parts.append("the syncer is measuring the final held-out loss, which `geo-diloco status` will show")
         if status.training is not None:
             parts.append(f"this learner: {self._training_text(status)}")
         parts.append(f"the model: geo-diloco export {shlex.quote(str(self._folder))} --to my-model")
         return f"the run is finished ({text_of(status.finished or '')}): {'; '.join(filter(None, parts))}"
-
-
-def _loss_text(status: PeerStatus) -> str:
-    return f"held-out loss {status.heldout[-1][1]:.4f}" if status.heldout else ""
 
 
 def _plural(number: int, what: str) -> str:

@@ -34,6 +34,18 @@ def test_status_tells_people_where_the_run_stands() -> None:
     assert "cdcdcdcd  box  step 24, 900 tokens/s, loss -, training\n" in status_text(here)
 
 
+@pytest.mark.parametrize(
+    ("changes", "age"),
+    [
+        ({"curve": [[7, 5, 950, 2.1]], "rollback": 7}, ""),
+        ({"curve": [[7, 2, 400, 2.1]]}, ", measured at 400 of 1,000 tokens"),
+        ({"curve": [[7, 5, 950, 2.1]], "rollback": 8}, ", measured before the rollback"),
+    ],
+)
+def test_status_says_when_an_old_loss_was_measured(changes, age):
+    assert f"held-out loss 2.1000 nats per token at entry 7{age} (first 5.6000)" in status_text(STATUS | changes)
+
+
 def test_status_prints_no_control_character_that_a_peer_sent() -> None:
     hostile = election(electors=[seat("a\x1b", address="\x1b", here=False)] * 3, append="\x1b", roster=["\x1b"] * 3)
     assert "\x1b" not in status_text(SERVED | {"election": hostile, "finish_reason": "\x1b", "from_folder": "\x1b"})

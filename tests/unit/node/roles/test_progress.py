@@ -31,7 +31,7 @@ class Peer:
     def __init__(self, folder: Path, *, may_serve: bool = True) -> None:
         self.ms = 1_000_000
         self.serves, self.peer = False, ANN
-        self.ledger = SimpleNamespace(finished=None)
+        self.ledger = SimpleNamespace(finished=None, heads=[])
         self.election = SimpleNamespace(opened=SimpleNamespace(syncer=SYNCER), record=SimpleNamespace(term=2))
         self.is_connected = True
         self.fields: dict[str, Any] = {
@@ -202,3 +202,10 @@ def test_the_final_line_has_the_totals_and_the_export_command(tmp_path: Path, ma
     logged = peer.logged()[-1]
     assert logged.startswith("finished: the run is finished (3 minutes are over): 0 commits, 4096 tokens merged;")
     assert logged.endswith(f"geo-diloco export {tmp_path} --to my-model")
+
+
+@pytest.mark.parametrize(("rollback", "is_shown"), [(7, True), (8, False)])
+def test_the_loss_of_discarded_weights_is_not_logged(tmp_path, rollback, is_shown):
+    peer = Peer(tmp_path)
+    peer.serves, peer.ledger.heads = True, [SimpleNamespace(rollback=rollback)]
+    assert ("held-out loss 2.5000" in peer.poll(FIRST_S)[-1]) == is_shown
