@@ -26,7 +26,8 @@ def test_the_owner_goes_on_without_most_electors(run: ElectedRun) -> None:
     run.begin()
     key = run.root / "founder" / "key.pem"
     left = run.standby_dir(2)
-    with pytest.raises(ConfigError, match=r"[23] of 3 electors answer it, a majority"):
+    # Either the syncer's lease or, if the syncer is slow to answer, the standbys show the majority.
+    with pytest.raises(ConfigError, match=r"[23] of 3 electors .* a majority: .*would discard durable commits"):
         reform(str(left), ["all-live"], key=key, confirm=lambda text: True)
     run.kill(run.root / "founder", run.standby_dir(1))
     run.wait(lambda: run.wait_status_of(left)["role"] != "syncer", "the last elector to be without a majority")

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from geo_diloco.errors import ConfigError, InviteError, ManifestError, RemotePro
 from geo_diloco.manifest import CodecSpec, PeerId, RunId, RunManifest
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_ETA, SPARSE_UP, fallbacks
 from geo_diloco.node.admin import handover, locate, owner
+from geo_diloco.node.admin import reform as reforming
 from geo_diloco.node.admin.amend import _parse_settings, _warnings, parse_changes
 from geo_diloco.node.admin.handover import _successor, hand_over
 from geo_diloco.node.admin.owner import _checked_status, load_owned_run, open_finder, wait_syncer
@@ -427,6 +429,35 @@ def test_electors_that_follow_the_syncer_are_not_listed_as_lost() -> None:
     assert (found.gone, found.left_out) == ((C,), (B,))
     assert "removed as electors because they still follow the current syncer: bbbbbbbb" in found.text()
     assert "1 of 3 electors will be treated as permanently lost: cccccccc" in found.text()
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize(
+    ("statuses", "refusal"),
+    [
+        ([serving()], "2 of 3 electors answer it, a majority"),
+        ([status(B, seq=10), status(C, seq=10)], "2 of 3 electors are online, which is a majority"),
+        (
+            [status(B, seq=10, electors=[elector_info(A, here=True)])],
+            "2 of 3 electors are online, which is a majority",
+        ),
+    ],
+    ids=["syncer answers", "standbys answer", "a standby follows the silent syncer"],
+)
+def test_a_majority_prevents_a_reform_unless_forced(monkeypatch, statuses, refusal) -> None:
+    finder = Mock(manifest=MANIFEST, claim_error=AsyncMock(return_value=None))
+    finder.answers = AsyncMock(return_value=[report(raw, f"u{index}") for index, raw in enumerate(statuses)])
+    monkeypatch.setattr(reforming, "open_finder", lambda run: nullcontext(finder))
+    monkeypatch.setattr(reforming, "_verified_roster", AsyncMock(return_value=None))
+    plans = []
+
+    def reform(*, force: bool) -> str:
+        return asyncio.run(reforming._reform(Mock(), [ALL_LIVE], dry_run=False, force=force, confirm=plans.append))
+
+    with pytest.raises(ConfigError, match=refusal):
+        reform(force=False)
+    assert not plans
+    assert reform(force=True) == "nothing is reformed" and len(plans) == 1
 
 
 def test_quorum_above_the_connected_learners_gives_a_warning() -> None:
