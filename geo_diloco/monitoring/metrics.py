@@ -73,7 +73,7 @@ class StatusCollector(Collector):
         add("commits", status.commits, "Commits in the run.")
         add("merged_tokens", status.tokens_total, "Tokens merged in the run.")
         add("progress_ratio", status.progress, "Completed fraction of the run.")
-        add("heldout_loss", status.heldout[-1][1] if status.heldout else None, "Last held-out loss in nats per token.")
+        add("heldout_loss", status.current_loss, "Last held-out loss in nats per token.")
         add("merged_tokens_per_second", status.activity.tokens_per_s, "Recent rate of merged tokens.")
         add("idle_seconds", status.activity.idle_s, "Time since the last commit, or since this peer started.")
 

@@ -121,7 +121,7 @@ def plain_line(moment: DemoFrame) -> str:
     rate = sum(learner.tokens_per_s for learner in connected)
     line = (
         f"{start}  learners {len(connected)}/{moment.num_learners}  seq {status.seq}  commits {status.commits}"
-        f"  tokens {count(status.tokens_total)}  {count(rate)} tokens/s  held-out {_loss(_last_loss(status))}"
+        f"  tokens {count(status.tokens_total)}  {count(rate)} tokens/s  held-out {_loss(status.current_loss)}"
         f"  up {size(status.bytes_in)}  down {size(status.bytes_out)}"
     )
     if status.rounds:
@@ -233,10 +233,6 @@ def size(num_bytes: float) -> str:
         if num_bytes >= limit:
             return f"{num_bytes / limit:.1f} {unit}"
     return f"{num_bytes:.0f} B"
-
-
-def _last_loss(status: RunStatus) -> float | None:
-    return status.heldout[-1][1] if status.heldout else None
 
 
 def _loss(loss: float | None) -> str:

@@ -94,7 +94,7 @@ def _loss_lines(status: RunStatus, *, verbose: bool = False) -> list[str]:
 
 def _loss_age(status: RunStatus) -> str:
     """Say when the newest held-out loss was measured, if the model has changed much since."""
-    if status.heldout[-1][0] < status.rollback:
+    if status.current_loss is None:
         return ", measured before the rollback"
     if status.curve and (tokens := status.curve[-1][2]) < RECENT_SHARE * status.tokens_total:
         return f", measured at {tokens:,} of {status.tokens_total:,} tokens"

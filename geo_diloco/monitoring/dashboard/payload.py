@@ -9,7 +9,7 @@ from geo_diloco.monitoring.health import Observation
 
 SHOWN_FIELDS = {
     *("run", "name", "term", "served_by", "election", "finished", "progress", "commits", "tokens_total"),
-    *("heldout", "curve", "activity", "throughput", "schedule", "timeline", "rounds", "waiting"),
+    *("heldout", "curve", "rollback", "activity", "throughput", "schedule", "timeline", "rounds", "waiting"),
     *("epoch", "training", "learning_rate", "metrics", "is_language_model", "prompts", "answers"),
     *("learners", "contributors", "standings", "collectors", "versions"),
 }

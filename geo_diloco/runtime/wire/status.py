@@ -417,6 +417,11 @@ class RunStatus(_StatusModel):
     end_is_durable: bool = False
     holds_model: bool = False
 
+    @property
+    def current_loss(self) -> float | None:
+        """The newest held-out loss, or None if there is none or a rollback has discarded the weights it measured."""
+        return self.heldout[-1][1] if self.heldout and self.heldout[-1][0] >= self.rollback else None
+
     @classmethod
     def parse(cls, data: Mapping[str, Any], required: Collection[str] = ()) -> RunStatus:
         """Read a peer's status. Raises RemoteProtocolError if a key in `required` is missing or malformed.

@@ -41,6 +41,14 @@ def test_unknown_and_oversized_values_are_left_out():
     assert not samples(text, "heldout_loss")
 
 
+@pytest.mark.parametrize(("rollback", "expected"), [(0, [2.5]), (7, [2.5]), (8, [])])
+def test_the_loss_of_discarded_weights_is_left_out(rollback, expected):
+    status = RunStatus(run="a" * 40, role="syncer", heldout=[(7, 2.5, 0.0)], rollback=rollback)
+    assert [
+        each.value for each in samples(generate_latest(StatusCollector(status)).decode(), "heldout_loss")
+    ] == expected
+
+
 @pytest.mark.parametrize(("given", "following"), [(9000, "9001"), ("[::1]:80", "[::1]:81"), (0, "0"), ("none", "")])
 def test_a_second_process_takes_the_next_port(given, following):
     assert offset_port(peer_config_from({"metrics": given}).metrics, 1) == following

@@ -55,7 +55,7 @@ function timeAxis(seconds, origin) {
   return [unit, { ...title(`${name} ${origin}`), autorange: "reversed", rangemode: "tozero", hoverformat: ".1f" }];
 }
 
-function showLoss({ curve, heldout, learners, tokens_total: total, is_language_model: isText }) {
+function showLoss({ curve, heldout, rollback, learners, tokens_total: total, is_language_model: isText }) {
   // Peers of earlier releases report the loss by chain entry only.
   const points = curve.length ? curve.map((row) => row.slice(2)) : heldout;
   const bySite = learners.some((each) => each.heldout != null);
@@ -65,7 +65,8 @@ function showLoss({ curve, heldout, learners, tokens_total: total, is_language_m
   const start = byId("recent").checked ? points.at(-1)[0] / 2 : 0;
   const shown = points.filter(([x]) => x >= start);
   const at = curve.length && points.at(-1)[0];
-  const age = curve.length && at < 0.9 * total ? `, measured at ${compact(at)} of ${compact(total)} tokens` : "";
+  const lag = curve.length && at < 0.9 * total ? `, measured at ${compact(at)} of ${compact(total)} tokens` : "";
+  const age = (curve.at(-1) ?? heldout.at(-1))[0] < rollback ? ", measured before the rollback" : lag;
   plot("loss", `${isText ? "Nats per token" : "Loss"}: first ${first}, latest ${last}${age}.`, [line(shown, "%{y:.4f}")], {
     xaxis: { ...title(curve.length ? "Tokens" : "Chain entry"), rangemode: "nonnegative" },
   });
