@@ -731,6 +731,11 @@ def is_partly_restored(heads: Sequence[FragmentHead]) -> bool:
     return any(head.rollback != heads[0].rollback for head in heads)
 
 
+def completed_rollback(heads: Sequence[FragmentHead]) -> int:
+    """Return the entry at which the last rollback began, if it has reached every fragment; otherwise 0."""
+    return heads[0].rollback if heads and not is_partly_restored(heads) else 0
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Snapshot:
     """The outer state as of `seq`, one blob per fragment: raw little-endian float32, checked by the digests in `heads`.

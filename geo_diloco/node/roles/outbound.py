@@ -37,7 +37,7 @@ from geo_diloco.node.startup.join import (
 from geo_diloco.numerics.fragments import Layout, bytes_from_vector
 from geo_diloco.protocol.effects import PersistAccounts, ReadyToLeave, TokensMerged
 from geo_diloco.protocol.events import Resumed, SnapshotLoaded, StartRequested, StopRequested
-from geo_diloco.protocol.messages import Snapshot
+from geo_diloco.protocol.messages import Snapshot, completed_rollback
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import snapshot_loaded_event, snapshots_in
 from geo_diloco.runtime.wire.status import RunStatus, schedule_info, with_code
@@ -270,6 +270,7 @@ class OutboundNode(Node):
             versions=list(status.versions),
             uplink=text_of(status.uplink),
             heldout=[(seq, loss, 0.0) for seq, loss in status.heldout[-1:]],
+            rollback=completed_rollback(self.core.ledger.heads),
             activity=self.meter.activity(self.driver.now() / 1000),
             schedule=schedule_info(status.rules),
             disk_full=self.ctx.store.why_full(),

@@ -20,7 +20,7 @@ from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.fragments import fragment_digest
 from geo_diloco.protocol.events import RollbackAsked
-from geo_diloco.protocol.messages import BlobRef, is_partly_restored
+from geo_diloco.protocol.messages import BlobRef, completed_rollback, is_partly_restored
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, ArchivedSnapshot, SnapshotArchive
 from geo_diloco.runtime.storage.disk import StoreFullError
@@ -57,8 +57,7 @@ class RollbackHandler:
     @property
     def completed(self) -> int:
         """The entry at which the last rollback began, once all of it is durable; otherwise 0."""
-        heads = self._driver.core.ledger.heads
-        return heads[0].rollback if heads and not is_partly_restored(heads) else 0
+        return completed_rollback(self._driver.core.ledger.heads)
 
     def loss_problem(self) -> str:
         """Say so if the loss has jumped since the last rollback, or, on the syncer, is not finite."""

@@ -115,6 +115,7 @@ def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
         wait_until(lambda: "rolled back; merging resumes" in founder.status()["rollback_progress"], "the explanation")
         trainer.wait_for_weights(tmp_path / "best")
         trainer.wait_for_weights(export(tmp_path / "learner", tmp_path / "newest"))
+        assert peer.status()["rollback"] == founder.status()["rollback"] > 0
         wait_until(lambda: loss_after_rollback(founder), "a measurement")
         assert loss_after_rollback(founder) == kept["heldout_loss"]
         wait_until(lambda: not founder.status().get("loss_warning"), "the warning to end")
