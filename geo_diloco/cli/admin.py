@@ -92,8 +92,7 @@ def reform(
     from geo_diloco.node import reform as order
 
     def confirm(what: str) -> bool:
-        typer.echo(what)
-        return yes or typer.confirm("Reform the run?")
+        return options.confirm_plan(what, "Reform the run?", yes=yes)
 
     names = [name.strip() for name in electors.split(",")]
     answer(

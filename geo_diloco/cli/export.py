@@ -75,8 +75,7 @@ def rollback(
     from geo_diloco.node import rollback as order
 
     def confirm(plan: str) -> bool:
-        typer.echo(plan)
-        return yes or typer.confirm("Cancel the rollback?" if cancel else "Roll the run back?")
+        return options.confirm_plan(plan, "Cancel the rollback?" if cancel else "Roll the run back?", yes=yes)
 
     options.answer(
         order(Path(locate(run_dir, SERVERS, takes_invite=False)), snapshot, key=key, confirm=confirm, cancel=cancel)

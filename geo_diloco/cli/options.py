@@ -168,6 +168,18 @@ def say(text: str, *, err: bool = False) -> None:
         _discard_output(sys.stderr if err else sys.stdout)
 
 
+def confirm_plan(plan: str, question: str, *, yes: bool) -> bool:
+    """Print a plan and, unless `yes` is set, ask whether to apply it. Raises ConfigError if there is no input."""
+    typer.echo(plan)
+    try:
+        return yes or typer.confirm(question)
+    except typer.Abort as exc:
+        if not isinstance(exc.__context__, EOFError):
+            raise
+        typer.echo()
+        raise ConfigError("the input ended without an answer, so nothing was changed; add --yes to confirm") from None
+
+
 def answer(text: str) -> bool:
     """Print a command's result. Return False if the reader closed the pipe; raise ConfigError for other failures."""
     try:

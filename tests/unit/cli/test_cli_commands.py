@@ -313,6 +313,11 @@ def test_reform_shows_what_it_would_do_and_asks(node: FakeNode) -> None:
     assert node.calls[-1] == ("reform", "a-run", ["all-live"], given)
 
 
+def test_a_question_without_input_names_the_flag_that_answers_it(node: FakeNode) -> None:
+    with pytest.raises(ConfigError, match="nothing was changed; add --yes"):
+        CliRunner().invoke(cli.app, ["reform", "a-run", "--electors", "ab"], input="", catch_exceptions=False)
+
+
 def test_handover_names_the_folder_and_whom(node: FakeNode) -> None:
     assert run("handover", "a-run", "--to", "ab").stdout == "handed over\n"
     assert node.calls == [("hand over", Path("a-run"), "ab")]
