@@ -123,9 +123,8 @@ class FakeNode:
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
-    importlib.import_module("geo_diloco.node.admin.runs")  # the fake is no package
     fake = FakeNode()
-    module = types.ModuleType("geo_diloco.node")
+    module = importlib.import_module("geo_diloco.node")
     loop = types.ModuleType("geo_diloco.training.loop")
     for name in (
         "run_founder",
@@ -140,9 +139,8 @@ def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
         "export",
         "replay",
     ):
-        setattr(module, name, getattr(fake, name))
+        monkeypatch.setitem(vars(module), name, getattr(fake, name))  # setattr would import the real one
     loop.train = lambda peer, on_start: fake.calls.append(("train", peer))  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "geo_diloco.node", module)
     monkeypatch.setitem(sys.modules, "geo_diloco.training.loop", loop)
     return fake
 
