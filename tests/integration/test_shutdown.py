@@ -96,6 +96,9 @@ def test_a_founder_leaves_at_any_moment_and_goes_on_unheard(started: Started, cl
     founder = started.start(*stuck)
     started.wait((started.root / "run" / "key.pem").exists, "folder")
     started.leaves(founder, signal.SIGINT)
+    founder = started.start(*stuck)
+    started.wait(lambda: "no bootstrap answers" in started.said(), "attempt to reach the bootstrap")
+    started.leaves(founder, signal.SIGINT)
     again = started.start()  # the folder is as good as new
     assert again.stdout is not None
     again.stdout.close()  # nobody reads what it says: it goes on

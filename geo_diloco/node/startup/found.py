@@ -112,8 +112,8 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
     try:
         _check_is_free(run_dir)
         with disk_failures(root):
-            for stale in (run_dir.manifest, run_dir.layout, run_dir.token, run_dir.tape):  # left by a failed founding
-                stale.unlink(missing_ok=True)
+            for stale in (run_dir.manifest, run_dir.layout, run_dir.token, run_dir.tape, run_dir.addresses):
+                stale.unlink(missing_ok=True)  # left by a failed founding
             manifest, model, layout, allocated = _complete_manifest(manifest, run_dir, config)
             if config.run_dir is None:
                 run_dir.root = root.rename(default_root(manifest.run_id()))
