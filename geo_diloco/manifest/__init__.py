@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NewType
 
 from geo_diloco.manifest.codecs import DEFAULT_CODEC, CodecName
+from geo_diloco.manifest.policies import CORE_REVISION as CORE_REVISION
+from geo_diloco.manifest.policies import Policies, policies_of
 
 PeerId = NewType("PeerId", str)
 """An Ed25519 public key, as 64 lower-case hex characters. Contributions are merged in the order of these ids."""
@@ -41,8 +43,6 @@ WIRE_VERSION = 6
 FORMAT_VERSION = 5
 """Version of stored, signed data: manifests, entries, snapshots, frames and blob digests. A manifest stores it under
 the key `wire_version`. It does not change with `WIRE_VERSION`, nor when an `optional` field is added."""
-CORE_REVISION = 5
-"""Revision of the protocol core's policies. Live peers use this one, and a replay uses the one on its tape."""
 
 MergeRule = Literal["rda", "rda-fragment", "mean"]
 EmbeddingRule = Literal["mean", "rda"]
@@ -464,6 +464,10 @@ class RunRules:
 
     It is not in the manifest, and differs from `CORE_REVISION` only in a replay.
     """
+
+    @property
+    def policies(self) -> Policies:
+        return policies_of(self.revision)
 
 
 _NAMES_CODE = frozenset({"auto_map", "trust_remote_code", "attn_implementation", "experts_implementation"})

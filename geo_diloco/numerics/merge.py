@@ -26,6 +26,7 @@ from torch import Tensor
 
 from geo_diloco.errors import LayoutError, LocalProtocolError, NonFiniteFrame
 from geo_diloco.manifest import CORE_REVISION, EmbeddingRule, LateForm, MergeRule
+from geo_diloco.manifest.policies import policies_of
 from geo_diloco.numerics import fused
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import frame as codec
@@ -135,7 +136,7 @@ class StreamingMerge:
         self._weights = 0.0
         self._unit: float | None = None
         self._num_added = 0
-        self._revision = revision
+        self._policies = policies_of(revision)
 
     def add(self, gradient: Tensor, weight: float) -> float:
         """Add an outer gradient with its unnormalised, non-negative weight, and return its L2 norm.
@@ -156,7 +157,8 @@ class StreamingMerge:
         size, digest, fragment = len(self._sums), self._digest, self._fragment
         is_sparse = codec.inspect(frame).codec == "sparse"
         # The kernels round differently, and a replay needs the bits of its release.
-        if self._revision >= (5 if is_sparse else 4) and fused.handles(frame, size):
+        may_fuse = self._policies.fuses_sparse_merge if is_sparse else self._policies.fuses_int4_merge
+        if may_fuse and fused.handles(frame, size):
             return self._add_packed(fused.PackedDelta(frame, fused.FrameShape(size, digest, fragment)), weight, scale)
         if is_sparse:
             chunks = list(codec.sparse_chunks(frame, num_elements=size, layout_digest=digest, fragment=fragment))

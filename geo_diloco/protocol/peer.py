@@ -327,7 +327,7 @@ class PeerMachine:
 
     def _entry_arrived(self, event: EntryArrived, now: MonoMs) -> Outcome:
         is_new = not self.election.knows(event.digest)
-        if self._rules.revision < 3:
+        if not self._rules.policies.checks_sender_role:
             self._note_entry(event, now, is_new=is_new)
             return self._chain.arrived(event, now)
         if not may_push(event, self.peer, needs_learners=self.election.needs_learners(now)):
@@ -425,7 +425,7 @@ class PeerMachine:
 
     def _is_trusted(self, event: Received) -> bool:
         """Whether the sender's role allows it to tell this peer to stop, or to look for a newer chain."""
-        return event.role == "standby" or self._rules.revision < 3
+        return event.role == "standby" or not self._rules.policies.checks_sender_role
 
     def _refuse(self, to: PeerId, code: str, detail: Text) -> Send:
         chain = self._chain
@@ -447,7 +447,7 @@ class PeerMachine:
             return []
         self._leaving_until, self._lifecycle.is_leaving = MonoMs(now + LEAVE_MS), True
         outcome: Outcome = [] if self._syncer is None else self._lifecycle.hand_over(HandoverAsked(None))
-        if self._rules.revision >= 1:
+        if self._rules.policies.plans_roster:
             outcome += self._chain.handle_election_event(LeaveAsked(event.within_ms or LEAVE_SEAT_MS), now)
         return outcome
 

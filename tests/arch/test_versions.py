@@ -12,6 +12,7 @@ RELEASES = {
     "0.3.0": {"wire": 6, "format": 5, "tape": 4, "core": 3, "backup": 1},
     "0.4.0": {"wire": 6, "format": 5, "tape": 5, "core": 4, "backup": 1},
     "0.5.0": {"wire": 6, "format": 5, "tape": 5, "core": 5, "backup": 1},
+    "0.6.0": {"wire": 6, "format": 5, "tape": 5, "core": 6, "backup": 1},
 }
 """Append a row for each package version. Never edit one."""
 

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from geo_diloco.errors import NonFiniteFrame, TruncatedFrame
 from geo_diloco.manifest import CORE_REVISION, CodecSpec
+from geo_diloco.manifest.policies import policies_of
 from geo_diloco.numerics import fused
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import frame as codec
@@ -21,9 +22,10 @@ def encode_fragment(
 ) -> bytes:
     """Encode a fragment's parameters and buffers. Raises NonFiniteFrame if a value is NaN or infinite."""
     parameters, buffers = layout.split(fragment, vector)
-    if spec.name == "int4" and len(parameters) >= fused.ELEMENTS_MIN:
+    is_large = len(parameters) >= fused.ELEMENTS_MIN
+    if spec.name == "int4" and is_large:
         frame = fused.encode(parameters, spec.block, frame_shape(layout, fragment))
-    elif spec.name == "sparse" and len(parameters) >= fused.ELEMENTS_MIN and revision >= 2:
+    elif spec.name == "sparse" and is_large and policies_of(revision).splits_sparse_outliers:
         frame = fused.encode_sparse(parameters, spec, frame_shape(layout, fragment))
     else:
         frame = codec.encode(parameters, spec, layout_digest=layout.digest, fragment=fragment, revision=revision)

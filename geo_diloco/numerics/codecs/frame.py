@@ -47,6 +47,7 @@ from geo_diloco.errors import (
 )
 from geo_diloco.manifest import CORE_REVISION, CodecSpec, Digest
 from geo_diloco.manifest.codecs import CODECS, DENSITY_MAX, DENSITY_MIN, SPARSE_BLOCK, CodecName, kept_per_block
+from geo_diloco.manifest.policies import policies_of
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import quantize, sparse
 from geo_diloco.numerics.codecs.quantize import (
@@ -307,7 +308,7 @@ def _planes(values: Floats, spec: CodecSpec, revision: int) -> Iterator[_Plane]:
         for plane in quantize.planes_from_values(values, _scratch):
             yield plane, compressor
     elif spec.name == "sparse":
-        split = sparse.split_outliers if revision >= 2 else sparse.split_lloyd
+        split = sparse.split_outliers if policies_of(revision).splits_sparse_outliers else sparse.split_lloyd
         for plane in sparse.encode_chunk(values, kept_per_block(spec.density), _scratch, split):
             yield plane, _zstd.few_repeats
     else:

@@ -213,7 +213,7 @@ class Candidacy:
         state, roster = self._state, self._state.forks.best_roster
         missing = [each.elector.peer for each in self.seats(roster, None, now) if not each.here]
         needed = majority(len(roster)) - (len(roster) - len(missing))
-        if state.rules.revision < 1 or not missing or needed <= 0 or state.forks.is_finished:
+        if not state.rules.policies.warns_without_majority or not missing or needed <= 0 or state.forks.is_finished:
             self._warn_at = None
         elif self._warn_at is None:
             self._warn_at = MonoMs(now + WARN_AFTER_MS)

@@ -136,7 +136,8 @@ class ElectorDuty:
         A standby without a seat keeps its promise, so that a sole elector which restarts resumes the run itself.
         """
         state = self._state
-        return self.promise.holder if self.promise and state.rules.revision >= 5 and state.has_seat() else None
+        is_watching = state.rules.policies.detects_dead_syncer and state.has_seat()
+        return self.promise.holder if self.promise and is_watching else None
 
     def on_syncer_gone(self, syncer: PeerBoot, now: MonoMs) -> None:
         """Drop the promise to a process that has died, and offer the vote at once (rule 8)."""
@@ -191,7 +192,8 @@ class ElectorDuty:
         if not serving and self._uploading_to is not None:
             to, until = self._uploading_to
             state = self._state
-            has_priority = state.rules.revision >= 3 and state.is_elector(sender) and not state.is_elector(to)
+            outranks = state.is_elector(sender) and not state.is_elector(to)
+            has_priority = state.rules.policies.checks_sender_role and outranks
             if to != sender and now < until and not has_priority:
                 return
         digests = self._state.forks.digests_after(need.points)

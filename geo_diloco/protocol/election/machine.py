@@ -132,7 +132,7 @@ class Election:
     @property
     def can_repair(self) -> bool:
         """Whether this peer asks learners for lost data and reports damage."""
-        return self._state.me.may_serve and self.rules.revision >= 3
+        return self._state.me.may_serve and self.rules.policies.repairs_lost_updates
 
     @property
     def first_missing(self) -> EntrySummary | None:
@@ -147,7 +147,7 @@ class Election:
     @property
     def exchanges_ballots(self) -> bool:
         """Whether an election needs this peer's connections. A standby without a seat can still be a candidate."""
-        return self.is_elector or (self._state.me.may_serve and self._state.rules.revision >= 1)
+        return self.is_elector or (self._state.me.may_serve and self.rules.policies.elects_unseated_standbys)
 
     @property
     def is_finished(self) -> bool:
@@ -202,7 +202,7 @@ class Election:
         """Record that a snapshot at this entry is on disk, so the updates up to the entry are no longer needed."""
         self._state.forks.add_snapshot(digest)
         self._state.update_held()
-        if self._tenure.service is not None and self.rules.revision >= 3:
+        if self._tenure.service is not None and self.rules.policies.repairs_lost_updates:
             self._tenure.service.update_durable()
 
     @property
@@ -406,7 +406,7 @@ class Election:
         if self._fence(event, now):
             return
         sender, ballot = event.sender, event.ballot
-        if event.may_serve or self._state.is_elector(sender) or self.rules.revision < 3:
+        if event.may_serve or self._has_say(sender):
             self._state.record_contact(sender, ballot, now)
         sender_boot = PeerBoot(sender, event.boot)
         match ballot:
@@ -539,8 +539,12 @@ class Election:
     def _on_refuse(self, sender: PeerId, refuse: Refuse, now: MonoMs) -> None:
         if refuse.reason == "branch":
             self._state.request_entries(sender, self._state.forks.points(), now)
-        elif self._candidacy.attempt is not None and (self._state.is_elector(sender) or self.rules.revision < 3):
+        elif self._candidacy.attempt is not None and self._has_say(sender):
             self._candidacy.reason = Why.VOTE_REFUSED(sender, refuse.detail)
+
+    def _has_say(self, sender: PeerId) -> bool:
+        """Whether the election takes notice of a peer that cannot serve."""
+        return self._state.is_elector(sender) or not self.rules.policies.checks_sender_role
 
     # -- entries --------------------------------------------------------------------------------------------------
 

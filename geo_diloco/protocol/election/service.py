@@ -49,7 +49,7 @@ class Service:
         """The time and the durable seq at each recent roster check."""
         self._pending_since: MonoMs | None = None
         self._ackers: dict[PeerId, Acker] = {}
-        self._is_legacy = state.rules.revision < 1
+        self._is_legacy = not state.rules.policies.plans_roster
         self._planner = RosterPlanner(state, self._ackers, self._append_to, now)
         self._is_roster_due = False
         self._heartbeat_at = now

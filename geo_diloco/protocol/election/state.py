@@ -10,6 +10,7 @@ from collections import deque
 from dataclasses import dataclass, replace
 
 from geo_diloco.manifest import CORE_REVISION, BranchId, MonoMs, PeerId, Term
+from geo_diloco.manifest.policies import Policies, policies_of
 from geo_diloco.protocol.ballots import (
     NO_RANK,
     Ack,
@@ -57,6 +58,10 @@ class ElectionRules:
     one_machine: bool = False
     """Whether several electors may share a host."""
     revision: int = CORE_REVISION
+
+    @property
+    def policies(self) -> Policies:
+        return policies_of(self.revision)
 
     @property
     def promise_ms(self) -> int:

@@ -198,7 +198,7 @@ class LearnerMachine:
         self._shares.welcomed()
         self._loader_is_stale = True
         effects += self.report_shares()
-        if self._activity != "training" or (self._rules.revision >= 1 and self._step_time_us > 0):
+        if self._activity != "training" or (self._rules.policies.reports_speed_on_welcome and self._step_time_us > 0):
             effects += self._send_if_connected(self._progress())
         for account in self.accounts:
             if account.undecided is not None and account.undecided.contribution is not None:
@@ -248,7 +248,7 @@ class LearnerMachine:
     def _send(self, message: Message) -> Send:
         assert self._syncer is not None
         # After a reform, the ledger stays on the old branch until an entry of the new one is durable.
-        branch = self._branch if self._rules.revision >= 3 else self._ledger.branch
+        branch = self._branch if self._rules.policies.follows_deep_reforms else self._ledger.branch
         return Send(self._syncer, branch, self._term, message)
 
     def _send_if_connected(self, message: Message) -> list[Effect]:
@@ -386,7 +386,7 @@ class LearnerMachine:
         self._sampled_at[event.fragment] = event.step
         base, version = self._adoptions.heads[event.fragment].base, account.adopted_version
         newest = self._adoptions.rebase_target(event.fragment)
-        may_rebase = self._rules.revision >= 1 and self._sync.kappa > 0 and not self._sync.lockstep
+        may_rebase = self._rules.policies.rebases_long_steps and self._sync.kappa > 0 and not self._sync.lockstep
         if may_rebase and newest.version - version > self._sync.staleness_max // 2:
             # One step outlasted many rounds. The work is carried to the newest version at this same boundary.
             base, version = newest.base, newest.version
@@ -438,7 +438,7 @@ class LearnerMachine:
         if event.collector is not None:
             return self._upload_to_syncer_instead(event, event.collector)
         note = Note("upload", Why.UPLOAD_FAILED(event.blob.digest, event.reason, event.cause), "warning")
-        if self._rules.revision >= 1 and event.cause == "not_announced":
+        if self._rules.policies.expects_decided_uploads and event.cause == "not_announced":
             note = replace(note, level="debug")  # usual after a restart: the work was decided meanwhile
         self.uploads.finished(event)
         return [note, *self._next_upload()]

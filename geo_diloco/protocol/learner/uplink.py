@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 
 from geo_diloco.manifest import CORE_REVISION, CodecSpec, FragmentId, MonoMs, RunRules
 from geo_diloco.manifest.codecs import CODECS, SCALE_MILLIBITS, kept_per_block, sparse_millibits
+from geo_diloco.manifest.policies import policies_of
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.events import UploadDone
 from geo_diloco.protocol.messages import BlobRef, Contribution
@@ -114,7 +115,8 @@ def _loss(codec: CodecSpec) -> tuple[int, int]:
 def typical_millibits(codec: CodecSpec, revision: int = CORE_REVISION) -> int:
     """Return the typical encoded size of an element, in thousandths of a bit."""
     if codec.name == "sparse":
-        return sparse_millibits(codec.density) if revision >= 2 else sparse_millibits(codec.density, 2.0)
+        splits_outliers = policies_of(revision).splits_sparse_outliers
+        return sparse_millibits(codec.density) if splits_outliers else sparse_millibits(codec.density, 2.0)
     row = CODECS[codec.name]
     return row.millibits + (SCALE_MILLIBITS // codec.block if row.qmax else 0)
 
@@ -198,7 +200,7 @@ class Uplink:
         """
         if event.bytes_per_s <= 0:
             return
-        if self._revision < 2:
+        if not policies_of(self._revision).pools_upload_rates:
             self.bytes_per_s = moving_average(self.bytes_per_s or None, event.bytes_per_s)
             return
         count, size = max(RATE_UPLOADS_MIN, len(self._ledger.num_elements)), max(1, event.blob.size)

@@ -70,7 +70,7 @@ class Screen:
     ) -> None:
         """`rate` returns a learner's claimed token rate, or 0 if it is not live."""
         self._ledger, self._standings, self._rate = ledger, standings, rate
-        self._is_legacy = rules.revision < 3
+        self._is_legacy = not rules.policies.screens_against_live_peers
         """Whether to use the rules of old tapes, which compare with learners that have left and ignore the chain's
         norms.
         """

@@ -83,7 +83,8 @@ class SyncerMachine:
         """Prepare a term that continues `ledger`, under the `rules` in force at its head."""
         self._term_info, self._rules = term_info, rules
         self._ledger = ledger
-        cadence = Cadence(rules.tokens_per_step) if rules.revision >= 1 and not rules.sync.lockstep else None
+        has_cadence = rules.policies.follows_cadence and not rules.sync.lockstep
+        cadence = Cadence(rules.tokens_per_step) if has_cadence else None
         self._membership = Membership(rules.num_shares, checks_claims=term_info.checks_claims, cadence=cadence)
         self._now = MonoMs(0)
         self._standings = self._membership.standings
@@ -182,7 +183,7 @@ class SyncerMachine:
 
         if self._ledger.finished is None:
             self._entry_queue.draft(
-                make, lambda: self._term_info.gate(True), drop_if_blocked=True, first=self._rules.revision >= 1
+                make, lambda: self._term_info.gate(True), drop_if_blocked=True, first=self._rules.policies.plans_roster
             )
 
     def amend(self, asked: AmendmentAsked) -> None:
@@ -217,7 +218,8 @@ class SyncerMachine:
         """
         timeout_ms = 2 * round(self._rules.election.lease_seconds * 1000)
         live = self._membership.num_live(now)
-        if (self._rules.leased_shares or self._rules.revision >= 1) and live < self._rules.sync.quorum:
+        counts_loading = self._rules.leased_shares or self._rules.policies.waits_for_loading_learners
+        if counts_loading and live < self._rules.sync.quorum:
             live += self._membership.num_loading(now)  # another syncer would not speed up their first batch
         is_enough = live >= self._rules.sync.quorum or live == self._membership.num_known_learners()
         if not self._serving or self._ledger.finished is not None or is_enough:

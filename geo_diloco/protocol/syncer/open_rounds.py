@@ -64,7 +64,7 @@ class OpenRounds:
         self._schedule = FragmentSchedule(rules.sync, ())
         self._stragglers = StragglerTracker(rules.sync.interval_steps)
         self._estimates = Estimates()
-        self.pacer = Pacer(membership, is_on=rules.revision >= 5 and not rules.sync.lockstep)
+        self.pacer = Pacer(membership, is_on=rules.policies.paces_overload and not rules.sync.lockstep)
         self._conditions: RunConditions | None = None
         self._history: deque[RoundStatus] = deque(maxlen=ROUND_HISTORY_MAX)
 
@@ -237,7 +237,7 @@ class OpenRounds:
             estimates=self._estimates,
             ending=ending,
             plain_median_us=self._membership.median_us(reported_only=True) if self._membership.cadence else None,
-            awaits_uploads=self.rules.revision >= 2,
+            awaits_uploads=self.rules.policies.awaits_uploads,
         )
         pace_us = self._membership.pace_us()
         is_new, self._conditions = conditions != self._conditions, conditions

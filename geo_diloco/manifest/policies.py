@@ -1,0 +1,78 @@
+"""The decisions of the protocol core that changed between its revisions.
+
+A live peer follows every policy. A replay follows those of the revision on its tape, so that it makes the decisions of
+the release that wrote the tape.
+"""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass, field, fields
+
+
+def _since(revision: int) -> bool:
+    return field(metadata={"since": revision})
+
+
+@dataclass(frozen=True, slots=True)
+class Policies:
+    """Which policies a revision follows. Add a field for each change that would make an older tape diverge."""
+
+    follows_cadence: bool = _since(1)
+    """The syncer schedules rounds by the learners' measured speeds."""
+    plans_roster: bool = _since(1)
+    """Seats go to reachable standbys, roster changes go first, and an elector that leaves gives up its seat."""
+    elects_unseated_standbys: bool = _since(1)
+    warns_without_majority: bool = _since(1)
+    waits_for_loading_learners: bool = _since(1)
+    """A syncer is not cut off while learners load their first batch, also in a run without leased shares."""
+    reports_speed_on_welcome: bool = _since(1)
+    rebases_long_steps: bool = _since(1)
+    """The work of a step that outlasted many rounds is carried to the newest version."""
+    expects_decided_uploads: bool = _since(1)
+    """An upload that the syncer no longer expects is logged without a warning."""
+
+    awaits_uploads: bool = _since(2)
+    """A round waits for announced deltas that are still being uploaded."""
+    pools_upload_rates: bool = _since(2)
+    """A learner's upload rate is its recent bytes over their time, not a mean of rates."""
+    splits_sparse_outliers: bool = _since(2)
+    """The sparse codec gives outliers a level of their own, instead of using Lloyd's algorithm."""
+
+    checks_sender_role: bool = _since(3)
+    """Only a peer with the right role can push entries, stop a peer or delay an election."""
+    checks_reforms: bool = _since(3)
+    """A reform needs the owner's signature, and an entry cannot bypass the durable chain."""
+    follows_deep_reforms: bool = _since(3)
+    """A peer follows a reform across later terms, and one that abandons every entry that it knows."""
+    forgets_old_conflicts: bool = _since(3)
+    """Two entries signed for one position no longer matter once the chain has reached a later term."""
+    repairs_lost_updates: bool = _since(3)
+    """A damaged update is fetched again, unless a snapshot contains it."""
+    screens_against_live_peers: bool = _since(3)
+    """Screening compares a delta with live learners and with the chain's norms."""
+
+    fuses_int4_merge: bool = _since(4)
+
+    fuses_sparse_merge: bool = _since(5)
+    paces_overload: bool = _since(5)
+    """An overloaded syncer lengthens the interval."""
+    detects_dead_syncer: bool = _since(5)
+    """An elector drops its promise to a syncer whose port refuses connections."""
+
+    tolerates_slow_elections: bool = _since(6)
+    """The election's time limits grow after failures, and late votes count."""
+    confirms_dead_syncer: bool = _since(6)
+    """One refused connection does not end a promise, and an elector that hears the syncer keeps it."""
+
+
+_FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}
+
+CORE_REVISION = max(_FIRST_REVISIONS.values())
+"""Revision of the protocol core's policies. Live peers use this one, and a replay uses the one on its tape."""
+
+
+@functools.lru_cache(maxsize=CORE_REVISION + 1)
+def policies_of(revision: int) -> Policies:
+    """Return the policies of a core revision."""
+    return Policies(**{name: revision >= first for name, first in _FIRST_REVISIONS.items()})
