@@ -34,6 +34,7 @@ from geo_diloco.protocol.effects import (
     StartTraining,
     TakeSample,
     Upload,
+    UseCollectors,
 )
 from geo_diloco.protocol.events import (
     Applied,
@@ -61,7 +62,8 @@ from geo_diloco.protocol.events import (
     UploadFailed,
     UploadSent,
 )
-from geo_diloco.protocol.messages import BlobRef, Commit, FragmentHead
+from geo_diloco.protocol.messages import BlobRef, Collector, Commit, FragmentHead
+from geo_diloco.sim.clock import Action
 from geo_diloco.sim.process import SerialResource, UploadReceiver
 from geo_diloco.sim.protocol.disk import (
     Checkpoint,
@@ -72,19 +74,25 @@ from geo_diloco.sim.protocol.disk import (
     momentum_after,
     theta_after,
 )
-from geo_diloco.sim.protocol.network import NetworkProcess, SharedUplink
+from geo_diloco.sim.protocol.network import BlobTransfer, Leg, NetworkProcess, SharedUplink
 from geo_diloco.sim.protocol.training import Training
 from geo_diloco.sim.protocol.work import SymbolicReplica, Work
 
 ENTRIES_PER_FETCH = 256
 UPLOAD_TRIES = 8
 DELTA_BYTES = 10_000
+HEAD_START_MS = 1_000
+"""Time after which a download from a mirror also turns to the syncer."""
+PATIENCE_MS = 3_000
+"""The same for a download from a collector."""
 
 
 class HandlerContext(NetworkProcess, Protocol):
     """The interface through which the simulated handlers use their own process and other processes."""
 
     disk: Disk
+    ingress: Leg
+    egress: Leg
     chain_handler: SimChainHandler
     syncer_handler: SimSyncerHandler
     learner_handler: SimLearnerHandler | None
@@ -124,6 +132,7 @@ class SimChainHandler:
         self._wanted: dict[Digest, set[Digest]] = {}
         """The updates being downloaded, each with the digests of the commits that refer to it."""
         self._downlink = SerialResource(process.clock)
+        self._collectors: tuple[Collector, ...] = ()
 
     def load_heads(self, heads: Sequence[FragmentHead]) -> None:
         self.outer = [SimFragmentState(head.version, head.state_digest, head.momentum_digest) for head in heads]
@@ -145,6 +154,8 @@ class SimChainHandler:
             case FetchFragment():
                 ms = process.clock.between(process.world.plan.transfer_ms)
                 process.clock.after(ms, lambda: self._fetch_fragment(effect))
+            case UseCollectors():
+                self._collectors = effect.collectors
             case _:
                 return False
         return True
@@ -231,8 +242,47 @@ class SimChainHandler:
             return
         fetching = update.digest in self._wanted
         self._wanted.setdefault(update.digest, set()).add(signed.digest)
-        if not fetching:
+        if fetching:
+            return
+        if process.world.plan.limits_servers:
+            assert isinstance(signed.entry, Commit)
+            self._download_over_links(update, signed.entry.fragment)
+        else:
             process.retry(self._download_ms(), lambda: self._try_download(update))
+
+    def _download_over_links(self, update: BlobRef, fragment: FragmentId) -> None:
+        """Download an update from a standby if one is preferred, and from the syncer if that takes long."""
+        process = self._process
+        syncer = next(iter(process.download_sources()), None)
+        standby = self._preferred_standby(fragment, syncer)
+        least_ms = self._download_ms()
+        transfers: list[BlobTransfer] = []
+
+        def arrived() -> None:
+            for transfer in transfers:
+                transfer.cancel()
+            transfers.clear()
+            process.retry(0, lambda: self._try_download(update))
+
+        def begin(source: HandlerContext | None) -> None:
+            legs = [] if source is None else [source.egress, process.ingress]
+            transfers.append(BlobTransfer(process.clock, legs, least_ms, arrived))
+
+        begin(standby or syncer)
+        if standby is not None:
+            is_collector = any(each.peer == standby.peer for each in self._collectors)
+            process.run_after(PATIENCE_MS if is_collector else HEAD_START_MS, lambda: begin(syncer) if transfers else None)
+
+    def _preferred_standby(self, fragment: FragmentId, syncer: HandlerContext | None) -> HandlerContext | None:
+        """Choose the fragment's collector, or else a mirror that collects nothing. Servers use no mirrors."""
+        process = self._process
+        fragments = {each.peer: each.fragments for each in self._collectors}
+        standbys = [each for each in process.mirrors() if each is not syncer]
+        for standby in standbys:
+            if fragment in fragments.get(standby.peer, ()):
+                return standby
+        mirrors = [each for each in standbys if each.peer not in fragments]
+        return process.clock.random.choice(mirrors) if mirrors and not process.host.plan.serves else None
 
     def _download_ms(self) -> int:
         """Start the download of an update, and return how long it takes."""
@@ -331,6 +381,8 @@ class SimLearnerHandler:
         self._uplink = SharedUplink(process.clock, process.host.plan.ahead_ms)
         self._confirmed_at = 0
         """When the last upload over the shared uplink was confirmed."""
+        self._collector_uploads: dict[BlobRef, BlobTransfer] = {}
+        """The uploads over a collector's limited link, which end when their blob is forgotten or sent again."""
 
     def perform(self, effect: Effect) -> bool:
         process, training = self._process, self.training
@@ -341,11 +393,10 @@ class SimLearnerHandler:
                 training.order(effect)
             case Adopt() | Reset():
                 process.on_worker(lambda: training.order(effect))
-            case Upload() if process.host.plan.uplink_ms:
-                self._upload_over_uplink(effect)
             case Upload():
-                self._upload(effect, 0)
+                self._start_upload(effect)
             case ForgetBlob():
+                self._cancel_collector_upload(effect.blob)
                 if process.world.plan.cancels_uploads:
                     self._cancelled.add(effect.blob)
             case PersistAccounts():
@@ -380,10 +431,47 @@ class SimLearnerHandler:
 
     # -- uploads --------------------------------------------------------------------------------------------------
 
-    def _upload(self, upload: Upload, tries: int, duration_ms: int = 0) -> None:
-        clock, own_ms = self._process.clock, self._process.host.plan.upload_ms
+    def _start_upload(self, upload: Upload) -> None:
+        self._cancel_collector_upload(upload.blob)
+        receiver = self._receiver_of(upload)
+        if receiver is not None and receiver.host.plan.ingress_ms:
+            self._upload_over_ingress(upload, receiver)
+        elif self._process.host.plan.uplink_ms:
+            self._upload_over_uplink(upload)
+        else:
+            self._upload(upload, 0)
+
+    def _receiver_of(self, upload: Upload) -> HandlerContext | None:
+        process = self._process
+        return process.reachable_syncer() if upload.collector is None else _reachable(process, upload.collector)
+
+    def _cancel_collector_upload(self, blob: BlobRef) -> None:
+        if blob in self._collector_uploads:
+            self._collector_uploads.pop(blob).cancel()
+
+    def _upload_ms(self) -> int:
+        """Draw the duration of an upload that shares no link."""
+        own_ms = self._process.host.plan.upload_ms
         range_ms = (own_ms - own_ms // 20, own_ms + own_ms // 20) if own_ms else self._process.world.plan.transfer_ms
-        ms = clock.between(range_ms) if tries == 0 else min(1_000, 20 << tries)
+        return self._process.clock.between(range_ms)
+
+    def _upload_over_ingress(self, upload: Upload, receiver: HandlerContext) -> None:
+        process = self._process
+        began_at = process.clock.now
+
+        def arrived() -> None:
+            if upload.blob not in self._cancelled:
+                process.handle(UploadSent(upload.blob, upload.collector))
+            self._finish_upload(upload, 0, process.clock.now - began_at)
+
+        legs = [(self._uplink, process.host.plan.uplink_ms), receiver.ingress]
+        transfer = BlobTransfer(process.clock, legs, self._upload_ms(), arrived)
+        if upload.collector is not None:
+            self._collector_uploads[upload.blob] = transfer
+
+    def _upload(self, upload: Upload, tries: int, duration_ms: int = 0) -> None:
+        clock = self._process.clock
+        ms = self._upload_ms() if tries == 0 else min(1_000, 20 << tries)
         duration_ms = duration_ms or ms
         clock.after(ms, lambda: self._upload_sent(upload))
         clock.after(ms, lambda: self._finish_upload(upload, tries, duration_ms))
@@ -419,7 +507,7 @@ class SimLearnerHandler:
         process, world, blob, collector = self._process, self._process.world, upload.blob, upload.collector
         if not process.is_alive or blob in self._cancelled:
             return
-        receiver = process.reachable_syncer() if collector is None else _reachable(process, collector)
+        receiver = self._receiver_of(upload)
         if process.is_frozen or (receiver is None and collector is None):
             process.clock.after(500, lambda: self._finish_upload(upload, tries, duration_ms))
         elif receiver is None or world.fault_occurs(world.plan.odds.upload_failed):
@@ -480,10 +568,10 @@ class SimSyncerHandler:
                 checked = ContributionChecked(effect.id, ok, "" if ok else "NaN scale", 1.0 if ok else 0.0)
                 process.handle_after(clock.between(process.world.plan.times.check), checked)
             case FetchContribution():
-                process.run_after(clock.between(process.world.plan.transfer_ms), lambda: self._fetch(effect.blob))
+                self._download(process.reachable_syncer(), lambda: self._fetch(effect.blob))
             case StageUpdate():
                 self._newest_merges[effect.merge.fragment] = effect
-                process.run_after(clock.between(process.world.plan.transfer_ms), lambda: self._stage(effect))
+                self._download(_reachable(process, effect.collector), lambda: self._stage(effect))
             case Merge():
                 self._newest_merges[effect.fragment] = effect
                 merge_ms, term = clock.between(process.world.plan.times.merge), process.core.chain.term
@@ -541,6 +629,13 @@ class SimSyncerHandler:
             rho=None if effect.version == 1 else fake_cosine(update),
         )
         process.handle(merged)
+
+    def _download(self, source: HandlerContext | None, done: Action) -> None:
+        """Call `done` when a blob has passed the links from another server to this one."""
+        process = self._process
+        legs = [] if source is None else [source.egress, process.ingress]
+        least_ms = process.clock.between(process.world.plan.transfer_ms)
+        BlobTransfer(process.clock, legs, least_ms, lambda: done() if process.is_alive else None)
 
     def _fetch(self, blob: BlobRef) -> None:
         process, syncer = self._process, self._process.reachable_syncer()

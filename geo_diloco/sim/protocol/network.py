@@ -1,4 +1,4 @@
-"""Simulated control connections, partitions and uplinks.
+"""Simulated control connections, partitions and links of limited rate.
 
 A connection is ordered and reliable while it is up, except that faults may drop or delay election ballots. When it
 breaks, messages in flight are lost and each end notices after its own delay. A cut breaks the connections across it
@@ -150,7 +150,7 @@ class Network:
         world.clock.after(2 * world.clock.between(world.plan.delay_ms), arrive)
 
 
-@dataclass
+@dataclass(eq=False)
 class _Flow:
     """An upload in progress."""
 
@@ -162,7 +162,7 @@ class _Flow:
 
 
 class SharedUplink:
-    """A learner's uplink, shared evenly by its concurrent uploads.
+    """A learner's uplink, or one direction of a server's link, shared evenly by its concurrent uploads.
 
     The kernel buffers `ahead_ms` worth of each upload, so the next upload starts, and competes for the link, before the
     previous one has arrived. On a slow link this decides who takes part in a round.
@@ -175,14 +175,22 @@ class SharedUplink:
         self._advanced_at = 0
         self._timer_id = 0
 
-    def begin(self, ms: int, *, sent: Action, done: Action) -> None:
-        """Start an upload that would take `ms` with the whole uplink.
+    def begin(self, ms: int, *, sent: Action, done: Action) -> Action:
+        """Start an upload that would take `ms` with the whole uplink, and return an action that cancels it.
 
         `sent` is called when the kernel has buffered all of it, and `done` when the link has carried all of it.
         """
         self._advance()
-        self._flows.append(_Flow(ms, sent, done))
+        flow = _Flow(ms, sent, done)
+        self._flows.append(flow)
         self._notify()
+        return lambda: self._cancel(flow)
+
+    def _cancel(self, flow: _Flow) -> None:
+        if flow in self._flows:
+            self._advance()
+            self._flows.remove(flow)
+            self._notify()
 
     def _advance(self) -> None:
         """Credit each upload with its share of the time since the last call."""
@@ -212,3 +220,29 @@ class SharedUplink:
         if timer_id == self._timer_id:
             self._advance()
             self._notify()
+
+
+Leg = tuple[SharedUplink, int]
+"""A link that a blob passes, and the time that the blob takes if it has the link to itself. 0 means unlimited."""
+
+
+class BlobTransfer:
+    """A blob that passes several links at once. It arrives when all have carried it, and not before `least_ms`."""
+
+    def __init__(self, clock: EventQueue, legs: Sequence[Leg], least_ms: int, done: Action) -> None:
+        self._done = done
+        self._is_cancelled = False
+        self._cancels = [link.begin(ms, sent=lambda: None, done=self._part_done) for link, ms in legs if ms]
+        self._parts_left = len(self._cancels) + 1
+        clock.after(least_ms, self._part_done)
+
+    def cancel(self) -> None:
+        """Free the links. The blob does not arrive, unless it already has."""
+        self._is_cancelled = True
+        for cancel in self._cancels:
+            cancel()
+
+    def _part_done(self) -> None:
+        self._parts_left -= 1
+        if self._parts_left == 0 and not self._is_cancelled:
+            self._done()

@@ -69,6 +69,10 @@ class HostPlan:
     """One-way delay of its control messages. 0 uses the plan's `delay_ms`."""
     serves: bool = False
     """Whether the host accepts connections and may become the syncer."""
+    ingress_ms: int = 0
+    """Time that a blob takes into a serving host if it has the host's downlink to itself. 0 means unlimited."""
+    egress_ms: int = 0
+    """Time that a blob takes out of a serving host if it has the host's uplink to itself. 0 means unlimited."""
     elects: bool = False
     predates_collectors: bool = False
     """Whether the host runs a release that uploads only to the syncer."""
@@ -184,6 +188,11 @@ class Plan:
     def learners(self) -> tuple[int, ...]:
         """The indices of the hosts that train."""
         return tuple(index for index, host in enumerate(self.hosts) if host.step_ms)
+
+    @property
+    def limits_servers(self) -> bool:
+        """Whether any serving host has a link of limited rate."""
+        return any(host.ingress_ms or host.egress_ms for host in self.hosts)
 
 
 FOUNDER = HostPlan(serves=True, elects=True)

@@ -29,7 +29,6 @@ from geo_diloco.protocol.effects import (
     Send,
     TokensDropped,
     TokensMerged,
-    UseCollectors,
 )
 from geo_diloco.protocol.events import (
     BaseLoaded,
@@ -55,7 +54,7 @@ from geo_diloco.sim.process import SerialResource, SimProcess
 from geo_diloco.sim.protocol.context import HostState, SimContext
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, Checkpoint, SignedEntry, fake_digest
 from geo_diloco.sim.protocol.handlers import SimChainHandler, SimLearnerHandler, SimSyncerHandler
-from geo_diloco.sim.protocol.network import Link, Network, NetworkProcess
+from geo_diloco.sim.protocol.network import Leg, Link, Network, NetworkProcess, SharedUplink
 
 BACKLOG_MAX = 2_000
 KEEP_ALIVE_MS = (4_000, 10_000)
@@ -139,6 +138,8 @@ class Process(SimProcess):
         )
         super().__init__(world.clock, core, backlog_max=BACKLOG_MAX)
         self.links: dict[PeerId, Link] = {}
+        self.ingress: Leg = (SharedUplink(self.clock, 0), plan.ingress_ms)
+        self.egress: Leg = (SharedUplink(self.clock, 0), plan.egress_ms)
         self.chain_handler: SimChainHandler = SimChainHandler(self)
         self.syncer_handler: SimSyncerHandler = SimSyncerHandler(self)
         self.learner_handler: SimLearnerHandler | None = SimLearnerHandler(self, plan.step_ms) if plan.step_ms else None
@@ -325,7 +326,7 @@ class Process(SimProcess):
                 self.clock.after(20, self.crash)
             case RefusedForGood():
                 raise AssertionError(effect.reason)
-            case TokensMerged() | TokensDropped() | UseCollectors():
+            case TokensMerged() | TokensDropped():
                 pass
             case _:
                 handled = self.chain_handler.perform(effect) or self.syncer_handler.perform(effect)
