@@ -271,7 +271,8 @@ class SimChainHandler:
         begin(standby or syncer)
         if standby is not None:
             is_collector = any(each.peer == standby.peer for each in self._collectors)
-            process.run_after(PATIENCE_MS if is_collector else HEAD_START_MS, lambda: begin(syncer) if transfers else None)
+            wait_ms = PATIENCE_MS if is_collector else HEAD_START_MS
+            process.run_after(wait_ms, lambda: begin(syncer) if transfers else None)
 
     def _preferred_standby(self, fragment: FragmentId, syncer: HandlerContext | None) -> HandlerContext | None:
         """Choose the fragment's collector, or else a mirror that collects nothing. Servers use no mirrors."""
