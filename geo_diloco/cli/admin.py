@@ -12,8 +12,10 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.monitor.status_text import amended_lines
 from geo_diloco.cli.options import answer, say
 from geo_diloco.cli.runs import OWNER, SERVERS, RunArgument, locate
+from geo_diloco.protocol.amendments import CODECS, SECTIONS
 
 OwnerKey = Annotated[Path | None, typer.Option(help="The founder's key.pem. [default: the one in RUN_DIR]")]
+_SETTINGS = "; ".join([*(f"{', '.join(names)} ({section})" for section, names in SECTIONS.items()), ", ".join(CODECS)])
 
 
 def amend(
@@ -21,13 +23,7 @@ def amend(
     *,
     settings: Annotated[
         list[str],
-        typer.Option(
-            "--set",
-            metavar="NAME=VALUE",
-            help="Setting to change: commits, tokens or minutes (when the run stops), learning_rate, interval_steps, "
-            "evaluation.every_seconds, evaluation.sequences, eta, mu, quorum, grace, grace_gamma, codec_up, "
-            "codec_up_choices or codec_down. Repeatable.",
-        ),
+        typer.Option("--set", metavar="NAME=VALUE", help=f"Setting to change: {_SETTINGS}. Repeatable."),
     ],
     key: OwnerKey = None,
     contacts: options.Contacts = None,

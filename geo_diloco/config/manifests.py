@@ -44,6 +44,7 @@ from geo_diloco.manifest import (
 )
 from geo_diloco.manifest.codec_defaults import with_codec_defaults
 from geo_diloco.manifest.codecs import CODEC_NAMES_TEXT, DENSITY_MAX, DENSITY_MIN
+from geo_diloco.protocol.amendments import AMENDABLE
 
 _COUNT_MAX = 1 << 62
 _SEED = {"ge": 0, "le": (1 << 63) - 1}
@@ -91,7 +92,6 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "seed": _SEED,
     },
     InnerSpec: {
-        "learning_rate": {"gt": 0.0, "le": 10.0},
         "betas": {"strict": False, "description": "two numbers, each at least 0 and below 1"},
         "weight_decay": {"ge": 0.0, "le": 10.0},
         "gradient_clip": {"ge": 0.0, "le": 1e6},
@@ -99,33 +99,26 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "final_share": _SHARE,
     },
     SyncSpec: {
-        "interval_steps": {"ge": 1, "le": 1_000_000},
         "num_fragments": {"ge": 1, "le": 1024},
         "split_above": {"ge": 0, "le": _COUNT_MAX},
         "buffers": {"description": 'a list of buffer names such as "running_mean"; leave it out to detect them'},
         "overlap_steps": {"ge": 0, "le": 1_000_000},
-        "quorum": {"ge": 1, "le": 1024},
-        "grace_gamma": _SHARE,
         "staleness_max": {"ge": 0, "le": 10_000},
         "kappa": _SHARE,
         "carry_cap": {"gt": 0.0, "le": 1e6},
         "rounds_in_flight_max": {"ge": 1, "le": 1024},
     },
-    OuterSpec: {
-        "eta": {"gt": 0.0, "le": 10.0},
-        "mu": {"ge": 0.0, "lt": 1.0},
-        "gain_max": {"ge": 0.0, "le": 1e6},
-    },
+    OuterSpec: {"gain_max": {"ge": 0.0, "le": 1e6}},
     CodecSpec: {"block": {"ge": 16, "le": 4096}, "density": {"ge": DENSITY_MIN, "le": DENSITY_MAX}},
-    StopSpec: {
-        "tokens": {"ge": 0, "le": _COUNT_MAX},
-        "minutes": {"ge": 0.0, "le": 1e7},
-        "commits": {"ge": 0, "le": _COUNT_MAX},
-    },
-    EvalSpec: {"every_seconds": {"ge": 0.0, "le": 1e6}, "sequences": {"ge": 1, "le": 1_000_000}},
     ElectionSpec: {"lease_seconds": {"ge": 1.0, "le": 300.0}, "electors": {"ge": 1, "le": 7}},
 }
+"""The limits of the settings that can't be amended. The others are declared in `Changes`."""
 _STRICT = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, protected_namespaces=())
+
+
+def _limits_of(spec: type) -> dict[str, Mapping[str, Any]]:
+    amendable = {name: each.limits for name, each in AMENDABLE.items() if _SECTIONS.get(each.section) is spec}
+    return {**_LIMITS.get(spec, {}), **amendable}
 
 
 def _section(spec: type) -> type[BaseModel]:
@@ -142,9 +135,10 @@ def _section(spec: type) -> type[BaseModel]:
         types["prompts"] = typing.Annotated[tuple[prompt, ...], Field(strict=False, max_length=8)]
     if spec is SyncSpec:
         types["buffers"] = typing.Annotated[tuple[str, ...], Field(strict=False)] | None
+    limits = _limits_of(spec)
     fields: dict[str, Any] = {}
     for field in dataclasses.fields(spec):
-        limit = _LIMITS[spec].get(field.name, {})
+        limit = limits.get(field.name, {})
         if field.default_factory is not dataclasses.MISSING:
             fields[field.name] = (types[field.name], Field(default_factory=field.default_factory, **limit))
         else:

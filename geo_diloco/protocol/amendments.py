@@ -10,6 +10,7 @@ therefore carry them without its author being trusted.
 from __future__ import annotations
 
 import dataclasses
+import typing
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -17,29 +18,58 @@ from typing import Any
 from geo_diloco.manifest import CODEC_CHOICES_MAX, OPTIONAL, BranchId, CodecSpec, PeerId, RunId, RunRules, Seq
 from geo_diloco.manifest.codecs import DENSITY_MAX, DENSITY_MIN
 from geo_diloco.protocol.access import AccessPolicy, why_not_policy
-from geo_diloco.protocol.reasons import Reason, Why
+from geo_diloco.protocol.reasons import Code, Reason, Why
+
+FIRST_VERSION = "0.1.0"
+"""The first release. It is also assumed for a peer that states none. Such peers speak wire version 5 or 6."""
+_MESSAGE_INTEGER_MAX = (1 << 53) - 1
+"""The largest integer in a message. A manifest allows larger ones."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Amendable:
+    """What a field of `Changes` declares about its setting."""
+
+    section: str
+    """The manifest's section. Empty for the codecs, which are at its top level."""
+    since: str
+    """The first release that can amend the setting. Older peers can't read such an amendment."""
+    limits: Mapping[str, float]
+    """The allowed range in manifests and amendments: a lower limit `ge` or `gt`, and an upper one `le` or `lt`."""
+    at_limit: Code[()] | None
+    """The reason for refusing a value that equals `gt` or `lt`, if it has its own."""
+    kind: type = object
+    """The type of a value, taken from the field's annotation."""
+
+
+def _amendable(section: str, *, since: str, at_limit: Code[()] | None = None, **limits: float) -> Any:
+    """Declare a field of `Changes`. Later settings are omitted while unset, so older data keeps its digests."""
+    declared = {"amendable": Amendable(section=section, since=since, limits=limits, at_limit=at_limit)}
+    if since == FIRST_VERSION:
+        return dataclasses.field(default=None, metadata=declared)
+    return dataclasses.field(default=None, metadata=declared | OPTIONAL, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Changes:
     """The settings that an amendment changes, named as in the manifest. None leaves a setting unchanged."""
 
-    commits: int | None = None
-    tokens: int | None = None
-    minutes: float | None = None
-    eta: float | None = None
-    mu: float | None = None
-    quorum: int | None = None
-    grace: bool | None = None
-    grace_gamma: float | None = None
-    codec_up: CodecSpec | None = None
-    codec_up_choices: tuple[CodecSpec, ...] | None = None
+    commits: int | None = _amendable("stop", since="0.1.0", ge=0, le=1 << 62)
+    tokens: int | None = _amendable("stop", since="0.1.0", ge=0, le=1 << 62)
+    minutes: float | None = _amendable("stop", since="0.1.0", ge=0.0, le=1e7)
+    eta: float | None = _amendable("outer", since="0.1.0", gt=0.0, le=10.0, at_limit=Why.ETA_OR_MU_INVALID)
+    mu: float | None = _amendable("outer", since="0.1.0", ge=0.0, lt=1.0, at_limit=Why.ETA_OR_MU_INVALID)
+    quorum: int | None = _amendable("sync", since="0.1.0", ge=1, le=1024)
+    grace: bool | None = _amendable("sync", since="0.1.0")
+    grace_gamma: float | None = _amendable("sync", since="0.1.0", ge=0.0, le=1.0)
+    codec_up: CodecSpec | None = _amendable("", since="0.1.0")  # noqa: RUF009
+    codec_up_choices: tuple[CodecSpec, ...] | None = _amendable("", since="0.1.0")
     """The complete new list of alternatives. An empty tuple allows only `codec_up`."""
-    codec_down: CodecSpec | None = None
-    learning_rate: float | None = dataclasses.field(default=None, metadata=OPTIONAL, repr=False)
-    interval_steps: int | None = dataclasses.field(default=None, metadata=OPTIONAL, repr=False)
-    every_seconds: float | None = dataclasses.field(default=None, metadata=OPTIONAL, repr=False)
-    sequences: int | None = dataclasses.field(default=None, metadata=OPTIONAL, repr=False)
+    codec_down: CodecSpec | None = _amendable("", since="0.1.0")  # noqa: RUF009
+    learning_rate: float | None = _amendable("inner", since="0.3.0", gt=0.0, le=10.0, at_limit=Why.LEARNING_RATE_ZERO)
+    interval_steps: int | None = _amendable("sync", since="0.3.0", ge=1, le=1_000_000)
+    every_seconds: float | None = _amendable("evaluation", since="0.3.0", ge=0.0, le=1e6)
+    sequences: int | None = _amendable("evaluation", since="0.3.0", ge=1, le=1_000_000)
     access: AccessPolicy | None = dataclasses.field(default=None, metadata=OPTIONAL)
 
     def given(self) -> dict[str, Any]:
@@ -48,16 +78,24 @@ class Changes:
         return {name: value for name, value in values if value is not None}
 
 
-AMENDABLE = tuple(field.name for field in dataclasses.fields(Changes) if field.name != "access")
-SECTIONS = {
-    "stop": ("commits", "tokens", "minutes"),
-    "outer": ("eta", "mu"),
-    "sync": ("quorum", "grace", "grace_gamma", "interval_steps"),
-    "inner": ("learning_rate",),
-    "evaluation": ("every_seconds", "sequences"),
-}
+def _declared_settings() -> dict[str, Amendable]:
+    hints = typing.get_type_hints(Changes)
+    return {
+        field.name: replace(field.metadata["amendable"], kind=typing.get_args(hints[field.name])[0])
+        for field in dataclasses.fields(Changes)
+        if "amendable" in field.metadata
+    }
+
+
+def _names_in(section: str) -> tuple[str, ...]:
+    return tuple(name for name, setting in AMENDABLE.items() if setting.section == section)
+
+
+AMENDABLE = _declared_settings()
+"""The amendable settings by name."""
+SECTIONS = {setting.section: _names_in(setting.section) for setting in AMENDABLE.values() if setting.section}
 """The amendable settings of each section of the manifest."""
-CODECS = ("codec_up", "codec_up_choices", "codec_down")
+CODECS = _names_in("")
 """The amendable settings at the manifest's top level."""
 
 
@@ -203,12 +241,16 @@ def why_not_changes(changes: Changes) -> Reason | None:
             for each in codecs:
                 if not DENSITY_MIN <= each.density <= DENSITY_MAX:
                     return Why.DENSITY_OUT_OF_RANGE(name, each.density, DENSITY_MIN, DENSITY_MAX)
-        elif name in _RANGES and not _RANGES[name][0] <= value <= _RANGES[name][1]:
-            return Why.VALUE_OUT_OF_RANGE(name, value, _RANGES[name][0], _RANGES[name][1])
-    if changes.eta == 0 or changes.mu == 1:
-        return Why.ETA_OR_MU_INVALID()
-    if changes.learning_rate == 0:
-        return Why.LEARNING_RATE_ZERO()
+        elif name in AMENDABLE and AMENDABLE[name].limits:
+            low, high = _range_of(AMENDABLE[name])
+            if not low <= value <= high:
+                return Why.VALUE_OUT_OF_RANGE(name, value, low, high)
+    for name, setting in AMENDABLE.items():
+        excluded = (setting.limits.get("gt"), setting.limits.get("lt"))
+        if name in given and given[name] in excluded:
+            if setting.at_limit is not None:
+                return setting.at_limit()
+            return Why.VALUE_OUT_OF_RANGE(name, given[name], *_range_of(setting))
     return None if changes.access is None else why_not_policy(changes.access)
 
 
@@ -216,17 +258,9 @@ def _is_block(size: int) -> bool:
     return 16 <= size <= 4096 and not size & (size - 1)
 
 
-_COUNT_MAX = (1 << 53) - 1
-_RANGES: dict[str, tuple[float, float]] = {
-    "commits": (0, _COUNT_MAX),
-    "tokens": (0, _COUNT_MAX),
-    "minutes": (0.0, 1e7),
-    "eta": (0.0, 10.0),
-    "mu": (0.0, 1.0),
-    "quorum": (1, 1024),
-    "grace_gamma": (0.0, 1.0),
-    "learning_rate": (0.0, 10.0),
-    "interval_steps": (1, 1_000_000),
-    "every_seconds": (0.0, 1e6),
-    "sequences": (1, 1_000_000),
-}
+def _range_of(setting: Amendable) -> tuple[float, float]:
+    """Return the lower and upper limit of an amended value, whether or not they are allowed themselves."""
+    limits = setting.limits
+    low = limits["ge"] if "ge" in limits else limits["gt"]
+    high = limits["le"] if "le" in limits else limits["lt"]
+    return low, min(high, _MESSAGE_INTEGER_MAX)

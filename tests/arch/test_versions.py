@@ -2,6 +2,7 @@
 
 from geo_diloco.manifest import CORE_REVISION, FORMAT_VERSION, WIRE_VERSION
 from geo_diloco.node.backup.record import BACKUP_VERSION
+from geo_diloco.protocol.amendments import AMENDABLE
 from geo_diloco.runtime.wire.releases import FEATURES, THIS_RELEASE, PeerRelease, incompatibility
 from geo_diloco.tape import TAPE_VERSION
 from geo_diloco.version import __version__
@@ -30,6 +31,12 @@ def test_a_changed_format_has_a_new_package_version():
 
 def test_features_name_releases_in_order():
     positions = [list(RELEASES).index(each.since) for each in FEATURES]
+    assert positions == sorted(positions)
+
+
+def test_amendable_settings_name_releases_in_order():
+    """New fields go last, because the order of the fields is part of the stored form."""
+    positions = [list(RELEASES).index(each.since) for each in AMENDABLE.values()]
     assert positions == sorted(positions)
 
 

@@ -174,9 +174,9 @@ def _format_value(value: object) -> str:
 
 
 def _parse_value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
-    kinds = {"commits": int, "tokens": int, "quorum": int, "interval_steps": int, "sequences": int}
+    kind = AMENDABLE[name].kind
     try:
-        if name == "grace":
+        if kind is bool:
             return SWITCHES[text.lower()]
         if name == "codec_up_choices":
             current_codec = str(rules["codec_up"].value)
@@ -185,9 +185,9 @@ def _parse_value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
             )
         if name in CODECS:
             return _parse_codec(text, str(rules[name].value), SPARSE_UP if name == "codec_up" else SPARSE_DOWN)
-        return kinds.get(name, float)(text)
+        return kind(text)
     except (ValueError, KeyError) as exc:
-        wanted = "on or off" if name == "grace" else "a whole number" if name in kinds else "a number"
+        wanted = {bool: "on or off", int: "a whole number"}.get(kind, "a number")
         if name in CODECS:
             wanted = "a codec, as sparse:16 or int8:64" if name != "codec_up_choices" else "codecs, as bf16,int8:64"
         raise ConfigError(f"--set {name}={printable(text)}: {wanted} is required") from exc

@@ -33,7 +33,7 @@ from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.host.settings import read_ports
 from geo_diloco.node.search import POLL_S, fetch_authority, known_contacts, likely_urls
-from geo_diloco.protocol.amendments import AMENDABLE
+from geo_diloco.protocol.amendments import AMENDABLE, FIRST_VERSION
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.tail import TAIL_MAX
 from geo_diloco.runtime.discovery.contacts import Contacts
@@ -59,6 +59,7 @@ RECHECK_S = 3.0
 DIRECTORY_S = 2.0
 """Delay before the DHT is searched too."""
 Wish = Literal["amend", "reform", "hand_over", "rollback"]
+_RULES_OF_EVERY_RELEASE = {name for name, setting in AMENDABLE.items() if setting.since == FIRST_VERSION}
 
 
 class KeyNotProven(TransferError):
@@ -279,7 +280,7 @@ def _checked_status(raw: Mapping[str, Any], url: str) -> RunStatus:
         "term": _in_range(status.term),
         "lineage": _in_range(status.lineage),
         "branch": raw.get("branch") == "" or _is_id(status.branch),
-        "rules": status.rules.keys() >= set(AMENDABLE),
+        "rules": status.rules.keys() >= _RULES_OF_EVERY_RELEASE,
         "amended": "amended" in raw and _in_range(*(each.number for each in status.amended)),
         "election": status.election is None or _is_valid(status.election),
     }

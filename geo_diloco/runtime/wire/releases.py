@@ -7,11 +7,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from geo_diloco.manifest import WIRE_VERSION, RunManifest, RunRules
-from geo_diloco.protocol.amendments import Amended
+from geo_diloco.protocol.amendments import AMENDABLE, Amended, amended_at
+from geo_diloco.protocol.amendments import FIRST_VERSION as FIRST_VERSION
 from geo_diloco.version import __version__
 
-FIRST_VERSION = "0.1.0"
-"""The version assumed for a peer that states none. Such peers speak wire version 5 or 6."""
 _VERSION = r"[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}"
 _USER_AGENT = re.compile(rf"geo-diloco/({_VERSION})\S{{0,32}} wire/([0-9]{{1,4}})")
 
@@ -38,15 +37,22 @@ FEATURES = (
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
 
 
-NEWER_AMENDMENTS = frozenset({"learning_rate", "interval_steps", "every_seconds", "sequences"})
-_AMENDED = RunFeature("its amendments", "0.3.0", lambda manifest, rules: True)
-
-
 def newest_feature(manifest: RunManifest, rules: RunRules, amended: Iterable[Amended] = ()) -> RunFeature | None:
     """Return the newest feature that the run uses, which determines the oldest release that can take part."""
-    if any(NEWER_AMENDMENTS & each.changes.given().keys() for each in amended):
-        return _AMENDED
-    return next((each for each in reversed(FEATURES) if each.is_used(manifest, rules)), None)
+    return _newest_used(manifest, rules, amended_at(tuple(amended)))
+
+
+def oldest_release(manifest: RunManifest, rules: RunRules, amended_names: Iterable[str]) -> str:
+    """Return the oldest version that can take part in a run in which these settings are amended."""
+    feature = _newest_used(manifest, rules, amended_names)
+    return FIRST_VERSION if feature is None else feature.since
+
+
+def _newest_used(manifest: RunManifest, rules: RunRules, amended_names: Iterable[str]) -> RunFeature | None:
+    versions = {AMENDABLE[name].since for name in amended_names if name in AMENDABLE} - {FIRST_VERSION}
+    used = [RunFeature("its amendments", since, lambda manifest, rules: True) for since in versions]
+    used += [each for each in reversed(FEATURES) if each.is_used(manifest, rules)]
+    return max(used, key=lambda each: _numbers(each.since), default=None)
 
 
 @dataclass(frozen=True)

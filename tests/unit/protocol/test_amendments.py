@@ -374,7 +374,7 @@ RANGES: list[tuple[str, Any]] = [
     ("quorum", 1), ("quorum", 1024), ("eta", 10.0), ("mu", 0.0), ("grace_gamma", 1.0), ("commits", 0), ("grace", False),
     ("codec_up", CodecSpec(name="none", block=4096)), ("codec_up_choices", ()),
     ("codec_up_choices", (CodecSpec(block=16), CodecSpec(block=48))), ("codec_up_choices", (CodecSpec(),) * 8),
-    ("codec_up_choices", (CodecSpec(),) * 9),
+    ("codec_up_choices", (CodecSpec(),) * 9), ("learning_rate", 0.0), ("learning_rate", 10.0), ("sequences", 0),
 ]  # fmt: skip
 
 
