@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass, field, fields
+from typing import Any
 
 
-def _since(revision: int) -> bool:
+def _since(revision: int) -> Any:
     return field(metadata={"since": revision})
 
 
