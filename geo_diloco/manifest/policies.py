@@ -65,6 +65,12 @@ class Policies:
     """The election's time limits grow after failures, and late votes count."""
     confirms_dead_syncer: bool = _since(6)
     """One refused connection does not end a promise, and an elector that hears the syncer keeps it."""
+    tries_collectors: bool = _since(6)
+    """A collector begins with one fragment, gets more as it keeps up, and has a time limit for each round."""
+    ignores_slow_receivers: bool = _since(6)
+    """A slow collector does not lower a learner's estimate of its own uplink."""
+    excuses_lagging_learners: bool = _since(6)
+    """A learner that misses two sweeps does not shrink the merges, and one with a slow downlink is warned."""
 
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}
