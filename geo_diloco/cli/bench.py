@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 import typer
 
-from geo_diloco.cli.join import Compile, Device, Dtype
+from geo_diloco.cli.options import option
 from geo_diloco.errors import ConfigError
 
 LEARNERS_MAX = 10_000
@@ -30,9 +30,9 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JS
 
 @app.command(name="device")
 def device_(
-    device: Device = None,
-    dtype: Dtype = None,
-    compile: Compile = None,
+    device: Annotated[str | None, option("device")] = None,
+    dtype: Annotated[str | None, option("dtype")] = None,
+    compile: Annotated[bool | None, option("compile")] = None,
     size: Annotated[
         str | None, typer.Option(help="Parameters: 1M, 10M, 135M or 500M. [default: 135M, or 10M on a CPU]")
     ] = None,

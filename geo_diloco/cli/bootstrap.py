@@ -14,7 +14,8 @@ from typing import Annotated, Any
 
 import typer
 
-from geo_diloco.cli.options import BOOTSTRAP_PORT, STATE, PortMapping, say
+from geo_diloco.cli.options import BOOTSTRAP_PORT, option, say
+from geo_diloco.common.machine_settings import STATE
 from geo_diloco.errors import ConfigError
 from geo_diloco.runtime.terminal import stop_signals
 
@@ -25,7 +26,7 @@ def bootstrap(
     ] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65535, help="TCP port; 0 takes a free one.")] = BOOTSTRAP_PORT,
     announce: Annotated[str, typer.Option(help="HOST or HOST:PORT at which other machines can reach this one.")] = "",
-    port_mapping: PortMapping = None,
+    port_mapping: Annotated[bool | None, option("port_mapping")] = None,
     state_dir: Annotated[
         Path | None,
         typer.Option(help=f"Folder for its key, which is part of its address. [default: {STATE}/bootstrap]"),

@@ -12,16 +12,14 @@ import typer
 
 from geo_diloco.cli import options
 from geo_diloco.cli.join import join
+from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import UserError
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, INVITE_VARIABLE, invite_text
 
 if TYPE_CHECKING:
     from geo_diloco.node.doctor.report import Diagnosis
 
-_SHOWN_FLAGS = (
-    *("no_train", "device", "max_memory", "max_disk", "run_dir", "host", "port", "announce", "bootstraps"),
-    *("contacts", "max_up", "max_down", "config"),
-)
+_SHOWN_FLAGS = {"no_train", "config", *(name for name, setting in SETTINGS.items() if "doctor" in setting.commands)}
 
 
 def doctor(
@@ -39,7 +37,6 @@ def doctor(
     Exits with status 1 if it finds an error.
     """
     from geo_diloco.cli.monitor.notices import wait_notices
-    from geo_diloco.config import PeerConfig
     from geo_diloco.node.doctor.diagnose import diagnose
     from geo_diloco.runtime.wire.invite import Invite
 
@@ -48,7 +45,7 @@ def doctor(
     try:
         options.check_number("--timeout", timeout, 0.1, 600)
         parsed = None if invite is None else Invite.parse(invite_text(invite))
-        settings = {name: value for name, value in flags.items() if name in PeerConfig.model_fields}
+        settings = {name: value for name, value in flags.items() if name in SETTINGS}
         config = options.peer_config(flags["config"], **settings)
     except UserError as exc:
         if as_json:

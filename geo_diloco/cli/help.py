@@ -9,8 +9,7 @@ from typing import Any
 
 from typer.core import TyperCommand, TyperGroup
 
-_NETWORK = "--announce --host --port --dht-host --dht-port --port-mapping --bootstrap"
-_BANDWIDTH = "--max-up --max-down --quota --mirror --congestion"
+_SERVING = {"Network": "--announce", "Bandwidth": "", "Monitoring": "--dashboard --dashboard-listen", "Backups": ""}
 SECTIONS = {
     "": {
         "Everyday commands": "demo init preview start join status dashboard doctor export runs",
@@ -27,25 +26,12 @@ SECTIONS = {
         "Data format": "--text-field --encoding --token-dtype",
     },
     "start": {
-        "Network": _NETWORK,
-        "Bandwidth": _BANDWIDTH,
-        "Monitoring": "--dashboard --dashboard-listen --metrics",
-        "Backups": "--backup --backup-every",
-        "Sharing this machine": "--max-memory --max-disk --leave-within",
-        "Advanced": "--keep-contributions --keep-history --resource-check --log-level",
+        "Options": "--run-dir --data-dir --device --threads --config",
+        **_SERVING,
+        "Sharing this machine": "",
+        "Advanced": "--keep-contributions --keep-history --resource-check",
     },
-    "join": {
-        "Sharing this machine": "--volunteer --hours --when-idle --pause-on-battery --max-memory --max-disk "
-        "--leave-within",
-        "Memory and speed": "--parallel --dtype --micro-batch --activation-checkpointing --quantize-base --compile "
-        "--resource-check",
-        "Data": "--data-dir --data-cache --allow-private-urls",
-        "Network": f"{_NETWORK} --contact",
-        "Bandwidth": _BANDWIDTH,
-        "Monitoring": "--dashboard --dashboard-listen --metrics",
-        "Backups": "--backup --backup-every",
-        "Advanced": "--elector --save-every-s --keep-contributions --keep-history --pace --log-level",
-    },
+    "join": {"Sharing this machine": "", "Memory and speed": "", "Data": "", **_SERVING, "Advanced": ""},
     "bench": {
         "Training": "device memory overhead quality donor",
         "Network": "transfer star fleet",
@@ -68,7 +54,10 @@ SECTIONS = {
         "Fault plans": "--write-plan --plan-seconds --plan-scale",
     },
 }
-"""For each command, the headings of its help and the subcommands or flags under each. Unlisted ones are shown first."""
+"""For each command, the headings of its help and the subcommands or flags that come first under each.
+
+Machine settings follow under the heading of their group. Everything else is shown first, under "Options" or "Commands".
+"""
 
 EXAMPLES = {
     "demo": "--minutes 1 --dashboard",
@@ -97,7 +86,7 @@ class SectionedGroup(TyperGroup):
             for name, each in commands.items()
             if each and not each.hidden
         }
-        _write_sections(formatter, rows, "Commands", _sections(ctx))
+        _write_sections(formatter, rows, "Commands", _sections(ctx), {})
 
 
 class SectionedCommand(TyperCommand):
@@ -109,8 +98,9 @@ class SectionedCommand(TyperCommand):
                 formatter.write(f"  geo-diloco {name} {EXAMPLES[name]}\n")
         rows = {each.opts[0]: row for each in self.get_params(ctx) if (row := each.get_help_record(ctx))}
         arguments = {name: rows.pop(name) for name in list(rows) if not name.startswith("-")}
-        _write_sections(formatter, arguments, "Arguments", {})
-        _write_sections(formatter, rows, "Options", _sections(ctx))
+        _write_sections(formatter, arguments, "Arguments", {}, {})
+        groups = {each.opts[0]: getattr(each, "rich_help_panel", "") for each in self.params}
+        _write_sections(formatter, rows, "Options", _sections(ctx), groups)
 
 
 def _sections(ctx: Any) -> dict[str, str]:
@@ -121,9 +111,15 @@ def _command_name(ctx: Any) -> str:
     return str(ctx.command_path.removeprefix(ctx.find_root().command_path).strip())
 
 
-def _write_sections(formatter: Any, rows: dict[str, tuple[str, str]], default: str, sections: dict[str, str]) -> None:
-    listed = {heading: [rows.pop(name) for name in names.split()] for heading, names in sections.items()}
-    for heading, section in {default: list(rows.values()), **listed}.items():
+def _write_sections(
+    formatter: Any, rows: dict[str, tuple[str, str]], default: str, sections: dict[str, str], groups: dict[str, str]
+) -> None:
+    headings = {default: ""} | sections
+    listed = {heading: [rows.pop(name) for name in names.split()] for heading, names in headings.items()}
+    for name, row in rows.items():
+        group = groups.get(name, default)
+        listed[group if group in listed else default].append(row)
+    for heading, section in listed.items():
         if section:
             with formatter.section(heading):
                 formatter.write_dl(section)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -12,6 +12,7 @@ from geo_diloco.cli import options
 from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config
+from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import ConfigError, GeoDilocoError, ModelError
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 
@@ -19,83 +20,12 @@ if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
     from geo_diloco.runtime.wire.invite import Invite
 
-_NOT_SETTINGS = ("invite", "no_train", "pace", "config", "dashboard", "dashboard_listen")
 NoTrain = Annotated[
     bool,
     typer.Option(
         "--no-train",
         help="Follow the run without training. With --announce, act as a standby for the syncer.",
     ),
-]
-Elector = Annotated[
-    bool | None,
-    typer.Option(
-        "--elector/--no-elector",
-        help="Let this peer store the run's history and vote in syncer elections. [default: elector]",
-    ),
-]
-
-
-Device = Annotated[
-    str | None, typer.Option(help="Device to train on: auto, cpu, cuda[:N], xpu[:N] or mps. [default: auto]")
-]
-Parallel = Annotated[
-    str | None,
-    typer.Option(help="Under torchrun, train as one learner on all ranks: ddp, fsdp or off. [default: off]"),
-]
-Dtype = Annotated[
-    str | None,
-    typer.Option(help="Precision of the computation: auto, bfloat16, float16 or float32. [default: auto]"),
-]
-MicroBatch = Annotated[
-    int | None,
-    typer.Option(help="Sequences in one forward pass; gradients are accumulated over the batch. [default: what fits]"),
-]
-ActivationCheckpointing = Annotated[
-    bool | None,
-    typer.Option(
-        "--activation-checkpointing/--no-activation-checkpointing",
-        help="Save memory by recomputing activations in the backward pass. [default: if needed]",
-    ),
-]
-QuantizeBase = Annotated[
-    bool | None,
-    typer.Option(
-        "--quantize-base/--no-quantize-base", help="Keep a LoRA run's base model in 4 bits. [default: if needed]"
-    ),
-]
-Compile = Annotated[
-    bool | None,
-    typer.Option("--compile/--no-compile", help="Compile each layer, which makes the first step slow. [default: off]"),
-]
-DataCache = Annotated[str | None, typer.Option(metavar="SIZE", help="Disk for tokenised data, or 0. [default: 2GB]")]
-AllowPrivateUrls = Annotated[
-    bool | None,
-    typer.Option(
-        "--allow-private-urls",
-        help="Let the run read its corpus from a private or local address, or with your S3 and hub credentials.",
-    ),
-]
-Volunteer = Annotated[
-    bool | None,
-    typer.Option(
-        "--volunteer/--no-volunteer",
-        help="Run at low priority with limits that suit a personal machine. Other flags override its choices.",
-    ),
-]
-TrainingHours = Annotated[
-    str | None,
-    typer.Option(metavar="FROM-TO", help="Train only at these local times, such as 22:00-07:00. [default: always]"),
-]
-WhenIdle = Annotated[
-    bool | None,
-    typer.Option(
-        "--when-idle/--no-when-idle", help="Pause while you or other programs use this machine. [default: off]"
-    ),
-]
-PauseOnBattery = Annotated[
-    bool | None,
-    typer.Option("--pause-on-battery/--no-pause-on-battery", help="Pause while on battery power. [default: off]"),
 ]
 
 
@@ -104,64 +34,21 @@ def join(
         str, typer.Argument(help="The run's invite, a file that holds it, or env:NAME.")
     ] = FROM_ENVIRONMENT,
     no_train: NoTrain = False,
-    elector: Elector = None,
-    volunteer: Volunteer = None,
-    hours: TrainingHours = None,
-    when_idle: WhenIdle = None,
-    pause_on_battery: PauseOnBattery = None,
-    max_memory: options.MaxMemory = None,
-    max_disk: options.MaxDisk = None,
-    leave_within: options.LeaveWithin = None,
-    device: Device = None,
-    parallel: Parallel = None,
-    dtype: Dtype = None,
-    threads: options.Threads = None,
-    data_dir: options.DataDir = None,
-    data_cache: DataCache = None,
-    allow_private_urls: AllowPrivateUrls = None,
-    micro_batch: MicroBatch = None,
-    activation_checkpointing: ActivationCheckpointing = None,
-    quantize_base: QuantizeBase = None,
-    compile: Compile = None,
-    resource_check: options.ResourceCheck = None,
-    save_every_s: options.SaveEvery = None,
-    pace: options.Pace = None,
-    run_dir: options.RunDir = None,
-    host: options.Host = None,
-    port: options.Port = None,
-    announce: options.Announce = None,
-    dht_host: options.DhtHost = None,
-    dht_port: options.DhtPort = None,
-    port_mapping: options.PortMapping = None,
-    bootstraps: options.Bootstraps = None,
-    contacts: options.Contacts = None,
-    keep_contributions: options.KeepContributions = None,
-    backup: options.Backup = None,
-    backup_every: options.BackupEvery = None,
-    keep_history: options.KeepHistory = None,
-    max_up: options.MaxUp = None,
-    max_down: options.MaxDown = None,
-    quota: options.Quota = None,
-    mirror: options.Mirror = None,
-    congestion: options.Congestion = None,
-    metrics: options.Metrics = None,
     dashboard: DashboardFlag = False,
     dashboard_listen: DashboardListen = None,
-    log_level: options.LogLevel = None,
-    config: options.ConfigFile = None,
+    **flags: Any,
 ) -> None:
     """Join a run and train until it is finished.
 
     With --announce, this peer can also take over if the syncer fails. Press Ctrl-C to leave; join again to resume.
     """
-    flags = {name: value for name, value in locals().items() if name not in _NOT_SETTINGS}
     from geo_diloco.config import default_root
     from geo_diloco.runtime.wire.invite import Invite
 
     parsed = Invite.parse(invite_text(invite))
-    settings = peer_config(config, pace_ms=pace, **flags)
+    settings = peer_config(flags.pop("config"), **flags)
     parsed.check_role(trains=not no_train, serves=bool(settings.announce))
-    _check_flags(flags, settings, no_train, pace)
+    _check_flags(flags, settings, no_train)
     with optional_dashboard(dashboard, dashboard_listen) as page:
         if page is not None:
             page.watch_on_demand(settings.run_dir or default_root(parsed.run), parsed, settings.contacts)
@@ -171,13 +58,16 @@ def join(
             _train(parsed, settings, stop_talking)
 
 
-def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool, pace: int | None) -> None:
+options.add_settings(join, list(SETTINGS))
+
+
+def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool) -> None:
     if flags["keep_contributions"] and not settings.announce:
         raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce HOST:PORT")
     if flags["backup"] and settings.backup and not settings.announce:
         raise ConfigError("--backup: only applies to a peer that can be syncer; give --announce HOST:PORT")
-    if pace and no_train:
-        raise ConfigError(f"--pace {pace}: only a peer that trains has inner steps; leave out --no-train")
+    if flags["pace_ms"] and no_train:
+        raise ConfigError(f"--pace {settings.pace_ms}: only a peer that trains has inner steps; leave out --no-train")
     if no_train and (flags["hours"] or flags["when_idle"] or flags["pause_on_battery"]):
         raise ConfigError("--hours, --when-idle and --pause-on-battery pause training; leave them out with --no-train")
     if no_train and (parallel := flags["parallel"]) not in (None, "off"):

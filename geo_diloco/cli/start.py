@@ -12,7 +12,7 @@ import os
 import shlex
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -21,6 +21,7 @@ from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, opt
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config, say
 from geo_diloco.cli.runs import OWNER, locate
+from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import GeoDilocoError
 
 if TYPE_CHECKING:
@@ -28,45 +29,17 @@ if TYPE_CHECKING:
     from geo_diloco.node import FounderInfo
     from geo_diloco.node.admin.dashboard import Dashboard
 
-_NOT_SETTINGS = ("source", "config", "as_json", "hide_invite", "dashboard", "dashboard_listen")
-
 
 def start(
     source: Annotated[
         Path, typer.Argument(help="A manifest from `init` to start a run, or a run's name or folder to resume one.")
     ],
-    bootstraps: options.Bootstraps = None,
-    run_dir: options.RunDir = None,
-    host: options.Host = None,
-    port: options.Port = None,
-    announce: options.Announce = None,
-    dht_host: options.DhtHost = None,
-    dht_port: options.DhtPort = None,
-    port_mapping: options.PortMapping = None,
-    data_dir: options.DataDir = None,
     device: Annotated[
         str | None,
         typer.Option(help="Device that measures held-out loss: cpu, cuda[:N], xpu[:N] or mps. [default: cpu]"),
     ] = None,
-    resource_check: options.ResourceCheck = None,
-    threads: options.Threads = None,
-    keep_contributions: options.KeepContributions = None,
-    backup: options.Backup = None,
-    backup_every: options.BackupEvery = None,
-    keep_history: options.KeepHistory = None,
-    max_memory: options.MaxMemory = None,
-    max_disk: options.MaxDisk = None,
-    leave_within: options.LeaveWithin = None,
-    max_up: options.MaxUp = None,
-    max_down: options.MaxDown = None,
-    quota: options.Quota = None,
-    mirror: options.Mirror = None,
-    congestion: options.Congestion = None,
-    metrics: options.Metrics = None,
     dashboard: DashboardFlag = False,
     dashboard_listen: DashboardListen = None,
-    log_level: options.LogLevel = None,
-    config: options.ConfigFile = None,
     hide_invite: Annotated[
         bool,
         typer.Option(
@@ -74,18 +47,21 @@ def start(
         ),
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the invite and addresses as one JSON object.")] = False,
+    **flags: Any,
 ) -> None:
     """Start a run and print its invite, or resume a run.
 
     This process is the syncer: it merges learners' work and does not train. Add learners with `join`.
     """
-    flags = {name: value for name, value in locals().items() if name not in _NOT_SETTINGS}
-    settings = peer_config(config, **flags)
+    settings = peer_config(flags.pop("config"), device=device, **flags)
     source = Path(locate(source, OWNER, takes_invite=False))
     if source.is_file():
         _warn_if_name_in_use(source)
     with optional_dashboard(dashboard, dashboard_listen) as page:
         _serve(source, settings, page, as_json=as_json, hide_invite=hide_invite)
+
+
+options.add_settings(start, [name for name, setting in SETTINGS.items() if "start" in setting.commands])
 
 
 def extend(
@@ -156,7 +132,7 @@ def _warn_if_name_in_use(manifest: Path) -> None:
 def restore(
     url: Annotated[str, typer.Argument(help="The location that the run had as --backup.")],
     key: Annotated[Path, typer.Option(help="The owner's key.pem.")],
-    run_dir: options.RunDir = None,
+    run_dir: Annotated[Path | None, options.option("run_dir")] = None,
     force: Annotated[bool, typer.Option("--force", help="Restore even if a peer of the run still answers.")] = False,
     use_revoked: Annotated[
         bool | None,

@@ -10,11 +10,12 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any
 
 from platformdirs import user_state_path
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, field_validator
+from pydantic import BeforeValidator, ConfigDict, Field, ValidationError, create_model, field_validator
 
+from geo_diloco.common.machine_settings import SETTING_TYPES, SETTINGS, MachineSettings, Unit, flag_of
 from geo_diloco.config.hours import HOURS_FORM, Hours
 from geo_diloco.config.listen import LISTEN_FORM, split_listen
 from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, bytes_per_s, num_bytes, num_seconds
@@ -27,16 +28,12 @@ CONFIG_FILE_VARIABLE = "GEO_DILOCO_CONFIG"
 """The environment variable that names a TOML file of settings, as `--config` does."""
 _NOT_SETTINGS = (CONFIG_FILE_VARIABLE, "GEO_DILOCO_INVITE", "GEO_DILOCO_HIDE_INVITE", "GEO_DILOCO_BOOTSTRAP_JOIN")
 
-_ListenAddress = Annotated[str, Field(pattern=r"^[^\s/]+$", description="an address of this machine to listen on")]
 _BOOTSTRAP = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/[^/\s]+/tcp/[0-9]{1,5}/p2p/[1-9A-HJ-NP-Za-km-z]{40,70}")
 BOOTSTRAPS_MAX = 15
 """The most bootstraps that a user may give. An invite holds 16 addresses, of which one is the founder's."""
 _CONTACT = re.compile(r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]):([0-9]{1,5})")
 CONTACTS_MAX = 16
 CONTACT_FORM = "HOST:PORT of a peer's HTTP server, such as 192.0.2.7:31340"
-_Port = Annotated[int, Field(ge=0, le=65535)]
-
-
 NO_LIMIT = "none"
 LIMIT_MIN = 100_000
 """The smallest accepted memory or disk limit, in bytes. A smaller number probably means that the unit was omitted."""
@@ -67,16 +64,58 @@ def _read_duration(value: object) -> object:
     return 0 if value == NO_LIMIT else num_seconds(value) if isinstance(value, str) else value
 
 
-_Limit = Annotated[int, BeforeValidator(_read_limit), Field(ge=0, le=1 << 62, description="a size such as 8GB, or 0")]
-_Duration = Annotated[
-    float, BeforeValidator(_read_duration), Field(ge=0, le=86400, description="a time such as 30s or 2m, up to 24h")
-]
-_Size = Annotated[int, BeforeValidator(_read_size), Field(ge=0, description="a size such as 500MB or 2GB, or 0")]
-_Rate = Annotated[int, BeforeValidator(_read_rate), Field(ge=0, description=f"{RATE_FORM}, or {NO_LIMIT}")]
-_Amount = Annotated[int, BeforeValidator(_read_amount), Field(ge=0, description=f"{AMOUNT_FORM}, or {NO_LIMIT}")]
+_UNITS: dict[Unit, tuple[BeforeValidator, Any]] = {
+    "limit": (BeforeValidator(_read_limit), Field(ge=0, le=1 << 62, description="a size such as 8GB, or 0")),
+    "size": (BeforeValidator(_read_size), Field(ge=0, description="a size such as 500MB or 2GB, or 0")),
+    "rate": (BeforeValidator(_read_rate), Field(ge=0, description=f"{RATE_FORM}, or {NO_LIMIT}")),
+    "amount": (BeforeValidator(_read_amount), Field(ge=0, description=f"{AMOUNT_FORM}, or {NO_LIMIT}")),
+    "duration": (
+        BeforeValidator(_read_duration),
+        Field(ge=0, le=86400, description="a time such as 30s or 2m, up to 24h"),
+    ),
+}
+_LISTEN_ADDRESS = Field(pattern=r"^[^\s/]+$", description="an address of this machine to listen on")
+_SYNTAX: dict[str, Any] = {
+    "host": _LISTEN_ADDRESS,
+    "dht_host": _LISTEN_ADDRESS,
+    "announce": Field(
+        pattern=r"^$|^(https://)?([^\s:/\[\]]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?$",
+        description="HOST or HOST:PORT, as others reach this machine, or https://HOST[:PORT] of a reverse proxy",
+    ),
+    "bootstraps": Field(
+        description=f"up to {BOOTSTRAPS_MAX} multiaddresses such as /ip4/192.0.2.1/tcp/31330/p2p/Qm..., "
+        "or URLs such as http://192.0.2.1:31331"
+    ),
+    "contacts": Field(description=f"up to {CONTACTS_MAX} of the form {CONTACT_FORM}"),
+    "device": Field(
+        pattern=r"^(auto|cpu|mps|(cuda|xpu)(:\d{1,3})?)$",
+        description='"auto", "cpu", "cuda", "cuda:N", "xpu", "xpu:N" or "mps"',
+    ),
+    "backup": Field(description="a folder or an fsspec URL such as s3://BUCKET/PATH, or none"),
+    "hours": Field(max_length=1000, description=HOURS_FORM),
+    "metrics": Field(description=f"{LISTEN_FORM}, or {NO_LIMIT}"),
+}
+"""The texts that have a syntax of their own, and how errors describe it. `PeerConfig`'s validators check the rest."""
 
 
-class PeerConfig(BaseModel):
+def _checked_type(name: str) -> Any:
+    setting = SETTINGS[name]
+    kind = SETTING_TYPES[name]
+    if setting.unit is not None:
+        return Annotated[kind, *_UNITS[setting.unit]]
+    if setting.within is not None:
+        low, high = setting.within
+        return Annotated[kind, Field(ge=low, le=high)]
+    return Annotated[kind, _SYNTAX[name]] if name in _SYNTAX else kind
+
+
+if TYPE_CHECKING:
+    _Fields = MachineSettings
+else:
+    _Fields = create_model("_Fields", **{name: (_checked_type(name), each.default) for name, each in SETTINGS.items()})
+
+
+class PeerConfig(_Fields):
     """The settings of one machine. Unlike the `RunManifest`, they may differ between the peers of a run.
 
     `join` and `found` also take the fields as keyword arguments, and then raise `ConfigError` for an invalid value
@@ -92,121 +131,6 @@ class PeerConfig(BaseModel):
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
-
-    run_dir: Path | None = None
-    """The folder for this peer's files. The default is a folder per run in the user's state directory."""
-    host: _ListenAddress = "127.0.0.1"
-    """The address on which a founder or standby listens."""
-    port: _Port = 31340
-    """The TCP port of the HTTP server. 0 picks a free port."""
-    announce: Annotated[
-        str,
-        Field(
-            pattern=r"^$|^(https://)?([^\s:/\[\]]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?$",
-            description="HOST or HOST:PORT, as others reach this machine, or https://HOST[:PORT] of a reverse proxy",
-        ),
-    ] = ""
-    """The address at which other peers reach this machine. If it is set, a learner also runs a standby."""
-    bootstraps: Annotated[
-        tuple[str, ...],
-        Field(
-            description=f"up to {BOOTSTRAPS_MAX} multiaddresses such as /ip4/192.0.2.1/tcp/31330/p2p/Qm..., "
-            "or URLs such as http://192.0.2.1:31331"
-        ),
-    ] = ()
-    """The entry points to the DHT. A learner takes them from its invite."""
-    contacts: Annotated[tuple[str, ...], Field(description=f"up to {CONTACTS_MAX} of the form {CONTACT_FORM}")] = ()
-    """Addresses of serving peers to try if no bootstrap answers. Addresses saved by earlier connections are tried too.
-    """
-    dht_host: _ListenAddress = "127.0.0.1"
-    """The address on which the DHT listens. `join`, `found` and the command line default it to `host`."""
-    dht_port: _Port = 0
-    """The TCP port of the DHT. 0 picks a free port."""
-    port_mapping: bool = True
-    """Ask the router to forward the DHT port (UPnP or NAT-PMP) when listening beyond loopback."""
-    device: Annotated[
-        str,
-        Field(
-            pattern=r"^(auto|cpu|mps|(cuda|xpu)(:\d{1,3})?)$",
-            description='"auto", "cpu", "cuda", "cuda:N", "xpu", "xpu:N" or "mps"',
-        ),
-    ] = "auto"
-    """The device to train on, such as `cpu`, `cuda` or `cuda:1`. `auto` prefers an accelerator."""
-    dtype: Literal["auto", "float32", "bfloat16", "float16"] = "float32"
-    """The precision of the forward and backward pass. Trained weights stay float32. The built-in training loop uses
-    `auto` if this is not given.
-    """
-    threads: Annotated[int, Field(ge=0, le=1024)] = 0
-    """The number of CPU threads for torch. 0 keeps torch's default."""
-    data_dir: Path | None = None
-    """A local path to read the training data from, instead of the manifest's source."""
-    data_cache: _Size = 2_000_000_000
-    """The bytes of tokenised data that a learner caches on disk, such as `2GB`."""
-    allow_private_urls: bool = False
-    """Allow corpus URLs that lead to a private or local address, or that need this machine's credentials."""
-    micro_batch: Annotated[int, Field(ge=0, le=1 << 16)] = 0
-    """Sequences per forward pass of the built-in learner; 0 is the whole batch. If not given, chosen to fit the device.
-    """
-    parallel: Literal["ddp", "fsdp", "off"] | None = None
-    """How the built-in training loop combines torchrun's ranks into one learner. "off" makes each rank a separate peer,
-    and also applies to your own training script.
-    """
-    activation_checkpointing: bool = False
-    """Make the built-in learner recompute activations in the backward pass. If not given, chosen to fit the device."""
-    quantize_base: bool = False
-    """Make the built-in learner store a LoRA run's frozen base model in 4 bits. If not given, it is chosen to fit the
-    device's memory.
-    """
-    compile: bool = False
-    """The built-in learner compiles each layer with `torch.compile`."""
-    resource_check: bool = True
-    """Refuse to start if the run needs more memory or disk than this machine has."""
-    save_every_s: Annotated[float, Field(ge=0.5, le=86400)] = 10.0
-    """The shortest interval between a learner's checkpoints, in seconds."""
-    pace_ms: Annotated[int, Field(ge=0, le=3_600_000)] = 0
-    """The minimum duration of an inner step (`--pace`), to imitate a larger model in benchmarks. 0 is no minimum."""
-    elector: bool = True
-    """Allow the syncer to make this peer an elector, which stores the chain and votes in elections."""
-    keep_contributions: bool = False
-    """Keep the contributions that this peer merges as the syncer, so that a replay can recompute the merges."""
-    keep_history: bool = False
-    """Never compact the chain or delete old tapes."""
-    backup: Annotated[str, Field(description="a folder or an fsspec URL such as s3://BUCKET/PATH, or none")] = ""
-    """The folder or fsspec URL to which this peer writes backups while it is the syncer."""
-    backup_every: _Duration = 600.0
-    """The time between backups, in seconds or with a unit, such as `10m`."""
-    max_memory: _Limit = 0
-    """The bytes of main memory that this peer may use, such as `8GB`. 0 is no limit."""
-    max_disk: _Limit = 0
-    """The bytes of disk space that this peer's run folder may use, such as `20GB`. 0 is no limit."""
-    hours: Annotated[str, Field(max_length=1000, description=HOURS_FORM)] = ""
-    """Train only in these daily windows of local time. Empty means always."""
-    when_idle: bool = False
-    """Train only while no user or other program is using this machine."""
-    pause_on_battery: bool = False
-    """Train only on mains power."""
-    leave_within: _Duration = 0.0
-    """The time within which the process must exit after SIGTERM or `geo-diloco leave`, in seconds or with a unit, such
-    as `30s`. 0 is no deadline.
-    """
-    volunteer: bool = False
-    """Run at low priority, and use defaults that suit a personal computer for the other settings."""
-    max_up: _Rate = 0
-    """The upload limit for blobs, in bytes per second; written as `10mbit` or `1.2MB/s`. 0 or `none` is no limit."""
-    max_down: _Rate = 0
-    """The download limit for blobs, in the same form as `max_up`."""
-    quota: _Amount = 0
-    """The daily limit on blob uploads and downloads together, such as `50GB/day`. On reaching it, this peer stops
-    acting as a mirror until midnight UTC. 0 is no limit.
-    """
-    mirror: bool = True
-    """Serve updates and snapshots to others and share the merge, if they can reach this machine."""
-    congestion: Literal["auto", "bbr", "cubic", "system"] = "auto"
-    """Congestion control of this machine's connections; `auto` is BBR where the kernel offers it."""
-    metrics: Annotated[str, Field(description=f"{LISTEN_FORM}, or {NO_LIMIT}")] = ""
-    """Serve Prometheus metrics at `[HOST:]PORT`. The host defaults to loopback."""
-    log_level: Literal["debug", "info", "warning", "error"] = "info"
-    """The lowest level of the messages that are written to the event log and printed to stderr."""
 
     @field_validator("run_dir", "data_dir", mode="after")
     @classmethod
@@ -291,7 +215,7 @@ class PeerConfig(BaseModel):
         return contacts
 
 
-_FLAG_NAMES = {"bootstraps": "--bootstrap", "contacts": "--contact", "pace_ms": "--pace"}
+_FLAG_NAMES = {name: flag_of(name) for name in SETTINGS}
 
 
 def load_peer_config(

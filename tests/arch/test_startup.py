@@ -6,10 +6,10 @@ import subprocess
 import sys
 
 COMMANDS = [
-    *("", "demo", "bootstrap", "init", "start", "join", "status", "handover", "export", "replay", "bench"),
+    *("", "demo", "bootstrap", "init", "start", "join", "doctor", "status", "handover", "export", "replay", "bench"),
     *("simulate", "simulate train", "simulate protocol", "simulate goodput"),
 ]
-HEAVY = ("torch", "hivemind", "transformers", "aiohttp", "numpy", "rich.live")
+HEAVY = ("torch", "hivemind", "transformers", "aiohttp", "numpy", "rich.live", "geo_diloco.config")
 CODE = f"""
 import sys
 from geo_diloco.cli.app import main

@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 
 from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
-from geo_diloco.cli.options import STATE
+from geo_diloco.common.machine_settings import STATE
 from geo_diloco.errors import ConfigError
 
 _LEARNERS_MAX = 64

@@ -14,6 +14,7 @@ import sys
 import threading
 from pathlib import Path
 
+from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.common.observability import LOG_SEGMENT_BYTES, EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.listen import offset_port
@@ -25,45 +26,11 @@ from geo_diloco.runtime.wire.invite_source import INVITE_VARIABLE
 
 TERM_S = 3600.0
 """Seconds after which a leaving standby is killed. It normally exits once its last snapshot is written or stalls."""
-LEARNER_ONLY_SETTINGS = {
-    "run_dir",
-    "device",
-    "parallel",
-    "dtype",
-    "threads",
-    "save_every_s",
-    "pace_ms",
-    "micro_batch",
-    "activation_checkpointing",
-    "quantize_base",
-    "compile",
-    "data_cache",
-    "hours",
-    "when_idle",
-    "pause_on_battery",
-    "volunteer",
-    "metrics",  # the standby takes the next port
-}
-"""Settings that only the learner gets. The standby gets all others, so that a new setting reaches it by default."""
-SHARED_SETTINGS = {
-    "bootstraps",
-    "contacts",
-    "data_dir",
-    "log_level",
-    "congestion",
-    "max_up",
-    "max_down",
-    "allow_private_urls",
-    "resource_check",
-    "port_mapping",
-    "keep_history",
-    "max_memory",
-    "max_disk",
-    "leave_within",
-}
-"""Settings that the learner and its standby both get. Each process gets half of a bandwidth limit."""
-RATES = ("max_up", "max_down")
-SIZES = ("max_memory", "max_disk")
+LEARNER_ONLY_SETTINGS = {name for name, setting in SETTINGS.items() if setting.scope == "learner"}
+SHARED_SETTINGS = {name for name, setting in SETTINGS.items() if setting.scope == "both"}
+RATES = {name for name in SHARED_SETTINGS if SETTINGS[name].unit == "rate"}
+"""The bandwidth limits, of which each process gets half."""
+SIZES = {name for name in SHARED_SETTINGS if SETTINGS[name].unit == "limit"}
 STANDBY_PERCENT = 40
 """The standby's part of the memory and disk limits, roughly in proportion to its needs per parameter."""
 
@@ -98,9 +65,9 @@ def _half_rates(config: PeerConfig) -> dict[str, int]:
 
 def _text(name: str, value: object) -> str:
     """Format a setting's value as an environment variable."""
-    if name in RATES:
+    if SETTINGS[name].unit == "rate":
         return f"{value}B/s" if value else ""
-    if name == "quota":
+    if SETTINGS[name].unit == "amount":
         return f"{value}B/day" if value else ""
     if isinstance(value, bool):
         return str(value).lower()

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from yarl import URL
 
+from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
 from geo_diloco.node.host.rundir import RunDir
@@ -59,12 +60,7 @@ def directory_addresses(config: PeerConfig) -> DirectoryAddresses:
     return DirectoryAddresses(listen=listen, announce=announce, port_mapping=config.port_mapping)
 
 
-STORED_SETTINGS = (
-    *("host", "port", "announce", "dht_host", "dht_port", "bootstraps"),
-    *("keep_contributions", "max_up", "max_down", "quota", "mirror", "congestion"),
-    *("port_mapping", "keep_history", "max_memory", "max_disk", "leave_within", "backup", "backup_every"),
-    "metrics",
-)
+STORED_SETTINGS = [name for name, setting in SETTINGS.items() if setting.stored]
 """The settings that a founder or standby keeps across restarts.
 
 A run that is resumed by its folder alone then has the same addresses, limits and retention settings.

@@ -9,6 +9,7 @@ import pytest
 
 from geo_diloco.cli import app as cli
 from geo_diloco.cli.help import EXAMPLES, SECTIONS
+from geo_diloco.common.machine_settings import SETTINGS, flag_of
 
 
 def help_of(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *arguments: str) -> str:
@@ -53,6 +54,15 @@ def test_each_heading_lists_its_commands_or_flags_once(
     shown = {heading: re.findall(r"^  (\S+)", body, re.MULTILINE) for heading, body in sections}
     shown.pop("Arguments", None)
     assert shown.pop("Example", None) == (["geo-diloco"] if command in EXAMPLES else None)
-    assert list(shown) == ["Options", *SECTIONS[command]]
+    assert list(shown) == list({"Options": ""} | SECTIONS[command])
+    named = " ".join(SECTIONS[command].values()).split()
+    flags = [flag for section in shown.values() for flag in section]
+    assert len(flags) == len(set(flags))
     for heading, names in SECTIONS[command].items():
-        assert shown[heading] == names.split() and not set(shown[heading]) & set(shown["Options"])
+        group = [flag_of(name) for name, setting in SETTINGS.items() if setting.group == heading]
+        wanted = names.split() + [flag for flag in group if flag in flags and flag not in named]
+        assert (shown[heading][: len(wanted)] if heading == "Options" else shown[heading]) == wanted
+
+
+def test_the_group_of_every_setting_is_a_heading_of_join() -> None:
+    assert {setting.group for setting in SETTINGS.values()} == {"", *SECTIONS["join"]}
