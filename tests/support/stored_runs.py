@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
+from typing import Any
 
 FIXTURES = Path(__file__).parent.parent / "fixtures"
 NAMES = sorted(path.parent.name for path in FIXTURES.glob("*/invite.txt"))
@@ -16,3 +18,15 @@ def copy_run(name: str, to: Path) -> Path:
     for key in (*root.rglob("*.key"), *root.rglob("*.pem")):
         key.chmod(0o600)
     return root
+
+
+def founder_at(name: str, port: int, to: Path) -> Path:
+    """Copy a fixture, and return its founder's folder, which says that the founder listens at this loopback port."""
+    folder = copy_run(name, to) / "founder"
+    (folder / "ports.json").write_text(json.dumps({"http": port, "dht": 0, "host": "127.0.0.1"}))
+    return folder
+
+
+def stored_status(name: str, role: str = "founder") -> dict[str, Any]:
+    """Return the last status of a fixture's peer, as its release served it."""
+    return json.loads((FIXTURES / name / role / "summary.json").read_text())

@@ -22,7 +22,6 @@ from geo_diloco.manifest import BranchId, CodecSpec, RunManifest
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
 from geo_diloco.manifest.codecs import DENSITY_MAX, DENSITY_MIN
 from geo_diloco.node.admin.owner import (
-    FIND_S,
     OwnedRun,
     VerifyingFinder,
     load_owned_run,
@@ -49,7 +48,7 @@ def amend(
     key: Path | None = None,
     contacts: Sequence[str] = (),
     wait: bool = True,
-    limit_s: float = FIND_S,
+    limit_s: float | None = None,
 ) -> dict[str, Any]:
     """Change settings of a running run, such as its stop rule, quorum or codecs.
 
@@ -59,7 +58,7 @@ def amend(
         key: The owner's `key.pem`. Defaults to the one in the folder, and is required with an invite.
         contacts: Addresses of peers, as `HOST:PORT`, to try if no bootstrap answers.
         wait: Whether to wait until a majority of the electors has stored the amendment.
-        limit_s: How long to search for the syncer, in seconds.
+        limit_s: How long to search for the syncer, in seconds. The default is two leases, and at least 30.
 
     Returns:
         A dict with the amendment's `number`, the names of the changed settings (`given`), the `rules` now in force
@@ -71,13 +70,13 @@ def amend(
         InviteError: `where` is neither a folder nor a valid invite.
         RunDirError: The folder has no readable invite.
         DirectoryError: No syncer was found within `limit_s`.
-        RefusedError: Another amendment took effect instead, or the run finished first.
+        RefusedError: Another amendment took effect instead, the run finished first, or the server must upgrade.
         TransferError: The amendment was not delivered or not confirmed in time. It may still take effect.
     """
     return asyncio.run(_amend(load_owned_run(where, key, contacts), settings, wait=wait, limit_s=limit_s))
 
 
-async def _amend(run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s: float) -> dict[str, Any]:
+async def _amend(run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s: float | None) -> dict[str, Any]:
     _parse_settings(settings)
     if run.folder is not None and (ended := ended_status(run.run, [RunDir(run.folder)])) and ended.end_is_durable:
         raise _finished_error(run, ended, settings)
@@ -140,7 +139,10 @@ def parse_changes(settings: Sequence[str], rules: Mapping[str, RuleInfo], manife
     """Check `NAME=VALUE` settings as if the manifest had been written so. Raises ConfigError or ManifestError."""
     values = {name: _parse_value(name, text, rules) for name, text in _parse_settings(settings)}
     if unknown := sorted(values.keys() - rules.keys()):
-        raise ConfigError(f"--set {unknown[0]}: the run's syncer has a release that can't amend it; upgrade that peer")
+        raise ConfigError(
+            f"--set {unknown[0]}: the run's syncer has a release that can't amend it",
+            remedy=f"the syncer must upgrade to {AMENDABLE[unknown[0]].since} or newer; then repeat the command",
+        )
     in_force = {
         name: _parse_value(name, _format_value(rule.value), rules) for name, rule in rules.items() if name in AMENDABLE
     }
@@ -235,7 +237,8 @@ async def _wait_durable(
     finder: VerifyingFinder, run: OwnedRun, order: AmendmentOrder, signed: str
 ) -> Mapping[str, Any]:
     """Wait until the amendment is durable, and return the rules in force. Resend it to any new syncer."""
-    deadline = time.monotonic() + DURABLE_S
+    limit_s = finder.scaled(DURABLE_S)
+    deadline = time.monotonic() + limit_s
     while time.monotonic() < deadline:
         if syncer := await finder.syncer():
             amended = {each.number: each.order for each in syncer.status.amended}
@@ -249,6 +252,6 @@ async def _wait_durable(
                 await send_order(finder.session, syncer.url, run, "amend", signed)
         await asyncio.sleep(POLL_S)
     raise TransferError(
-        f"amendment {order.number} is not durable after {DURABLE_S:.0f} s: a majority of the electors does not answer, "
+        f"amendment {order.number} is not durable after {limit_s:.0f} s: a majority of the electors does not answer, "
         "see `geo-diloco status`; it may still come into force"
     )

@@ -81,6 +81,10 @@ class PeerFinder:
         """
         return self._refusal or self._failures.get(syncer.address if syncer else "", self.why_not)
 
+    def request_s(self, seconds: float) -> float:
+        """Return the time to allow for a request that normally gets `seconds`. A subclass may allow more."""
+        return seconds
+
     def read_status(self, url: str, raw: Mapping[str, Any]) -> RunStatus:
         """Parse a peer's status. A subclass may raise RemoteProtocolError to skip the peer."""
         return RunStatus.parse(raw)
@@ -89,7 +93,9 @@ class PeerFinder:
         """Query one peer and return the result of `accept`. If either fails, set `why_not` and return None."""
         if time.monotonic() < self._silent_until.get(url, 0.0):
             return None
-        return await try_peer(self._query(url, accept), self._timeout_s, partial(self._record_failure, url))
+        return await try_peer(
+            self._query(url, accept), self.request_s(self._timeout_s), partial(self._record_failure, url)
+        )
 
     async def _query(self, url: str, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
         if url not in self._has_manifest:
@@ -107,7 +113,7 @@ class PeerFinder:
     def _record_failure(self, url: str, error: Exception) -> None:
         self.why_not = str(error)
         if isinstance(error, TimeoutError):
-            self.why_not = f"{address_from_url(url)} did not answer within {self._timeout_s:.0f} s"
+            self.why_not = f"{address_from_url(url)} did not answer within {self.request_s(self._timeout_s):.0f} s"
             self._silent_until[url] = time.monotonic() + SILENT_S
         elif isinstance(error, RefusedError):
             self._refusal = self.why_not

@@ -3,6 +3,8 @@
 The chain proves who the syncer is, and the peer proves that it has that key by signing for one connection.
 RemoteProtocolError and RefusedError mean that a claim was contradicted. TransferError means that there was no answer,
 which may be the network's fault. A syncer's report of its lease, electors and rules is not verified.
+
+The time limits of the owner's commands suit the default lease, and `lease_scaled` extends them for longer ones.
 """
 
 from __future__ import annotations
@@ -10,12 +12,12 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from geo_diloco.config import checked_contacts, manifest_from_bytes
 from geo_diloco.errors import (
@@ -28,9 +30,10 @@ from geo_diloco.errors import (
     RunDirError,
     TransferError,
 )
-from geo_diloco.manifest import PeerId, RunId, RunManifest
+from geo_diloco.manifest import ElectionSpec, PeerId, RunId, RunManifest
 from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.host.credentials import folder_principal
+from geo_diloco.node.host.rundir import RunDir, is_held
 from geo_diloco.node.host.settings import read_ports
 from geo_diloco.node.search import POLL_S, fetch_authority, known_contacts, likely_urls
 from geo_diloco.protocol.amendments import AMENDABLE, FIRST_VERSION
@@ -38,7 +41,7 @@ from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.tail import TAIL_MAX
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.access import AccessControl
-from geo_diloco.runtime.net.client import Session, TransferRefused, fetch_entries, post_order
+from geo_diloco.runtime.net.client import NoTlsError, Session, TransferRefused, fetch_entries, fetch_status, post_order
 from geo_diloco.runtime.net.control import check_peer_at, connect_control
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.storage.policy import PolicyStore
@@ -46,10 +49,12 @@ from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite, parse_folder_or_invite
 from geo_diloco.runtime.wire.proof import Authority, belongs_in_proof, check_entry
+from geo_diloco.runtime.wire.releases import RELEASE_WITHOUT_TLS
 from geo_diloco.runtime.wire.signed import INTEGER_MAX, Order, Signed, open_entry, seal_order
 from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
+T = TypeVar("T")
 FIND_S = 30.0
 ANSWER_S = 5.0
 VERIFY_S = 10.0
@@ -58,6 +63,8 @@ RECHECK_S = 3.0
 """How long to wait before checking a rejected claim again, since the peer may have been elected meanwhile."""
 DIRECTORY_S = 2.0
 """Delay before the DHT is searched too."""
+SLOW_FACTOR = 6
+"""How much longer each request may take after a search in which requests timed out."""
 Wish = Literal["amend", "reform", "hand_over", "rollback"]
 _RULES_OF_EVERY_RELEASE = {name for name, setting in AMENDABLE.items() if setting.since == FIRST_VERSION}
 
@@ -66,13 +73,47 @@ class KeyNotProven(TransferError):
     """The chain names this peer, but it did not prove its key: it may be at its connection limit, or an impostor."""
 
 
-async def check_syncer(session: Session, url: str, peer: PeerId, *, invite: Invite, founder: PeerId) -> None:
+def lease_scaled(seconds: float, manifest: RunManifest) -> float:
+    """Extend a time limit in proportion to the run's lease, if that is longer than the default."""
+    return seconds * max(1.0, manifest.election.lease_seconds / ElectionSpec().lease_seconds)
+
+
+def outdated_server_error(folder: Path) -> RefusedError:
+    """Return the error for a running peer whose release can't be reached by this one."""
+    return RefusedError(
+        f"the peer in {folder} runs {RELEASE_WITHOUT_TLS}, which takes no orders from this release",
+        remedy="the server must upgrade: stop it with Ctrl-C, start it again with this release, and repeat the "
+        "command. Its other peers must then upgrade too",
+    )
+
+
+def running_status(folder: RunDir, run: RunId) -> RunStatus | None:
+    """Return the status of the folder's peer, or None if it does not run or answer. Raises RefusedError if too old."""
+
+    async def fetch(url: str) -> RunStatus:
+        async with signed_session(folder_principal(folder, run)) as session:
+            return RunStatus.parse(await fetch_status(session, url))
+
+    url = read_ports(folder).url
+    if not url or not is_held(folder.root):
+        return None
+    try:
+        return asyncio.run(fetch(url))
+    except NoTlsError as exc:
+        raise outdated_server_error(folder.root) from exc
+    except (TransferError, RemoteProtocolError):
+        return None
+
+
+async def check_syncer(
+    session: Session, url: str, peer: PeerId, *, invite: Invite, founder: PeerId, limit_s: float = VERIFY_S
+) -> None:
     """Verify that `peer` won the latest term that is durable at `url`, and that it is the one answering there."""
     try:
-        async with asyncio.timeout(VERIFY_S):
+        async with asyncio.timeout(limit_s):
             authority = await fetch_authority(session, url, run=invite.run, founder=founder)
     except TimeoutError as exc:
-        raise TransferError(f"{address_from_url(url)} sent no election proof within {VERIFY_S:.0f} s") from exc
+        raise TransferError(f"{address_from_url(url)} sent no election proof within {limit_s:.0f} s") from exc
     opened = authority.opened.get(authority.term)
     if opened is None or opened.syncer != peer:
         elected = "nobody" if opened is None else opened.syncer[:8]
@@ -81,10 +122,10 @@ async def check_syncer(session: Session, url: str, peer: PeerId, *, invite: Invi
         )
     try:
         connection = connect_control(session, url, Identity.generate(), invite.run, expected_peer=peer)
-        async with asyncio.timeout(VERIFY_S), connection:
+        async with asyncio.timeout(limit_s), connection:
             pass  # the greeting is signed for this connection
     except TimeoutError as exc:
-        raise KeyNotProven(f"{address_from_url(url)} did not prove in {VERIFY_S:.0f} s that it is {peer[:8]}") from exc
+        raise KeyNotProven(f"{address_from_url(url)} did not prove in {limit_s:.0f} s that it is {peer[:8]}") from exc
     except TransferError as exc:
         raise KeyNotProven(f"{address_from_url(url)} did not prove that it is {peer[:8]}: {exc}") from exc
 
@@ -201,6 +242,12 @@ class VerifyingFinder(PeerFinder):
         self._run = run
         self._checked: dict[tuple[object, ...], tuple[float, ClaimError | None]] = {}
         """The expiry and the result of each checked claim."""
+        self._has_timed_out = False
+        self._is_slow = False
+        self._is_local_without_tls = False
+        self._why_no_tls = ""
+        self.has_heard_founder = False
+        """Whether a status came from the founder, even one that was then rejected."""
 
     @cached_property
     def manifest(self) -> RunManifest:
@@ -211,6 +258,46 @@ class VerifyingFinder(PeerFinder):
     def _access(self) -> AccessControl:
         own = Principal.of_invite(self.invite, self._run.identity)
         return AccessControl(self.manifest, PolicyStore(self.manifest, self._run.folder), own)
+
+    def scaled(self, seconds: float) -> float:
+        """Extend a time limit for the run's lease, which is known once a peer has answered."""
+        with suppress(ManifestError):
+            if self.manifest_bytes:
+                return lease_scaled(seconds, self.manifest)
+        return seconds
+
+    def request_s(self, seconds: float) -> float:
+        return self.scaled(seconds) * (SLOW_FACTOR if self._is_slow else 1)
+
+    def allow_slow_answers(self) -> bool:
+        """Give all later requests more time if one has timed out. Return whether another search is worthwhile."""
+        if self._is_slow or not self._has_timed_out:
+            return False
+        self._is_slow = True
+        self._silent_until.clear()
+        self._checked.clear()
+        return True
+
+    @property
+    def why_nobody(self) -> str:
+        """Why the search found no syncer. A refusal or an incompatible release explains more than the last failure."""
+        return self._refusal or self._why_no_tls or self.why_not
+
+    def _record_failure(self, url: str, error: Exception) -> None:
+        super()._record_failure(url, error)
+        if isinstance(error, TimeoutError):
+            self._has_timed_out = True
+        elif isinstance(error, NoTlsError):
+            self._why_no_tls = "" if self.manifest_bytes else str(error)
+            self._is_local_without_tls |= url == self._run.local_url
+
+    async def first(self, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
+        """Query all addresses. Raises RefusedError if the folder's own peer is too old to be reached."""
+        found = await super().first(accept)
+        folder = self._run.folder
+        if self._is_local_without_tls and folder is not None and is_held(folder):
+            raise outdated_server_error(folder)
+        return found
 
     async def answers(self) -> list[LocatedPeer]:
         """Return the answering peers that may serve, so that a reform makes no learner or revoked peer a syncer."""
@@ -223,12 +310,13 @@ class VerifyingFinder(PeerFinder):
         if not policy.current.token_key:
             return not policy.current.revokes(peer)
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(self.request_s(ANSWER_S)):
                 await check_peer_at(found.url, self.invite.run, peer, access=self._access)
         except (RemoteProtocolError, RefusedError) as exc:
             self.why_not = str(exc)
             return False
-        except (TimeoutError, TransferError):
+        except (TimeoutError, TransferError) as exc:
+            self._has_timed_out |= isinstance(exc, TimeoutError)
             self.why_not = f"{peer[:8]} did not prove that it may serve"
         return self._access.is_standby(peer)
 
@@ -241,6 +329,8 @@ class VerifyingFinder(PeerFinder):
             _ = self.manifest
         except ManifestError as exc:
             raise RefusedError(str(exc)) from exc
+        self._why_no_tls = ""
+        self.has_heard_founder |= raw.get("peer") == self.manifest.founder
         return _checked_status(raw, url)
 
     async def syncer(self) -> LocatedPeer | None:
@@ -263,10 +353,13 @@ class VerifyingFinder(PeerFinder):
         if claim not in self._checked or time.monotonic() >= self._checked[claim][0]:
             try:
                 peer = PeerId(found.status.peer)
-                await check_syncer(self.session, found.url, peer, invite=self.invite, founder=self.manifest.founder)
+                founder = self.manifest.founder
+                limit_s = self.request_s(VERIFY_S)
+                await check_syncer(self.session, found.url, peer, invite=self.invite, founder=founder, limit_s=limit_s)
                 self._checked[claim] = math.inf, None
             except (RemoteProtocolError, RefusedError, TransferError) as exc:
                 self._checked[claim] = time.monotonic() + RECHECK_S, exc
+                self._has_timed_out |= isinstance(exc.__cause__, TimeoutError)
                 self.why_not = str(exc)
         return self._checked[claim][1]
 
@@ -327,13 +420,24 @@ async def send_order(
     await post_order(session, url, order)
 
 
-async def wait_syncer(finder: VerifyingFinder, *, limit_s: float = FIND_S) -> LocatedPeer:
-    """Wait for a verified syncer. Raises DirectoryError if none is found within `limit_s`."""
-    deadline = time.monotonic() + limit_s
+async def wait_syncer(finder: VerifyingFinder, *, limit_s: float | None = None) -> LocatedPeer:
+    """Wait for a verified syncer. Raises DirectoryError if none is found.
+
+    Without `limit_s`, the search lasts long enough for an election, and ends with another try for slow peers.
+    """
+    started = time.monotonic()
     while True:
         found = await finder.syncer()
         if found is not None:
             return found
-        if time.monotonic() >= deadline:
-            raise DirectoryError(f"nobody serves this run now (searched for {limit_s:.0f} s): {finder.why_not}")
+        waited_s = time.monotonic() - started
+        if limit_s is None:
+            is_over = waited_s >= finder.scaled(FIND_S) and not finder.allow_slow_answers()
+        else:
+            is_over = waited_s >= limit_s
+        if is_over:
+            raise DirectoryError(
+                f"nobody serves this run now (searched for {waited_s:.0f} s): {finder.why_nobody}",
+                remedy="see `geo-diloco status`, and repeat the command once the run has a syncer",
+            )
         await asyncio.sleep(POLL_S)

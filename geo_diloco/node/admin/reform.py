@@ -43,7 +43,7 @@ OFFERED_S = 6.0
 a status for 4 s, so a lost peer expires before the survey ends.
 """
 CATCH_UP_S = 30.0
-"""How long to wait for the peers that can serve to fetch newer entries from the others."""
+"""How long to wait for the peers that can serve to fetch another entry from the others."""
 ELECTION_S = 120.0
 ALL_LIVE = "all-live"
 LINEAGE_LEAP_MAX = 1000
@@ -226,10 +226,14 @@ async def _survey(finder: VerifyingFinder, offers: Offers, *, for_s: float = SUR
         for report in reports.values():
             offers |= {each.peer: (time.monotonic(), each) for each in report.election.offers}
         waited_s = time.monotonic() - started
-        if reports and waited_s >= for_s:
+        if reports and waited_s >= finder.scaled(for_s):
             return reports
-        if waited_s >= FIND_S + for_s:
-            raise DirectoryError(f"no founder or standby of this run answers: {finder.why_not}")
+        is_over = not reports and waited_s >= finder.scaled(FIND_S + for_s)
+        if is_over and not finder.allow_slow_answers():
+            raise DirectoryError(
+                f"no founder or standby of this run answers: {finder.why_nobody}",
+                remedy="start one, or name it with --contact",
+            )
         await asyncio.sleep(POLL_S)
 
 
@@ -303,7 +307,7 @@ async def _verified_roster(finder: VerifyingFinder, run: OwnedRun, url: str, bes
     Raises RemoteProtocolError if the head is not of this run or not of the claimed rank.
     """
     try:
-        async with asyncio.timeout(VERIFY_S):
+        async with asyncio.timeout(finder.request_s(VERIFY_S)):
             signed = await _entry_at(finder, url, max(0, best[2]))
             if signed is None or signed.digest != best[3]:
                 return None
@@ -320,13 +324,17 @@ async def _verified_roster(finder: VerifyingFinder, run: OwnedRun, url: str, bes
 async def _plan_when_caught_up(
     finder: VerifyingFinder, run: OwnedRun, electors: Sequence[str], offers: Offers
 ) -> ReformPlan:
-    """Return a plan once no new elector has entries beyond the chosen head, or after `CATCH_UP_S`."""
+    """Return a plan once no new elector has entries beyond the chosen head, or that head has stopped advancing."""
     one_machine = finder.manifest.election.one_machine
-    deadline = time.monotonic() + CATCH_UP_S
+    newest: Rank | None = None
+    deadline = 0.0
     while True:
         reports = await _verified_reports(finder, run, await _survey(finder, offers, for_s=0.0))
         recent = {peer: info for peer, (at, info) in offers.items() if time.monotonic() - at < OFFERED_S}
         plan = _make_plan(reports, _online_peers(reports, recent), electors, one_machine=one_machine)
+        if newest is None or plan.parent[0] > newest:
+            newest = plan.parent[0]
+            deadline = time.monotonic() + finder.scaled(CATCH_UP_S)
         ahead = any(each.held > plan.parent[0] for each in plan.roster)
         if not ahead or time.monotonic() >= deadline:
             return plan
@@ -461,7 +469,8 @@ async def _send_reform(finder: VerifyingFinder, run: OwnedRun, plan: ReformPlan,
 
 async def _wait_for_new_syncer(finder: VerifyingFinder, run: OwnedRun, plan: ReformPlan, signed: Signed) -> str:
     """Wait until the new branch has a verified syncer, resending the reform meanwhile."""
-    deadline = time.monotonic() + ELECTION_S
+    limit_s = finder.scaled(ELECTION_S)
+    deadline = time.monotonic() + limit_s
     while time.monotonic() < deadline:
         for each in await finder.answers():
             serves = each.status.lineage >= plan.lineage and each.status.role == "syncer"
@@ -470,6 +479,6 @@ async def _wait_for_new_syncer(finder: VerifyingFinder, run: OwnedRun, plan: Ref
         await _send_reform(finder, run, plan, signed)
         await asyncio.sleep(1.0)
     raise TransferError(
-        f"the reform was sent, but no syncer was elected within {ELECTION_S:.0f} s: {finder.why_not}; "
-        "see `geo-diloco status`"
+        f"the reform was sent, but no syncer was elected within {limit_s:.0f} s: {finder.why_not}; "
+        "the election goes on, so see `geo-diloco status` before you reform again"
     )

@@ -15,7 +15,7 @@ from geo_diloco.config import PeerConfig, default_root, peer_config_from
 from geo_diloco.errors import BackupError, BlobError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.node.admin.locate import LocatedPeer, PeerFinder
-from geo_diloco.node.admin.owner import ANSWER_S
+from geo_diloco.node.admin.owner import ANSWER_S, lease_scaled
 from geo_diloco.node.backup.record import VerifiedBackup, open_document, open_record
 from geo_diloco.node.backup.repository import ASSETS, RECORD, BackupRepository, DocumentKind, lineage_of
 from geo_diloco.node.backup.takeover import RESTORED_FILE
@@ -227,7 +227,8 @@ class _Restorer:
         for body, _ in self._documents("contacts"):
             with suppress(RemoteProtocolError):
                 known = known.before(contacts_from_json(body))
-        if address := asyncio.run(_live_address(Principal(backup.snapshot.run, self._owner), known, policy)):
+        owner = Principal(backup.snapshot.run, self._owner)
+        if address := asyncio.run(_live_address(owner, known, policy, lease_scaled(ANSWER_S, backup.manifest))):
             raise BackupError(
                 f"the run is still alive at {address}, and restoring would discard its newer work; use `geo-diloco "
                 "reform` if it is stuck, or stop that peer, or pass --force"
@@ -330,7 +331,7 @@ def _commits(backup: VerifiedBackup) -> int:
     return sum(head.version for head in backup.snapshot.heads)
 
 
-async def _live_address(owner: Principal, known: Contacts, policy: AccessPolicy) -> str | None:
+async def _live_address(owner: Principal, known: Contacts, policy: AccessPolicy, timeout_s: float) -> str | None:
     async def accept(peer: LocatedPeer) -> str | None:
         return None if policy.revokes(PeerId(peer.status.peer)) else address_from_url(peer.url)
 
@@ -338,5 +339,5 @@ async def _live_address(owner: Principal, known: Contacts, policy: AccessPolicy)
         return None
     invite = Invite(run=owner.run, bootstraps=(), contacts=known.addresses[:1])
     async with signed_session(owner) as session:
-        finder = PeerFinder(session, invite, map(url_from_address, known.addresses), timeout_s=ANSWER_S)
+        finder = PeerFinder(session, invite, map(url_from_address, known.addresses), timeout_s=timeout_s)
         return await finder.first(accept)

@@ -11,17 +11,27 @@ from typing import Any
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.admin.locate import LocatedPeer
-from geo_diloco.node.admin.owner import OwnedRun, VerifyingFinder, load_owned_run, open_finder, send_order, wait_syncer
+from geo_diloco.node.admin.owner import (
+    OwnedRun,
+    VerifyingFinder,
+    load_owned_run,
+    open_finder,
+    running_status,
+    send_order,
+    wait_syncer,
+)
 from geo_diloco.node.admin.stopped import last_known
-from geo_diloco.node.host.rundir import RunDir, read_manifest
+from geo_diloco.node.host.rundir import RunDir, is_held, read_manifest
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, SnapshotArchive, best_snapshot
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.releases import FIRST_VERSION, is_before
 from geo_diloco.runtime.wire.status import RunStatus
 
 POLL_S = 0.5
 ANSWER_S = 10.0
 HANDOVER_S = 90.0
+CANCEL_SINCE = "0.2.0"
 
 
 def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
@@ -75,7 +85,7 @@ def rollback(
         RunDirError: The folder has no snapshots, or its peer does not answer.
         DirectoryError: No syncer was found.
         SlowError: The folder's peer did not become the syncer in time.
-        RefusedError: The syncer refused the rollback, or was replaced before completing it.
+        RefusedError: The syncer refused the rollback, must upgrade, or was replaced before completing it.
     """
     folder = RunDir(Path(run_dir))
     manifest = read_manifest(folder)
@@ -84,6 +94,7 @@ def rollback(
     try:
         record = None if cancel else SnapshotArchive(folder.snapshots).find(snapshot)
     except RunDirError as exc:
+        running_status(folder, manifest.run_id())  # raises if the peer's release is too old to keep snapshots
         raise RunDirError(f"{exc}. To end an interrupted rollback without a snapshot, add --cancel") from exc
     run = load_owned_run(str(run_dir), key)
     if run.identity.peer_id != manifest.founder:
@@ -114,12 +125,12 @@ def _position(folder: RunDir) -> str:
 
 async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:
     async with open_finder(run, uses_dht=False) as finder:  # the local peer knows the syncer
-        if (await _status_of(finder, peer, ANSWER_S)).finished:
+        if (await _status_of(finder, run, peer, ANSWER_S)).finished:
             raise ConfigError(f"the run is finished; use `geo-diloco export RUN_DIR --snapshot {commit}`")
         syncer = await wait_syncer(finder)
         if syncer.status.peer != peer:
             await send_order(finder.session, syncer.url, run, "hand_over", to=peer)
-        deadline = time.monotonic() + HANDOVER_S
+        deadline = time.monotonic() + finder.scaled(HANDOVER_S)
         while syncer.status.peer != peer:
             if time.monotonic() > deadline:
                 raise SlowError(
@@ -133,6 +144,12 @@ async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:
 async def _cancel(run: OwnedRun) -> None:
     async with open_finder(run) as finder:
         syncer = await wait_syncer(finder)
+        version = syncer.status.version or FIRST_VERSION
+        if is_before(version, CANCEL_SINCE):
+            raise RefusedError(
+                f"the syncer {syncer.status.peer[:8]} has geo-diloco {version}, and --cancel needs {CANCEL_SINCE}",
+                remedy="the syncer must upgrade: start it again with this release, and repeat the command",
+            )
         try:
             await _order_rollback(finder, syncer, run, CANCEL_ROLLBACK)
         except TransferRefused as exc:
@@ -143,7 +160,10 @@ async def _order_rollback(finder: VerifyingFinder, syncer: LocatedPeer, run: Own
     """Send the order and wait until all of its commits are durable."""
     await send_order(finder.session, syncer.url, run, "rollback", signed=target)
     await asyncio.sleep(POLL_S)  # the status is cached briefly, and may still show an earlier failure
-    while (status := await _status_of(finder, PeerId(syncer.status.peer), HANDOVER_S)).rollback <= syncer.status.seq:
+    while True:
+        status = await _status_of(finder, run, PeerId(syncer.status.peer), HANDOVER_S)
+        if status.rollback > syncer.status.seq:
+            return
         if status.rollback_error or _elected_term(status) != _elected_term(syncer.status):
             raise RefusedError(status.rollback_error or "the syncer changed during the rollback; try again")
         await asyncio.sleep(POLL_S)
@@ -154,13 +174,18 @@ def _elected_term(status: RunStatus) -> int:
     return status.election.term if status.election else status.term
 
 
-async def _status_of(finder: VerifyingFinder, peer: PeerId, limit_s: float) -> RunStatus:
-    deadline = time.monotonic() + limit_s
-    while time.monotonic() < deadline:
+async def _status_of(finder: VerifyingFinder, run: OwnedRun, peer: PeerId, limit_s: float) -> RunStatus:
+    started = time.monotonic()
+    while time.monotonic() - started < finder.scaled(limit_s) or finder.allow_slow_answers():
         for each in await finder.answers():
             if each.status.peer == peer:
                 return each.status
         await asyncio.sleep(POLL_S)
+    if run.folder is not None and is_held(run.folder):
+        raise RunDirError(
+            f"peer {peer[:8]} does not answer: {finder.why_not}",
+            remedy="it may be starting or busy; repeat the command if `geo-diloco status` shows no rollback",
+        )
     raise RunDirError(
         "this folder's peer does not answer; start it and try again, or use `geo-diloco export RUN_DIR --snapshot`"
     )

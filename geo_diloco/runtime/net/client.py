@@ -27,7 +27,7 @@ from geo_diloco.common.proxies import ConnectError
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import Digest, PeerId, RunId, run_id_from_bytes
 from geo_diloco.runtime.discovery.contacts import CONTACTS_BYTES_MAX, Contacts, contacts_from_json
-from geo_diloco.runtime.net.connector import Authorizer, PeerConnector, PeerRequest, PeerResponse
+from geo_diloco.runtime.net.connector import Authorizer, PeerConnector, PeerRequest, PeerResponse, PlainServerError
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, prepare
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
@@ -55,6 +55,10 @@ class StallError(TransferError):
 
 class PortClosedError(TransferError):
     """The kernel refused a direct connection: nothing listens at that address, or a firewall rejects this machine."""
+
+
+class NoTlsError(TransferError):
+    """The server answered without TLS: it has the release with wire version 5, or is not a peer."""
 
 
 class BusyError(TransferError):
@@ -231,7 +235,8 @@ async def translate_http_errors(url: str) -> AsyncIterator[None]:
     except UnicodeError as exc:  # from the resolver
         raise TransferError("not a valid host name", address=address) from exc
     except ConnectError as exc:
-        raise TransferError(exc.problem, address=address, remedy=exc.remedy) from exc
+        failure = NoTlsError if isinstance(exc, PlainServerError) else TransferError
+        raise failure(exc.problem, address=address, remedy=exc.remedy) from exc
     except (aiohttp.ClientError, HttpProcessingError, OSError) as exc:
         is_refused = isinstance(exc, aiohttp.ClientConnectorError) and exc.os_error.errno == errno.ECONNREFUSED
         kind = PortClosedError if is_refused else TransferError

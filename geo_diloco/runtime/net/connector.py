@@ -23,7 +23,7 @@ from yarl import URL
 from geo_diloco.common.proxies import ConnectError, TunnelConnector
 from geo_diloco.manifest import PeerId
 from geo_diloco.runtime.net.tls import HANDSHAKE_S, PlainTextError, TlsTransport, peer_of
-from geo_diloco.runtime.wire.releases import FIRST_VERSION, THIS_RELEASE, PeerRelease, incompatibility
+from geo_diloco.runtime.wire.releases import RELEASE_WITHOUT_TLS, THIS_RELEASE, incompatibility
 from geo_diloco.runtime.wire.urls import ANY_PEER
 
 STREAMS_HEADER = "X-Streams-Max"
@@ -38,6 +38,10 @@ Authorizer = Callable[[aiohttp.ClientRequest, str], None]
 
 class HandshakeError(ConnectError):
     """The server does not speak TLS 1.3, or is not the expected one."""
+
+
+class PlainServerError(HandshakeError):
+    """The server answered without TLS, as the release with wire version 5 does."""
 
 
 class PeerResponse(aiohttp.ClientResponse):
@@ -172,8 +176,8 @@ async def _handshake(raw: asyncio.Transport, context: ssl.SSLContext, hostname: 
         if hostname:
             hint = "the reverse proxy needs TLS 1.3 and a certificate that this machine trusts (see SSL_CERT_FILE)"
         elif isinstance(waiter.failure, PlainTextError):
-            too_old = incompatibility(THIS_RELEASE, PeerRelease(FIRST_VERSION, 5))  # the only release without TLS
-            hint = f"unless another service uses that port, {too_old}"
+            hint = f"unless another service uses that port, {incompatibility(THIS_RELEASE, RELEASE_WITHOUT_TLS)}"
+            raise PlainServerError(f"TLS handshake failed ({reason})", hint)
         raise HandshakeError(f"TLS handshake failed ({reason})", hint)
     return transport
 

@@ -77,7 +77,7 @@ class PeerRelease:
         return f"geo-diloco/{self.version} wire/{self.wire}"
 
     def is_before(self, version: str) -> bool:
-        return _numbers(self.version) < _numbers(version)
+        return is_before(self.version, version)
 
     @property
     def knows_collectors(self) -> bool:
@@ -89,6 +89,7 @@ class PeerRelease:
 
 
 THIS_RELEASE = PeerRelease(__version__, WIRE_VERSION)
+RELEASE_WITHOUT_TLS = PeerRelease(FIRST_VERSION, 5)
 
 
 def incompatibility(peer: PeerRelease, server: PeerRelease, feature: RunFeature | None = None) -> str:
@@ -103,5 +104,9 @@ def incompatibility(peer: PeerRelease, server: PeerRelease, feature: RunFeature 
     return ""
 
 
+def is_before(version: str, other: str) -> bool:
+    return _numbers(version) < _numbers(other)
+
+
 def _numbers(version: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall("[0-9]+", version)[:3]))
+    return tuple(map(int, re.findall("[0-9]{1,9}", version)[:3]))

@@ -18,6 +18,7 @@ from geo_diloco.manifest import BranchId, PeerId
 from geo_diloco.node.admin.access.folder import OwnerFolder
 from geo_diloco.node.admin.locate import LocatedPeer
 from geo_diloco.node.admin.owner import FIND_S, VerifyingFinder, open_finder, send_order
+from geo_diloco.node.host.rundir import is_held
 from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.access import AccessPolicy, Rights, why_not_policy
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes
@@ -43,7 +44,10 @@ class PolicyPublisher:
 
     @property
     def is_stopped(self) -> bool:
-        return self.owner.is_only_elector and not self.servers
+        """Whether nobody can be serving the run. A founder that is starting, slow or misunderstood is still live."""
+        if self.servers or not self.owner.is_only_elector:
+            return False
+        return not (self._finder.has_heard_founder or is_held(self.owner.folder.root))
 
     def rights(self) -> dict[PeerId, Rights]:
         """Return the rights of the peers connected to the syncer, or to any serving peer if there is none."""
@@ -52,11 +56,14 @@ class PolicyPublisher:
         return {PeerId(each.peer): Rights(**each.model_dump()) for each in peers}
 
     async def wait_until(self, condition: Callable[[], bool], limit_s: float) -> bool:
-        deadline = time.monotonic() + limit_s
+        """Refresh until the condition holds, and return whether it does. `limit_s` is scaled with the lease."""
+        started = time.monotonic()
         while True:
             await self._refresh()
-            if condition() or time.monotonic() >= deadline:
-                return condition()
+            if condition():
+                return True
+            if time.monotonic() - started >= self._finder.scaled(limit_s):
+                return False
             await asyncio.sleep(POLL_S)
 
     async def send(self, policy: AccessPolicy) -> None:
@@ -77,7 +84,9 @@ class PolicyPublisher:
         await self.send(replace(policy, retiring=()))
         if self.is_stopped:
             return "saved"
-        deadline = time.monotonic() + (DURABLE_S if self.syncer and not self.syncer.finished else 0)
+        deadline = time.monotonic() + (
+            self._finder.scaled(DURABLE_S) if self.syncer and not self.syncer.finished else 0
+        )
         while True:
             await self._refresh()
             if self._is_durable():
@@ -89,9 +98,11 @@ class PolicyPublisher:
         serial = self.owner.policy.serial
         if any(each.status.access and each.status.access.serial >= serial for each in self.servers):
             return "sent"
+        remedy = "start the founder, or run `geo-diloco access RUN_DIR --publish --contact HOST:PORT`"
+        if is_held(self.owner.folder.root):
+            remedy = "the founder is running, so run `geo-diloco access RUN_DIR --publish` once it answers"
         raise DirectoryError(
-            f"the change is saved, but no serving peer confirmed it ({self._finder.why_not}); start the founder, or "
-            "run `geo-diloco access RUN_DIR --publish --contact HOST:PORT`"
+            f"the change is saved, but no serving peer confirmed it ({self._finder.why_nobody}); {remedy}"
         )
 
     async def _refresh(self) -> None:
@@ -146,5 +157,10 @@ async def publishing(owner: OwnerFolder) -> AsyncIterator[PolicyPublisher]:
         for address in owner.addresses:
             finder.learn(address)
         publisher = PolicyPublisher(owner, finder)
-        await publisher.wait_until(lambda: publisher.syncer is not None or publisher.is_stopped, FIND_S)
+
+        def is_settled() -> bool:
+            return publisher.syncer is not None or publisher.is_stopped
+
+        if not await publisher.wait_until(is_settled, FIND_S) and finder.allow_slow_answers():
+            await publisher.wait_until(is_settled, 0.0)
         yield publisher

@@ -128,7 +128,6 @@ def test_missing_proof_is_a_transfer_error(tmp_path: Path) -> None:
 
 def test_impostor_with_a_valid_chain_fails_the_key_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Anyone can serve a copy of a valid chain."""
-    monkeypatch.setattr(owner, "VERIFY_S", 1.0)
 
     async def go(it: Served) -> None:
         it.port.entries = proof(handed_over())
@@ -234,6 +233,7 @@ class FakeFinder:
     def __init__(self, **errors: ClaimError | None) -> None:
         self.errors = errors
         self.session = self.why_not = ""
+        self.scaled = self.request_s = float
 
     async def claim_error(self, found: LocatedPeer) -> ClaimError | None:
         return self.errors[found.url]

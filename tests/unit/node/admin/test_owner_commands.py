@@ -445,7 +445,7 @@ def test_electors_that_follow_the_syncer_are_not_listed_as_lost() -> None:
     ids=["syncer answers", "standbys answer", "a standby follows the silent syncer"],
 )
 def test_a_majority_prevents_a_reform_unless_forced(monkeypatch, statuses, refusal) -> None:
-    finder = Mock(manifest=MANIFEST, claim_error=AsyncMock(return_value=None))
+    finder = Mock(manifest=MANIFEST, scaled=float, claim_error=AsyncMock(return_value=None))
     finder.answers = AsyncMock(return_value=[report(raw, f"u{index}") for index, raw in enumerate(statuses)])
     monkeypatch.setattr(reforming, "open_finder", lambda run: nullcontext(finder))
     monkeypatch.setattr(reforming, "_verified_roster", AsyncMock(return_value=None))
@@ -484,5 +484,5 @@ def test_hand_over_names_the_new_syncer(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(handover, "fetch_status", fetch)
     monkeypatch.setattr(handover, "POLL_S", 0.0)
     unused: Any = None
-    message = asyncio.run(handover._wait_handed_over(unused, "u", "handing over", 60.0))
+    message = asyncio.run(handover._wait_handed_over(unused, "u", "handing over", 60.0, 30.0))
     assert message == "handed over: dddddddd serves at d:1"

@@ -10,6 +10,7 @@ from geo_diloco.runtime.net import control
 from geo_diloco.runtime.net.control import connect_control
 from geo_diloco.runtime.net.versions import REFUSALS_KEPT
 from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.wire import releases
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.releases import THIS_RELEASE, RunFeature, newest_feature
 from geo_diloco.runtime.wire.signed import seal_envelope
@@ -71,3 +72,11 @@ def test_another_wire_version_names_who_must_upgrade(tmp_path, monkeypatch, step
             assert "7.8.9" in str(raised.value) and THIS_RELEASE.version in str(raised.value)
 
     asyncio.run(talk())
+
+
+def test_an_amendment_does_not_hide_a_newer_feature(monkeypatch):
+    manifest = RunManifest()
+    assert releases.oldest_release(manifest, manifest.rules(), ["eta"]) == "0.1.0"
+    assert releases.oldest_release(manifest, manifest.rules(), ["learning_rate"]) == "0.3.0"
+    monkeypatch.setattr(releases, "FEATURES", (*releases.FEATURES, RunFeature("news", "0.6.0", lambda *_: True)))
+    assert releases.oldest_release(manifest, manifest.rules(), ["learning_rate"]) == "0.6.0"
