@@ -91,12 +91,11 @@ class Transfer:
     def upload_bytes_per_s(self, route: Route) -> int:
         """Estimate from this upload the rate that the link would sustain over consecutive uploads.
 
-        If this upload overlapped the previous one, it is timed from the response to the previous one. Otherwise one
-        round trip of waiting is subtracted. The duration is never less than the time spent sending.
+        One round trip of waiting is subtracted. If this upload overlapped the previous one, it is timed from the
+        response to the previous one if that is shorter. The duration is never less than the time spent sending.
         """
         now = monotonic()
-        idle_s = 0.0 if route.upload_ended_at > self.began_at else route.round_trip_s
-        took_s = now - max(self.began_at, route.upload_ended_at) - idle_s
+        took_s = now - max(self.began_at + route.round_trip_s, route.upload_ended_at)
         took_s = max(took_s, self.sent_at - self.began_at, 1e-6)
         route.upload_ended_at = now
         return int(self.num_moved / took_s)

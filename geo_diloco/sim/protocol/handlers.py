@@ -490,7 +490,7 @@ class SimLearnerHandler:
         def arrived() -> None:
             """Measure the upload rate as `transfer.upload_bytes_per_s` does."""
             confirmed_at, self._confirmed_at = self._confirmed_at, clock.now
-            took_ms = max(clock.now - max(began_at, confirmed_at), sent_at - began_at, 1)
+            took_ms = max(clock.now - max(began_at + own_ms, confirmed_at), sent_at - began_at, 1)
             self._finish_upload(upload, 0, took_ms)
 
         own_ms = self._process.host.plan.upload_ms

@@ -279,6 +279,7 @@ def test_consecutive_uploads_report_the_links_throughput(monkeypatch: pytest.Mon
     assert over(9.0, 19.0, 21.0) == 1000
     assert over(19.0, 29.0, 29.5) == 1000, "only the previous response was late"
     assert over(100.0, 109.0, 111.0) == 1000, "after a pause"
+    assert over(110.5, 110.5, 111.6, num_moved=100) == 1000, "shorter than the round trip that it overlaps"
 
 
 def test_only_the_index_of_a_complete_blob_is_sent_again(tmp_path: Path, mine: BlobStore) -> None:
