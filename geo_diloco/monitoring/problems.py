@@ -56,6 +56,7 @@ REMEDIES = {
     "weights with `geo-diloco rollback RUN_DIR --cancel`.",
     "loss_rising": "If it does not recover, `geo-diloco rollback RUN_DIR` restores the best weights.",
     "standby_unreachable": "Check the standby's firewall and its --announce address.",
+    "standby_slow": "Give it a faster link or more cores, or restart it with --no-mirror so that it only stands by.",
     "bootstraps_silent": "Restart a bootstrap, or give new peers --contact HOST:PORT of the syncer.",
     "backup_overdue": "Check the syncer's log, and the space and credentials of the backup location.",
 }
@@ -101,6 +102,8 @@ def find_problems(status: RunStatus) -> Iterator[Problem]:
     ):
         names = ", ".join(each.peer[:8] for each in election.unreachable[:4]) or status.peer[:8]
         yield problem("standby_unreachable", "degraded", f"The syncer cannot reach standby {names}.")
+    if names := ", ".join(each.peer[:8] for each in status.slow_standbys if each.fragments_max == 0):
+        yield problem("standby_slow", "degraded", f"Standby {names} is too slow to share the merge.")
     if status.bootstraps.count and 0 < (status.bootstraps.silent_since or 0) < 1e11:
         yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
     if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:

@@ -112,6 +112,8 @@ class LearnerStatus:
     """The training speed over about the last 30 seconds, or None if it is not known yet."""
     heldout: tuple[float, float] | None = None
     """The first and the latest loss that the learner reports for its own held-out data."""
+    lag: Text = ""
+    """Why the learner misses merges, if it is behind or too far away."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -163,7 +165,7 @@ class Waiting:
     """The age of the fragment's round, if one is open."""
 
 
-BottleneckKind = Literal["ingress", "egress", "merging", "downlinks", "uplinks"]
+BottleneckKind = Literal["ingress", "egress", "merging", "downlinks", "uplinks", "latency"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -179,6 +181,21 @@ class Bottleneck:
     """The rate that one learner's transfers need in the limited direction, or 0 if merging is the bottleneck."""
     interval_steps: int
     """A value of H that the bottleneck can carry."""
+    slow_learners: tuple[PeerId, ...] = ()
+    """The learners whose links or distance are the bottleneck. Empty if the servers are."""
+    round_trip_ms: int = 0
+    """The median learner's round trip to the syncer, as far as the rounds show it."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SlowStandby:
+    """A standby that merges fewer fragments than its even share, because its rounds delayed the run."""
+
+    peer: PeerId
+    fragments_max: int
+    round_ms: int
+    """How long its rounds took, or had taken when the syncer gave up."""
+    syncer_round_ms: int
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -227,6 +244,7 @@ class PeerStatus:
     bottleneck: tuple[Bottleneck, int] | None = None
     """On the syncer of an overloaded run: the bottleneck, and for how many milliseconds there has been one."""
     collectors: tuple[Collector, ...] = ()
+    slow_standbys: tuple[SlowStandby, ...] = ()
     tokens: tuple[FragmentTokens, ...] = ()
     uplink: Text = ""
     """On a learner: its description of its upload and download speeds."""

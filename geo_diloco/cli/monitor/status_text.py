@@ -67,7 +67,8 @@ def _plain_lines(status: RunStatus) -> list[str]:
     if status.from_folder:
         sites = [f"  {plain_text(each.host)}: held-out {each.heldout:.4f}" for each in status.learners if each.heldout]
         return [*lines, *sites, _export_text(status)]
-    return [*lines, *_learner_lines(status, verbose=False), *_standing_lines(status), *_refused_lines(status)]
+    lines += [*_learner_lines(status, verbose=False), *_slow_standby_lines(status)]
+    return [*lines, *_standing_lines(status), *_refused_lines(status)]
 
 
 def _title_lines(status: RunStatus) -> list[str]:
@@ -177,7 +178,7 @@ def _election_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
     if election.role == "syncer" and election.roster_plan and not election.append:
         lines[-1] += f"; {plain_text(election.roster_plan)}"
     lines += [*_missing_lines(status, election), *_standby_lines(status, election), *_unreachable_lines(election)]
-    return [*lines, *_collector_lines(status)]
+    return [*lines, *_collector_lines(status), *_slow_standby_lines(status)]
 
 
 def _collector_lines(status: RunStatus) -> list[str]:
@@ -186,6 +187,15 @@ def _collector_lines(status: RunStatus) -> list[str]:
     own = len(status.versions) - sum(len(each.fragments) for each in status.collectors)
     others = ", ".join(f"{len(each.fragments)} by standby {plain_text(each.peer[:8])}" for each in status.collectors)
     return [f"fragments merged: {own} by the syncer, {others}"]
+
+
+def _slow_standby_lines(status: RunStatus) -> list[str]:
+    return [
+        f"standby {plain_text(each.peer[:8])} is slow, and was cut to {each.fragments_max} of the "
+        f"{len(status.versions)} fragments: its rounds took {each.round_ms / 1000:.1f} s, "
+        f"the syncer's {each.syncer_round_ms / 1000:.1f} s"
+        for each in status.slow_standbys
+    ]
 
 
 def _served_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
@@ -292,7 +302,8 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
             f"  {learner.peer[:8]}  {plain_text(learner.host)}  {'' if learner.connected else 'away, '}"
             f"step {learner.step}, {pace if learner.connected else f'loss {loss}'}"
         )
-        lines += [f"    {plain_text(learner.uplink)}"] if learner.uplink and verbose else []
+        lines += [f"    {plain_text(learner.lag)}"] if learner.lag else []
+        lines += [f"    {plain_text(learner.uplink)}"] if learner.uplink and (verbose or learner.lag) else []
     return lines
 
 

@@ -80,6 +80,8 @@ class SyncerHandler:
         self._sources = sources
         self._newest_merges: dict[FragmentId, Merge | StageUpdate] = {}
         """Each fragment's newest request. An earlier one must not replace its staged result, nor be answered."""
+        self._downloads: dict[FragmentId, asyncio.Future[None]] = {}
+        """The newest download of each fragment's update from a collector."""
         self._last_updates: dict[FragmentId, BlobRef] = {}
         self._ctx, self._driver, self._links, self._counters = ctx, driver, links, counters
         self._on_sealed = on_sealed
@@ -308,6 +310,8 @@ class SyncerHandler:
     def _start_merge(self, effect: Merge | StageUpdate) -> None:
         merge = effect if isinstance(effect, Merge) else effect.merge
         self._newest_merges[merge.fragment] = effect
+        if (abandoned := self._downloads.pop(merge.fragment, None)) is not None:
+            abandoned.cancel()
         self._driver.start(self._answer(effect, merge), name=f"merge {merge.fragment}")
 
     async def _answer(self, effect: Merge | StageUpdate, merge: Merge) -> None:
@@ -331,7 +335,7 @@ class SyncerHandler:
         ctx, merge, result = self._ctx, effect.merge, effect.result
         self._updates.add(result.update.digest)
         self._record_update(effect, result.update)
-        await self._sources.blob_from(self._sources.collector_url(effect.collector, effect.address), result.update)
+        await self._download_update(effect)
         if self._newest_merges[merge.fragment] is effect:
             await ctx.worker.call_for(
                 merge.fragment, lambda: ctx.outer.stage(merge, result, ctx.store.get(result.update))
@@ -339,6 +343,19 @@ class SyncerHandler:
         self._counters.up_bytes += sum(each.blob.size for each in merge.inputs)
         self._counters.up_params += len(merge.inputs) * ctx.layout.num_elements[merge.fragment]
         return result
+
+    async def _download_update(self, effect: StageUpdate) -> None:
+        """Download a collector's update. Raises TransferError, also if the fragment's next merge cancels it."""
+        url = self._sources.collector_url(effect.collector, effect.address)
+        download = asyncio.ensure_future(self._sources.blob_from(url, effect.result.update))
+        self._downloads[effect.merge.fragment] = download
+        try:
+            await asyncio.wait({download})
+        finally:
+            download.cancel()
+        if download.cancelled():
+            raise TransferError("the download was cancelled, because the syncer gave up this merge")
+        download.result()
 
     def _record_update(self, effect: Merge | StageUpdate, update: BlobRef) -> None:
         """Count a fragment's new update, and delete its previous one unless that was committed."""

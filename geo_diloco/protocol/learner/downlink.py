@@ -32,7 +32,7 @@ class _ByteCounts:
 
 
 class Downlink:
-    """Measures the download rate for status reports. No decision depends on it."""
+    """Measures the download rate for status reports and a warning. No decision depends on it."""
 
     def __init__(self) -> None:
         self._waiting: dict[Digest, Commit] = {}
@@ -46,6 +46,7 @@ class Downlink:
         self._windows: tuple[_ByteCounts, ...] = ()
         """The byte counts at the start of the current window and of the previous one."""
         self._now = MonoMs(0)
+        self._has_warned = False
 
     def announced(self, entry: Entry, digest: Digest, now: MonoMs) -> None:
         """Count a commit whose update must be downloaded. Other entries are ignored."""
@@ -77,6 +78,7 @@ class Downlink:
         self._now = now
         if not self._waiting:
             self._since, self._windows = None, ()
+            self._has_warned = False
             return
         self._since = now if self._since is None else self._since
         last = self._windows[0].at if self._windows else self._since
@@ -90,6 +92,16 @@ class Downlink:
         since = self._windows[-1]
         per_ms = 8e-3 / (self._now - since.at)
         return (self._received_bytes - since.received) * per_ms, (self._announced_bytes - since.announced) * per_ms
+
+    def take_warning(self, num_fragments: int) -> tuple[float, float] | None:
+        """Return the `rates` if the learner is over a sweep behind and losing ground, once until it has caught up."""
+        if self._has_warned or len(self._waiting) <= num_fragments:
+            return None
+        rates = self.rates()
+        if rates is None or rates[1] <= rates[0]:
+            return None
+        self._has_warned = True
+        return rates
 
     def describe(self, codec_down: CodecSpec) -> Text:
         """Explain that the link cannot keep up. Empty if it can."""

@@ -149,6 +149,27 @@ def participation(upload_ms: int, interval_ms: int) -> Text:
     return "" if stride == 1 else Why.SKIPS_ROUNDS(stride, upload_ms / 1000)
 
 
+@dataclass(slots=True)
+class _PooledRate:
+    """The total size of recent uploads divided by their total time.
+
+    A mean of their rates would be too high, because small uploads fit into buffers and seem very fast.
+    """
+
+    millibytes: int = 0
+    ns: int = 0
+
+    def add(self, event: UploadDone, count: int) -> None:
+        """Add an upload to the sums, which decay over about `count` uploads."""
+        size = max(1, event.blob.size)
+        self.millibytes += 1000 * size - self.millibytes // count
+        self.ns += -(-size * 10**9 // event.bytes_per_s) - self.ns // count
+
+    @property
+    def bytes_per_s(self) -> int:
+        return max(1, (10**6 * self.millibytes + self.ns // 2) // self.ns) if self.ns else 0
+
+
 class Uplink:
     """Measures upload rates and frame sizes."""
 
@@ -169,8 +190,8 @@ class Uplink:
         """The moving average of the time from requesting a sample to its encoded delta. A suspended machine inflates it
         briefly.
         """
-        self._sent_millibytes = self._sent_ns = 0
-        """The size and the duration of recent uploads, as sums that decay over about one upload per fragment."""
+        self._to_all = _PooledRate()
+        self._to_syncer = _PooledRate()
         self.bytes_per_s = 0
         """The average upload rate; 0 until measured."""
 
@@ -193,20 +214,21 @@ class Uplink:
         self._began_at = self._now
 
     def done(self, event: UploadDone) -> None:
-        """Update the upload rate after a finished upload, as the recent uploads' total size divided by their total
-        time.
+        """Update the upload rate after a finished upload, over about one upload per fragment.
 
-        A mean of their rates would be too high, because small uploads fit into buffers and seem very fast.
+        The uplink is at least as fast as the uploads to the syncer. If those to a collector are slower, its link is the
+        cause, and the syncer will give it fewer fragments.
         """
         if event.bytes_per_s <= 0:
             return
         if not policies_of(self._revision).pools_upload_rates:
             self.bytes_per_s = moving_average(self.bytes_per_s or None, event.bytes_per_s)
             return
-        count, size = max(RATE_UPLOADS_MIN, len(self._ledger.num_elements)), max(1, event.blob.size)
-        self._sent_millibytes += 1000 * size - self._sent_millibytes // count
-        self._sent_ns += -(-size * 10**9 // event.bytes_per_s) - self._sent_ns // count
-        self.bytes_per_s = max(1, (10**6 * self._sent_millibytes + self._sent_ns // 2) // self._sent_ns)
+        count = max(RATE_UPLOADS_MIN, len(self._ledger.num_elements))
+        self._to_all.add(event, count)
+        if event.collector is None and policies_of(self._revision).ignores_slow_receivers:
+            self._to_syncer.add(event, count)
+        self.bytes_per_s = max(self._to_all.bytes_per_s, self._to_syncer.bytes_per_s)
 
     def take_codec(self, rules: RunRules) -> CodecSpec:
         """Choose the codec for a sample that was just taken. Lockstep always uses the run's codec, to stay

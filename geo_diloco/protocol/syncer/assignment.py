@@ -1,12 +1,13 @@
 """Divide the fragments among the servers, and reduce the share of a server that fails or lags.
 
-Only failures, lag and changes in the set of servers move fragments, because a move discards the fragment's residual.
+Only trials (`trials.py`), failures, lag and changes in the set of servers move fragments, because a move discards the
+fragment's residual.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import isqrt
 from statistics import median_low
@@ -59,15 +60,35 @@ class Assignment:
         record = self._records.get(server)
         return FULL_SHARE if record is None or now >= record.penalty_until else record.share
 
-    def plan(self, sizes: Sequence[int], standbys: Sequence[PeerId], now: MonoMs) -> list[ServerId]:
-        """Return each fragment's server. Neighbours get different servers, since their rounds follow each other."""
+    def plan(
+        self, sizes: Sequence[int], standbys: Sequence[PeerId], limits: Mapping[ServerId, int], now: MonoMs
+    ) -> list[ServerId]:
+        """Return each fragment's server. Neighbours get different servers, since their rounds follow each other.
+
+        A collector with an entry in `limits` gets at most that many fragments. They are among those of its even share,
+        so a higher limit takes none of them away.
+        """
         shares = {each: share for each in (None, *standbys) if (share := self._share(each, now)) > 0}
-        loads = dict.fromkeys(list(shares)[:SERVERS_MAX], 0)
-        plan = []
-        for size in sizes:
-            server = min(loads, key=lambda each: (loads[each] + size) * FULL_SHARE // shares[each])
+        servers = list(shares)
+        if len(servers) > SERVERS_MAX:
+            servers = [each for each in servers if limits.get(each) != 0][:SERVERS_MAX]
+        loads = dict.fromkeys(servers, 0)
+
+        def least_loaded(candidates: Sequence[ServerId], size: int) -> ServerId:
+            server = min(candidates, key=lambda each: (loads[each] + size) * FULL_SHARE // shares[each])
             loads[server] += size
-            plan.append(server)
+            return server
+
+        plan = [least_loaded(servers, size) for size in sizes]
+        surplus: list[int] = []
+        for server, limit in limits.items():
+            fragments = [fragment for fragment, each in enumerate(plan) if each == server]
+            surplus += _spread(fragments)[limit:]
+        for fragment in surplus:
+            loads[plan[fragment]] -= sizes[fragment]
+        for fragment in sorted(surplus):
+            with_room = [each for each in servers if each not in limits or plan.count(each) < limits[each]]
+            plan[fragment] = least_loaded(with_room, sizes[fragment])
         return plan
 
     def penalize(self, server: ServerId, share: int, now: MonoMs, interval_ms: int) -> None:
@@ -87,12 +108,16 @@ class Assignment:
         record.bypassed = record.bypassed + 1 if in_this_round else 0
         return record.bypassed >= ROUNDS_JUDGED
 
+    def observe_round(self, server: ServerId, round_ms: int) -> None:
+        """Record the duration of a round, without judging its server."""
+        self._record(server).round_ms.append(round_ms)
+
     def record_round(
         self, server: ServerId, round_ms: int, others: Sequence[ServerId], now: MonoMs, interval_ms: int
     ) -> tuple[int, int] | None:
         """Record the duration of a round. If its server lags, lower its share and return its time and the best one."""
+        self.observe_round(server, round_ms)
         own = self._record(server).round_ms
-        own.append(round_ms)
         measured = [times for each in others if len(times := self._record(each).round_ms) == ROUNDS_JUDGED]
         if len(own) < ROUNDS_JUDGED or not measured:
             return None
@@ -103,3 +128,10 @@ class Assignment:
         share = self._share(server, now)
         self.penalize(server, max(1, share // 4, isqrt(share * share * best_ms // own_ms)), now, interval_ms)
         return own_ms, best_ms
+
+
+def _spread(fragments: list[int]) -> list[int]:
+    """Order fragments so that the first few, however many, are far apart in the schedule: 0, 4, 2, 6, 1, 5, 3, 7."""
+    if len(fragments) <= 2:
+        return fragments
+    return _spread(fragments[::2]) + _spread(fragments[1::2])

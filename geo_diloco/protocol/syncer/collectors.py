@@ -7,6 +7,7 @@ repeat, and the residuals of its fragments. See docs/design/collectors.md.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -29,12 +30,13 @@ from geo_diloco.protocol.messages import (
     Message,
 )
 from geo_diloco.protocol.reasons import Text, Why
-from geo_diloco.protocol.status import SeatStatus
+from geo_diloco.protocol.status import SeatStatus, SlowStandby
 from geo_diloco.protocol.syncer.assignment import Assignment, ServerId
 from geo_diloco.protocol.syncer.inbox import Inbox, blob_size_max
 from geo_diloco.protocol.syncer.membership import Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
 from geo_diloco.protocol.syncer.rounds import Round
+from geo_diloco.protocol.syncer.trials import FragmentLoad, Trials
 
 CHECK_MS = 1_000
 """The interval at which the syncer checks its collectors and plans the assignment."""
@@ -73,6 +75,11 @@ class Collectors:
         self._own, self._ledger, self._membership = own, ledger, membership
         self._inbox, self._rounds, self._standbys = inbox, rounds, standbys
         self._assignment = Assignment()
+        self._trials = Trials()
+        self._moved_at: dict[FragmentId, MonoMs] = {}
+        self._waited_ms: Counter[FragmentId] = Counter()
+        """How long each fragment's round has waited for its server to receive, merge and deliver."""
+        self._checked_at: MonoMs | None = None
         self._informed: dict[PeerId, None] = {}
         """The connected peers that get the table."""
         self._offers: dict[PeerId, str] = {}
@@ -116,44 +123,110 @@ class Collectors:
         effects: list[Effect] = []
         for peer in [each for each in self._eligible if each not in stored]:
             effects += self._drop(peer, Why.COLLECTOR_GONE(), now)
-        for peer in sorted({each.collector for each in self._merges.values() if each.until and now >= each.until}):
-            effects += self._drop(peer, Why.COLLECTOR_TIMED_OUT(), now)
+        effects += self._drop_overdue(now)
         if self._audit is not None and now >= self._audit[2]:
             effects += self._abandon_audit(now)
         caught_up = self._ledger.seq - len(self._ledger.heads)
         self._eligible += [
             peer for peer in self._offers if peer not in self._eligible and peer in stored and stored[peer] >= caught_up
         ]
+        for peer in self._eligible:
+            if stored[peer] >= caught_up:
+                self._trials.retry_if_due(peer, now)
         effects += self._replan(now)
         idle = [FragmentId(p) for p in range(len(self._plan)) if not self._inbox.of_fragment(FragmentId(p))]
-        effects += self._move_as_planned(idle)
+        effects += self._move_as_planned(idle, now)
         if now >= self._repeat_at:
             self._repeat_at = now + REPEAT_MS
             effects += self._inbox.repeat_requests()
         return effects
 
+    def _drop_overdue(self, now: MonoMs) -> list[Effect]:
+        """Drop the collectors whose merge, or whose whole round, has exceeded its time limit."""
+        overdue = {each.collector for each in self._merges.values() if each.until and now >= each.until}
+        if self._rounds.rules.policies.tries_collectors:
+            waits = self._count_waits(now)
+            for peer in sorted(set(self._inbox.collector_of.values())):
+                load = self._load_of(peer)
+                patience_ms = self._trials.patience_ms(load, waits[None]) + CHECK_MS
+                if self._trials.has_kept_up(peer) or not self._runs_trials:
+                    patience_ms += self._lease_ms
+                if peer in overdue or waits[peer] > patience_ms:
+                    self._trials.timed_out(peer, waits[peer], load, now)
+                    overdue.add(peer)
+        return [effect for peer in sorted(overdue) for effect in self._drop(peer, Why.COLLECTOR_TIMED_OUT(), now)]
+
+    def _count_waits(self, now: MonoMs) -> Counter[ServerId]:
+        """Add the time since the last check to the rounds that wait for a server. Return each server's longest wait.
+
+        A late check adds no more than a punctual one, since the syncer itself was stalled.
+        """
+        elapsed_ms = 0 if self._checked_at is None else min(now - self._checked_at, CHECK_MS)
+        self._checked_at = now
+        waits: Counter[ServerId] = Counter()
+        for fragment in map(FragmentId, range(len(self._plan))):
+            if self._waits_for_server(fragment):
+                self._waited_ms[fragment] += elapsed_ms
+            server = self._inbox.collector_of.get(fragment)
+            waits[server] = max(waits[server], self._waited_ms[fragment])
+        return waits
+
+    def _waits_for_server(self, fragment: FragmentId) -> bool:
+        """Return whether the fragment's round waits for an upload, a merge or the download of an update."""
+        round_ = self._rounds.get(fragment)
+        if round_ is None or round_.merged_at is not None:
+            return False
+        remote = self._merges.get(fragment)
+        if remote is not None:
+            return remote.collector in self._has_merged  # a first merge may compile, and has its own limit
+        unchecked = (peer for peer, item in self._inbox.of_fragment(fragment).items() if not item.ready)
+        return round_.closing is not None or any(map(self._membership.live_member, unchecked))
+
+    def _load_of(self, collector: PeerId) -> FragmentLoad:
+        owners = list(self._inbox.collector_of.values())
+        return FragmentLoad(owners.count(collector), len(self._ledger.heads) - len(owners), self._interval_ms)
+
+    @property
+    def _runs_trials(self) -> bool:
+        """Whether collectors earn their fragments. In lockstep they cannot, because fragments must not move."""
+        return self._rounds.rules.policies.tries_collectors and not self._rounds.rules.sync.lockstep
+
+    def slow_standbys(self) -> tuple[SlowStandby, ...]:
+        """Return the connected standbys that have lost fragments because they were too slow."""
+        return tuple(filter(None, map(self._trials.result, self._offers))) if self._runs_trials else ()
+
     def _replan(self, now: MonoMs) -> list[Effect]:
         """Plan the assignment. Collectors are no help if most learners are too old to upload to them."""
         informed = [each.peer in self._informed for each in self._membership.connected() if each.trains]
         standbys = self._eligible if 2 * sum(informed) >= len(informed) else []
-        before, self._plan = self._plan, self._assignment.plan(self._ledger.num_elements, standbys, now)
-        added = [peer for peer in standbys if peer in self._plan and peer not in before]
+        limits: dict[ServerId, int] = {}
+        if self._runs_trials:
+            limits = {peer: self._trials.fragments_max(peer) for peer in standbys}
+        before = self._plan
+        self._plan = self._assignment.plan(self._ledger.num_elements, standbys, limits, now)
+        added = [peer for peer in standbys if self._plan.count(peer) > before.count(peer)]
+        if not self._runs_trials:
+            added = [peer for peer in added if peer not in before]
         return [
             Note("collectors", Why.COLLECTOR_ADDED(peer, self._plan.count(peer), len(self._plan))) for peer in added
         ]
 
-    def _move_as_planned(self, fragments: Sequence[FragmentId]) -> list[Effect]:
+    def _move_as_planned(self, fragments: Sequence[FragmentId], now: MonoMs) -> list[Effect]:
         """Move fragments to their planned servers. In lockstep, only before their first merge.
 
         Lockstep's result must not depend on when a standby joins, and a later move would discard a residual.
         """
         is_lockstep = self._rounds.rules.sync.lockstep
         movable = (p for p in fragments if not is_lockstep or self._ledger.heads[p].version == 0)
-        return self._move({p: self._plan[p] for p in movable if self._plan[p] != self._inbox.collector_of.get(p)})
+        moves = {p: self._plan[p] for p in movable if self._plan[p] != self._inbox.collector_of.get(p)}
+        return self._move(moves, now)
 
-    def _move(self, moves: dict[FragmentId, ServerId]) -> list[Effect]:
+    def _move(self, moves: dict[FragmentId, ServerId], now: MonoMs) -> list[Effect]:
         if not moves:
             return []
+        for fragment in moves:
+            self._moved_at[fragment] = now
+            self._waited_ms[fragment] = 0
         effects = [effect for fragment, server in moves.items() for effect in self._inbox.move(fragment, server)]
         owners = sorted(self._inbox.collector_of.items())
         self.table = tuple(
@@ -161,9 +234,17 @@ class Collectors:
             for peer, address in self._offers.items()
             if (fragments := tuple(fragment for fragment, owner in owners if owner == peer))
         )
-        self._rounds.pacer.num_servers = 1 + len(self.table)
+        self._rounds.pacer.num_servers = self._num_servers()
         table = CollectorTable(collectors=self.table)
         return effects + [self._send(peer, table) for peer in self._informed]
+
+    def _num_servers(self) -> float:
+        """Return how many servers share the traffic. One that has few fragments counts only in part."""
+        if not self._runs_trials:
+            return 1 + len(self.table)
+        counts = [len(each.fragments) for each in self.table]
+        num_fragments = len(self._ledger.heads)
+        return num_fragments / max([num_fragments - sum(counts), *counts])
 
     def _drop(self, peer: PeerId, reason: Text, now: MonoMs) -> list[Effect]:
         """Abandon a collector's work, and give its fragments to the other servers at once."""
@@ -179,28 +260,53 @@ class Collectors:
         if self._audit is not None and self._audit[0] == peer:
             effects += self._abandon_audit(now)
         effects += self._replan(now)
-        return effects + self._move({fragment: self._plan[fragment] for fragment in fragments})
+        return effects + self._move({fragment: self._plan[fragment] for fragment in fragments}, now)
 
     @property
     def _interval_ms(self) -> int:
         return self._rounds.rules.sync.interval_steps * (self._membership.pace_us() or 0) // 1000
 
+    @property
+    def _lease_ms(self) -> int:
+        return round(1000 * self._rounds.rules.election.lease_seconds)
+
     def committed(self, round_: Round, now: MonoMs) -> list[Effect]:
         """Judge the server of a committed round. Then move the fragment if planned, while it has few contributions."""
         fragment, closed = round_.fragment, round_.closing
+        server = self._inbox.collector_of.get(fragment)
+        self._waited_ms[fragment] = 0
+        effects = self._measure(round_, server, now)
         if not self._plan or closed is None:
             return []
-        server, effects = self._inbox.collector_of.get(fragment), list[Effect]()
         is_bypassed = 2 * sum(item.is_local for item in closed.taken) > len(closed.taken)
         if server is not None and self._assignment.is_bypassed(server, in_this_round=is_bypassed):
-            return self._drop(server, Why.COLLECTOR_BYPASSED(), now)
+            return effects + self._drop(server, Why.COLLECTOR_BYPASSED(), now)
         round_ms = now - round_.opened_at - max(round_.sampled.values(), default=0)  # from the last sample on
         others = [each for each in dict.fromkeys(self._plan) if each != server]
         if others and server == self._plan[fragment] and not self._rounds.rules.sync.lockstep:
-            lag = self._assignment.record_round(server, round_ms, others, now, self._interval_ms)
+            lag = None
+            if self._runs_trials and server is not None:
+                self._assignment.observe_round(server, round_ms)  # only to judge the syncer by
+            else:
+                lag = self._assignment.record_round(server, round_ms, others, now, self._interval_ms)
             if lag is not None:
                 effects += [Note("collectors", Why.SERVER_LAGS(server or self._own, *lag)), *self._replan(now)]
-        return effects + self._move_as_planned([fragment])
+        return effects + self._move_as_planned([fragment], now)
+
+    def _measure(self, round_: Round, server: ServerId, now: MonoMs) -> list[Effect]:
+        """Time a round from its last sample on, and plan anew if that changes its collector's limit."""
+        if not self._rounds.rules.policies.tries_collectors or not round_.sampled:
+            return []
+        began_at = max(round_.opened_at + max(round_.sampled.values()), self._moved_at.get(round_.fragment, 0))
+        if server is None:
+            self._trials.syncer_committed(began_at, now, len(self._ledger.heads))
+            return []
+        load = self._load_of(server)
+        if not self._runs_trials or load.collector > self._plan.count(server):  # it is already losing fragments
+            return []
+        slow = self._trials.collector_committed(server, began_at, now, load)
+        notes = [Note("collectors", Why.SERVER_LAGS(server, slow.round_ms, slow.syncer_round_ms))] if slow else []
+        return [*notes, *self._replan(now)]
 
     # -- requests -------------------------------------------------------------------------------------------------
 
@@ -220,7 +326,7 @@ class Collectors:
         # The collector's merges share its cores, so all running ones count.
         running = [work, *(each.merge for each in self._merges.values() if each.collector == collector)]
         elements = sum(self._ledger.num_elements[each.fragment] * (len(each.inputs) + STEP_DELTAS) for each in running)
-        allowed_ms = round(1000 * self._rounds.rules.election.lease_seconds) + elements // ELEMENTS_PER_MS
+        allowed_ms = self._lease_ms + elements // ELEMENTS_PER_MS
         allowed_ms += 0 if collector in self._has_merged else FIRST_MERGE_MS
         self._merges[fragment] = _RemoteMerge(work, collector, MonoMs(now + allowed_ms))
         return self._send(collector, MergeRequest(base=self._ledger.heads[fragment].base, merge=work))

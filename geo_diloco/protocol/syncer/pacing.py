@@ -44,6 +44,8 @@ RECOVERY = 0.01
 """The fraction by which the first sweep without late rounds shortens the schedule. It doubles with each further one."""
 CAREFUL_SWEEPS = 8
 """For how many sweeps after a late round the rounds still wait for most learners."""
+ROUND_TRIPS = 2.5
+"""The fewest round trips of a merge: one while its round is open, half for the commit and one for the update."""
 
 
 @dataclass(slots=True)
@@ -84,12 +86,16 @@ class Pacer:
         self._num_late = 0
         self._late_peers: set[PeerId] = set()
         """The learners that missed one of this sweep's late rounds."""
+        self._opened_at: dict[int, MonoMs] = {}
+        """When the newest rounds opened, by number."""
+        self._round_trips_ms: dict[PeerId, int] = {}
+        """Each live learner's quickest answer to `RoundOpen`, less the inner step that it may have had to finish."""
         self._careful_sweeps = 0
         self._recovery = RECOVERY
         self._last_overrun: float | None = None
         """The previous sweep's duration as a multiple of H steps, if it overran its schedule."""
         self.bottleneck: Bottleneck | None = None
-        self.num_servers = 1
+        self.num_servers: float = 1
         """The servers that receive uploads. Together they may carry that many times what a learner has measured."""
 
     @property
@@ -118,6 +124,11 @@ class Pacer:
             live = self._membership.num_live(now)
             missing = round_.tally.unsampled(is_idle)
             self._requests.append(_Request(round_.fragment, until, missing, live))
+            self._opened_at[round_.number] = now
+            if len(self._opened_at) > WATCHED_MAX:
+                del self._opened_at[next(iter(self._opened_at))]
+            known = self._round_trips_ms
+            self._round_trips_ms = {peer: known[peer] for peer in self._membership.live_peers() if peer in known}
 
     def sampled(self, peer: PeerId, fragment: FragmentId, now: MonoMs) -> None:
         """Record a learner's sample, even if its round has closed."""
@@ -150,6 +161,36 @@ class Pacer:
             round_.majority_at + int(sync.grace * sync.grace_gamma * (round_.majority_at - round_.opened_at))
         )
         return QuorumDecision(False, Why.PACED(awaited), until) if now < until else None
+
+    # -- distance -------------------------------------------------------------------------------------------------
+
+    def answered(self, peer: PeerId, round_number: int, now: MonoMs) -> None:
+        """Time a learner's sample from the opening of its round, even if that has closed."""
+        member = self._membership.live_member(peer)
+        opened_at = self._opened_at.get(round_number)
+        if member is not None and member.step_time_us > 0 and opened_at is not None:
+            round_trip_ms = max(0, now - opened_at - member.step_time_us // 1000)
+            self._round_trips_ms[peer] = min(round_trip_ms, self._round_trips_ms.get(peer, round_trip_ms))
+
+    def round_trip_ms(self, peer: PeerId) -> int:
+        """Return a lower estimate of a learner's round trip to the syncer; 0 if unknown."""
+        return self._round_trips_ms.get(peer, 0)
+
+    def is_distant(self, peer: PeerId, sync: SyncSpec) -> bool:
+        """Return whether a learner's round trips alone take longer than the interval, however fast its links are."""
+        interval_ms = sync.interval_steps * (self._membership.pace_us() or 0) / 1000
+        return 0 < interval_ms < self._latency_ms(peer, sync)
+
+    def _latency_ms(self, peer: PeerId, sync: SyncSpec) -> float:
+        """Return the least time of a sweep with this learner. Only so many rounds can wait for it at once."""
+        return self.round_trip_ms(peer) * max(ROUND_TRIPS, sync.num_fragments / sync.rounds_in_flight_max)
+
+    def _distant_majority(self, sync: SyncSpec, interval_ms: float, slowdown: float, now: MonoMs) -> list[PeerId]:
+        """Return the learners whose round trips fill the interval or half of the slowed sweep, if most do."""
+        live = self._membership.live(now)
+        limit_ms = interval_ms * min(1.0, slowdown / 2)
+        distant = [each.peer for each in live if self._latency_ms(each.peer, sync) > limit_ms]
+        return distant if 2 * len(distant) > len(live) else []
 
     # -- sweeps ---------------------------------------------------------------------------------------------------
 
@@ -192,7 +233,9 @@ class Pacer:
             self._careful_sweeps -= 1
         self._upload_slowdowns = self._upload_slowdowns[1], self._upload_slowdown(sync, interval_ms, now)
         if self.stretch > self._stretch and self._last_overrun is None:
-            self.bottleneck = self._describe("ingress", sync, interval_ms, min(self._upload_slowdowns), now)
+            slowdown = min(self._upload_slowdowns)
+            kind: BottleneckKind = "latency" if self._distant_majority(sync, interval_ms, slowdown, now) else "ingress"
+            self.bottleneck = self._describe(kind, sync, interval_ms, slowdown, now)
         elif self.stretch == 1 and not self._careful_sweeps and self._last_overrun is None:
             self.bottleneck = None
 
@@ -221,6 +264,8 @@ class Pacer:
         kind: BottleneckKind
         if sum(each.merge_ms for each in costs) > max(sample_ms, upload_ms):
             kind = "merging"
+        elif self._distant_majority(sync, interval_ms, slowdown, now):
+            kind = "latency"
         elif is_late and (sample_ms >= upload_ms or 2 * slow_uplinks <= len(live)):
             kind = "egress" if len(self._late_peers) >= len(live) > 1 else "downlinks"
         elif 2 * slow_uplinks > len(live):
@@ -234,6 +279,12 @@ class Pacer:
     ) -> Bottleneck:
         costs, is_up = self._costs, kind in ("ingress", "uplinks")
         size = 0 if kind == "merging" else sum(each.delta_bytes if is_up else each.update_bytes for each in costs)
+        live = self._membership.live(now)
+        slow_learners = {
+            "downlinks": [each.peer for each in live if each.peer in self._late_peers],
+            "uplinks": [each.peer for each in live if not each.keeps_up],
+            "latency": self._distant_majority(sync, interval_ms, slowdown, now),
+        }
         return Bottleneck(
             kind=kind,
             since=now if self.bottleneck is None else self.bottleneck.since,
@@ -241,4 +292,6 @@ class Pacer:
             learners=self._membership.num_live(now),
             needed_bytes_per_s=round(1000 * size * sync.num_fragments / len(costs) / interval_ms),
             interval_steps=ceil(MARGIN * slowdown * sync.interval_steps),
+            slow_learners=tuple(slow_learners.get(kind, ())),
+            round_trip_ms=median_low([self.round_trip_ms(each.peer) for each in live] or [0]),
         )

@@ -87,6 +87,8 @@ class LearnerInfo(_StatusModel):
     doing: str = ""
     doing_code: str = ""
     uplink: str = ""
+    lag: str = ""  # why it misses merges, if it is behind or too far away
+    lag_code: str = ""
     upload_bytes_per_s: int = 0  # 0 until measured
     tokens_merged: int = 0  # over the whole run, like `rounds`
     rounds: int = 0
@@ -186,6 +188,7 @@ class BottleneckInfo(_StatusModel):
     """What slows an overloaded run down. `Bottleneck` describes the fields."""
 
     code: str = ""
+    peers: list[str] = []  # the servers or learners that are the bottleneck
     for_s: float = 0.0
     slowdown: float = 1.0
     needed_mbit: float = 0.0  # for all learners together
@@ -207,6 +210,15 @@ class CollectorInfo(_StatusModel):
     peer: str
     address: str = ""
     fragments: list[int] = []
+
+
+class SlowStandbyInfo(_StatusModel):
+    """A standby that merges less than its even share. `SlowStandby` describes the fields."""
+
+    peer: str
+    fragments_max: int = 0
+    round_ms: int = 0
+    syncer_round_ms: int = 0
 
 
 class OfferInfo(ElectorInfo):
@@ -370,6 +382,7 @@ class RunStatus(_StatusModel):
     waiting: list[WaitInfo] = []
     bottleneck: BottleneckInfo | None = None  # on the syncer, while the run is overloaded
     collectors: list[CollectorInfo] = []
+    slow_standbys: list[SlowStandbyInfo] = []  # on the syncer
     versions: list[int] = []
     bytes_in: int = 0
     bytes_out: int = 0
@@ -488,7 +501,8 @@ def build_status(
         standings=[StandingInfo(**_row(each)) for each in core.standings],
         rounds=[RoundInfo(**_row(each)) for each in core.rounds[-ROUNDS_SHOWN:]],
         waiting=[WaitInfo(**_row(each)) for each in core.waiting],
-        bottleneck=core.bottleneck and BottleneckInfo(**bottleneck_fields(*core.bottleneck, fields.get("limits", {}))),
+        bottleneck=_bottleneck(core, fields.get("limits", {})),
+        slow_standbys=[SlowStandbyInfo(**asdict(each)) for each in core.slow_standbys],
         collectors=[
             CollectorInfo(peer=each.peer, address=each.address, fragments=[*each.fragments]) for each in core.collectors
         ],
@@ -502,6 +516,14 @@ def build_status(
         damage=None if core.damage is None else _damage(core.damage),
         **fields,
     )
+
+
+def _bottleneck(core: PeerStatus, limits: Mapping[str, int]) -> BottleneckInfo | None:
+    if core.bottleneck is None:
+        return None
+    syncer = [] if core.election is None else [core.election.seat.peer]
+    servers = [*syncer, *(each.peer for each in core.collectors)]
+    return BottleneckInfo(**bottleneck_fields(*core.bottleneck, limits, servers))
 
 
 def with_code(name: str, text: Text | None) -> dict[str, Any]:
@@ -591,5 +613,6 @@ def _learner(learner: LearnerStatus, merged: Contributor | None) -> LearnerInfo:
         heldout=learner.heldout[1] if learner.heldout else None,
         uplink=text_of(learner.uplink),
         **with_code("doing", learner.doing),
+        **with_code("lag", learner.lag),
         **{name: getattr(learner, name) for name in copied},
     )

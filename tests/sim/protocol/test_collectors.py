@@ -8,7 +8,7 @@ import pytest
 
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.effects import FetchContribution, Merge, Note, Send, TokensDropped
-from geo_diloco.protocol.events import Applied, BlobArrived, Merged, Received, SeatsWithdrawn
+from geo_diloco.protocol.events import Applied, BlobArrived, DrainAsked, Merged, Received, SeatsWithdrawn
 from geo_diloco.protocol.messages import Decision, ExpectDelta, MergeFailed, MergeRequest
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, learners
 from geo_diloco.sim.protocol.run import Run
@@ -71,7 +71,8 @@ def test_three_servers_merge_a_third_each_and_the_syncer_forwards_nothing():
     seen = Recorder(shared_plan())
     seen.go_without_loss(gap_ms=1_500)
     assert len(seen.merges) == 3 and max(seen.merges.values()) - min(seen.merges.values()) <= 3
-    assert seen.codes["collector_added"] == 2 and seen.codes["collector_dropped"] == 0
+    assert seen.codes["collector_added"] == 4, "each gets one fragment and then two"
+    assert seen.codes["collector_dropped"] == 0
     assert seen.effects[FetchContribution] <= 3, "only uploads that were under way when a fragment moved"
 
 
@@ -105,6 +106,30 @@ def test_a_collector_whose_merge_never_ends_is_replaced():
     seen = Recorder(shared_plan(), receives(MergeRequest), hang)
     seen.go_without_loss(gap_ms=6_000)
     assert seen.codes["collector_dropped"] == 1
+
+
+def test_a_collector_whose_update_never_arrives_is_replaced():
+    def hang(process):
+        seen.run.world.syncer().syncer_handler._stage = lambda effect: None
+
+    seen = Recorder(shared_plan(standbys=1), receives(MergeRequest), hang)
+    seen.go_without_loss(gap_ms=9_000)
+    assert seen.codes["collector_dropped"] == 1
+
+
+def test_a_leaving_syncer_does_not_wait_long_for_an_update_that_never_arrives():
+    def hang_and_leave(process):
+        syncer = world.syncer()
+        syncer.syncer_handler._stage = lambda effect: None
+        syncer.handle(DrainAsked())
+
+    seen = Recorder(shared_plan(standbys=1), receives(MergeRequest), hang_and_leave)
+    world = seen.run.world
+    world.begin()
+    world.clock.run(FAULT_MS + 3_000)
+    assert seen.acted_at and world.syncer().core.is_committing
+    world.clock.run(FAULT_MS + 12_000)
+    assert not world.syncer().core.is_committing
 
 
 def test_a_collector_with_a_full_disk_is_replaced_and_tried_again_later():

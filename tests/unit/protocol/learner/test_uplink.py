@@ -229,6 +229,16 @@ def test_the_upload_rate_is_smoothed_and_ignores_zero_measurements(rates: tuple[
     assert it.bytes_per_s == known
 
 
+def test_a_slow_collector_does_not_lower_the_rate_but_a_fast_one_raises_it() -> None:
+    it = uplink(rate=1_000)
+    blob = BlobRef(Digest("b" * 64), 1)
+    it.done(UploadDone(blob, 10, collector=FOUNDER))
+    assert it.bytes_per_s == 1_000
+    for _ in range(50):
+        it.done(UploadDone(blob, 5_000, collector=FOUNDER))
+    assert it.bytes_per_s > 4_000
+
+
 def test_small_uploads_that_fit_into_buffers_do_not_hide_a_slow_link() -> None:
     it = uplink()
     for size, rate in [(350_000, 15_000), *[(4_000, 300_000)] * 4] * 3:
