@@ -184,7 +184,8 @@ class Collectors:
 
     def _load_of(self, collector: PeerId) -> FragmentLoad:
         owners = list(self._inbox.collector_of.values())
-        return FragmentLoad(owners.count(collector), len(self._ledger.heads) - len(owners), self._interval_ms)
+        total = len(self._ledger.heads)
+        return FragmentLoad(owners.count(collector), total - len(owners), total, self._interval_ms)
 
     @property
     def _runs_trials(self) -> bool:
@@ -328,6 +329,8 @@ class Collectors:
         elements = sum(self._ledger.num_elements[each.fragment] * (len(each.inputs) + STEP_DELTAS) for each in running)
         allowed_ms = self._lease_ms + elements // ELEMENTS_PER_MS
         allowed_ms += 0 if collector in self._has_merged else FIRST_MERGE_MS
+        if self._rounds.rules.policies.tries_collectors:  # it may first have to download the fragment's last update
+            allowed_ms += self._trials.patience_ms(self._load_of(collector), syncer_waited_ms=0)
         self._merges[fragment] = _RemoteMerge(work, collector, MonoMs(now + allowed_ms))
         return self._send(collector, MergeRequest(base=self._ledger.heads[fragment].base, merge=work))
 

@@ -269,7 +269,8 @@ class Pacer:
         elif is_late and (sample_ms >= upload_ms or 2 * slow_uplinks <= len(live)):
             kind = "egress" if len(self._late_peers) >= len(live) > 1 else "downlinks"
         elif 2 * slow_uplinks > len(live):
-            kind = "ingress" if slow_uplinks == len(live) > 1 else "uplinks"
+            are_equally_slow = slow_uplinks == len(live) > 1 or self._upload_slowdown(sync, interval_ms, now) > 0
+            kind = "ingress" if are_equally_slow else "uplinks"
         else:
             return None
         return self._describe(kind, sync, interval_ms, slowdown, now)

@@ -1,7 +1,7 @@
 """Find how many fragments each collector can merge without delaying the run.
 
 A collector begins with one fragment, and gets more after each sweep in which it keeps up. It *lags* if its rounds delay
-the schedule and the syncer would finish them sooner. It then keeps only the fragments that fit, and is tried with more
+the schedule and the syncer alone would be faster. It then keeps only the fragments that fit, and is tried with more
 after a pause that doubles each time.
 
 Servers are compared by their *busy time*, during which at least one of their rounds is between its last sample and its
@@ -64,10 +64,11 @@ class _Trial:
 
 @dataclass(frozen=True, slots=True)
 class FragmentLoad:
-    """The number of fragments of a collector and of the syncer, and the time in which they are due."""
+    """The number of fragments of a collector, of the syncer and of the run, and the time in which they are due."""
 
     collector: int
     syncer: int
+    total: int
     interval_ms: int
 
 
@@ -133,10 +134,10 @@ class Trials:
             return None
         trial.sweep = _Sweep(load.collector)
         fitting = self._num_fitting(sweep, load)
-        if not self._lags(sweep, load, syncer_takes=load.collector):
+        if not self._lags(sweep, load, syncer_has=load.total):
             trial.has_kept_up = True
             trial.lagging_sweeps = 0
-            has_room = not self._lags(sweep, load, syncer_takes=-(-load.collector // 2))
+            has_room = not self._lags(sweep, load, syncer_has=(load.syncer + load.total + 1) // 2)
             if has_room and now >= trial.grows_at:
                 self._grow(trial, load, fitting)
             return None
@@ -146,14 +147,14 @@ class Trials:
             return None
         return self._cut(collector, min(fitting, load.collector - 1), sweep.round_ms // sweep.rounds, load, now)
 
-    def _lags(self, sweep: _Sweep, load: FragmentLoad, *, syncer_takes: int) -> bool:
-        """Return whether the sweep delayed the schedule, and the syncer would do better with that many more."""
+    def _lags(self, sweep: _Sweep, load: FragmentLoad, *, syncer_has: int) -> bool:
+        """Return whether the sweep delayed the schedule, and the syncer would do better with that many fragments."""
         round_ms = sweep.round_ms // sweep.rounds
         has_long_rounds = round_ms > ROUND_SHARE * load.interval_ms
         is_saturated = sweep.busy_ms > BUSY_SHARE * load.interval_ms
         if not (has_long_rounds or is_saturated):
             return False
-        syncer_sweep_ms = self._syncer_ms * (load.syncer + syncer_takes)
+        syncer_sweep_ms = self._syncer_ms * syncer_has
         outlasts_syncer = round_ms > max(ROUND_SHARE * syncer_sweep_ms, LAG_FACTOR * self._syncer_round_ms)
         return sweep.busy_ms > syncer_sweep_ms or outlasts_syncer
 
@@ -176,7 +177,7 @@ class Trials:
 
         `syncer_waited_ms` is the longest wait among the syncer's own open rounds, which shows if all links are slow.
         """
-        syncer_sweep_ms = self._syncer_ms * (load.syncer + load.collector)
+        syncer_sweep_ms = self._syncer_ms * load.total
         return PATIENCE_FACTOR * max(load.interval_ms, syncer_sweep_ms, syncer_waited_ms)
 
     def has_kept_up(self, collector: PeerId) -> bool:

@@ -104,7 +104,7 @@ def test_a_collector_whose_merge_never_ends_is_replaced():
         process.syncer_handler._merge = lambda effect, term: None
 
     seen = Recorder(shared_plan(), receives(MergeRequest), hang)
-    seen.go_without_loss(gap_ms=6_000)
+    seen.go_without_loss(gap_ms=9_000)
     assert seen.codes["collector_dropped"] == 1
 
 
