@@ -61,6 +61,8 @@ class Policies:
     detects_dead_syncer: bool = _since(5)
     """An elector drops its promise to a syncer whose port refuses connections."""
 
+    closes_runs: bool = _since(6)
+    """Learners stop when the budget is trained, and a closing round merges their last work."""
     tolerates_slow_elections: bool = _since(6)
     """The election's time limits grow after failures, and late votes count."""
     confirms_dead_syncer: bool = _since(6)

@@ -251,6 +251,13 @@ class StartTraining:
 
 
 @dataclass(frozen=True, slots=True)
+class LimitTraining:
+    """Wait after the step in which the cumulative tokens reach `tokens`, and report `LimitReached`. None lifts it."""
+
+    tokens: int | None
+
+
+@dataclass(frozen=True, slots=True)
 class ReadShares:
     """Read only these leased shares, lowest number first; answered by `SharesRead`. Cursors never move back."""
 
@@ -380,6 +387,7 @@ Effect = (
     | Evaluate
     | StartTraining
     | ReadShares
+    | LimitTraining
     | TakeSample
     | DiscardWork
     | Upload

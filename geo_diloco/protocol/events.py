@@ -185,6 +185,7 @@ class Connected:
     peer: PeerId
     seeking: bool = False
     knows_collectors: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    knows_limits: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """With `seeking`, whether the other peer's version accepts `Hello.collectors`."""
 
 
@@ -552,6 +553,16 @@ class Unpaused:
 
 
 @dataclass(frozen=True, slots=True)
+class LimitReached:
+    """The training thread waits at its limit until `LimitLifted`. It still samples, adopts and saves."""
+
+
+@dataclass(frozen=True, slots=True)
+class LimitLifted:
+    """The training thread no longer waits at its limit."""
+
+
+@dataclass(frozen=True, slots=True)
 class WorkDiscarded:
     """The training thread reset every fragment to its anchor, so the replica no longer carries any submitted work."""
 
@@ -611,6 +622,8 @@ Event = (
     | StartRequested
     | Paused
     | Unpaused
+    | LimitReached
+    | LimitLifted
     | WorkDiscarded
     | SiteEvaluated
 )

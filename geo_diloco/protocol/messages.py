@@ -339,6 +339,8 @@ class Hello:
 
     It is `unknown` if the sender or the syncer is older than version 0.5.0.
     """
+    obeys_limits: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Whether the sender obeys a `TrainingLimit`. False if it or the syncer is older than version 0.6.0."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -357,6 +359,34 @@ class Welcome:
 
 
 Activity = Literal["training", "paused", "leaving"]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TrainingLimit:
+    """The syncer's order to train only so far. A later one replaces it."""
+
+    kind: Literal["limit"] = "limit"
+    tokens: int | None
+    """The learner waits after the step in which its cumulative tokens reach this number. None means no limit."""
+    is_closing: bool = False
+    """Whether the closing rounds have begun. A learner that waits then submits all its work."""
+
+
+NO_LIMIT = TrainingLimit(tokens=None)
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Backlog:
+    """The work that a learner has trained and the run has not merged."""
+
+    seq: Seq
+    """The newest entry that the learner knows."""
+    tokens: int
+    """The tokens that are carried or in flight, averaged over the fragments like `Commit.tokens_total`."""
+    is_waiting: bool
+    """Whether the learner stands at its `TrainingLimit`."""
+    fragments: tuple[FragmentId, ...] | None
+    """Once the learner has stopped to submit its work: the fragments for which it has any."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -387,6 +417,8 @@ class Progress:
 
     Only in a run without a corpus.
     """
+    backlog: Backlog | None = field(default=None, metadata=OPTIONAL, repr=False)
+    """Set if the sender's `Hello` said that it obeys limits."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -684,6 +716,7 @@ Message = (
     | Goodbye
     | ShareReport
     | ShareGrant
+    | TrainingLimit
     | Ballot
     | CollectorTable
     | CollectorRequest

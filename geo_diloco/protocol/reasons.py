@@ -243,6 +243,7 @@ class Why:
     TRAINING = Code[()]()
     UPLOADING = Code[int]("fragment")
     PAUSED = Code[()]()
+    AT_LIMIT = Code[()]()
     LEAVING = Code[()]()
     SILENT = Code[()]()
     AWAY = Code[()]()
@@ -325,6 +326,7 @@ class Why:
     MERGING = Code[()]()
     MERGE_FAILED = Code[int, Text, str]("fragment", "reason", "cause")
     MERGE_RETRY = Code[Text]("reason")
+    CLOSING = Code[int]("learners")
     ROLLING_BACK = Code[()]()
     ROLLBACK_INTERRUPTED = Code[()]()
 
@@ -335,6 +337,7 @@ class Why:
     WINDOW_OVER = Code[Text]("reason")
     ONLY_LATE_WORK = Code[int]("late")
     ONLY_LATE_WORK_GAVE_UP = Code[int, int]("late", "learners")
+    CLOSING_ROUND = Code[()]()
     HANDED_IN = Code[()]()
     HANDED_IN_LATE = Code[()]()
     RUN_ENDING = Code[Text]("reason")
@@ -342,6 +345,11 @@ class Why:
     NOT_SAMPLED = Code[()]()
     NOT_ENCODED = Code[()]()
     NOT_UPLOADED = Code[()]()
+
+    # The closing rounds
+    SUPERSEDED = Code[()]()
+    CLOSING_MISSED = Code[PeerId, float]("peer", "limit_s")
+    CLOSED_EARLY = Code[()]()
 
     # Why a run ended
     TIME_LIMIT = Code[float]("minutes")

@@ -134,6 +134,10 @@ class FragmentSchedule:
         """The earliest due time, or None if all fragments have open rounds."""
         return self._waiting[0][0] if self._waiting else None
 
+    def nth_due(self, count: int) -> int:
+        """Return the due time of the last of the next `count` fragments."""
+        return heapq.nsmallest(count, self._waiting)[-1][0]
+
     def pop(self) -> FragmentId:
         """Remove and return the fragment that is due first."""
         return heapq.heappop(self._waiting)[1]

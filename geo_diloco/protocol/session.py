@@ -30,6 +30,7 @@ from geo_diloco.protocol.messages import (
     Message,
     RoundOpen,
     ShareGrant,
+    TrainingLimit,
     Welcome,
 )
 from geo_diloco.protocol.reasons import Text, Why
@@ -52,6 +53,7 @@ class Session:
     ) -> None:
         self._collector = collector
         self._syncer_knows_collectors = False
+        self._syncer_knows_limits = False
         self.collectors: tuple[Collector, ...] = ()
         """The syncer's last `CollectorTable`."""
         self._hello_info = info
@@ -66,9 +68,12 @@ class Session:
 
     # -- connections ----------------------------------------------------------------------------------------------
 
-    def connected(self, peer: PeerId, now: MonoMs, *, knows_collectors: bool = False) -> list[Effect]:
+    def connected(
+        self, peer: PeerId, now: MonoMs, *, knows_collectors: bool = False, knows_limits: bool = False
+    ) -> list[Effect]:
         self.disconnected()
         self.syncer, self._syncer_knows_collectors = peer, knows_collectors
+        self._syncer_knows_limits = knows_limits
         self._chain.reset_gap_request()
         return self.send_hello(now)
 
@@ -145,6 +150,7 @@ class Session:
             undecided=() if learner is None else learner.undecided_ids(),
             proof=info.proof,
             holds=None if learner is None else learner.current_allotment(),
+            obeys_limits=learner is not None and self._syncer_knows_limits,
         )
         if self._syncer_knows_collectors:
             hello = replace(hello, collectors="uses" if self._collector is None else "offers")
@@ -184,6 +190,8 @@ class Session:
                 return [] if learner is None else [*learner.round_open(message)]
             case ShareGrant():
                 return [] if learner is None else [*learner.shares_granted(message)]
+            case TrainingLimit():
+                return [] if learner is None else [*learner.limited(message)]
             case Decision():
                 return [] if learner is None else [*learner.decision(message)]
             case CollectorTable():
@@ -201,5 +209,6 @@ class Session:
         if welcome.head_seq > self._chain.election.head.rank.seq:
             effects.append(self._chain.fetch_missing())
         if self._learner is not None:
+            effects += self._learner.limit.welcomed(syncer_sets_limits=self._syncer_knows_limits)
             effects += self._learner.welcomed(event.sender, event.branch, event.term, welcome)
         return effects

@@ -2,7 +2,8 @@
 
 The script owns the model, the optimizer and the loop. The node's thread owns the sockets, the disk and the protocol.
 After each inner step, `step` reports progress and executes the node's pending orders: sample a delta, adopt a version
-or stop. It waits for the network only in lockstep, the deterministic mode for tests and research.
+or stop. It waits for the network only at the end of a run, and in lockstep, the deterministic mode for tests and
+research.
 
 The learner reaches the node only through a `NodePort`.
 """
@@ -22,7 +23,15 @@ from torch.optim.lr_scheduler import LRScheduler
 from geo_diloco.errors import ModelError, UserError
 from geo_diloco.manifest import FragmentId, RunManifest
 from geo_diloco.numerics.fragments import BYTES_PER_ELEMENT, Layout
-from geo_diloco.protocol.events import Paused, SiteEvaluated, StopRequested, Unpaused, WorkDiscarded
+from geo_diloco.protocol.events import (
+    LimitLifted,
+    LimitReached,
+    Paused,
+    SiteEvaluated,
+    StopRequested,
+    Unpaused,
+    WorkDiscarded,
+)
 from geo_diloco.protocol.schedule import lockstep_duties
 from geo_diloco.training.checkpoint.saving import Stateful
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
@@ -178,8 +187,8 @@ class Learner:
         """Report a finished optimizer step, and exchange weights with the run.
 
         The call may write newly merged weights into the model, set the learning rates and save a checkpoint. It blocks
-        while the peer is paused, and waits for the network only in lockstep. With gradient accumulation, call it once
-        per optimizer step.
+        while the peer is paused, and once this learner's part of the run is trained. Otherwise it waits for the network
+        only in lockstep. With gradient accumulation, call it once per optimizer step.
 
         Args:
             tokens: The number of tokens that this rank trained on in the step, at least 1. It weights the learner's
@@ -202,10 +211,41 @@ class Learner:
             try:
                 accept = boundary.send(order)
             except StopIteration as stop:
-                return bool(stop.value) or (bool(self.control.pause_reasons) and self.wait_if_paused())
+                return bool(stop.value) or self._wait_for_next_step()
             began = self._setup.clock()
             order = self._port.wait_order(accept)
             self.seconds_waited += self._setup.clock() - began
+
+    def _wait_for_next_step(self) -> bool:
+        """Block while the peer is paused or at its limit. Return True if training should end."""
+        while self.control.pause_reasons or self._is_at_limit():
+            if self.wait_if_paused() or self._wait_at_limit():
+                return True
+        return False
+
+    def _is_at_limit(self) -> bool:
+        token_limit = getattr(self._port, "token_limit", None)  # a script's own port may predate limits
+        return token_limit is not None and self.num_tokens >= token_limit
+
+    def _wait_at_limit(self) -> bool:
+        """Follow the run without training until the limit is raised or the peer pauses. Returns `should_stop`."""
+        if not self._is_at_limit():
+            return False
+        self._executor.finish()
+        self._port.send(LimitReached())
+        while True:
+            token_limit = self._port.token_limit
+            should_stop = self.should_stop()
+            self._follow_run()
+            if should_stop or self.finished:
+                return True
+            if self.control.pause_reasons or not self._is_at_limit():
+                break
+            self._port.wait_at_limit(token_limit, PAUSE_POLL_S)
+        self._port.send(LimitLifted())
+        self._set_rates()
+        self._step_started_at = self._setup.clock()
+        return False
 
     def should_stop(self) -> bool:
         """Check whether training should end. Unlike `step`, this may be called between micro-batches.

@@ -106,6 +106,10 @@ class NodePort(Protocol):
     def is_saving(self) -> bool:
         """Whether a checkpoint is still being written."""
 
+    @property
+    def token_limit(self) -> int | None:
+        """The cumulative tokens at which the learner waits, near the end of a run; None if there is no limit."""
+
     def estimate_save_s(self, num_bytes: int) -> float | None:
         """Seconds until a checkpoint of this size would be on disk; None before the first measurement."""
 
@@ -123,6 +127,9 @@ class NodePort(Protocol):
 
     def wait_over(self, limit_s: float) -> None:
         """Block for `limit_s`, or until training ends or the node fails. Orders stay queued."""
+
+    def wait_at_limit(self, token_limit: int | None, limit_s: float) -> None:
+        """Block for `limit_s`, or until there is an order, the limit is no longer `token_limit`, or training ends."""
 
     def wait_order(self, accept: Accept) -> Order | None:
         """Block until an order matches `accept`, then remove and return it. Returns None once training has ended."""

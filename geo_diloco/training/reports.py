@@ -35,6 +35,7 @@ class Reporter:
 
     is_over = False
     is_saving = False
+    token_limit: int | None = None
 
     def note(self, topic: str, text: str, level: Level = "info") -> None:
         """Write a message to the log. By default there is none, and the message is dropped."""
@@ -45,6 +46,9 @@ class Reporter:
 
     def estimate_save_s(self, num_bytes: int) -> float | None:
         return None
+
+    def wait_at_limit(self, token_limit: int | None, limit_s: float) -> None:
+        """Return at once. Only a subclass that sets `token_limit` needs to block."""
 
     def wait_released(self, limit_s: float) -> bool:
         return True

@@ -30,6 +30,7 @@ from geo_diloco.protocol.effects import (
     Adopt,
     DiscardWork,
     ForgetBlob,
+    LimitTraining,
     PersistAccounts,
     RefusedForGood,
     Reset,
@@ -126,6 +127,7 @@ class LearnerHandler:
         return {
             StartTraining: self._start_training,
             TakeSample: lambda effect: self.mailbox.post(SampleOrder(effect.fragment, effect.round)),
+            LimitTraining: lambda effect: self.mailbox.set_token_limit(effect.tokens),
             Upload: self._start_upload,
             Adopt: self._adopt,
             Reset: self._adopt,

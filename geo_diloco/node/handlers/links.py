@@ -190,7 +190,8 @@ class Links:
 
     def _report_connected(self, link: ControlLink, *, seeking: bool) -> None:
         knows_collectors = seeking and link.release is not None and link.release.knows_collectors
-        self._driver.feed(Connected(link.peer, seeking, knows_collectors))
+        knows_limits = seeking and link.release is not None and link.release.knows_limits
+        self._driver.feed(Connected(link.peer, seeking, knows_collectors, knows_limits))
 
     def _deliver(self, link: ControlLink, envelope: Envelope) -> None:
         self._driver.feed(

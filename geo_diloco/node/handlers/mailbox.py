@@ -1,7 +1,8 @@
 """Passes orders from the node thread to the training thread, and reports back.
 
-Neither side blocks on orders or reports, except in lockstep mode. A batch of reports wakes the event loop once. If the
-loop falls behind, consecutive step reports collapse into the newest; their counts are cumulative.
+Neither side blocks on orders or reports, except in lockstep mode and at the limit of training. A batch of reports wakes
+the event loop once. If the loop falls behind, consecutive step reports collapse into the newest; their counts are
+cumulative.
 
 At most one Theta per fragment and one checkpoint wait here, however long the other side is busy.
 """
@@ -111,6 +112,11 @@ class Mailbox(Reporter):
     def set_progress(self, progress: float) -> None:
         self._progress = progress
 
+    def set_token_limit(self, tokens: int | None) -> None:
+        with self._changed:
+            self.token_limit = tokens
+            self._changed.notify_all()
+
     def set_resume(self, step: int, tokens: int) -> None:
         self._resume = (step, tokens)
 
@@ -147,6 +153,10 @@ class Mailbox(Reporter):
     def wait_over(self, limit_s: float) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self.is_over, limit_s)
+
+    def wait_at_limit(self, token_limit: int | None, limit_s: float) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._orders or self.is_over or self.token_limit != token_limit, limit_s)
 
     def wait_released(self, limit_s: float) -> bool:
         with self._changed:

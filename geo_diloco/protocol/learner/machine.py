@@ -1,9 +1,9 @@
 """Decide when a learner samples, uploads and adopts.
 
 The training thread only reports inner-step boundaries and executes effects; this machine keeps the token accounts
-(`accounts.py`). A learner never waits for another peer. It samples when a round opens and it has new work, uploads the
-delta (`uplink.py`), and adopts versions in order (`adoption.py`). It has at most one undecided contribution per
-fragment, so it samples a fragment again only after the previous sample was merged or refused.
+(`accounts.py`). A learner waits for other peers only at the end of a run (`limit.py`). It samples when a round opens
+and it has new work, uploads the delta (`uplink.py`), and adopts versions in order (`adoption.py`). It has at most one
+undecided contribution per fragment, so it samples a fragment again only after the previous one was merged or refused.
 """
 
 from __future__ import annotations
@@ -44,11 +44,13 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.learner.accounts import Account
 from geo_diloco.protocol.learner.adoption import Adoptions, ResumePoint
 from geo_diloco.protocol.learner.downlink import Downlink
+from geo_diloco.protocol.learner.limit import Limit, unmerged_tokens
 from geo_diloco.protocol.learner.uplink import Uplink
 from geo_diloco.protocol.learner.uploads import Uploads
 from geo_diloco.protocol.messages import (
     Activity,
     Allotment,
+    Backlog,
     Collector,
     Commit,
     Contribution,
@@ -60,6 +62,7 @@ from geo_diloco.protocol.messages import (
     RoundOpen,
     Sampled,
     ShareGrant,
+    TrainingLimit,
     Welcome,
 )
 from geo_diloco.protocol.reasons import Text, Why, all_of
@@ -68,7 +71,7 @@ from geo_diloco.protocol.shares.holder import ShareHolder
 from geo_diloco.protocol.status import FragmentTokens, TrainingStatus
 
 NO_ROUND = 0
-"""The round number of work that a paused or leaving learner submits without a request."""
+"""The round number of work that a stopped learner submits without a request."""
 HAND_IN_SAMPLES_MAX = 2
 """The most samples that wait in memory for the encoder while a stopping learner submits all fragments."""
 
@@ -130,6 +133,8 @@ class LearnerMachine:
         self.uploads = Uploads()
         self._uplink = Uplink(rules, ledger)
         self.downlink = Downlink()
+        self.limit = Limit()
+        self._reported_backlog: Backlog | None = None
         self._adoptions = Adoptions(peer, ledger)
         self._resume_point = ResumePoint(ledger)
 
@@ -297,13 +302,13 @@ class LearnerMachine:
 
     @property
     def _is_stopped(self) -> bool:
-        return self._activity != "training" and not self._sync.lockstep
+        return (self._activity != "training" or self.limit.has_stopped) and not self._sync.lockstep
 
     def _has_work(self, account: Account) -> bool:
         return account.has_work(self.step, self.tokens) and self.step >= self._resample_step.get(account.fragment, 0)
 
     def hand_in(self) -> list[Effect]:
-        """While paused or leaving, sample all unmerged work without waiting for rounds. Called after every event."""
+        """While stopped, sample all unmerged work without waiting for rounds. Called after every event."""
         effects: list[Effect] = []
         for account in self.accounts if self._is_stopped and self._syncer is not None else ():
             if len(self._sampling) + len(self._encoding) >= HAND_IN_SAMPLES_MAX:
@@ -314,12 +319,48 @@ class LearnerMachine:
                     round=NO_ROUND, fragment=p, attempt=1, version=head.version, base=head.base, collect_at=""
                 )
                 effects.append(TakeSample(p, NO_ROUND))
-        return effects
+        return effects + self._report_backlog()
 
     def discarded(self, event: WorkDiscarded) -> list[Effect]:
         self._advance_counts(event.step, event.tokens, None)
         accounts = self.accounts if event.fragment is None else [self.accounts[event.fragment]]
         return [each for account in accounts for each in account.discard(event.step, event.tokens, event.reason)]
+
+    # -- the end of the run ---------------------------------------------------------------------------------------
+
+    def limited(self, limit: TrainingLimit) -> list[Effect]:
+        """Obey a limit. The syncer repeats one while it waits for this learner, in case a message was lost."""
+        if not self.limit.is_current(limit):
+            if limit.is_closing:
+                self._resample_step.clear()
+            return self.limit.set(limit)
+        if self._syncer is None or not (self.limit.is_waiting or self._is_stopped):
+            return []
+        self._reported_backlog = None
+        return self._retry_failed_uploads()
+
+    def set_waiting(self, is_waiting: bool) -> list[Effect]:
+        """Tell the syncer that the training thread has reached its limit, or goes on."""
+        self.limit.is_waiting = is_waiting
+        return [*self.report_shares(), *self._send_if_connected(self._progress())]
+
+    def _report_backlog(self) -> list[Effect]:
+        """Report a changed backlog while there are no steps, which would otherwise prompt the reports."""
+        is_idle = self.limit.is_waiting or (self._is_stopped and self.limit.is_closing)
+        if not is_idle or self._backlog() == self._reported_backlog:
+            return []
+        return self._send_if_connected(self._progress())
+
+    def _backlog(self) -> Backlog | None:
+        if not self.limit.syncer_sets_limits:
+            return None
+        owed = (each.fragment for each in self.accounts if each.undecided is not None or self._has_work(each))
+        return Backlog(
+            seq=self._ledger.seq,
+            tokens=unmerged_tokens(self.accounts, self.tokens, self._ledger, self._adoptions.is_committed),
+            is_waiting=self.limit.is_waiting,
+            fragments=tuple(owed) if self._is_stopped else None,
+        )
 
     # -- rounds ---------------------------------------------------------------------------------------------------
 
@@ -496,7 +537,8 @@ class LearnerMachine:
             return []  # the chain outranks a refusal
         blob = undecided.contribution.blob
         dropped = account.refuse()
-        if not self._is_stopped or undecided.contribution.round == NO_ROUND:
+        is_superseded = self.limit.is_closing and message.id.last_step < self.step
+        if not is_superseded and (not self._is_stopped or undecided.contribution.round == NO_ROUND):
             self._resample_step[account.fragment] = self.step + self._interval_steps()
         self.uploads.remove(blob)
         if message.verdict == "rejected":
@@ -575,6 +617,7 @@ class LearnerMachine:
         return rules_at(self._rules, self._ledger.amended).sync.interval_steps
 
     def _progress(self) -> Progress:
+        self._reported_backlog = self._backlog()
         return Progress(
             step=self.step,
             tokens=self.tokens,
@@ -586,6 +629,7 @@ class LearnerMachine:
             uplink=self.uplink(),
             activity=self._activity,
             heldout=self._heldout,
+            backlog=self._reported_backlog,
         )
 
     def uplink(self) -> Text:

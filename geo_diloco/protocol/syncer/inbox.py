@@ -140,6 +140,10 @@ class Inbox:
     def of_peer(self, peer: PeerId) -> list[InboxItem]:
         return [self._held[fragment][peer] for fragment in sorted(self._held) if peer in self._held[fragment]]
 
+    def ready(self) -> list[InboxItem]:
+        """Return the valid contributions to all fragments."""
+        return [item for items in self._held.values() for item in items.values() if item.ready]
+
     def uploading(self, peer: PeerId) -> FragmentId | None:
         """Return the first fragment for which the peer has announced a blob that has not arrived, if any."""
         return next((item.contribution.id.fragment for item in self.of_peer(peer) if not item.arrived), None)

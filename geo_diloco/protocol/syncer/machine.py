@@ -61,6 +61,7 @@ from geo_diloco.protocol.reasons import Reason, Text, Why
 from geo_diloco.protocol.status import Bottleneck, LearnerStatus, RoundStatus, StandingStatus, Waiting
 from geo_diloco.protocol.syncer.allocator import ShareAllocator
 from geo_diloco.protocol.syncer.cadence import Cadence
+from geo_diloco.protocol.syncer.closing import Closing
 from geo_diloco.protocol.syncer.collectors import Collectors
 from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryFactory, EntryQueue, TermInfo, no_gate
 from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
@@ -95,6 +96,7 @@ class SyncerMachine:
         self._collectors = Collectors(
             term_info.peer, ledger, self._membership, self._inbox, self._rounds, term_info.standbys
         )
+        self._closing = Closing(ledger, self._membership, self._inbox, self._rounds)
         self._entry_queue = EntryQueue(term_info.run, term_info.term, ledger)
         self._rollback_queue = RollbackQueue(ledger)
         self._serving = False
@@ -203,6 +205,7 @@ class SyncerMachine:
             self._standings.begin(self._ledger)
         self._allocator.begin(now)
         self._rounds.begin(now)
+        self._closing.begin(now)
 
     def end(self, reason: Text) -> list[Effect]:
         """End the term: drop all undecided contributions and tell the connected peers to look for another syncer."""
@@ -259,22 +262,34 @@ class SyncerMachine:
                 effects += self._inbox.left(peer)
             self._membership.expire_silent(now)
             effects += self._collectors.advance(now)
-            self._rounds.move_clock(now)
+            self._rounds.move_clock(now, is_stopped=self._closing.has_begun)
             if self._membership.median_us(reported_only=True) is not None:
                 self._stop_rule.begin(self._ledger, now)
             self._stop_rule.check(self._ledger, now)
             if self._rollback_queue.hold_reason:
                 self._roll_back()
             elif not self._draining:
-                effects += self._rounds.open_due(now) if self._stop_rule.reason is None else []
-                effects += self._collectors.route(self._rounds.close_due(now, ending=self._stop_rule.reason), now)
-                effects += self._evaluate(now)
-                self._finish_if_done()
+                effects += self._advance_rounds(now)
+                if not self._closing.is_under_way:
+                    effects += self._evaluate(now)
+                    self._finish_if_done()
                 is_due = self._allocator.deadline is not None and now >= self._allocator.deadline
                 if (is_due or self._standings.is_urgent) and self._entry_queue.idle():
                     self._draft(self._lease_change)
         self.deadline = self._next_deadline(now)
         return effects
+
+    def _advance_rounds(self, now: MonoMs) -> list[Effect]:
+        ending = self._stop_rule.reason
+        had_begun = self._closing.has_begun
+        effects = self._collectors.route(self._closing.advance(now, is_ending=ending is not None), now)
+        if self._closing.has_begun:
+            return effects
+        if had_begun:
+            self._rounds.move_clock(now)
+        if ending is None:
+            effects += self._rounds.open_due(now, scheduled_max=self._closing.scheduled_rounds_max())
+        return effects + self._collectors.route(self._rounds.close_due(now, ending=ending), now)
 
     def _roll_back(self) -> None:
         if not (self._draining or self._rounds.is_merging()):
@@ -296,8 +311,10 @@ class SyncerMachine:
             self._evaluation_schedule.deadline,
             self._membership.next_share_expiry(),
             self._stop_rule.deadline,
+            self._closing.deadline,
         ]
-        deadlines += self._rounds.deadlines(now, is_ending=self._stop_rule.reason is not None)
+        opens_no_rounds = self._stop_rule.reason is not None or self._closing.has_begun
+        deadlines += self._rounds.deadlines(now, is_ending=opens_no_rounds or self._closing.reserves_commits)
         deadlines.append(self._allocator.deadline)
         known = [each for each in deadlines if each is not None and each > now]
         return MonoMs(min(known)) if known else None
@@ -321,7 +338,10 @@ class SyncerMachine:
         if isinstance(entry, Open):
             self._opened_seq = entry.header.seq
         if isinstance(entry, Amendment):
+            stop = self._rules.stop
             self._rules = self.amendment_queue.sealed(entry)
+            if self._rules.stop != stop:
+                self._closing.stop_rule_changed()
             self._rounds.amend(self._rules)
             self._weight_policy.amend(self._rules)
             if entry.changes.every_seconds is not None or entry.changes.sequences is not None:
@@ -402,6 +422,7 @@ class SyncerMachine:
         self._weight_policy.register(sender, now)
         self._allocator.disconnected(sender, now)  # it asks for shares anew after every Welcome
         member = self._membership.hello(sender, event.boot, hello, now)
+        self._closing.greeted(sender)
         effects = self._inbox.drop_forgotten(sender, hello.undecided)
         effects += self._collectors.hello(sender, hello, now)
         merged_until = self._inbox.merged_or_merging(sender)
@@ -496,6 +517,7 @@ class SyncerMachine:
         effects: list[Effect] = []
         round_ = self._rounds.get(entry.fragment)
         assert round_ is not None
+        self._membership.committed(entry)
         for item in self._rounds.committed(entry, now).taken:
             self._membership.merged(item.contribution.id.peer, item.contribution.cursor)
             effects += self._inbox.remove(item)
@@ -562,6 +584,8 @@ class SyncerMachine:
         if not member.live(now):
             return Why.SILENT()
         uploading = self._inbox.uploading(peer)
+        if member.is_waiting and uploading is None:
+            return Why.AT_LIMIT()
         return Why.TRAINING() if uploading is None else Why.UPLOADING(uploading)
 
     def deadline_ms(self, now: MonoMs) -> int | None:
@@ -595,6 +619,8 @@ class SyncerMachine:
             reason = Why.LEAVING() if self._draining else Why.TERM_NOT_OPEN()
         elif self._rollback_queue.hold_reason:
             reason = self._rollback_queue.hold_reason
+        elif self._closing.is_under_way:
+            reason = self._closing.reason()
         elif self._stop_rule.reason is not None:
             reason = Why.RUN_ENDING(self._stop_rule.reason)
         else:

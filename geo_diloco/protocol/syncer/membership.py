@@ -11,12 +11,14 @@ one of them may have timed out. `take_changed` lists the peers whose state in a 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
+from collections import deque
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
+from typing import NamedTuple
 
-from geo_diloco.manifest import BootId, FragmentId, MonoMs, PeerId
+from geo_diloco.manifest import BootId, FragmentId, MonoMs, PeerId, Seq
 from geo_diloco.protocol.chain.plausibility import Pace
-from geo_diloco.protocol.messages import Activity, Allotment, Hello, Progress
+from geo_diloco.protocol.messages import Activity, Allotment, Backlog, Commit, Hello, Progress, TrainingLimit
 from geo_diloco.protocol.reasons import Reason, Text
 from geo_diloco.protocol.schedule import MICRO, live_for_ms, moving_average
 from geo_diloco.protocol.status import LearnerStatus
@@ -34,6 +36,14 @@ PASSES_MAX = 2**20
 NEVER = MonoMs(2**62)
 RATE_WINDOW_MS = 15_000
 """The tokens per second in `status` are averaged over one to two of these windows."""
+MERGES_MAX = 256
+"""How many of a learner's merges since its last report are remembered."""
+
+
+class RecentMerge(NamedTuple):
+    seq: Seq
+    fragment: FragmentId
+    tokens: int
 
 
 @dataclass(slots=True)
@@ -74,6 +84,26 @@ class Member:
     """The learner's step at its last delivery, or at its first `Hello`."""
     is_demoted: bool = False
     """Whether the learner delayed a round without delivering. Its claimed speed is then ignored until it delivers."""
+    obeys_limits: bool = False
+    limit: TrainingLimit | None = None
+    """The last limit that was sent over the current connection."""
+    limit_sent_at: MonoMs = MonoMs(0)
+    backlog: Backlog | None = None
+    """The last backlog that was reported over the current connection."""
+    merges: deque[RecentMerge] = field(default_factory=lambda: deque(maxlen=MERGES_MAX))
+    """The learner's merged work that `backlog` may still include."""
+    missed_closing: bool = False
+    """Whether a closing round waited for the learner in vain. Its backlog is then ignored until it delivers."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the learner stands at its limit."""
+        return self.backlog is not None and self.backlog.is_waiting
+
+    @property
+    def owed(self) -> tuple[FragmentId, ...] | None:
+        """The fragments for which a stopped learner has work, or None if it has not reported that it stopped."""
+        return None if self.backlog is None else self.backlog.fragments
 
     @property
     def pace(self) -> Pace:
@@ -117,8 +147,8 @@ class Member:
 
     @property
     def live_until(self) -> MonoMs:
-        """The time until which the learner stays live without another report."""
-        return MonoMs(self.last_seen_at + live_for_ms(self.step_time_us))
+        """The time until which the learner stays live without another report. One at its limit has none to make."""
+        return NEVER if self.is_waiting else MonoMs(self.last_seen_at + live_for_ms(self.step_time_us))
 
     def live(self, now: MonoMs) -> bool:
         return self.connected and self.is_active and now <= self.live_until
@@ -158,6 +188,15 @@ class Membership:
         self._changed: dict[PeerId, None] = {}
         self._rate_changed: dict[PeerId, None] = {}
         self._shares = [_Share() for _ in range(num_shares)]
+        self._waiting: set[PeerId] = set()
+        """The connected learners that stand at their limit."""
+
+    def __len__(self) -> int:
+        return len(self._members)
+
+    @property
+    def num_waiting(self) -> int:
+        return len(self._waiting)
 
     def __getitem__(self, peer: PeerId) -> Member:
         return self._members[peer]
@@ -261,6 +300,8 @@ class Membership:
             self._members[peer] = known
         known.connected, known.disconnected_at, known.last_seen_at, known.said_goodbye = True, None, now, False
         known.activity = "training"  # a paused learner says so again after every Welcome
+        known.obeys_limits = hello.trains and hello.obeys_limits
+        known.limit = known.backlog = None
         known.step, known.tokens = max(known.step, hello.step), max(known.tokens, hello.tokens)
         if known.trains:
             known.allotment = self._allot(known)
@@ -276,6 +317,12 @@ class Membership:
             return
         if progress.step > member.step or member.step_time_us == 0:
             member.last_seen_at = now
+        was_waiting = member.is_waiting
+        member.backlog = progress.backlog if member.obeys_limits else None
+        if member.is_waiting != was_waiting:
+            member.last_seen_at = now
+        while member.merges and (member.backlog is None or member.merges[0].seq <= member.backlog.seq):
+            member.merges.popleft()
         if member.activity != progress.activity:
             member.activity, member.last_seen_at, member.rate_windows = progress.activity, now, ()
             member.sampled.clear()
@@ -305,12 +352,19 @@ class Membership:
         member = self._members.get(peer)
         if member is not None:
             member.delivered_step = member.step
+            member.missed_closing = False
             self.set_demoted(member, False, now)
         times = None if member is None else member.sampled.pop(fragment, None)
         if member is not None and times is not None:
             member.delivery_ms = moving_average(member.delivery_ms, now - times[0])
             member.sample_to_delivery_ms = moving_average(member.sample_to_delivery_ms, now - times[1])
             self._changed[peer] = None
+
+    def committed(self, entry: Commit) -> None:
+        """Record the merged work that the participants' backlogs still include."""
+        for each in entry.participants:
+            if (member := self._members.get(each.peer)) is not None and member.obeys_limits:
+                member.merges.append(RecentMerge(entry.header.seq, entry.fragment, each.tokens_unmerged))
 
     def disconnected(self, peer: PeerId, now: MonoMs) -> None:
         member = self._members.get(peer)
@@ -358,6 +412,9 @@ class Membership:
         """Update the live set, the step times and the cadence after a change to one member."""
         peer, counted = member.peer, self._live.get(member.peer)
         self._rate_changed[peer] = None
+        self._waiting.discard(peer)
+        if member.connected and member.is_waiting:
+            self._waiting.add(peer)
         step_time_us = member.step_time_us if member.live(now) else None
         if step_time_us is not None:
             self._next_expiry = min(self._next_expiry, member.live_until)

@@ -89,6 +89,9 @@ class OpenRounds:
         for round_ in self._rounds.values():
             round_.due_again = rescale(round_.due_again)
 
+    def __len__(self) -> int:
+        return len(self._rounds)
+
     def get(self, fragment: FragmentId) -> Round | None:
         return self._rounds.get(fragment)
 
@@ -99,14 +102,25 @@ class OpenRounds:
     def is_merging(self) -> bool:
         return any(round_.closing is not None for round_ in self._rounds.values())
 
+    def num_merging(self) -> int:
+        return sum(round_.closing is not None for round_ in self._rounds.values())
+
     def history(self) -> tuple[RoundStatus, ...]:
         """Return the most recently committed rounds."""
         return tuple(self._history)
 
     # -- time -----------------------------------------------------------------------------------------------------
 
-    def move_clock(self, now: MonoMs) -> None:
-        self._clock.advance(now, self.pacer.step_us())
+    def move_clock(self, now: MonoMs, *, is_stopped: bool = False) -> None:
+        self._clock.advance(now, None if is_stopped else self.pacer.step_us())
+
+    def due(self, fragment: FragmentId) -> int:
+        """Return when the fragment's next round is due by the inner clock; 0 if it is open."""
+        return 0 if fragment in self._rounds else self._schedule.due(fragment)
+
+    def ms_until_due(self, count: int) -> int | None:
+        """Return the time until `count` more rounds are due, or None if the clock is stopped."""
+        return self._clock.ms_until(self._schedule.nth_due(count))
 
     def deadlines(self, now: MonoMs, *, is_ending: bool) -> list[MonoMs]:
         """Return the times at which a round may open or close without an event."""
@@ -125,7 +139,8 @@ class OpenRounds:
 
     # -- opening --------------------------------------------------------------------------------------------------
 
-    def open_due(self, now: MonoMs) -> list[Effect]:
+    def open_due(self, now: MonoMs, *, scheduled_max: int | None = None) -> list[Effect]:
+        """Open the rounds that are due, but at most `scheduled_max` of those that only the schedule asks for."""
         sync = self.rules.sync
         effects: list[Effect] = []
         for fragment in sorted(self._flush_rates):
@@ -134,7 +149,8 @@ class OpenRounds:
                 effects += self._open(fragment, now)
         if not sync.lockstep and not self._membership.num_live(now):
             return effects
-        while (due := self._schedule.next_due) is not None:
+        open_max = len(self._ledger.heads) if scheduled_max is None else len(self._rounds) + scheduled_max
+        while (due := self._schedule.next_due) is not None and len(self._rounds) < open_max:
             has_room = len(self._rounds) < sync.rounds_in_flight_max
             if not sync.lockstep and not (has_room and due <= self._clock.micro_steps):
                 break
@@ -142,15 +158,18 @@ class OpenRounds:
         return effects
 
     def _open(self, fragment: FragmentId, now: MonoMs) -> list[Effect]:
+        round_ = self._add_round(fragment, now, self._clock.micro_steps + self.rules.sync.interval_steps * MICRO)
+        self.pacer.opened(round_, lambda peer: self._inbox.uploading(peer) is None, now)
+        return self._request_deltas(round_)
+
+    def _add_round(self, fragment: FragmentId, now: MonoMs, due_again: int) -> Round:
         head = self._ledger.heads[fragment]
         self._number += 1
-        due_again = self._clock.micro_steps + self.rules.sync.interval_steps * MICRO
         round_ = Round(self._number, fragment, head.version, head.base, now, due_again)
         self._rounds[fragment] = round_
         for peer in [*self._membership.live_peers(), *self._inbox.of_fragment(fragment)]:
             self._update_tally(round_, peer)
-        self.pacer.opened(round_, lambda peer: self._inbox.uploading(peer) is None, now)
-        return self._request_deltas(round_)
+        return round_
 
     def _request_deltas(self, round_: Round) -> list[Effect]:
         message, ledger = self.round_open_message(round_), self._ledger
@@ -167,6 +186,37 @@ class OpenRounds:
             collect_at="",
             progress_ms=progress_every_ms(learners=len(self._membership.live_peers())),
         )
+
+    # -- closing rounds -------------------------------------------------------------------------------------------
+
+    def open_last(self, fragment: FragmentId, now: MonoMs) -> list[Effect]:
+        """Make the fragment's open round its closing round, or open one, which keeps the fragment's phase."""
+        effects: list[Effect] = []
+        if fragment not in self._rounds:
+            due = self._schedule.due(fragment)
+            self._schedule.remove(fragment)
+            effects = self._request_deltas(self._add_round(fragment, now, due))
+        self._rounds[fragment].is_last = True
+        return effects
+
+    def close_last(self, fragment: FragmentId, now: MonoMs) -> tuple[list[Effect], bool]:
+        """Merge the fragment's valid work, if it makes a quorum. Also returns whether the merge has begun."""
+        quorum = self.rules.sync.quorum
+        if len(self._valid_items(fragment)) < quorum:
+            return [], False
+        effects = self.open_last(fragment, now)
+        round_ = self._rounds[fragment]
+        self._update_tallies()
+        effects += self._screen(round_, now)[0]
+        valid = self._valid_items(fragment)
+        if len(valid) < quorum:
+            return effects, False
+        num_fresh = sum(item.contribution.id.base == round_.base for item in valid)
+        reason = Why.CLOSING_ROUND() if num_fresh >= quorum else Why.HANDED_IN_LATE()
+        return [*effects, self._close(round_, now, reason)], True
+
+    def _valid_items(self, fragment: FragmentId) -> list[InboxItem]:
+        return [item for item in self._inbox.of_fragment(fragment).values() if item.ready]
 
     # -- who has delivered ----------------------------------------------------------------------------------------
 
@@ -373,8 +423,7 @@ class OpenRounds:
     def _may_commit_more(self) -> bool:
         """Return whether another merge fits within the run's commit limit, counting the running merges."""
         limit = self.rules.stop.commits
-        under_way = sum(round_.closing is not None for round_ in self._rounds.values())
-        return limit == 0 or self._ledger.num_commits + under_way < limit
+        return limit == 0 or self._ledger.num_commits + self.num_merging() < limit
 
     def _close(self, round_: Round, now: MonoMs, reason: Text) -> Merge:
         items, live = self._inbox.of_fragment(round_.fragment), self._contributors(round_.fragment, now)
@@ -438,7 +487,8 @@ class OpenRounds:
         closing = round_.closing
         assert closing is not None
         self._schedule.push(entry.fragment, round_.due_again)
-        self.pacer.committed(round_, entry, self.rules.sync, now)
+        if not round_.is_last:
+            self.pacer.committed(round_, entry, self.rules.sync, now)
         if self._flush_rates.pop(entry.fragment, None) is not None:
             for peer, item in self._inbox.of_fragment(entry.fragment).items():
                 if not item.merging:

@@ -57,6 +57,8 @@ class Round:
     due_again: int
     """Reading of the inner clock, in micro-steps, at which the fragment is due again."""
     attempt: int = 1
+    is_last: bool = False
+    """Whether it served as a closing round, whose timing says nothing about the run's load."""
     sampled: dict[PeerId, int] = field(default_factory=dict)
     """For each learner that sent `Sampled`, the milliseconds from opening the round to that message."""
     quorum_at: MonoMs | None = None

@@ -124,7 +124,9 @@ class WeightPolicy:
 
     def _claimed_rate(self, peer: PeerId) -> int:
         member, cadence = self._membership.live_member(peer), self._membership.cadence
-        return 0 if member is None or cadence is None else cadence.rate(member.pace)
+        if member is None or cadence is None or member.is_waiting:
+            return 0
+        return cadence.rate(member.pace)
 
     def begin(self, *, away_ms: int) -> None:
         """Start the term. The run had no syncer for the last `away_ms`."""

@@ -84,6 +84,11 @@ class PeerRelease:
         """Whether the release accepts the messages of collectors. Older ones share a run without using any."""
         return not self.is_before("0.5.0")
 
+    @property
+    def knows_limits(self) -> bool:
+        """Whether the release accepts `TrainingLimit` and `Backlog`. Older learners train until the end."""
+        return not self.is_before("0.6.0")
+
     def __str__(self) -> str:
         return f"geo-diloco {self.version} (wire {self.wire})"
 

@@ -48,6 +48,7 @@ from geo_diloco.protocol.messages import (
     Audited,
     AuditReport,
     AuditRequest,
+    Backlog,
     BlobRef,
     Collector,
     CollectorTable,
@@ -73,6 +74,7 @@ from geo_diloco.protocol.messages import (
     ShareCursor,
     ShareGrant,
     ShareReport,
+    TrainingLimit,
     Welcome,
 )
 from geo_diloco.sim.protocol.chain_checkers import lineage_at, roster_at
@@ -228,6 +230,7 @@ class HostilePeers(Watch):
             Decision(id=claim, verdict="rejected", reason="a lie"),
             ShareReport(shares=shares, wanted=10**6),
             ShareGrant(seq=Seq(10**6), shares=shares),
+            TrainingLimit(tokens=0, is_closing=True),
             Goodbye(reason="not really"),
             Durable(seq=target.core.election.head.rank.seq, digest=target.core.election.head.digest),
             Welcome(head_seq=Seq(10**6), head_digest=base, merged_until=(), resume_step=HUGE, allotment=None),
@@ -264,6 +267,7 @@ class HostilePeers(Watch):
             head_seq=Seq(10**9),
             undecided=(claim,),
             proof="",
+            obeys_limits=True,
         )
 
     def _progress(self) -> Progress:
@@ -274,6 +278,7 @@ class HostilePeers(Watch):
             upload_bytes_per_s=-1,
             loss=float("nan"),
             cursor=HUGE,
+            backlog=Backlog(seq=Seq(HUGE), tokens=self._rng.choice([-1, HUGE]), is_waiting=True, fragments=None),
         )
 
     def _ballot(self, target: Process, role: AccessRole) -> Message:

@@ -24,6 +24,7 @@ from geo_diloco.protocol.effects import (
     FetchFragment,
     ForgetBlob,
     KeepEntry,
+    LimitTraining,
     Merge,
     PersistAccounts,
     Prune,
@@ -388,6 +389,8 @@ class SimLearnerHandler:
     def perform(self, effect: Effect) -> bool:
         process, training = self._process, self.training
         match effect:
+            case LimitTraining():
+                training.token_limit = effect.tokens
             case StartTraining():
                 training.start(effect)
             case TakeSample():

@@ -7,7 +7,18 @@ from typing import Protocol
 
 from geo_diloco.manifest import FragmentId
 from geo_diloco.protocol.effects import Adopt, Reset, StartTraining, TakeSample
-from geo_diloco.protocol.events import Adopted, Event, Paused, SampleTaken, Saved, StepDone, Unpaused, WorkDiscarded
+from geo_diloco.protocol.events import (
+    Adopted,
+    Event,
+    LimitLifted,
+    LimitReached,
+    Paused,
+    SampleTaken,
+    Saved,
+    StepDone,
+    Unpaused,
+    WorkDiscarded,
+)
 from geo_diloco.protocol.schedule import Duty, lockstep_duties
 from geo_diloco.sim.protocol.context import ProcessContext
 from geo_diloco.sim.protocol.disk import Checkpoint
@@ -29,8 +40,8 @@ class ReportCallback(Protocol):
 
 
 class Training:
-    """Simulates a learner's training thread. It never waits between inner steps, except for the core's orders in
-    lockstep.
+    """Simulates a learner's training thread. It never waits between inner steps, except at its limit and for the
+    core's orders in lockstep.
     """
 
     def __init__(self, process: ProcessContext, step_ms: int, report: ReportCallback) -> None:
@@ -47,6 +58,8 @@ class Training:
         self._duties: deque[Duty] = deque()
         self.paused_until = 0
         self.has_diverged = self.is_handing_in = self._is_paused = False
+        self.token_limit: int | None = None
+        self._is_at_limit = False
         self._running = False
         self._finished = False
         self._save = 0
@@ -86,8 +99,12 @@ class Training:
             self._running = False
             self._save_now()
 
+    @property
+    def _is_idle(self) -> bool:
+        return self._is_paused or self.is_handing_in or self._is_at_limit
+
     def _next_step(self) -> None:
-        if self._is_paused or self.is_handing_in:
+        if self._is_idle:
             self._process.clock.after(IDLE_POLL_MS, self._end_step)
             return
         jitter_ms = 0 if self._sync.lockstep else self._process.clock.between(self._jitter_ms)
@@ -101,7 +118,7 @@ class Training:
         if process.is_frozen:
             self._next_step()
             return
-        if self._is_paused or self.is_handing_in:
+        if self._is_idle:
             self._boundary()
             return
         self.step += 1
@@ -128,6 +145,9 @@ class Training:
             self._report(Paused() if self._is_paused else Unpaused())
         while self._orders:
             self._carry_out(self._orders.popleft())
+        if self._is_at_limit != (self.token_limit is not None and self.tokens >= self.token_limit):
+            self._is_at_limit = not self._is_at_limit
+            self._report(LimitReached() if self._is_at_limit else LimitLifted())
         self._end_boundary()
 
     def _end_boundary(self) -> None:

@@ -129,10 +129,12 @@ class HostileInput(Watch):
 
 
 def test_hostile_peers_send_every_kind_of_message_and_entry_until_the_end():
-    run = Run(drawn_plan(1))
-    seen = HostileInput(run.world)
-    run.world.watches += (seen,)
-    outcome = run.go()
+    kinds = set()
+    for seed in (1, 2):
+        run = Run(replace(drawn_plan(seed), has_hostile_peers=True))
+        seen = HostileInput(run.world)
+        run.world.watches += (seen,)
+        assert run.go().ended_at_ms < seen.last_at
+        kinds |= seen.kinds
     messages = {each.__dataclass_fields__["kind"].default for each in get_args(Message)}
-    assert seen.kinds == messages | set(get_args(EntryKind))
-    assert seen.last_at > outcome.ended_at_ms
+    assert kinds == messages | set(get_args(EntryKind))

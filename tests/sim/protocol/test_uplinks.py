@@ -87,6 +87,8 @@ class TransferTimes(Watch):
 
     def handled(self, process, event, effects) -> None:
         now = process.clock.now
+        if now >= 120_000:  # the closing rounds share the links
+            return
         if isinstance(event, UploadDone):
             self.ms["to collector" if event.collector else "to syncer"].add(1000 * DELTA_BYTES // event.bytes_per_s)
         if isinstance(event, EntryStored) and (process, event.digest) in self._began_at:

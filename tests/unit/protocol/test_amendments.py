@@ -337,9 +337,12 @@ def commit_progress(syncing: Syncing, turn: int) -> float:
 
 
 def test_progress_continues_to_1_at_the_new_end() -> None:
-    syncing = Syncing.founding(stop=StopSpec(commits=2))
+    probe = Syncing.founding()
+    commit_progress(probe, 0)
+    commit_tokens = probe.core.ledger.tokens_total()
+    syncing = Syncing.founding(stop=StopSpec(tokens=2 * commit_tokens))
     seen = [commit_progress(syncing, 0)]
-    syncing.give(asked(syncing, commits=5))
+    syncing.give(asked(syncing, tokens=5 * commit_tokens))
     assert syncing.core.ledger.amended[0].stretch == Stretch(progress=0.5, share=0.2)
     seen += [commit_progress(syncing, turn) for turn in (1, 2, 3, 4)]
     assert seen == pytest.approx([0.5, 0.625, 0.75, 0.875, 1.0])

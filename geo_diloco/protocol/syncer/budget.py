@@ -1,0 +1,78 @@
+"""Count the tokens that are trained but not merged, and divide the rest of the budget among the learners.
+
+Each learner gets a limit on its cumulative tokens, at which it waits. The rest is divided by speed, so the learners
+reach their limits together. It is divided again as they report, join and leave.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from geo_diloco.manifest import MonoMs, PeerId
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.schedule import PROGRESS_MS
+from geo_diloco.protocol.syncer.cadence import Cadence
+from geo_diloco.protocol.syncer.inbox import COUNT_MAX, Inbox
+from geo_diloco.protocol.syncer.membership import Member
+
+IDLE_MS = 2 * PROGRESS_MS
+"""A learner that has waited this long gets one more step, so that a false claim of speed cannot stall the others."""
+RATE_MS = 1_000_000
+"""The time over which `Cadence.rate` counts tokens."""
+
+
+def trained_tokens(ledger: Ledger, inbox: Inbox, reporting: Sequence[Member]) -> int:
+    """Return the tokens that the run will have merged once the work trained so far is in.
+
+    The `reporting` learners state their unmerged work. For all others, only valid contributions count.
+    """
+    sizes = ledger.num_elements
+    peers = {member.peer for member in reporting}
+    weighted = sum(
+        sizes[item.contribution.id.fragment] * item.contribution.tokens_unmerged
+        for item in inbox.ready()
+        if item.contribution.id.peer not in peers
+    )
+    reported = sum(_unmerged_tokens(member, sizes) for member in reporting)
+    return ledger.tokens_total() + reported + weighted // max(1, sum(sizes))
+
+
+def _unmerged_tokens(member: Member, sizes: Sequence[int]) -> int:
+    """Return a learner's backlog, less the commits that it had not seen when it reported."""
+    if member.backlog is None:
+        return 0
+    merged = sum(sizes[each.fragment] * each.tokens for each in member.merges if each.seq > member.backlog.seq)
+    return max(0, member.backlog.tokens - merged // max(1, sum(sizes)))
+
+
+def divide(
+    remaining: int, learners: Sequence[Member], reporting: Sequence[Member], cadence: Cadence, now: MonoMs
+) -> dict[PeerId, int]:
+    """Return each learner's limit, given the `remaining` tokens that nobody has reported yet.
+
+    A learner that is starting, paused or silent gets an equal part that is not taken from the others, since it may
+    never train it. Its first report leads to a new division.
+    """
+    rates = {member.peer: cadence.rate(member.pace) for member in reporting if member.live(now)}
+    reached = {member.peer: _tokens_by_now(member, rates.get(member.peer, 0), now) for member in learners}
+    unreported = sum(reached[member.peer] - member.tokens for member in learners)
+    free = max(0, remaining - unreported)
+    total_rate = sum(rates.values())
+    limits: dict[PeerId, int] = {}
+    for member in learners:
+        rate = rates.get(member.peer)
+        part = -(-free // len(learners)) if rate is None else -(-free * rate // total_rate)
+        has_idled = member.is_waiting and now - member.last_seen_at >= IDLE_MS
+        needs_step = has_idled or remaining <= 0
+        limit = reached[member.peer] + max(part, int(needs_step))
+        limits[member.peer] = min(limit, COUNT_MAX)  # a false count must not exceed the wire's range
+    return limits
+
+
+def _tokens_by_now(member: Member, rate: int, now: MonoMs) -> int:
+    """Estimate a learner's tokens from its last report. Dividing by old reports would give the same tokens twice."""
+    if member.is_waiting:
+        return member.tokens
+    estimate = member.tokens + rate * (now - member.last_seen_at) // RATE_MS
+    limit = None if member.limit is None else member.limit.tokens
+    return estimate if limit is None else max(member.tokens, min(estimate, limit))
