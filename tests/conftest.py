@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import os
+import re
 import socket
 import tempfile
 import time
@@ -60,9 +61,22 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return 3 if config.args_source is pytest.Config.ArgsSource.TESTPATHS else 0
 
 
+def _keep_shard(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """With TEST_SHARD=K/N, keep every Nth of the selected tests, starting at the Kth."""
+    if not (shard := os.environ.get("TEST_SHARD")):
+        return
+    match = re.fullmatch(r"([1-9][0-9]*)/([1-9][0-9]*)", shard)
+    if match is None or int(match[1]) > int(match[2]):
+        raise pytest.UsageError(f"TEST_SHARD={shard}: give K/N with K from 1 to N, such as 2/8")
+    kept = items[int(match[1]) - 1 :: int(match[2])]
+    config.hook.pytest_deselected(items=list(set(items) - set(kept)))
+    items[:] = kept
+
+
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Distribute long tests one by one and first, quick tests by file, and the tests marked `alone` last."""
+    _keep_shard(config, items)
 
     def stage(item: pytest.Item) -> int:
         if item.get_closest_marker("alone"):

@@ -29,13 +29,25 @@ def amend(
     contacts: options.Contacts = None,
     wait: Annotated[bool, typer.Option(help="Wait until a majority of electors has stored the change.")] = True,
 ) -> None:
-    """Change a running run's stop rule, learning rate, interval or other settings (owner only)."""
+    """Change a running run's stop rule, learning rate, interval or other settings (owner only).
+
+    If connected peers are too old for the change, it names them and, on a terminal, asks first.
+    """
     from geo_diloco.node import amend as order
 
-    with keep_talking("amending the run"):
-        done = order(locate(run, SERVERS if key else OWNER), settings, key=key, contacts=contacts or (), wait=wait)
+    shown = []
+    with keep_talking("amending the run") as stop_talking:
+
+        def confirm(warning: str) -> bool:
+            stop_talking()
+            shown.append(warning)
+            return options.confirm_warning(warning, "Amend the run anyway?")
+
+        where = locate(run, SERVERS if key else OWNER)
+        done = order(where, settings, key=key, contacts=contacts or (), wait=wait, confirm=confirm)
     for warning in done["warnings"]:
-        say(f"warning: {warning}", err=True)
+        if warning not in shown:
+            say(f"warning: {warning}", err=True)
     if done["rules"] is None:
         answer(f"amendment {done['number']} is being appended: see `geo-diloco status`")
     else:

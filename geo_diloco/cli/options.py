@@ -93,6 +93,14 @@ def confirm_plan(plan: str, question: str, *, yes: bool) -> bool:
         raise ConfigError("the input ended without an answer, so nothing was changed; add --yes to confirm") from None
 
 
+def confirm_warning(warning: str, question: str) -> bool:
+    """Print a warning, and ask whether to go on. Without a terminal, go on."""
+    say(f"warning: {warning}", err=True)
+    if sys.stdin is None or not sys.stdin.isatty():
+        return True
+    return typer.confirm(question, err=True)
+
+
 def answer(text: str) -> bool:
     """Print a command's result. Return False if the reader closed the pipe; raise ConfigError for other failures."""
     try:

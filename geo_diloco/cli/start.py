@@ -86,8 +86,13 @@ def extend(
     from geo_diloco.node import extend as extend_run
 
     folder = Path(locate(run, OWNER, takes_invite=False))
-    with keep_talking("waiting for the founder to leave"):
-        stop = extend_run(folder, settings)
+    with keep_talking("waiting for the founder to leave") as stop_talking:
+
+        def confirm(warning: str) -> bool:
+            stop_talking()
+            return options.confirm_warning(warning, "Extend the run anyway?")
+
+        stop = extend_run(folder, settings, confirm=confirm)
     limits = [
         f"{value:,g} {name}" if name == "minutes" else f"{value:,} {name}"
         for name, value in vars(stop).items()

@@ -3,9 +3,13 @@
 import pytest
 
 from geo_diloco.cli.monitor.status_text import status_text
+from geo_diloco.errors import ConfigError, RefusedError
+from geo_diloco.node import amend, extend, hand_over, list_snapshots, reform, rollback
+from geo_diloco.node.admin.access.invites import rotate_token
+from geo_diloco.node.admin.access.revocation import pardon, revoke
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.version import __version__
-from tests.support.releases import WIRE_5, WIRE_6, Peers, released_code
+from tests.support.releases import RELEASE_050, WIRE_5, WIRE_6, Peers, released_code
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -18,6 +22,8 @@ election = { lease_seconds = 4.0, electors = 3, one_machine = true }
 """
 PLAIN = 'model = { factory = "tests.support.tiny_language:tiny_language", factory_arguments = { width = 4 } }'
 WITH_BUFFERS = 'model = { factory = "tests.support.normalized_language:normalized_language" }'
+STRANGER = "a" * 64
+each_compatible_release = pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050])
 
 
 @pytest.fixture
@@ -27,8 +33,10 @@ def peers(tmp_path):
         yield started
 
 
-def test_an_old_learner_trains_on_while_founder_and_standby_upgrade(peers, tmp_path):
-    old = released_code(WIRE_6, tmp_path / "old")
+@pytest.mark.ci
+@each_compatible_release
+def test_an_old_learner_trains_on_while_founder_and_standby_upgrade(peers, tmp_path, commit):
+    old = released_code(commit, tmp_path / "old")
     invite = peers.found(old)
     peers.standby("standby", invite, old)
     peers.learner("learner", invite, code=old)
@@ -50,13 +58,81 @@ def test_an_old_learner_trains_on_while_founder_and_standby_upgrade(peers, tmp_p
     assert commits[-1].header.term > commits[0].header.term
 
 
+@each_compatible_release
 @pytest.mark.parametrize("is_founder_old", [False, True])
-def test_wire_6_releases_share_a_run_without_newer_features(peers, tmp_path, is_founder_old):
-    old = {"code": released_code(WIRE_6, tmp_path / "old")}
+def test_wire_6_releases_share_a_run_without_newer_features(peers, tmp_path, is_founder_old, commit):
+    old = {"code": released_code(commit, tmp_path / "old")}
     founder, learner = (old, {}) if is_founder_old else ({}, old)
     peers.learner("learner", peers.found(**founder), "--no-elector", **learner)
     peers.wait_commits(6)
     assert peers.stop("learner") == 0
+
+
+@pytest.mark.ci
+@each_compatible_release
+def test_the_owner_commands_work_on_released_servers(peers, tmp_path, commit):
+    old = released_code(commit, tmp_path / "old")
+    folder = tmp_path / "founder"
+    (tmp_path / "run.toml").write_text(MANIFEST.replace("every_seconds = 0", "every_seconds = 2") + PLAIN)
+    invite = peers.found(old)
+    peers.standby("standby", invite, old)
+    peers.learner("learner", invite, "--no-elector")
+    peers.wait_commits(2)
+    peers.wait(lambda: peers.status("founder")["election"]["standbys"], "the standby")
+
+    assert amend(str(folder), ["eta=0.5"])["rules"]["eta"]["value"] == 0.5
+    assert revoke(folder, STRANGER)["state"] == pardon(folder, STRANGER)["state"] == "durable"
+    assert rotate_token(folder, keep_connected=True)["state"] == "durable"
+    peers.wait(lambda: list_snapshots(folder), "a snapshot")
+    assert rollback(folder, 0).startswith("the run continues from snapshot 0")
+    assert hand_over(folder).startswith("handed over")
+    assert reform(str(folder), ["all-live"], force=True, confirm=lambda plan: True).startswith("reformed")
+    peers.wait_commits(2)
+    assert peers.syncer()[1]["lineage"] == 1
+
+
+@each_compatible_release
+def test_a_run_is_extended_while_its_released_founder_still_runs(peers, tmp_path, commit):
+    (tmp_path / "run.toml").write_text(MANIFEST.replace("100000", "2") + PLAIN)
+    invite = peers.found(released_code(commit, tmp_path / "old"))
+    peers.learner("learner", invite, "--no-elector")
+    assert peers.ended("learner") == 0
+    assert extend(tmp_path / "founder", ["commits=1000"]).commits == 1000
+    assert peers.ended("founder") == 0
+    check_the_remedy(peers, peers.found())
+
+
+@pytest.mark.ci
+def test_an_amendment_or_extension_names_the_old_learner_that_it_would_eject(peers, tmp_path):
+    folder = tmp_path / "founder"
+    warnings = []
+    peers.learner("learner", peers.found(), "--no-elector", code=released_code(WIRE_6, tmp_path / "old"))
+    peers.wait_commits(2)
+    named = f"{peers.status('founder')['learners'][0]['peer'][:8]} (0.1.0 on "
+
+    with pytest.raises(ConfigError, match="nothing was changed"):
+        amend(str(folder), ["interval_steps=8"], confirm=warnings.append)
+    assert peers.status("founder")["amended"] == []
+    peers.wait_commits(2)
+    assert amend(str(folder), ["commits=1"], confirm=warnings.append)["warnings"] == []
+    assert peers.ended("learner") == 0
+    with pytest.raises(ConfigError, match="nothing was changed"):
+        extend(folder, ["commits=1000"], confirm=warnings.append)
+    assert peers.stop("founder") == 0
+    assert extend(folder, ["commits=1000"], confirm=lambda warning: warnings.append(warning) is None).commits == 1000
+    assert [named in each for each in warnings] == [True] * 3
+
+
+def test_without_a_terminal_an_amendment_warns_and_ejects(peers, tmp_path):
+    invite = peers.found()
+    peers.learner("learner", invite, "--no-elector", code=released_code(WIRE_6, tmp_path / "old"))
+    peers.wait_commits(2)
+    peers.start("amend", "amend", tmp_path / "founder", "--set", "interval_steps=8")
+    assert peers.ended("amend") == 0
+    assert peers.log("amend").count("ejects these peers") == 1
+    assert "amendment 1 is in force" in peers.log("amend")
+    assert peers.ended("learner") != 0
+    check_the_remedy(peers, invite)
 
 
 def check_refusal(peers, reason):
@@ -90,6 +166,8 @@ def test_wire_5_peers_and_current_ones_say_who_must_upgrade(peers, tmp_path):
     told = "the run's server has {}, the joining peer {}: the owner must upgrade".format(*versions)
     peers.wait(lambda: told in peers.log("newer"), "the new learner's warning")
     peers.stop("newer")
+    with pytest.raises(RefusedError, match="the server must upgrade"):
+        revoke(tmp_path / "founder", STRANGER)
     peers.wait_commits(2)
 
     assert peers.stop("founder") == 0
@@ -98,3 +176,4 @@ def test_wire_5_peers_and_current_ones_say_who_must_upgrade(peers, tmp_path):
     peers.may_fail = set()
     check_refusal(peers, "the joining peer must upgrade: it has {}, the run's server {}".format(*versions))
     check_the_remedy(peers, invite)
+    assert revoke(tmp_path / "founder", STRANGER)["state"] == "durable"

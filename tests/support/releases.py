@@ -17,6 +17,16 @@ from tests.support.waiting import LIMIT_S, wait_until
 REPOSITORY = Path(__file__).resolve().parents[2]
 WIRE_5, WIRE_6 = "3869055", "c9e630b"
 """The released commits. Both call themselves 0.1.0."""
+RELEASE_050 = "e0f6b37b"
+
+
+def why_no_released_code():
+    """Return why the tests of mixed versions would skip, or "". CI calls this, because a skip would go unnoticed."""
+    for commit in (WIRE_5, WIRE_6, RELEASE_050):
+        command = ["git", "-C", str(REPOSITORY), "cat-file", "-e", f"{commit}:geo_diloco"]
+        if subprocess.run(command, check=False).returncode:
+            return f"this checkout lacks the released commit {commit}; run `git fetch --unshallow`, or clone it in full"
+    return ""
 
 
 def released_code(commit, folder):

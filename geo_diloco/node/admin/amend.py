@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import shlex
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, RunManifest
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
 from geo_diloco.manifest.codecs import DENSITY_MAX, DENSITY_MIN
+from geo_diloco.node.admin.ejection import declined_error, ejection_warning
 from geo_diloco.node.admin.owner import (
     OwnedRun,
     VerifyingFinder,
@@ -49,6 +50,7 @@ def amend(
     contacts: Sequence[str] = (),
     wait: bool = True,
     limit_s: float | None = None,
+    confirm: Callable[[str], bool] = lambda warning: True,
 ) -> dict[str, Any]:
     """Change settings of a running run, such as its stop rule, quorum or codecs.
 
@@ -59,13 +61,15 @@ def amend(
         contacts: Addresses of peers, as `HOST:PORT`, to try if no bootstrap answers.
         wait: Whether to wait until a majority of the electors has stored the amendment.
         limit_s: How long to search for the syncer, in seconds. The default is two leases, and at least 30.
+        confirm: Called with a warning if the amendment would eject connected peers whose release can't read it. The
+            amendment is sent only if it returns True.
 
     Returns:
         A dict with the amendment's `number`, the names of the changed settings (`given`), the `rules` now in force
         (None without `wait`), and `warnings` about effects that may be unintended.
 
     Raises:
-        ConfigError: A setting can't be amended, the key is not the owner's, or the run is finished.
+        ConfigError: A setting can't be amended, the key is not the owner's, the run is finished, or `confirm` declined.
         ManifestError: A value is not allowed for this run.
         InviteError: `where` is neither a folder nor a valid invite.
         RunDirError: The folder has no readable invite.
@@ -73,10 +77,22 @@ def amend(
         RefusedError: Another amendment took effect instead, the run finished first, or the server must upgrade.
         TransferError: The amendment was not delivered or not confirmed in time. It may still take effect.
     """
-    return asyncio.run(_amend(load_owned_run(where, key, contacts), settings, wait=wait, limit_s=limit_s))
+    run = load_owned_run(where, key, contacts)
+    try:
+        return asyncio.run(_amend(run, settings, wait=wait, limit_s=limit_s, may_eject=False))
+    except _WouldEject as warning:
+        if not confirm(str(warning)):
+            raise declined_error() from None
+    return asyncio.run(_amend(run, settings, wait=wait, limit_s=limit_s, may_eject=True))
 
 
-async def _amend(run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s: float | None) -> dict[str, Any]:
+class _WouldEject(Exception):
+    """Ends the first attempt, because the syncer and the amendment's number may change while the owner decides."""
+
+
+async def _amend(
+    run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s: float | None, may_eject: bool
+) -> dict[str, Any]:
     _parse_settings(settings)
     if run.folder is not None and (ended := ended_status(run.run, [RunDir(run.folder)])) and ended.end_is_durable:
         raise _finished_error(run, ended, settings)
@@ -86,6 +102,9 @@ async def _amend(run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s:
         if syncer.status.finished:
             raise _finished_error(run, syncer.status, settings)
         changes = parse_changes(settings, syncer.status.rules, finder.manifest)
+        ejection = ejection_warning(finder.manifest, syncer.status, changes)
+        if ejection and not may_eject:
+            raise _WouldEject(ejection)
         order = _next_order(run, syncer.status, changes)
         signed = seal_amendment(order, run.identity)
         try:
@@ -95,6 +114,8 @@ async def _amend(run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s:
                 raise
         rules = await _wait_durable(finder, run, order, signed) if wait else None
     warnings = _warnings(changes, syncer.status)
+    if ejection:
+        warnings.append(ejection)
     return {"number": order.number, "given": list(changes.given()), "rules": rules, "warnings": warnings}
 
 

@@ -7,28 +7,31 @@ founder the only elector and carries the amendment. This module checks the reque
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.errors import ConfigError, RunDirError
+from geo_diloco.common.observability import stderr_log
+from geo_diloco.errors import ConfigError, RefusedError, RunDirError
 from geo_diloco.manifest import RunManifest, StopSpec
 from geo_diloco.node.admin.amend import parse_changes
+from geo_diloco.node.admin.ejection import declined_error, ejection_warning
+from geo_diloco.node.admin.owner import running_status
 from geo_diloco.node.control.commands import send_command
 from geo_diloco.node.host.extension import Extension, write_extension
-from geo_diloco.node.host.finished import whole_ledger
+from geo_diloco.node.host.finished import last_status, whole_ledger
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, is_held, read_manifest, wait_until_free
 from geo_diloco.protocol.amendments import SECTIONS, Changes, Stretch, newest_number, rules_after, rules_at, stretch_of
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
-from geo_diloco.runtime.wire.status import rule_infos
+from geo_diloco.runtime.wire.status import RunStatus, rule_infos
 
 LEAVE_S = 600.0
 
 
-def extend(run_dir: Path | str, settings: Sequence[str]) -> StopSpec:
+def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[str], bool] | None = None) -> StopSpec:
     """Reopen a finished run with a higher limit, so that `found` or `geo-diloco start` continues it.
 
     If the founder is still running, it is asked to leave first.
@@ -37,12 +40,14 @@ def extend(run_dir: Path | str, settings: Sequence[str]) -> StopSpec:
         run_dir: The founder's folder.
         settings: The changes, each as `NAME=VALUE`, as for `amend`. At least one must raise `tokens`, `minutes` or
             `commits`. Limits are totals since the start of the run.
+        confirm: Called with a warning if peers of the run have a release that can't follow an extension. The run is
+            extended only if it returns True. By default the warning is printed to stderr.
 
     Returns:
         The new stop rule.
 
     Raises:
-        ConfigError: The run is not finished, a setting can't be amended, or no limit is raised.
+        ConfigError: The run is not finished, a setting can't be amended, no limit is raised, or `confirm` declined.
         ManifestError: A value is not allowed for this run.
         RunDirError: The folder is not the founder's, is damaged, or is still in use.
     """
@@ -53,7 +58,12 @@ def extend(run_dir: Path | str, settings: Sequence[str]) -> StopSpec:
             f"{folder.root} is not the founder's folder, which `extend` needs. To begin a new run from this one's "
             f"model: geo-diloco init --from {quoted} --data FILE"
         )
-    _plan(folder, manifest, settings)  # validate before stopping the founder
+    extension, _ = _plan(folder, manifest, settings)  # validate before stopping the founder
+    if warning := ejection_warning(manifest, _founder_status(folder, manifest), extension.changes):
+        if confirm is None:
+            stderr_log(None, level="info").note("extend", warning, level="warning")
+        elif not confirm(warning):
+            raise declined_error()
     if is_held(folder.root):
         with suppress(RunDirError):  # already leaving, or run by a script, which `hold` reports
             send_command("leave", str(folder.root), wait_s=LEAVE_S)
@@ -66,6 +76,14 @@ def extend(run_dir: Path | str, settings: Sequence[str]) -> StopSpec:
     finally:
         held.release()
     return stop
+
+
+def _founder_status(folder: RunDir, manifest: RunManifest) -> RunStatus:
+    """Return the founder's current status, or else the one that it wrote when it left."""
+    with suppress(RefusedError):  # a founder that is too old to be asked; `hold` reports that it still runs
+        if status := running_status(folder, manifest.run_id()):
+            return status
+    return last_status(folder)
 
 
 def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> tuple[Extension, StopSpec]:

@@ -223,6 +223,7 @@ class Endpoints:
             loop=self.lag.status(),
             version=__version__,
             refused=self._server.versions.refused(),
+            older_peers=self._server.versions.older_peers({each.peer for each in node.links.rights()}),
             **(self.rollback.status() if self.rollback else {}),
             **directory_status(node.directory, ctx.invite),
             **node.transfers.bandwidth.status(),
@@ -284,6 +285,7 @@ class Endpoints:
         if not self.has_begun:
             link.close("this peer is still starting")
             return
+        self._server.versions.admitted(link.peer, link.release)
         self._node.links.opened(link, envelope)
 
     def received(self, link: ControlLink, item: Envelope | Signed) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 
 from aiohttp import web
@@ -23,6 +23,7 @@ from geo_diloco.runtime.wire.releases import FIRST_VERSION, THIS_RELEASE, PeerRe
 
 REFUSALS_KEPT = 16
 REFUSAL_SHOWN_S = 3600.0
+OLDER_PEERS_KEPT = 1024
 _PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Proto")
 
 
@@ -47,6 +48,22 @@ class VersionGate:
         self._refused: dict[str, tuple[float, dict[str, object]]] = {}
         """Recent refusals, oldest first, by peer id or, for an anonymous client, by address."""
         self._refused_connections: weakref.WeakSet[object] = weakref.WeakSet()
+        self._older: dict[str, str] = {}
+        """The version of each admitted peer whose release is older than this one, least recently admitted first."""
+
+    def admitted(self, peer: str, release: PeerRelease | None) -> None:
+        """Remember the release of a peer that has opened a control connection."""
+        self._older.pop(peer, None)
+        if release is not None and release.is_before(THIS_RELEASE.version):
+            self._older[peer] = release.version
+            if len(self._older) > OLDER_PEERS_KEPT:
+                del self._older[next(iter(self._older))]
+
+    def older_peers(self, connected: Collection[str]) -> list[dict[str, object]]:
+        """Return the rows of `RunStatus.older_peers`."""
+        return [
+            {"peer": peer, "version": version, "connected": peer in connected} for peer, version in self._older.items()
+        ]
 
     def refused(self) -> list[dict[str, object]]:
         """Return the rows of `RunStatus.refused`."""

@@ -82,7 +82,9 @@ class FakeNode:
         self.calls.append(("hand over", run_dir, to))
         return "handed over"
 
-    def amend(self, run: str, settings: list[str], *, key: Any, contacts: Any, wait: bool) -> dict[str, Any]:
+    def amend(
+        self, run: str, settings: list[str], *, key: Any, contacts: Any, wait: bool, confirm: Any
+    ) -> dict[str, Any]:
         self.calls.append(("amend", run, settings, key, *contacts, wait))
         rules = {"quorum": {"value": 2, "amended_at": 41}, "grace": {"value": False, "amended_at": 41}}
         rules |= {"eta": {"value": 0.7, "amended_at": None}, "minutes": {"value": 90.0, "amended_at": 7}}
