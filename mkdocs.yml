@@ -100,6 +100,7 @@ nav:
       - design/protocol.md
       - design/election.md
       - design/collectors.md
+      - design/closing.md
       - design/compaction.md
       - design/numerics.md
       - design/transport.md

@@ -204,6 +204,6 @@ class ActivityMeter:
 
 def _has_quorum(status: PeerStatus) -> bool:
     """Return whether enough learners are training. A silent learner counts, because it may be in a long step."""
-    codes = (Why.TRAINING.name, Why.UPLOADING.name, Why.SILENT.name)
+    codes = (Why.TRAINING.name, Why.UPLOADING.name, Why.AT_LIMIT.name, Why.SILENT.name)
     training = sum(each.connected and each.doing.code in codes for each in status.learners)
     return training >= status.rules.sync.quorum

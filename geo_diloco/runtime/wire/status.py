@@ -97,9 +97,9 @@ class LearnerInfo(_StatusModel):
 
     @property
     def state(self) -> str:
-        """The code of what it is doing, where uploading counts as training."""
+        """The code of what it is doing, where uploading and waiting at the limit count as training."""
         code = self.doing_code or self.doing.partition(",")[0]  # versions before 0.4.0 send only their fixed words
-        return Why.TRAINING.name if code == Why.UPLOADING.name else code
+        return Why.TRAINING.name if code in (Why.UPLOADING.name, Why.AT_LIMIT.name) else code
 
     @property
     def is_uploading(self) -> bool:
