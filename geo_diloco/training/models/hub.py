@@ -46,14 +46,15 @@ def load_pretrained(spec: ModelSpec, dtype: torch.dtype = torch.float32) -> nn.M
     """Load the model with its stored weights."""
     config, revision = _load_config(spec)
     try:
-        model: nn.Module = auto_class(config).from_pretrained(
-            os.path.expanduser(str(spec.pretrained)),
-            config=config,
-            revision=revision,
-            trust_remote_code=False,
-            use_safetensors=True,
-            dtype=dtype,
-        )
+        with no_progress_bar():
+            model: nn.Module = auto_class(config).from_pretrained(
+                os.path.expanduser(str(spec.pretrained)),
+                config=config,
+                revision=revision,
+                trust_remote_code=False,
+                use_safetensors=True,
+                dtype=dtype,
+            )
     except Exception as error:  # a damaged folder can raise anything
         raise ModelError(
             f"model.pretrained = {spec.pretrained!r} can't be loaded: {one_line(error)}; it must be a causal language "
@@ -106,15 +107,14 @@ def _is_pinned(spec: ModelSpec) -> bool:
 
 @contextlib.contextmanager
 def no_progress_bar() -> Iterator[None]:
+    """Hide the bars that transformers shows while it loads or saves weights. Those of downloads stay."""
     from transformers.utils import logging
 
-    shown = logging.is_progress_bar_enabled()
-    logging.disable_progress_bar()
+    previous = logging.set_tqdm_hook(lambda make, args, kwargs: make(*args, **kwargs | {"disable": True}))
     try:
         yield
     finally:
-        if shown:
-            logging.enable_progress_bar()
+        logging.set_tqdm_hook(previous)
 
 
 def one_line(error: BaseException) -> str:

@@ -75,6 +75,13 @@ def test_a_learner_rebuilds_the_model_without_its_folder(tmp_path: Path, make: A
     assert not notes
 
 
+def test_founding_shows_no_progress_bar_for_local_weights(tmp_path, capsys):
+    save_folder(tmp_path / "model")
+    capsys.readouterr()
+    prepare(tmp_path)
+    assert capsys.readouterr().err == ""
+
+
 def test_founding_detects_logits_that_differ(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save_folder(tmp_path / "model", with_router_bias())
     monkeypatch.setattr(pretrained, "_write_fixed_tensors", lambda *_: None)
