@@ -14,6 +14,7 @@ from prometheus_client import ProcessCollector, generate_latest
 from geo_diloco.config.listen import split_listen
 from geo_diloco.errors import ConfigError
 from geo_diloco.monitoring.metrics import StatusCollector
+from geo_diloco.runtime.server.responses import server_logger
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import host_port
 
@@ -35,7 +36,9 @@ class MetricsServer:
         self._body, self._rendered_at = b"", -math.inf
         app = web.Application()
         app.router.add_get("/metrics", self._scrape)
-        self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.2, keepalive_timeout=75)
+        self._runner = web.AppRunner(
+            app, access_log=None, logger=server_logger(), shutdown_timeout=0.2, keepalive_timeout=75
+        )
 
     async def start(self, address: str) -> str:
         """Listen on `[HOST:]PORT` and return the URL. Raises ConfigError."""

@@ -14,6 +14,7 @@ from aiohttp import web
 from geo_diloco.errors import ConfigError
 from geo_diloco.monitoring.dashboard.payload import page_json
 from geo_diloco.monitoring.health import Observation
+from geo_diloco.runtime.server.responses import server_logger
 
 DEFAULT_PORT = 31380
 _CONTENT_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
@@ -68,7 +69,9 @@ class DashboardServer:
 
         app = web.Application()
         app.router.add_get("/{name:.*}", respond)
-        runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.25, keepalive_timeout=30)
+        runner = web.AppRunner(
+            app, access_log=None, logger=server_logger(), shutdown_timeout=0.25, keepalive_timeout=30
+        )
         await runner.setup()
         try:
             await web.SockSite(runner, self._socket).start()

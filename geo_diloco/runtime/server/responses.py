@@ -10,6 +10,7 @@ import json
 import logging
 import math
 import re
+import traceback
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
 from aiohttp import ClientPayloadError, web
@@ -140,14 +141,21 @@ async def refusals(
 
 
 def server_logger() -> logging.Logger:
-    """Return a logger for aiohttp that leaves out malformed requests, which any public port receives."""
+    """Return a logger for aiohttp that leaves out malformed requests, which any public port receives.
+
+    It also leaves out a harmless race in aiohttp, when a handler ends just as the shutdown stops waiting for it.
+    """
     logger = logging.getLogger(__name__)
     logger.addFilter(_is_server_error)
     return logger
 
 
 def _is_server_error(record: logging.LogRecord) -> bool:
-    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+    error = record.exc_info[1] if record.exc_info else None
+    if isinstance(error, asyncio.InvalidStateError):
+        *_, (frame, _line) = traceback.walk_tb(error.__traceback__)
+        return frame.f_globals["__name__"] != "aiohttp.web_protocol"
+    return not isinstance(error, HttpProcessingError)
 
 
 def check_length(request: web.Request, wanted: int) -> None:
