@@ -151,6 +151,7 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.REQUESTING_VOTES: "requesting votes for term {term}",
     Why.ELECTION_STARTED: "requesting votes for term {term}, with the chain up to {rank}",
     Why.TOO_FEW_VOTES: "{votes} of {needed} votes in {seconds} s",
+    Why.VOTES_SPLIT: "{peer:.8} asks for votes in the same term",
     Why.ELECTION_LOST: "the election for term {term} failed: {reason}",
     Why.LAST_ATTEMPT: "last attempt: {reason}",
     Why.CHAIN_CHANGED: "the chain changed during the election",

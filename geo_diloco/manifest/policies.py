@@ -67,6 +67,8 @@ class Policies:
     """The election's time limits grow after failures, and late votes count."""
     confirms_dead_syncer: bool = _since(6)
     """One refused connection does not end a promise, and an elector that hears the syncer keeps it."""
+    ends_handover_at_reform: bool = _since(6)
+    """A former syncer does not repeat its `Release` on a later branch."""
     tries_collectors: bool = _since(6)
     """A collector begins with one fragment, gets more as it keeps up, and has a time limit for each round."""
     ignores_slow_receivers: bool = _since(6)

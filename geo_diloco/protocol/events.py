@@ -254,7 +254,7 @@ class StandbyDialled:
 class SyncerGone:
     """The last link to this process has closed, and the kernel refused a new dial at an address where it had answered.
 
-    A timeout is not reported, nor is a refusal by a proxy.
+    Each refusal is reported. A timeout is not, nor is a refusal by a proxy.
     """
 
     peer: PeerId

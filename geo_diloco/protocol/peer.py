@@ -23,7 +23,6 @@ from geo_diloco.protocol.collector import CollectorMachine
 from geo_diloco.protocol.effects import Effect, Note, ReadyToLeave, RunFinished, Send
 from geo_diloco.protocol.election.events import BallotReceived, LeaveAsked, SealOpen
 from geo_diloco.protocol.election.machine import Election
-from geo_diloco.protocol.election.state import LEAVE_SEAT_MS
 from geo_diloco.protocol.events import (
     Adopted,
     AmendmentAsked,
@@ -302,7 +301,7 @@ class PeerMachine:
                     return []
                 return [*self._session.connected(event.peer, now, knows_collectors=event.knows_collectors)]
             case Disconnected():
-                return [*self._on_disconnected(event, now)]
+                return self._on_disconnected(event, now)
             case Received():
                 allowed = permitted(event)
                 return [] if allowed is None else self._received(allowed, now)
@@ -380,16 +379,19 @@ class PeerMachine:
             elif isinstance(item, ElectionOrder):
                 effects += self._lifecycle.execute(item)
                 if isinstance(item, SealOpen):
-                    effects += self._session.close(Why.BECAME_SYNCER())
+                    effects += self._session.became_syncer()
             else:
                 effects.append(item)
         return effects
 
     # -- connections ----------------------------------------------------------------------------------------------
 
-    def _on_disconnected(self, event: Disconnected, now: MonoMs) -> list[Effect]:
+    def _on_disconnected(self, event: Disconnected, now: MonoMs) -> Outcome:
         if self._syncer is not None:
-            return self._lifecycle.disconnected(self._syncer, event.peer, now)
+            outcome: Outcome = [*self._lifecycle.disconnected(self._syncer, event.peer, now)]
+            if self._rules.policies.confirms_dead_syncer:
+                outcome += self._chain.handle_election_event(event, now)
+            return outcome
         if self._session.syncer == event.peer:
             self._session.disconnected()
         return []
@@ -448,7 +450,7 @@ class PeerMachine:
         self._leaving_until, self._lifecycle.is_leaving = MonoMs(now + LEAVE_MS), True
         outcome: Outcome = [] if self._syncer is None else self._lifecycle.hand_over(HandoverAsked(None))
         if self._rules.policies.plans_roster:
-            outcome += self._chain.handle_election_event(LeaveAsked(event.within_ms or LEAVE_SEAT_MS), now)
+            outcome += self._chain.handle_election_event(LeaveAsked(event.within_ms or self.election.leave_ms), now)
         return outcome
 
     def _set_leave_budget(self, within_ms: int, now: MonoMs) -> list[Effect]:

@@ -147,6 +147,7 @@ class Why:
     REQUESTING_VOTES = Code[int]("term")
     ELECTION_STARTED = Code[int, Reason]("term", "rank")
     TOO_FEW_VOTES = Code[int, int, int]("votes", "needed", "seconds")
+    VOTES_SPLIT = Code[PeerId]("peer")
     ELECTION_LOST = Code[int, Text]("term", "reason")
     LAST_ATTEMPT = Code[Text]("reason")
     CHAIN_CHANGED = Code[()]()

@@ -36,7 +36,9 @@ from geo_diloco.protocol.messages import (
 from geo_diloco.protocol.reasons import Text, Why
 
 HELLO_TIMEOUT_MS = 5_000
-"""How long to wait for an answer to `Hello` before searching for another syncer."""
+"""The first wait for an answer to `Hello` before searching for another syncer, with the default lease."""
+HELLO_GROWTH_MAX = 8
+"""That wait doubles after each unanswered `Hello`, up to this factor."""
 FINAL_REFUSALS = frozenset({"layout", "wire", "token", "run", "excluded"})
 
 
@@ -65,6 +67,7 @@ class Session:
         self._welcomed = False
         self.deadline: MonoMs | None = None
         """When an unanswered Hello counts as refused."""
+        self._hello_growth = 1
 
     # -- connections ----------------------------------------------------------------------------------------------
 
@@ -103,6 +106,14 @@ class Session:
         self.disconnected()
         return [] if peer is None else [CloseConnection(peer, reason)]
 
+    def became_syncer(self) -> list[Effect]:
+        """End the session. A connection to an elector stays open, because it must carry the first heartbeats."""
+        election = self._chain.election
+        is_to_elector = any(each.peer == self.syncer for each in election.roster)
+        if is_to_elector and election.rules.policies.tolerates_slow_elections:
+            self.disconnected()
+        return self.close(Why.BECAME_SYNCER())
+
     def syncer_changed(self, change: SyncerChanged, now: MonoMs) -> list[Effect]:
         """Greet or search for the syncer of a newly opened term."""
         if change.peer == self.syncer:
@@ -111,10 +122,24 @@ class Session:
 
     def advance(self, now: MonoMs) -> list[Effect]:
         is_unanswered = self.deadline is not None and now >= self.deadline
-        effects = self.seek(Why.HELLO_UNANSWERED()) if is_unanswered else []
+        effects = self._hello_unanswered(now) if is_unanswered else []
         if self._collector is not None:
             effects += self._collector.advance() if self._welcomed else self._collector.stop()
         return effects
+
+    def _hello_unanswered(self, now: MonoMs) -> list[Effect]:
+        """Search for another syncer, and give the next one longer to answer.
+
+        An elector greets the peer that it supports again instead. That peer answers only once its term has begun, and
+        needs this connection to begin it.
+        """
+        election = self._chain.election
+        if not election.rules.policies.tolerates_slow_elections or self._hello_growth >= HELLO_GROWTH_MAX:
+            return self.seek(Why.HELLO_UNANSWERED())
+        self._hello_growth *= 2
+        if self.syncer is not None and election.supports(self.syncer, now):
+            return self.send_hello(now)
+        return self.seek(Why.HELLO_UNANSWERED())
 
     def leave(self) -> list[Effect]:
         """Send `Goodbye` and close the connection, so that no round waits for this peer."""
@@ -136,7 +161,8 @@ class Session:
         if self.syncer is None or self._welcomed:
             return []
         learner, info = self._learner, self._hello_info
-        self.deadline = MonoMs(now + HELLO_TIMEOUT_MS)
+        timeout_ms = self._hello_growth * self._chain.election.rules.stretched(HELLO_TIMEOUT_MS)
+        self.deadline = MonoMs(now + timeout_ms)
         hello = Hello(
             wire_version=info.wire_version,
             layout_digest=self._layout_digest,
@@ -205,6 +231,7 @@ class Session:
 
     def _welcome(self, event: Received, welcome: Welcome) -> Outcome:
         self._welcomed, self.deadline = True, None
+        self._hello_growth = 1
         effects: Outcome = [] if self._collector is None else [*self._collector.stop()]
         if welcome.head_seq > self._chain.election.head.rank.seq:
             effects.append(self._chain.fetch_missing())

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from geo_diloco.bench.harness.relay import Flow, Relay
 from geo_diloco.config import changed_manifest, load_manifest
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.errors import ConfigError
 from geo_diloco.node import export, hand_over, replay
 from geo_diloco.protocol.messages import Open, RosterChange
 from tests.support.elected_run import ElectedRun, told_in
+from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
@@ -80,6 +84,35 @@ def test_a_syncer_that_is_told_to_leave_hands_over(run: ElectedRun) -> None:
     run.check()
     changes = [entry for entry in run.entries_of(run.standby_dir(1)) if isinstance(entry, RosterChange)]
     assert 3 in [len(each.roster) for each in changes]
+
+
+def test_a_forwarder_that_is_down_for_two_seconds_causes_no_election(run: ElectedRun) -> None:
+    public_port = free_port()
+    own_port = free_port()
+    forwarder = Relay(own_port, (Flow(), Flow()))
+    run.founder_flags = ("--port", str(own_port), "--announce", f"127.0.0.1:{public_port}")
+
+    def begin() -> dict[str, Any]:
+        run.begin(num_learners=1)
+        return run.wait_status_of(run.root / "founder")
+
+    def go_on() -> dict[str, Any]:
+        goal = run.commits() + 10
+        run.wait(lambda: run.commits() >= goal, "commits after the outage")
+        for number in run.standbys:
+            told = told_in(run.standby_dir(number))
+            assert any("lost the syncer" in line for line in told), "a standby bypassed the forwarder"
+        return run.wait_syncer()[1]
+
+    async def interrupt() -> tuple[dict[str, Any], dict[str, Any]]:
+        async with forwarder.running(public_port):
+            before = await asyncio.to_thread(begin)
+        await asyncio.sleep(2)
+        async with forwarder.running(public_port):
+            return before, await asyncio.to_thread(go_on)
+
+    before, after = asyncio.run(interrupt())
+    assert (after["peer"], after["term"]) == (before["peer"], before["term"])
 
 
 def test_an_owner_hands_over_and_the_run_is_led_by_another(run: ElectedRun) -> None:

@@ -34,6 +34,7 @@ class ElectedRun(Run):
     """
 
     keeps_contributions = True
+    founder_flags: tuple[str, ...] = ()
 
     def __init__(self, root: Path, *, num_commits: int) -> None:
         super().__init__(root, num_commits=num_commits)
@@ -146,7 +147,7 @@ class ElectedRun(Run):
 
     def begin(self, *, num_learners: int = 2) -> None:
         """Start all peers, and wait until each elector has the roster of three and some commits after it."""
-        self.start_founder()
+        self.start_founder(*self.founder_flags)
         for number in (1, 2):
             self.start_standby(number)
         for number in range(1, num_learners + 1):

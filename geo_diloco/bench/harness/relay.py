@@ -111,9 +111,9 @@ class Relay:
             task.cancel()
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[int]:
-        """Listen on a free port, and yield it."""
-        server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+    async def running(self, port: int = 0) -> AsyncIterator[int]:
+        """Listen on the port, by default a free one, and yield it."""
+        server = await asyncio.start_server(self._accept, "127.0.0.1", port)
         try:
             yield server.sockets[0].getsockname()[1]
         finally:

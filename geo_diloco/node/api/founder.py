@@ -122,7 +122,9 @@ class ListeningPeer:
             node = getattr(self, "_node", None)
             if node is not None:
                 node.is_notice_short = LeaveDeadline.is_half_over
-                check = _stall_check(node.ctx, node.backups, lambda: node.is_waiting_for_merge)
+                check = _stall_check(
+                    node.ctx, node.backups, lambda: node.is_waiting_for_merge or node.is_giving_up_seat
+                )
                 self._thread.wait(node.leave(), check=check)
         finally:
             self._thread.stop()
@@ -208,7 +210,7 @@ class Founder(ListeningPeer):
 
 
 def _stall_check(
-    ctx: NodeContext, backups: BackupScheduler | None = None, is_merging: Callable[[], bool] = lambda: False
+    ctx: NodeContext, backups: BackupScheduler | None = None, is_waiting: Callable[[], bool] = lambda: False
 ) -> Callable[[], None]:
     """Return a function that raises SlowError once the last snapshot has stopped making progress."""
     limit_s = LEAVE_S + 4 * max(ctx.layout.num_elements) / SLOW_DISK_BYTES_PER_S
@@ -217,7 +219,7 @@ def _stall_check(
     def check() -> None:
         nonlocal seen, since
         is_backing_up = backups is not None and backups.is_closing  # which has its own limit
-        if ctx.snapshots.num_stored != seen or is_backing_up or is_merging():
+        if ctx.snapshots.num_stored != seen or is_backing_up or is_waiting():
             seen, since = ctx.snapshots.num_stored, time.monotonic()
         elif time.monotonic() - since > limit_s:
             raise SlowError(

@@ -2,6 +2,7 @@
 
 The kernel refuses connections to a dead process, but still accepts them for one that is frozen or overloaded. A refusal
 counts only at an address where this peer has reached that same process, and only after its last link to it has closed.
+The state machine needs two refusals, some time apart, because a forwarder that restarts also refuses connections.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.ballots import PeerBoot
+from geo_diloco.protocol.election.elector import CONFIRM_DEATH_MS
 from geo_diloco.protocol.events import SyncerGone
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.net.client import PortClosedError
@@ -23,6 +25,8 @@ Connect = Callable[[str, PeerId | None], AbstractAsyncContextManager[ControlLink
 
 PAUSES_S = (0.0, 0.1, 0.2, 0.4, 0.8, 1.6)
 """The pause before each dial after a lost link. A dying process may close its links before its listening socket."""
+AFTER_REFUSAL_S = CONFIRM_DEATH_MS / 1000 + 0.05
+"""The pause after a refused dial. It is a little longer than the state machine requires, as timers can fire early."""
 VERIFY_EVERY_MS = 60_000
 """The shortest time between two attempts to verify the address of one syncer process."""
 
@@ -72,19 +76,22 @@ class SyncerProbe:
         def is_lost() -> bool:
             return self._driver.core.election.watched_syncer == syncer and not self._is_linked(syncer.peer)
 
+        was_refused = False
         try:
             for pause_s in PAUSES_S:
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(AFTER_REFUSAL_S if was_refused else pause_s)
                 if not is_lost():
                     return
                 try:
                     async with self._connect(url, syncer.peer):
                         return
                 except PortClosedError:
+                    was_refused = True
                     if is_lost():
                         self._driver.feed(SyncerGone(syncer.peer, syncer.boot))
-                    return
+                    if not is_lost():
+                        return
                 except (TransferError, RemoteProtocolError, RefusedError):
-                    continue
+                    was_refused = False
         finally:
             self._is_probing = False

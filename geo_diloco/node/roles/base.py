@@ -48,7 +48,6 @@ from geo_diloco.protocol.effects import (
     UseCollectors,
 )
 from geo_diloco.protocol.election.forks import SENT_MAX
-from geo_diloco.protocol.election.state import LEAVE_SEAT_MS
 from geo_diloco.protocol.events import (
     BaseLoaded,
     ChainLoaded,
@@ -102,6 +101,7 @@ class Node(ABC):
         """The syncer that admitted this peer last."""
         self.is_notice_short: Callable[[], bool] = lambda: False
         """Returns whether the process will be killed so soon that it must not wait for a merge."""
+        self.is_giving_up_seat = False
         self.is_waiting_for_merge = False
         self.finished = asyncio.Event()
         self.failure: BaseException | None = None
@@ -376,11 +376,13 @@ class Node(ABC):
                 "leave", "giving up the running merge; the learners still have that work", level="warning"
             )
             self.driver.feed(HandoverAsked(None, resign=True))
+        self.is_giving_up_seat = True
         try:
-            async with asyncio.timeout(LEAVE_S + LEAVE_SEAT_MS / 1000):
+            async with asyncio.timeout(LEAVE_S + self.core.election.leave_ms / 1000):
                 await self._ready_to_leave.wait()
         except TimeoutError:
             self.ctx.log.note("leave", warning, level="warning")
+        self.is_giving_up_seat = False
 
     async def _close(self, *concurrently: Coroutine[Any, Any, None]) -> None:
         async def disconnect() -> None:

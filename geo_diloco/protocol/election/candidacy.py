@@ -2,7 +2,7 @@
 
 A candidate asks only when it can win: a majority of its roster has recently offered a vote, and none of that majority
 holds a higher rank than the candidate's complete chain. Until then it downloads the better entries. An attempt is tied
-to one head, and ends if the complete chain changes.
+to one head, and ends if the complete chain changes. An attempt that runs out of time resumes if a late vote arrives.
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ from geo_diloco.protocol.reasons import Reason, Why
 from geo_diloco.protocol.status import SeatStatus
 
 OFFER_FRESH_MS = 4_000
-"""How long an elector's `Offer` stays valid after it arrives."""
-ATTEMPT_MS = 3_000
+"""How long an elector's `Offer` stays valid after it arrives, with the default lease."""
+ATTEMPT_GROWTH_MAX = 4
+"""An attempt doubles in length after each failure, up to this factor. It then lasts at least two leases."""
 RESEND_ASK_MS = 1_000
 START_DELAY_MS = 1_000
 """The longest random delay before an attempt. It is multiplied by the backoff."""
 BETTER_CANDIDATE_DELAY_MS = 2_000
+"""The extra delay before an attempt while the directory lists a candidate of higher rank."""
 BACKOFF_MAX = 8
 OFFERS_MAX = 64
 """The number of offers remembered. The oldest offer from outside the roster is evicted first."""
@@ -58,9 +60,12 @@ class ElectionAttempt:
 
     term: Term
     head: Head
+    length_ms: int
     until: MonoMs
     resend_at: MonoMs
     votes: dict[PeerId, SignedVote] = field(default_factory=dict)
+    rivals: set[PeerId] = field(default_factory=set)
+    """The electors that have asked for votes in the same term, and so have voted for themselves."""
 
 
 class Candidacy:
@@ -70,6 +75,10 @@ class Candidacy:
         self.attempt: ElectionAttempt | None = None
         self.reason = Why.NO_OFFERS_YET()
         self._state = state
+        self._lapsed: ElectionAttempt | None = None
+        """The last attempt, if it ended for lack of votes and its term and head are still this peer's."""
+        self._yielded_in: Term | None = None
+        """The term in which this peer let a preferred candidate go first."""
         self._offers: dict[PeerId, _ReceivedOffer] = {}
         self._start_at: MonoMs | None = None
         self._backoff = 1
@@ -111,7 +120,7 @@ class Candidacy:
             heard_ms = None if heard_at is None else now - heard_at
             if self._state.is_me(elector) or elector.peer == follows:
                 heard_ms = 0
-            here = heard_ms is not None and heard_ms < OFFER_FRESH_MS
+            here = heard_ms is not None and heard_ms < self._offer_fresh_ms
             found.append(SeatStatus(elector=elector, heard_ms=heard_ms, here=here))
         return tuple(found)
 
@@ -140,11 +149,11 @@ class Candidacy:
     def defer(self, now: MonoMs) -> None:
         """Postpone the next attempt, because this peer has voted for another candidate or another has just won."""
         self._start_at, self._skip_delay_until = None, None
-        self._deferred_until = MonoMs(now + ATTEMPT_MS)
+        self._deferred_until = MonoMs(now + self._state.deferral_ms)
 
     def skip_delay(self, now: MonoMs) -> None:
         """Allow an immediate attempt, because the syncer has handed over to this peer."""
-        self._skip_delay_until = MonoMs(now + SKIP_DELAY_MS)
+        self._skip_delay_until = MonoMs(now + self._state.rules.stretched(SKIP_DELAY_MS))
         self._deferred_until = now
 
     # -- attempts -------------------------------------------------------------------------------------------------
@@ -182,8 +191,40 @@ class Candidacy:
                 not_ahead += received.offer.free and received.offer.held <= best
         return offered, not_ahead
 
+    @property
+    def _offer_fresh_ms(self) -> int:
+        return self._state.rules.stretched(OFFER_FRESH_MS)
+
     def _is_fresh(self, offered: _ReceivedOffer, now: MonoMs) -> bool:
-        return now - offered.at < OFFER_FRESH_MS
+        return now - offered.at < self._offer_fresh_ms
+
+    def _fresh_offers(self, now: MonoMs) -> dict[PeerId, Offer]:
+        """Return the recent offers of the other electors."""
+        found: dict[PeerId, Offer] = {}
+        for elector in self._state.forks.best_roster:
+            received = self._offers.get(elector.peer)
+            if received is not None and received.offer.enrolment == elector.enrolment and self._is_fresh(received, now):
+                found[elector.peer] = received.offer
+        return found
+
+    def _should_yield(self, now: MonoMs) -> bool:
+        """Return whether another candidate should go first: one with a higher rank, or an equal rank and a lower id.
+
+        A random delay alone cannot keep candidates apart if an `Ask` takes longer than that delay. A peer yields once
+        per term, and not to the candidate that has had its vote in this term, so that one cannot block the others.
+        """
+        state, record = self._state, self._state.record
+        if not state.rules.policies.tolerates_slow_elections or self._yielded_in == record.term:
+            return False
+        own_rank = state.forks.best.rank
+        for peer, offer in self._fresh_offers(now).items():
+            is_candidate = offer.free and offer.address != ""
+            wins_tie = offer.can_serve.rank == own_rank and peer < state.me.peer.peer
+            is_preferred = wins_tie or offer.can_serve.rank > own_rank
+            has_had_turn = record.voted_for is not None and record.voted_for.peer == peer
+            if is_candidate and is_preferred and not has_had_turn:
+                return True
+        return False
 
     def advance(self, now: MonoMs, better: Rank | None) -> None:
         """Start, continue or end an election attempt when due.
@@ -195,6 +236,11 @@ class Candidacy:
             return
         self._warn_without_majority(now)
         verdict = self.may_start(now)
+        skips_delay = self._skip_delay_until is not None and now < self._skip_delay_until
+        is_ready = verdict.yes and now >= self._deferred_until
+        if is_ready and not skips_delay and self._should_yield(now):
+            self._yielded_in = self._state.record.term
+            self.defer(now)
         if verdict.yes and now < self._deferred_until:
             verdict = Verdict(False, Why.OTHER_CANDIDATE())
         self.reason = verdict.reason
@@ -204,7 +250,6 @@ class Candidacy:
         if self._start_at is None:
             defer = BETTER_CANDIDATE_DELAY_MS if better is not None and better > self._state.forks.best.rank else 0
             self._start_at = MonoMs(now + self._state.jitter.below(START_DELAY_MS * self._backoff) + defer)
-        skips_delay = self._skip_delay_until is not None and now < self._skip_delay_until
         if skips_delay or now >= self._start_at:
             self._skip_delay_until = None
             self.start_attempt(now)
@@ -232,13 +277,20 @@ class Candidacy:
         highest = max(state.record.term, learner_term if branch == state.record.branch else 0)
         term, head, me = Term(highest + 1), state.forks.best, state.me.peer
         state.raise_term(term, me)
-        self.attempt = ElectionAttempt(term, head, MonoMs(now + ATTEMPT_MS), MonoMs(now + RESEND_ASK_MS))
+        length_ms = self._attempt_ms()
+        self.attempt = ElectionAttempt(term, head, length_ms, MonoMs(now + length_ms), MonoMs(now + RESEND_ASK_MS))
+        self._lapsed = None
         self.reason = Why.REQUESTING_VOTES(term)
         state.note("election", Why.ELECTION_STARTED(term, describe_rank(head.rank)))
         if any(state.is_me(elector) for elector in state.forks.best_roster) and head.rank >= state.record.held:
             own = SignedVote(me.peer, state.record.enrolment, term, me, head.digest)
             self.attempt.votes[me.peer] = own
         self._request_votes()
+
+    def _attempt_ms(self) -> int:
+        rules = self._state.rules
+        growth = min(self._backoff, ATTEMPT_GROWTH_MAX) if rules.policies.tolerates_slow_elections else 1
+        return growth * rules.vote_ms
 
     def _request_votes(self) -> None:
         assert self.attempt is not None
@@ -252,13 +304,34 @@ class Candidacy:
         assert attempt is not None
         if now >= attempt.until:
             needed = majority(len(self._state.forks.best_roster))
-            self.give_up(Why.TOO_FEW_VOTES(len(attempt.votes), needed, ATTEMPT_MS // 1000))
+            self._lapse(Why.TOO_FEW_VOTES(len(attempt.votes), needed, attempt.length_ms // 1000))
         elif now >= attempt.resend_at:
             attempt.resend_at = MonoMs(now + RESEND_ASK_MS)
             self._request_votes()
 
+    def on_rival(self, rival: PeerId, term: Term, now: MonoMs) -> None:
+        """Note another candidate's `Ask`. End the attempt early if the electors in contact can no longer elect this
+        peer.
+        """
+        attempt, state = self.attempt, self._state
+        is_rival = attempt is not None and term == attempt.term and state.is_elector(rival)
+        if attempt is None or not is_rival or not state.rules.policies.tolerates_slow_elections:
+            return
+        attempt.rivals.add(rival)
+        undecided = self._fresh_offers(now).keys() - attempt.rivals
+        if len(undecided | attempt.votes.keys()) < majority(len(state.forks.best_roster)):
+            self._lapse(Why.VOTES_SPLIT(rival))
+
+    def _lapse(self, reason: Reason) -> None:
+        """End the current attempt, but keep its votes in case more arrive."""
+        attempt = self.attempt
+        self.give_up(reason)
+        if self._state.rules.policies.tolerates_slow_elections:
+            self._lapsed = attempt
+
     def give_up(self, reason: Reason) -> None:
-        """End the current attempt, if there is one, and double the backoff."""
+        """End the current attempt for good, if there is one, and double the backoff."""
+        self._lapsed = None
         if self.attempt is None:
             return
         self._state.note("election", Why.ELECTION_LOST(self.attempt.term, reason))
@@ -268,12 +341,14 @@ class Candidacy:
 
     def abort_if_chain_changed(self) -> None:
         """End the current attempt if this peer's complete chain has changed since it began (rule 12)."""
-        if self.attempt is not None and self._state.forks.best != self.attempt.head:
+        attempt = self.attempt or self._lapsed
+        if attempt is not None and self._state.forks.best != attempt.head:
             self.give_up(Why.CHAIN_CHANGED())
 
-    def on_vote(self, sender: PeerId, term: Term, vote: Vote, evidence: str) -> None:
-        """Count a vote if it is for the current attempt and comes from an elector."""
-        attempt, state = self.attempt, self._state
+    def on_vote(self, sender: PeerId, term: Term, vote: Vote, evidence: str, now: MonoMs) -> None:
+        """Count a vote if it is for the last attempt and comes from an elector. A late vote resumes that attempt."""
+        attempt = self.attempt or self._lapsed
+        state = self._state
         if (
             attempt is None
             or term != attempt.term
@@ -281,8 +356,18 @@ class Candidacy:
             or vote.head != attempt.head.digest
         ):
             return
-        if any(e.peer == sender and e.enrolment == vote.enrolment for e in state.forks.best_roster):
-            attempt.votes[sender] = SignedVote(sender, vote.enrolment, term, vote.candidate, vote.head, evidence)
+        if not any(e.peer == sender and e.enrolment == vote.enrolment for e in state.forks.best_roster):
+            return
+        if self.attempt is None and sender not in attempt.votes:
+            self._resume(attempt, now)
+        attempt.votes[sender] = SignedVote(sender, vote.enrolment, term, vote.candidate, vote.head, evidence)
+
+    def _resume(self, attempt: ElectionAttempt, now: MonoMs) -> None:
+        attempt.length_ms = self._attempt_ms()
+        attempt.until = MonoMs(now + attempt.length_ms)
+        self.attempt = attempt
+        self._lapsed = self._start_at = None
+        self.reason = Why.REQUESTING_VOTES(attempt.term)
 
     def winning_votes(self) -> tuple[SignedVote, ...] | None:
         """Return the attempt's votes if they form a majority of its roster, or else None."""
@@ -294,10 +379,11 @@ class Candidacy:
         """Cancel any attempt and reset the backoff, for example because a syncer has been elected."""
         self.attempt, self._start_at, self._skip_delay_until = None, None, None
         self._backoff, self._warn_at = 1, None
+        self._lapsed = self._yielded_in = None
         self.reason = reason
 
     def deadline(self, now: MonoMs) -> MonoMs | None:
         if self.attempt is not None:
             return min(self.attempt.until, self.attempt.resend_at)
-        expiries = [each.at + OFFER_FRESH_MS for each in self._offers.values() if self._is_fresh(each, now)]
+        expiries = [each.at + self._offer_fresh_ms for each in self._offers.values() if self._is_fresh(each, now)]
         return earliest(self._start_at, self._deferred_until if now < self._deferred_until else None, *expiries)

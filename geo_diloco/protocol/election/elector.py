@@ -21,8 +21,8 @@ CANDIDATES_MAX = 3
 UPLOAD_TURN_MS = 4_000
 """How long an elector reserves its uploads for one candidate after that candidate's last `Need`."""
 HINT_MS = 5_000
-VOTED_MS = 3_000
-"""How long after voting an elector tells other candidates that it cannot vote. An election attempt lasts as long."""
+CONFIRM_DEATH_MS = 2_500
+"""The least time between the two refused dials that show that a syncer has died. A forwarder can restart within it."""
 QUIET_HEARTBEATS = 2
 """Heartbeats missed before an elector dials its syncer again."""
 
@@ -45,7 +45,9 @@ class ElectorDuty:
         self._released: tuple[PeerId, Term] | None = None
         """The syncer that last handed over or died, and its term. Hints from other peers may still name it."""
         self._voted: tuple[PeerBoot, MonoMs] | None = None
-        """The candidate that got the last vote, and when its attempt ends at the latest."""
+        """The candidate that got the last vote, and until when the others are told that this peer cannot vote."""
+        self._refused_at: MonoMs | None = None
+        """When the syncer's port first refused a dial since its last `Append`."""
         self._uploading_to: tuple[PeerId, MonoMs] | None = None
 
     # -- promise --------------------------------------------------------------------------------------------------
@@ -78,7 +80,7 @@ class ElectorDuty:
         """Handle a heartbeat of the current syncer: renew the promise, request unknown entries and acknowledge."""
         state = self._state
         self.promise = Promise(MonoMs(now + state.rules.promise_ms), syncer, state.record.term)
-        self._hint = None
+        self._hint = self._refused_at = None
         self._last_append_at = now
         if self._last_append is None or self._last_append[0] != syncer or append.sent_at > self._last_append[1]:
             self._last_append = syncer, append.sent_at
@@ -140,8 +142,13 @@ class ElectorDuty:
         return self.promise.holder if self.promise and is_watching else None
 
     def on_syncer_gone(self, syncer: PeerBoot, now: MonoMs) -> None:
-        """Drop the promise to a process that has died, and offer the vote at once (rule 8)."""
-        if syncer == self.watched_syncer == self.promised_syncer(now):
+        """Handle a refused dial. Once a later one confirms it, drop the promise and offer the vote (rule 8)."""
+        if not syncer == self.watched_syncer == self.promised_syncer(now):
+            return
+        if self._refused_at is None:
+            self._refused_at = now
+        is_confirmed = now - self._refused_at >= CONFIRM_DEATH_MS
+        if is_confirmed or not self._state.rules.policies.confirms_dead_syncer:
             self.promise, self._last_append, self._hint, self._offer_at = None, None, None, MonoMs(0)
             self._released = syncer.peer, self._state.record.term
             self._state.note("election", Why.SYNCER_GONE(syncer.peer))
@@ -166,7 +173,7 @@ class ElectorDuty:
             state.raise_term(term, candidate)
         else:
             state.vote_for(candidate)
-        self._voted = candidate, MonoMs(now + VOTED_MS)
+        self._voted = candidate, MonoMs(now + state.deferral_ms)
         vote = Vote(candidate=candidate, head=ask.head.digest, enrolment=state.record.enrolment)
         state.send(candidate.peer, vote)
         return True

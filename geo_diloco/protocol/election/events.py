@@ -12,6 +12,7 @@ from geo_diloco.manifest import BootId, BranchId, Digest, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import Ballot, EntrySummary, Head, Root, Roster, SignedVote
 from geo_diloco.protocol.effects import DialStandby, Note, PersistVote, SendEntries
 from geo_diloco.protocol.events import (
+    Disconnected,
     EntryLost,
     EntryStored,
     HandoverAsked,
@@ -101,6 +102,7 @@ ElectionEvent = (
     | StandbyDialled
     | SeatsWithdrawn
     | SyncerGone
+    | Disconnected
     | LeaveAsked
     | MissingDataAsked
 )

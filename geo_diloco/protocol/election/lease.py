@@ -13,6 +13,9 @@ from geo_diloco.manifest import MonoMs, PeerId, Seq
 from geo_diloco.protocol.ballots import Elector, Roster, majority
 from geo_diloco.protocol.election.reachability import Reachability
 
+LAG_LEASES = 4
+"""The number of leases for which a slow answer is remembered."""
+
 
 @dataclass(slots=True)
 class Acker:
@@ -28,6 +31,17 @@ class Acker:
     exits_at: MonoMs | None = None
     """When this peer will exit, if it is leaving."""
     reach: Reachability = field(default_factory=Reachability)
+    lag_ms: int = 0
+    """The longest that this peer has recently taken to answer a heartbeat."""
+    lag_at: MonoMs = MonoMs(0)
+
+    def record_lag(self, lag_ms: int, now: MonoMs, lease_ms: int) -> None:
+        """Keep the longest recent lag, up to half a lease. A slow disk delays only the answers that follow a write."""
+        lag_ms = min(lag_ms, lease_ms // 2)
+        is_outdated = now - self.lag_at > LAG_LEASES * lease_ms
+        if lag_ms >= self.lag_ms or is_outdated:
+            self.lag_ms = lag_ms
+            self.lag_at = now
 
 
 def majority_value(values: list[int], num_electors: int) -> int | None:

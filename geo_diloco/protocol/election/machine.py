@@ -50,6 +50,7 @@ from geo_diloco.protocol.election.events import (
     StoreEntries,
 )
 from geo_diloco.protocol.election.state import (
+    LEAVE_LEASES,
     LEAVE_QUIET_MS,
     LEAVE_SEAT_MS,
     Departure,
@@ -60,6 +61,7 @@ from geo_diloco.protocol.election.state import (
 )
 from geo_diloco.protocol.election.tenure import Tenure
 from geo_diloco.protocol.events import (
+    Disconnected,
     EntryLost,
     EntryStored,
     HandoverAsked,
@@ -237,6 +239,19 @@ class Election:
         """The syncer whose death would free this peer's vote early, if any."""
         return self._elector.watched_syncer
 
+    def supports(self, peer: PeerId, now: MonoMs) -> bool:
+        """Return whether `peer` holds this peer's promise, or has its vote in a term that has not opened yet."""
+        is_unopened = self.record.term > self.head.rank.term
+        supported = self.record.voted_for if is_unopened else self._elector.promised_syncer(now)
+        return supported is not None and supported.peer == peer
+
+    @property
+    def leave_ms(self) -> int:
+        """The longest that this peer waits, when it leaves, to hand over and give up its seat."""
+        if not (self._state.me.may_serve and self.rules.policies.tolerates_slow_elections):
+            return LEAVE_SEAT_MS
+        return max(LEAVE_SEAT_MS, LEAVE_LEASES * self.rules.lease_ms)
+
     def stays_until(self, now: MonoMs) -> MonoMs | None:
         """Return until when a leaving peer waits for the roster to change, or None once it may exit."""
         state, service, departure = self._state, self._tenure.service, self._state.departure
@@ -248,7 +263,9 @@ class Election:
         else:
             is_alone = state.has_seat() and len(self.roster) == 1
             waits = service.has_lease(now) and (service.has_successor(now) or not is_alone)
-        until = MonoMs(min(departure.exits_at, departure.answered_at + LEAVE_QUIET_MS))
+        lag_ms = 0 if service is None else service.lag_ms
+        quiet_at = departure.answered_at + self.rules.stretched(LEAVE_QUIET_MS) + lag_ms
+        until = MonoMs(min(departure.exits_at, quiet_at))
         if departure.was_syncer and self.owes_vote:
             until = departure.exits_at  # the successor may be slow, and needs this peer's vote
         return until if waits and now < until else None
@@ -312,6 +329,7 @@ class Election:
         self._tenure.end_if_expired(now)
         self._route(event, now)
         self._advance(now)
+        self._postpone_exit()
         self.deadline = self._next_deadline(now)
         return self._state.flush()
 
@@ -348,19 +366,33 @@ class Election:
                 self._state.withdrawn = frozenset(event.peers)
             case SyncerGone():
                 self._elector.on_syncer_gone(PeerBoot(event.peer, event.boot), now)
+            case Disconnected():
+                if self._tenure.service is not None:
+                    self._tenure.service.on_disconnected(event.peer, now)
             case LeaveAsked():
                 self._on_leave(event, now)
             case MissingDataAsked():
                 self._state.request_entries(event.peer, self._state.forks.points(complete=True), now)
 
     def _on_leave(self, event: LeaveAsked, now: MonoMs) -> None:
-        exits_at = MonoMs(now + min(event.within_ms, LEAVE_SEAT_MS))
-        self._state.departure = Departure(now, exits_at, answered_at=now, was_syncer=self.role == "syncer")
+        latest_at = MonoMs(now + min(event.within_ms, self.leave_ms))
+        exits_at = MonoMs(min(latest_at, now + self.rules.stretched(LEAVE_SEAT_MS)))
+        self._state.departure = Departure(now, exits_at, latest_at, answered_at=now, was_syncer=self.role == "syncer")
         if self._tenure.service is None:
             self._candidacy.reset(Why.LEAVING())
             self._elector.send_ack(now)
         else:
             self._tenure.service.heartbeat(now)
+
+    def _postpone_exit(self) -> None:
+        """Let a leaving peer that the run needs count its wait from the last answer instead of from the start."""
+        departure = self._state.departure
+        if departure is None:
+            return
+        is_one_of_two = self.is_elector and len(self.roster) == 2
+        if self.owes_vote or self.handing_over or is_one_of_two:
+            wanted_at = departure.answered_at + self.rules.stretched(LEAVE_SEAT_MS)
+            departure.exits_at = MonoMs(min(departure.latest_at, wanted_at))
 
     def _advance(self, now: MonoMs) -> None:
         """Do the work that is due after any event: heartbeats, handovers, election attempts and offers."""
@@ -417,7 +449,7 @@ class Election:
             case Ask():
                 self._on_ask(sender_boot, event.term, ballot, now)
             case Vote():
-                self._candidacy.on_vote(sender, event.term, ballot, event.evidence)
+                self._candidacy.on_vote(sender, event.term, ballot, event.evidence, now)
                 self._tenure.serve_if_elected(now)
             case Append():
                 self._on_append(sender_boot, event.term, ballot, now)
@@ -512,6 +544,8 @@ class Election:
             self._candidacy.defer(now)
         elif is_higher and term > state.record.term and self._elector.why_bound(now) is None:
             self._tenure.raise_term(term, now, Why.VOTES_REQUESTED(candidate.peer))
+        else:
+            self._candidacy.on_rival(candidate.peer, term, now)
 
     def _on_append(self, syncer: PeerBoot, term: Term, append: Append, now: MonoMs) -> None:
         """Follow the sender if the term's `open` entry names it. If that entry is unknown, ask the sender for it."""

@@ -16,7 +16,10 @@ from geo_diloco.protocol.election.roster import RosterInputs, RosterPlan, next_r
 from geo_diloco.protocol.election.state import ElectionState
 
 URGENT_PROBE_MS = 1_000
-"""How long a probe waits for answers while an elector is leaving. Otherwise it waits for one heartbeat."""
+"""How long a probe waits for answers while an elector is leaving. Otherwise it waits for one heartbeat.
+
+Both waits are lengthened by the time that the peers have been taking to answer.
+"""
 LEAVE_MARGIN_MS = 2_000
 """A leaving elector is relied on to acknowledge a roster change only if it stays for longer than this."""
 
@@ -50,6 +53,7 @@ class RosterPlanner:
             self.probed_at = None
             return plan
         wait_ms = URGENT_PROBE_MS if self.is_urgent(now) else self._state.rules.heartbeat_ms
+        wait_ms += max(map(self._lag_ms, inputs.online))
         if self.probed_at is None or now >= self.probed_at + wait_ms + self._state.rules.lease_ms // 2:
             self.probed_at, self._probed_seq = now, durable_seq
             for peer in sorted({each.peer for each in (*inputs.roster, *plan.roster)} - {inputs.syncer.peer}):
@@ -110,6 +114,10 @@ class RosterPlanner:
         acker = self._ackers.get(elector.peer)
         return acker if acker is not None and acker.elector.enrolment == elector.enrolment else None
 
+    def _lag_ms(self, elector: Elector) -> int:
+        acker = self._acker(elector)
+        return 0 if acker is None else acker.lag_ms
+
     def _has_new_enrolment(self, elector: Elector) -> bool:
         return elector.peer in self._ackers and self._acker(elector) is None
 
@@ -143,7 +151,7 @@ class RosterPlanner:
         acker, heard_at = self._acker(elector), self._heard_at(elector)
         if acker is not None and acker.exits_at is not None and now >= acker.exits_at:
             return False
-        return self._state.expects_answer(heard_at, now)
+        return self._state.expects_answer(heard_at, now, self._lag_ms(elector))
 
     def _has_answered(self, elector: Elector, since: MonoMs) -> bool:
         """Return whether the elector has answered the probe and stored what was durable when it was sent.
@@ -167,4 +175,5 @@ class RosterPlanner:
         acker = self._acker(elector)
         if acker is None or acker.exits_at is None:
             return True
-        return acker.acked >= self._state.forks.head.rank.seq and now + LEAVE_MARGIN_MS < acker.exits_at
+        has_time = now + LEAVE_MARGIN_MS + acker.lag_ms < acker.exits_at
+        return has_time and acker.acked >= self._state.forks.head.rank.seq

@@ -121,10 +121,15 @@ class Service:
             return
         acker = self._track(Elector(sender, ack.enrolment, ack.host, ack.address), now)
         echoed = min(ack.sent_at, now)
+        rules = self._state.rules
+        is_first_answer = acker.sent_at is None or echoed > acker.sent_at
+        if is_first_answer and rules.policies.tolerates_slow_elections:
+            acker.record_lag(now - echoed, now, rules.lease_ms)
         if acker.sent_at is None or echoed >= acker.sent_at:
             if ack.exits_in_ms is not None and acker.exits_at is None and self._state.is_elector(sender):
                 self._heartbeat_at, self._planner.probed_at, self._is_roster_due = now, None, True
-            acker.exits_at = None if ack.exits_in_ms is None else MonoMs(now + min(ack.exits_in_ms, LEAVE_SEAT_MS))
+            leave_ms = rules.stretched(LEAVE_SEAT_MS)
+            acker.exits_at = None if ack.exits_in_ms is None else MonoMs(now + min(ack.exits_in_ms, leave_ms))
         acker.sent_at = MonoMs(max(echoed, -1 if acker.sent_at is None else acker.sent_at))
         if self._state.forks.on_chain(ack.acked):
             acker.acked = Seq(max(acker.acked, ack.acked.rank.seq))
@@ -137,6 +142,13 @@ class Service:
         if acker is not None and acker.elector.address == event.address:
             acker.reach.record(self._state, acker.elector, now, ok=event.ok)
             self._append_to(event.peer, now)
+
+    def on_disconnected(self, peer: PeerId, now: MonoMs) -> None:
+        """Dial an elector whose link has closed, so that it hears this syncer even if its own dials are refused."""
+        acker = self._ackers.get(peer)
+        is_dialable = acker is not None and acker.elector.address != "" and acker.exits_at is None
+        if is_dialable and self._state.is_elector(peer):
+            self._append_to(peer, now)
 
     def _track(self, elector: Elector, now: MonoMs) -> Acker:
         acker = self._ackers.pop(elector.peer, None)
@@ -226,10 +238,14 @@ class Service:
     def _lease_end(self, now: MonoMs) -> MonoMs:
         """Return when the lease ends.
 
-        If it ended before this term began, or there was none, return when the term began.
+        Without a lease so far, the term counts as beginning with one, because the electors may have to connect and
+        fetch the `open` entry before they can acknowledge it. That only delays stepping down.
         """
+        rules = self._state.rules
+        grace_ms = rules.lease_ms if rules.policies.tolerates_slow_elections else 0
+        earliest_end = MonoMs(self._began_at + grace_ms)
         until = self.lease_until(now)
-        return self._began_at if until is None else max(self._began_at, until)
+        return earliest_end if until is None else max(earliest_end, until)
 
     def advance(self, now: MonoMs) -> None:
         if self.opened_at is None:
@@ -356,6 +372,12 @@ class Service:
     def handing_over(self) -> bool:
         return self._handover_until is not None
 
+    @property
+    def lag_ms(self) -> int:
+        """How long the slowest elector or standby takes to answer a heartbeat."""
+        relevant = (each for peer, each in self._ackers.items() if each.reach.ok or self._state.is_elector(peer))
+        return max((each.lag_ms for each in relevant), default=0)
+
     def has_successor(self, now: MonoMs) -> bool:
         """Return whether a standby is ready to take over."""
         return bool(self._successors(now))
@@ -370,7 +392,8 @@ class Service:
     def _can_take_over(self, acker: Acker, now: MonoMs) -> bool:
         if acker.elector.peer in self._state.withdrawn:
             return False
-        is_ready = acker.reach.ok and acker.exits_at is None and self._state.expects_answer(acker.heard_at, now)
+        is_online = self._state.expects_answer(acker.heard_at, now, acker.lag_ms)
+        is_ready = acker.reach.ok and acker.exits_at is None and is_online
         return bool(acker.elector.address if self._is_legacy else is_ready) and self._has_recent_ack(acker, now)
 
     def begin_handover(self, asked: HandoverAsked, now: MonoMs) -> None:

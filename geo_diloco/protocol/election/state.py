@@ -36,9 +36,14 @@ NEED_MS = 500
 NEEDS_MAX = 64
 """The number of peers for which the last `Need` is remembered."""
 LEAVE_SEAT_MS = 10_000
-"""The longest that a leaving peer waits to give up its seat."""
+"""How long a leaving peer waits to give up its seat, with the default lease."""
+LEAVE_LEASES = 4
+"""The number of leases for which a leaving server may stay while the run needs it and the other peers answer."""
 LEAVE_QUIET_MS = 2_000
-"""A leaving peer stops waiting for peers that are silent for this long."""
+"""A leaving peer stops waiting for peers that are silent for this long, with the default lease."""
+VOTE_MS_MIN = 3_000
+"""The least time that a vote is given, however short the lease is."""
+DEFAULT_LEASE_MS = 15_000
 _SEALS = SealFound | SealOpen | SealRoster
 
 
@@ -48,7 +53,7 @@ class ElectionRules:
 
     owner: PeerId
     """The peer that may found and reform the run."""
-    lease_ms: int = 15_000
+    lease_ms: int = DEFAULT_LEASE_MS
     """The length of a syncer's lease, called L in the design pages."""
     silent_ms: int = 60_000
     """How long an offline standby keeps its seat while the other serving peers hold a majority."""
@@ -75,6 +80,19 @@ class ElectionRules:
     def heartbeat_ms(self) -> int:
         return self.lease_ms // 5
 
+    @property
+    def vote_ms(self) -> int:
+        """How long a vote is given at first. It takes two writes to disk and a round trip."""
+        if not self.policies.tolerates_slow_elections:
+            return VOTE_MS_MIN
+        return max(VOTE_MS_MIN, self.lease_ms // 2)
+
+    def stretched(self, limit_ms: int) -> int:
+        """Return a time limit that suits the default lease, lengthened in proportion if this run's lease is longer."""
+        if not self.policies.tolerates_slow_elections:
+            return limit_ms
+        return max(limit_ms, limit_ms * self.lease_ms // DEFAULT_LEASE_MS)
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ElectionIdentity:
@@ -98,6 +116,8 @@ class Departure:
 
     began_at: MonoMs
     exits_at: MonoMs
+    latest_at: MonoMs
+    """The time up to which `exits_at` may be postponed."""
     answered_at: MonoMs
     """When a peer last sent a ballot that can lead to this peer's removal from the roster."""
     was_syncer: bool
@@ -170,11 +190,23 @@ class ElectionState:
         kept = () if isinstance(ballot, Append) else self.heard_at.items()
         self.heard_at = {peer: at for peer, at in kept if peer in seats} | {sender: now}
 
-    def expects_answer(self, heard_at: MonoMs, now: MonoMs) -> bool:
-        """Return whether a peer that was last heard from at `heard_at` counts as online."""
-        if self.departure is not None and now - max(heard_at, self.departure.began_at) >= LEAVE_QUIET_MS:
+    def expects_answer(self, heard_at: MonoMs, now: MonoMs, lag_ms: int) -> bool:
+        """Return whether a peer counts as online. It was last heard from at `heard_at`, and answers after `lag_ms`."""
+        quiet_ms = self.rules.stretched(LEAVE_QUIET_MS) + lag_ms
+        if self.departure is not None and now - max(heard_at, self.departure.began_at) >= quiet_ms:
             return False
         return now - heard_at < self.rules.lease_ms
+
+    @property
+    def deferral_ms(self) -> int:
+        """How long this peer gives another candidate to win and to say so.
+
+        It doubles once a term has passed without a syncer. That makes it a whole lease, and peers that need longer
+        to answer could not renew a lease anyway.
+        """
+        has_failed = self.record.term > self.forks.head.rank.term + 1
+        grows = has_failed and self.rules.policies.tolerates_slow_elections
+        return 2 * self.rules.vote_ms if grows else self.rules.vote_ms
 
     # -- vote record ----------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from geo_diloco.protocol.election.state import ElectionState
 from geo_diloco.protocol.reasons import Reason, Why
 
 CONNECT_REFORM_MS = 5_000
-"""How long a peer tries to fetch the entries that connect its chain to a later reform."""
+"""How long a peer tries to fetch the entries that connect its chain to a later reform, with the default lease."""
 
 RESEND_RELEASE_MS = 500
 RELEASE_SENDS = 4
@@ -119,6 +119,8 @@ class Tenure:
             self.service.release(to, now)
         self.end(Why.BRANCH_REPLACED(branch))
         self._candidacy.give_up(Why.OTHER_BRANCH())
+        if self._state.rules.policies.ends_handover_at_reform:
+            self._sent_release = None
 
     def on_unconnected_reform(self, reform: EntrySummary, now: MonoMs) -> None:
         """Handle a later reform whose parent entry this peer lacks.
@@ -132,7 +134,8 @@ class Tenure:
             self._unconnected_since = now
         # An earlier process may have entered that branch without saving a snapshot of it.
         entered = state.record.lineage >= reform.lineage
-        if now - self._unconnected_since < CONNECT_REFORM_MS or (entered and self.stranded is not None):
+        is_fetching = now - self._unconnected_since < state.rules.stretched(CONNECT_REFORM_MS)
+        if is_fetching or (entered and self.stranded is not None):
             return
         if not entered:
             self._leave_branch(branch, reform.roster[0].peer, now)

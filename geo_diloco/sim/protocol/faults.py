@@ -103,6 +103,8 @@ class FaultInjector:
                 world.network.cut({self._host_of(index).index for index in side}, until)
             case "unreachable":
                 world.network.make_undialable(host, until)
+            case "refuse":
+                world.network.refuse(host, until)
             case "mute" | "deafen":
                 (world.network.mute_until if fault.kind == "mute" else world.network.deaf_until)[host.peer] = until
             case "slow disk":

@@ -59,6 +59,10 @@ class Link(SimLink[NetworkProcess]):
         if self.is_up:
             self.sever(self._clock.between((0, 500)), self._clock.between((0, 2_500)))
 
+    def reset(self) -> None:
+        """Break the connection as a forwarder that stops does, so that both ends notice after one delay."""
+        self.sever(self._delay_ms(), self._delay_ms())
+
     def close_when_sent(self) -> None:
         self._clock.at(max(self._last_arrival.values()), self.disconnect)
 
@@ -74,6 +78,7 @@ class Network:
         self._process_of = process_of
         self._cut_until: dict[frozenset[int], int] = {}
         self._undialable_until: dict[int, int] = {}
+        self._refuses_until: dict[int, int] = {}
         self.mute_until: dict[PeerId, int] = {}
         self.deaf_until: dict[PeerId, int] = {}
 
@@ -98,7 +103,7 @@ class Network:
 
     def can_dial(self, one: HostState, other: HostState) -> bool:
         now = self.world.clock.now
-        listens = other.plan.serves and not other.plan.is_firewalled
+        listens = other.plan.serves and not other.plan.is_firewalled and not self.is_refusing(other)
         return listens and self.reaches(one, other) and now >= self._undialable_until.get(other.index, 0)
 
     def cut(self, side: set[int], until: int) -> None:
@@ -117,13 +122,23 @@ class Network:
         for other in self.hosts.values():
             self._break(host, other)
 
+    def refuse(self, host: HostState, until: int) -> None:
+        """Close a host's connections and refuse incoming ones until the given time. It can still dial out."""
+        self._refuses_until[host.index] = until
+        process = self._process_of(host.peer)
+        for link in [] if process is None else list(process.links.values()):
+            link.reset()
+
+    def is_refusing(self, host: HostState) -> bool:
+        return self.world.clock.now < self._refuses_until.get(host.index, 0)
+
     def _break(self, one: HostState, other: HostState) -> None:
         process = self._process_of(one.peer)
         if process is not None and (link := process.links.get(other.peer)) is not None:
             link.disconnect()
 
     def heal(self) -> None:
-        for faults in (self._cut_until, self._undialable_until, self.mute_until, self.deaf_until):
+        for faults in (self._cut_until, self._undialable_until, self._refuses_until, self.mute_until, self.deaf_until):
             faults.clear()
 
     def dial(self, dialer: NetworkProcess, peer: PeerId, done: Callable[[Link | None], None]) -> None:

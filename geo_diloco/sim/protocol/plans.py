@@ -23,6 +23,7 @@ FaultKind = Literal[
     "hand over",
     "cut apart",
     "unreachable",
+    "refuse",
     "amend",
     "reform",
     "mute",
@@ -36,6 +37,7 @@ FaultKind = Literal[
 """The kinds of fault that a plan can inject.
 
 `crash` kills the process, so its host refuses connections. After `vanish` and `lose disk`, the host is silent too.
+`refuse` stops a forwarder in front of a host: its connections close and new ones are refused, but it can dial out.
 `mute` drops the ballots that a host sends, and `deafen` those that it receives; its connections stay up. `join` delays
 a host's first start until the fault's time. `preempt` is a `leave` with a time limit for submitting work.
 """
@@ -241,6 +243,7 @@ def drawn_plan(seed: int, *, seconds: float = 60.0, num_hosts: tuple[int, int] =
             *_faults(rng, hosts, until_ms),
             *_amendments(seed, sync, seconds, until_ms),
             *_reforms(seed, hosts, until_ms),
+            *_refusals(seed, until_ms),
         ),
         odds=_odds(rng),
         faults_until_ms=until_ms,
@@ -249,7 +252,45 @@ def drawn_plan(seed: int, *, seconds: float = 60.0, num_hosts: tuple[int, int] =
         has_hostile_peers=True,
         uses_collectors=seed % 3 > 0,
     )
+    plan = _with_server_links(_with_slowness(plan))
     return replace(plan, entries_kept=0) if plan.updates_bytes_kept == 0 else plan
+
+
+def _with_slowness(plan: Plan) -> Plan:
+    """Give one run in eight disk writes of up to 2 s, and another one delays of up to 2 s. Both get the default lease.
+
+    Slow disks write checkpoints and snapshots less often, or those alone would take all their time.
+    """
+    draw = random.Random(f"slowness {plan.seed}").randrange(8)
+    election = replace(plan.election, lease_seconds=ElectionSpec().lease_seconds)
+    if draw == 0:
+        times = HandlerTimes(disk=(200, 2_000))
+        return replace(plan, election=election, times=times, save_every_ms=20_000, snapshot_every_ms=20_000)
+    if draw == 1:
+        return replace(plan, election=election, delay_ms=(1_000, 2_000))
+    return plan
+
+
+def _with_server_links(plan: Plan) -> Plan:
+    """In one run in four, give each server a link of its own, with a drawn rate in each direction."""
+    rng = random.Random(f"links {plan.seed}")
+    if rng.random() > 0.25:
+        return plan
+    blob_ms = (0, 10, 50, 200)
+    hosts = (
+        replace(host, ingress_ms=rng.choice(blob_ms), egress_ms=rng.choice(blob_ms)) if host.serves else host
+        for host in plan.hosts
+    )
+    return replace(plan, hosts=tuple(hosts))
+
+
+def _refusals(seed: int, until_ms: int) -> tuple[PlannedFault, ...]:
+    """Draw an outage of up to 2 s of a forwarder in front of the syncer, which one run in three has."""
+    rng = random.Random(f"refusal {seed}")
+    if rng.random() > 0.33:
+        return ()
+    for_ms = rng.choice((300, 1_000, 2_000))
+    return (PlannedFault(kind="refuse", at_ms=rng.randrange(until_ms // 4, until_ms - for_ms), for_ms=for_ms),)
 
 
 def _outer(seed: int) -> OuterSpec:

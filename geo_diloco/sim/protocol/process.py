@@ -30,6 +30,7 @@ from geo_diloco.protocol.effects import (
     TokensDropped,
     TokensMerged,
 )
+from geo_diloco.protocol.election.elector import CONFIRM_DEATH_MS
 from geo_diloco.protocol.events import (
     BaseLoaded,
     ChainLoaded,
@@ -65,6 +66,9 @@ STRANDED_MS = 10_000
 A real process in that state exits after a minute.
 """
 QUEUED_MAX = 64
+PROBES_MAX = 6
+AFTER_REFUSAL_MS = CONFIRM_DEATH_MS + 50
+"""The pause after a refused dial to the syncer. The margin covers a slow clock."""
 
 
 @dataclass
@@ -151,6 +155,7 @@ class Process(SimProcess):
         self._hint: PeerId | None = None
         self._seeking = False
         self._is_stranded = False
+        self._is_probing = False
 
     def local_time(self) -> MonoMs:
         return self.host.local_time(self.clock.now)
@@ -435,17 +440,38 @@ class Process(SimProcess):
             return
         self.handle(Disconnected(peer, "cut"))
         other = link.other(self)
-        if isinstance(other, Process) and self.core.election.watched_syncer == PeerBoot(other.peer, other.boot):
-            self.run_after(sum(self.world.plan.delay_ms), lambda: self._probe(other))
+        if isinstance(other, Process) and self._has_lost(other) and not self._is_probing:
+            self._probe_after(0, other, PROBES_MAX)
         if is_syncer_link and self.syncer_peer is None:
             self._seek_soon((200, 900))
 
-    def _probe(self, syncer: Process) -> None:
-        """Report a refused dial, if the syncer's process is dead, its host is reachable and no new process listens."""
+    def _has_lost(self, syncer: Process) -> bool:
+        """Return whether this process has made its promise to `syncer` and has no link to it."""
+        is_watched = self.core.election.watched_syncer == PeerBoot(syncer.peer, syncer.boot)
+        return is_watched and syncer.peer not in self.links
+
+    def _probe_after(self, pause_ms: int, syncer: Process, dials_left: int) -> None:
+        self._is_probing = True
+        round_trip_ms = sum(self.world.plan.delay_ms)
+        self.run_after(pause_ms + round_trip_ms, lambda: self._probe(syncer, dials_left))
+
+    def _probe(self, syncer: Process, dials_left: int) -> None:
+        """Report a refused dial to the lost syncer, and dial again after a pause."""
+        self._is_probing = False
+        if not self._has_lost(syncer) or not self._is_refused_by(syncer):
+            return
+        self.handle(SyncerGone(syncer.peer, syncer.boot))
+        if dials_left > 1 and self._has_lost(syncer):
+            self._probe_after(AFTER_REFUSAL_MS, syncer, dials_left - 1)
+
+    def _is_refused_by(self, syncer: Process) -> bool:
+        """Return whether a dial is refused: by a stopped forwarder, or by a reachable host on which nothing listens."""
+        network = self.world.network
+        if network.is_refusing(syncer.host):
+            return network.reaches(self.host, syncer.host)
         successor = syncer.host.process
         is_closed = syncer.is_port_closed and (successor is None or not successor.accepts_links)
-        if is_closed and self.world.network.can_dial(self.host, syncer.host):
-            self.handle(SyncerGone(syncer.peer, syncer.boot))
+        return is_closed and network.can_dial(self.host, syncer.host)
 
     def _seek_soon(self, ms: tuple[int, int]) -> None:
         if not self._seeking:

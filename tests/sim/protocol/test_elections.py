@@ -11,12 +11,14 @@ from statistics import median
 
 import pytest
 
+from geo_diloco.protocol.election.elector import CONFIRM_DEATH_MS
 from geo_diloco.protocol.events import SyncerGone
-from geo_diloco.sim.protocol.plans import FaultKind, Odds
+from geo_diloco.sim.protocol.plans import FOUNDER, FaultKind, HostPlan, Odds
 from geo_diloco.sim.protocol.run import Run, simulate
 from tests.support.protocol.election_mutants import MUTANTS, Mutant, found_by
 from tests.support.protocol.election_plans import THREE, VOTER, election_plan, fault, plan_of, storm_plan
 
+Hosts = tuple[HostPlan, ...]
 LEASE_MS = 15_000
 CATCH_UP_MS = 14_000
 """Allowed after faults, beyond two leases: 10 s to fetch entries and 4 s for late ballots."""
@@ -94,7 +96,7 @@ def gaps_after(kind: FaultKind, num_seeds: int) -> list[int]:
 @for_seeds
 def test_a_killed_syncer_is_replaced_without_waiting_for_its_lease(num_seeds: int) -> None:
     gaps = gaps_after("crash", num_seeds)
-    assert median(gaps) <= 5_000 and max(gaps) < LEASE_MS
+    assert median(gaps) <= 6_000 and max(gaps) < LEASE_MS
 
 
 def test_a_syncer_frozen_for_ten_seconds_causes_no_election() -> None:
@@ -110,10 +112,29 @@ def test_a_firewall_that_rejects_one_elector_causes_no_election() -> None:
         elector.handle(SyncerGone(syncer.peer, "another process"))
         assert elector.core.election.watched_syncer == syncer
         elector.handle(SyncerGone(syncer.peer, syncer.boot))
-        assert elector.core.election.watched_syncer is None
+        is_bound.append(elector.core.election.watched_syncer is not None)
 
-    run.world.clock.at(21_990, refuse)
+    is_bound: list[bool] = []
+    for at_ms in (19_000, 19_000 + CONFIRM_DEATH_MS - 1, 21_990):
+        run.world.clock.at(at_ms, refuse)
     assert run.go().num_elections == 1
+    assert is_bound == [True, True, False]
+
+
+@for_seeds
+@pytest.mark.parametrize("hosts", [THREE, (FOUNDER, FOUNDER, VOTER)], ids=["standbys", "tie-breaker"])
+def test_a_forwarder_that_is_down_for_two_seconds_causes_no_election(hosts: Hosts, num_seeds: int) -> None:
+    """The syncer's ballots are lost meanwhile, so only the wait for a second refusal keeps it in office."""
+    for seed in range(num_seeds):
+        faults = fault("refuse", 10, 2), fault("mute", 10, 4)
+        assert simulate(plan_of(*faults, seed=seed, hosts=hosts, lease_s=15, until_s=15)).num_elections == 1
+
+
+@for_seeds
+def test_electors_that_the_syncer_can_dial_keep_their_promise_through_a_longer_outage(num_seeds: int) -> None:
+    for seed in range(num_seeds):
+        plan = plan_of(fault("refuse", 10 + 0.3 * seed, 12), seed=seed, lease_s=15, until_s=26)
+        assert simulate(plan).num_elections == 1
 
 
 @pytest.mark.parametrize("seed", range(3))

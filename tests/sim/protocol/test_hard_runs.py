@@ -14,7 +14,7 @@ from geo_diloco.protocol.effects import Effect, Prune
 from geo_diloco.protocol.events import Event, Tick
 from geo_diloco.protocol.messages import Commit, Finished
 from geo_diloco.sim.protocol.disk import SignedEntry
-from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, drawn_plan, learners
+from geo_diloco.sim.protocol.plans import FOUNDER, HandlerTimes, HostPlan, Plan, PlannedFault, drawn_plan, learners
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.run import Run, simulate
 from geo_diloco.sim.protocol.world import Watch
@@ -74,7 +74,8 @@ class SupersededCommits(Watch):
 
 def test_updates_of_a_superseded_branch_may_be_pruned_only_once_durable() -> None:
     """The founder is down during a reform, then restarts as the only elector of the old branch."""
-    run = Run(replace(drawn_plan(217), uses_collectors=False))
+    plan = replace(drawn_plan(217), uses_collectors=False, election=ElectionSpec(lease_seconds=3.0, electors=7))
+    run = Run(replace(plan, times=HandlerTimes(), save_every_ms=1_500, snapshot_every_ms=2_000))
     superseded = SupersededCommits(run)
     run.world.watches = (*run.world.watches, superseded)
     assert run.go().num_branches == 2

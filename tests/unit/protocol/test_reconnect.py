@@ -20,7 +20,7 @@ from geo_diloco.protocol.effects import (
 from geo_diloco.protocol.events import Connected, Disconnected, EntryArrived, SnapshotKept, StopRequested
 from geo_diloco.protocol.messages import Durable, Hello
 from geo_diloco.protocol.reasons import Why
-from geo_diloco.protocol.session import HELLO_TIMEOUT_MS
+from geo_diloco.protocol.session import HELLO_GROWTH_MAX, HELLO_TIMEOUT_MS
 from geo_diloco.sim.protocol.disk import fake_digest
 from tests.support.protocol.chains import BEN, CYD, FOUNDER, FOUNDER_BOOT, FOUNDER_SEAT, ChainBuilder, seat
 from tests.support.protocol.single import Learning, begun, hello, known, only, said
@@ -70,6 +70,14 @@ def test_a_hello_that_is_not_answered_counts_as_refused() -> None:
     assert learning.core.deadline == HELLO_TIMEOUT_MS
     assert seeks(learning.pass_time(HELLO_TIMEOUT_MS - 1)) == []
     assert seeks(learning.pass_time(1)) == [CloseConnection(FOUNDER, Why.HELLO_UNANSWERED()), SeekSyncer(None, "")]
+
+
+def test_the_hello_timeout_doubles_after_each_failure_up_to_a_bound() -> None:
+    learning = Learning(ChainBuilder.opened().snapshot())
+    for growth in (1, 2, 4, HELLO_GROWTH_MAX, HELLO_GROWTH_MAX):
+        learning.give(Connected(FOUNDER, seeking=True))
+        assert seeks(learning.pass_time(growth * HELLO_TIMEOUT_MS - 1)) == []
+        assert SeekSyncer(None, "") in learning.pass_time(1)
 
 
 def test_the_hello_timeout_ends_with_the_welcome() -> None:

@@ -26,14 +26,18 @@ DIRECT, PROXIED = URL, ""
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
     monkeypatch.setattr("geo_diloco.node.handlers.probe.PAUSES_S", (0,) * len(PAUSES_S))
+    monkeypatch.setattr("geo_diloco.node.handlers.probe.AFTER_REFUSAL_S", 0)
 
 
 async def settle():
     await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
 
-def is_reported_gone(link_url, answers, *, reconnects=False, next_syncer=SYNCER):
-    """Follow a syncer, lose the link, and answer each dial in turn. An inbound link has no URL."""
+def refusals_reported(link_url, answers, *, reconnects=False, next_syncer=SYNCER):
+    """Follow a syncer, lose the link, and answer each dial in turn. An inbound link has no URL.
+
+    The core drops its promise at the second refusal.
+    """
     core, answers = RecordingCore(), list(answers)
     core.election = SimpleNamespace(watched_syncer=SYNCER)
 
@@ -46,7 +50,7 @@ def is_reported_gone(link_url, answers, *, reconnects=False, next_syncer=SYNCER)
 
     async def scenario():
         driver = Driver(core, log=EventLog())
-        probe = SyncerProbe(driver, connect, lambda peer: URL, lambda peer: reconnects)
+        probe = SyncerProbe(driver, connect, lambda peer: URL, lambda peer: reconnects or len(core.heard) == 2)
         for _ in range(2):
             probe.heartbeat(SimpleNamespace(peer=SYNCER.peer, boot=SYNCER.boot, direct_url=link_url, is_closing=False))
             await settle()
@@ -57,28 +61,30 @@ def is_reported_gone(link_url, answers, *, reconnects=False, next_syncer=SYNCER)
         assert driver.failure is None and not answers
 
     asyncio.run(scenario())
-    return core.heard == [SyncerGone(SYNCER.peer, SYNCER.boot)]
+    assert set(core.heard) <= {SyncerGone(SYNCER.peer, SYNCER.boot)}
+    return len(core.heard)
 
 
 @pytest.mark.parametrize(
-    ("link_url", "answers", "is_gone"),
+    ("link_url", "answers", "refusals"),
     [
-        pytest.param(URL, [REFUSED], True, id="killed"),
-        pytest.param(URL, [RESET, REFUSED], True, id="the listener closes last"),
-        pytest.param("", [DIRECT, REFUSED], True, id="the syncer opened the link"),
-        pytest.param(URL, [DIRECT], False, id="alive or restarted"),
-        pytest.param(URL, [SILENT] * len(PAUSES_S), False, id="silent"),
-        pytest.param("", [REFUSED], False, id="never reached"),
-        pytest.param("", [PROXIED], False, id="behind a reverse proxy"),
+        pytest.param(URL, [REFUSED, REFUSED], 2, id="killed"),
+        pytest.param(URL, [REFUSED, DIRECT], 1, id="a forwarder restarts"),
+        pytest.param(URL, [RESET, REFUSED, REFUSED], 2, id="the listener closes last"),
+        pytest.param("", [DIRECT, REFUSED, REFUSED], 2, id="the syncer opened the link"),
+        pytest.param(URL, [DIRECT], 0, id="alive or restarted"),
+        pytest.param(URL, [SILENT] * len(PAUSES_S), 0, id="silent"),
+        pytest.param("", [REFUSED], 0, id="never reached"),
+        pytest.param("", [PROXIED], 0, id="behind a reverse proxy"),
     ],
 )
-def test_what_counts_as_evidence(link_url, answers, is_gone):
-    assert is_reported_gone(link_url, answers) == is_gone
+def test_what_counts_as_evidence(link_url, answers, refusals):
+    assert refusals_reported(link_url, answers) == refusals
 
 
 def test_nothing_is_dialed_once_the_link_is_back_or_another_process_serves():
-    assert not is_reported_gone(URL, [], reconnects=True)
-    assert not is_reported_gone(URL, [], next_syncer=PeerBoot(SYNCER.peer, "2" * 16))
+    assert not refusals_reported(URL, [], reconnects=True)
+    assert not refusals_reported(URL, [], next_syncer=PeerBoot(SYNCER.peer, "2" * 16))
 
 
 @pytest.mark.parametrize("by_proxy", [False, True])

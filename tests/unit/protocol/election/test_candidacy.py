@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from geo_diloco.manifest import MonoMs, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import Append, Ask, Head, Need, Rank, Refuse, Serving, Vote
 from geo_diloco.protocol.election.candidacy import (
-    ATTEMPT_MS,
+    ATTEMPT_GROWTH_MAX,
     BACKOFF_MAX,
     BETTER_CANDIDATE_DELAY_MS,
     OFFER_FRESH_MS,
@@ -34,6 +38,7 @@ from tests.support.protocol.elections import (
 )
 
 PROMISE_MS = RULES.promise_ms
+ATTEMPT_MS = RULES.vote_ms
 BOUND_MS = 30
 
 
@@ -57,7 +62,7 @@ def asks(effects: list[object]) -> list[PeerId]:
 def asking(chain: Chain) -> Harness:
     """Return peer B in the middle of an election attempt."""
     harness = candidate(chain)
-    for elector in chain.roster:
+    for elector in chain.roster[1:]:
         offer(harness, elector.peer)
     harness.wait(START_DELAY_MS)
     assert harness.role == "candidate"
@@ -191,12 +196,57 @@ def test_votes_for_another_head_process_or_enrolment_do_not_count() -> None:
     assert vote_of(harness, D, chain.head) == []
 
 
-def test_late_votes_of_an_attempt_that_is_over_do_not_count() -> None:
+def test_late_votes_count_together_with_the_earlier_ones() -> None:
+    chain = served((A, B, C, D, E))
+    harness = asking(chain)
+    vote_of(harness, C, chain.head)
+    harness.wait(ATTEMPT_MS)
+    assert harness.role == "peer"
+    [seal] = vote_of(harness, D, chain.head)
+    assert (seal.term, [vote.elector for vote in seal.votes]) == (2, [B, C, D])
+
+
+@pytest.mark.parametrize("change", ["term", "head", "syncer"])
+def test_a_late_vote_does_not_count_after_a_change(change: str) -> None:
     chain = served()
     harness = asking(chain)
     harness.wait(ATTEMPT_MS)
-    assert harness.role == "peer"
-    assert vote_of(harness, C, chain.head) == []
+    later = chain.fork()
+    if change == "term":
+        offer(harness, A, term=3)
+    elif change == "head":
+        later.commits(1)
+        harness.take(later, sender=A)
+    else:
+        later.open(A, 2)
+        harness.take(later, sender=A, stored=False)
+    assert vote_of(harness, C, chain.head) == [] and harness.role == "peer"
+
+
+def test_a_rival_ends_the_attempt_once_the_electors_in_contact_cannot_elect_this_peer() -> None:
+    chain = served((A, B, C, D, E))
+    harness = asking(chain)
+    harness.hear(C, Ask(head=chain.head), term=2)
+    assert harness.role == "candidate"
+    harness.hear(D, Ask(head=chain.head), term=2)
+    assert notes(harness.effects)[-1] == Why.ELECTION_LOST(2, Why.VOTES_SPLIT(D))
+
+
+def test_a_candidate_lets_one_with_a_lower_id_go_first_but_only_once() -> None:
+    chain = served()
+    harness = candidate(chain)
+    began_at = harness.now
+    while harness.role != "candidate" and harness.now < began_at + 2 * ATTEMPT_MS:
+        offer(harness, A, held=chain.head.rank)
+        harness.wait(100)
+    assert ATTEMPT_MS <= harness.now - began_at <= ATTEMPT_MS + START_DELAY_MS + 100
+
+
+def test_a_candidate_does_not_wait_for_an_elector_that_cannot_serve() -> None:
+    chain = served()
+    harness = candidate(chain)
+    harness.hear(A, replace(offer_of(A, held=chain.head.rank), address=""), term=1)
+    assert asks(harness.wait(START_DELAY_MS)) == [A, C]
 
 
 def test_an_attempt_repeats_its_request_to_missing_voters_and_times_out() -> None:
@@ -207,7 +257,7 @@ def test_an_attempt_repeats_its_request_to_missing_voters_and_times_out() -> Non
     assert asks(harness.wait(RESEND_ASK_MS)) == [A, D, E]
     harness.wait(ATTEMPT_MS)
     assert harness.role == "peer" and harness.machine.record.term == 2
-    assert notes(harness.effects)[-1] == Why.ELECTION_LOST(2, Why.TOO_FEW_VOTES(2, 3, 3))
+    assert notes(harness.effects)[-1] == Why.ELECTION_LOST(2, Why.TOO_FEW_VOTES(2, 3, ATTEMPT_MS // 1000))
     assert harness.now > began_at + ATTEMPT_MS
 
 
@@ -253,17 +303,19 @@ def test_a_vote_for_somebody_else_ends_the_attempt() -> None:
     assert harness.role == "peer"
 
 
-def test_each_failed_attempt_waits_longer_up_to_a_bound() -> None:
+def test_each_failure_lengthens_the_delay_and_the_attempt_up_to_a_bound() -> None:
     chain = served()
     harness = candidate(chain)
-    for doubled in (2, 4, BACKOFF_MAX, BACKOFF_MAX):
+    for growth, doubled in ((1, 2), (2, 4), (ATTEMPT_GROWTH_MAX, BACKOFF_MAX), (ATTEMPT_GROWTH_MAX, BACKOFF_MAX)):
         waited = 0
         while harness.role != "candidate":
             offer(harness, C, term=harness.machine.record.term)
             harness.wait(BOUND_MS)
             waited += BOUND_MS
         assert waited <= START_DELAY_MS * doubled // 1 + BOUND_MS
-        harness.wait(ATTEMPT_MS)
+        harness.wait(growth * ATTEMPT_MS - 2 * BOUND_MS)
+        assert harness.role == "candidate"
+        harness.wait(2 * BOUND_MS)
         assert harness.machine._candidacy._backoff == doubled
 
 

@@ -32,7 +32,7 @@ from geo_diloco.protocol.election.events import (
     StoreEntries,
 )
 from geo_diloco.protocol.election.tenure import CONNECT_REFORM_MS
-from geo_diloco.protocol.events import EntryStored, Sighted, Sighting
+from geo_diloco.protocol.events import EntryStored, HandoverAsked, Sighted, Sighting
 from geo_diloco.protocol.reasons import Why
 from tests.support.protocol.elections import (
     OWNER,
@@ -43,6 +43,7 @@ from tests.support.protocol.elections import (
     C,
     Chain,
     D,
+    ElectedSyncer,
     Harness,
     ballots,
     boot,
@@ -288,6 +289,18 @@ def test_a_syncer_that_meets_a_later_branch_releases_its_electors_and_stops() ->
     assert (B, Release(to=C)) in ballots(effects, Release)
     assert ServiceEnded(Term(1), Why.BRANCH_REPLACED(new.branch)) in effects
     assert harness.role == "peer" and harness.machine.record.branch == new.branch
+
+
+def test_the_release_of_a_handover_is_not_repeated_on_a_later_branch() -> None:
+    syncer = ElectedSyncer()
+    syncer.ack(C)
+    syncer.harness.give(HandoverAsked(C))
+    assert syncer.harness.role == "peer"
+    new = reformed(syncer.chain)
+    new.open(C, 2)
+    syncer.harness.give(EntriesArrived(D, new.summaries()))
+    assert (syncer.harness.machine.record.branch, syncer.harness.machine.record.term) == (new.branch, 2)
+    assert ballots(syncer.harness.wait(RULES.lease_ms), Release) == []
 
 
 def test_a_syncer_of_the_later_branch_keeps_serving_and_refuses_the_earlier_one() -> None:

@@ -146,7 +146,9 @@ def test_an_expired_lease_ends_the_service_before_the_next_event_is_handled() ->
 
 def test_an_elected_syncer_that_nobody_acks_gives_up() -> None:
     syncer = ElectedSyncer()
-    syncer.harness.wait(LEASE_MS)
+    syncer.harness.wait(2 * LEASE_MS - 1)
+    assert syncer.harness.role == "syncer"
+    syncer.harness.wait(1)
     assert syncer.harness.role == "peer"
 
 
