@@ -229,13 +229,17 @@ class Daemon:
         """Stop p2pd and wait until it has exited. Idempotent."""
         if self._process.stdin is not None:
             self._process.stdin.close()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_S):
-                await self._process.wait()
+        await self._wait_for_watchdog()
         await asyncio.to_thread(self._state.sweep)
+        await self._wait_for_watchdog()  # on a busy machine, it is the sweep that ends it
         if self._reader is not None:
             self._reader.cancel()
             await asyncio.wait((self._reader,))
+
+    async def _wait_for_watchdog(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                await self._process.wait()
 
     async def _read(self, ready: asyncio.Future[None]) -> None:
         """Drain p2pd's output, so that it never blocks, and keep the last lines."""
