@@ -45,21 +45,28 @@ def duration_text(seconds: float) -> str:
     return f"{seconds / 3600:.1f} h" if seconds < 48 * 3600 else f"{seconds / 86400:.1f} days"
 
 
-def loss_trend(status: RunStatus) -> Trend:
-    """Classify the held-out loss since the last rollback as improving, flat, rising or unknown.
+def sequences_amended_at(status: RunStatus) -> int:
+    """Return the entry that last changed the held-out sequences, or 0. Earlier losses are not comparable."""
+    rule = status.rules.get("sequences")
+    return 0 if rule is None else rule.amended_at or 0
 
+
+def loss_trend(status: RunStatus) -> Trend:
+    """Classify the held-out loss as improving, flat, rising or unknown.
+
+    Only losses since the last rollback and the last amendment of the held-out sequences count.
     For a live run, this compares the median of the newest evaluations with the median of those just before them.
     """
     if status.loss_warning:
         return Trend("rising", f"{(status.loss_problem or status.loss_warning)[:200].capitalize()}.")
     rows = [(seq, commits, loss) for seq, commits, _, loss in status.curve]
     rows = rows or [(seq, seq, loss) for seq, loss, _ in status.heldout]
+    since = max(status.rollback, sequences_amended_at(status))
     # A new syncer evaluates the same weights again, which says nothing about the trend.
-    losses = [
-        *{commits: loss for seq, commits, loss in rows if seq >= status.rollback and math.isfinite(loss)}.values()
-    ]
+    losses = [*{commits: loss for seq, commits, loss in rows if seq >= since and math.isfinite(loss)}.values()]
     if not losses:
-        return Trend("unknown", f"No held-out loss has been recorded{' since the rollback' * bool(status.rollback)}.")
+        change = " since the rollback" if since == status.rollback else " since the amendment"
+        return Trend("unknown", f"No held-out loss has been recorded{change if since else ''}.")
     if len(losses) == 1:
         return Trend("unknown", f"Held-out loss is {losses[0]:.4f}; a trend needs a second evaluation.")
     size = min(max(1, len(losses) // 3), TREND_ROWS_MAX)

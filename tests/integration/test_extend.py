@@ -8,10 +8,13 @@ from itertools import groupby, pairwise
 
 import pytest
 
+import geo_diloco
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.node import amend, export, extend, replay
+from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape.balance import summarize_tokens
+from tests.support.owner import Owner, until
 from tests.support.releases import REPOSITORY, WIRE_6, Peers, released_code
 from tests.support.waiting import LEASE_S, LIMIT_S
 
@@ -96,6 +99,30 @@ def test_a_finished_run_goes_on_with_the_old_invite(tmp_path, is_old):
     assert (seen - rows_of(tmp_path / "epoch")).total() <= 0.005 * seen.total() and seen.total() >= limit / LENGTH
     facts = json.loads((export(founder, tmp_path / "model") / "geo_diloco.json").read_text())
     assert facts["final"] and (facts["commit"], facts["tokens"]) == (second["commits"], second["tokens_total"])
+
+
+@pytest.mark.ci
+def test_a_standby_that_still_runs_stays_in_the_extended_run(tmp_path):
+    """`run_standby` returns a minute after `is_finished` turns true."""
+    owner = Owner(tmp_path)
+    (tmp_path / "run.toml").write_text(MANIFEST + "stop = { commits = 2 }")
+    with geo_diloco.found(tmp_path / "run.toml", run_dir=owner.folder, port=0) as founder, Peers(tmp_path) as peers:
+        invite = founder.invite
+        with owner.standby(invite, "standby") as standby:
+            until(lambda: founder.status()["election"]["standbys"])
+            peers.learner("learner", invite, "--no-elector")
+            until(lambda: founder.is_finished and standby.is_finished)
+            assert peers.ended("learner") == 0
+            founder.close()
+            extend(owner.folder, ["commits=1000"])
+            with geo_diloco.found(owner.folder, port=0) as founder:
+                until(lambda: not standby.is_finished)
+                peers.learner("learner", invite, "--no-elector")
+                commits = founder.status()["commits"]
+                until(lambda: standby.status()["commits"] > commits)
+                amend(str(owner.folder), ["commits=1"])
+                until(lambda: standby.is_finished)
+    assert RunDir(tmp_path / "standby").log.read_text().count("the run is finished (") >= 2
 
 
 SCRIPT = """

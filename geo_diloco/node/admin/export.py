@@ -26,6 +26,7 @@ from geo_diloco.errors import (
     RunDirError,
 )
 from geo_diloco.manifest import RunManifest
+from geo_diloco.monitoring.outlook import sequences_amended_at
 from geo_diloco.node.admin.download import download, model_assets
 from geo_diloco.node.admin.status import is_under_way
 from geo_diloco.node.admin.stopped import stopped_status
@@ -105,6 +106,8 @@ def export(
         if warning := unsynchronised_statistics(model, manifest):
             log.note("buffers", warning, level="warning")
         metadata = {"commit": weights.commit, "final": weights.is_final, **_results(weights, manifest)}
+        if weights.unmerged:
+            metadata |= {"unmerged_fragments": list(weights.unmerged), "fragments": len(weights.digests)}
         write_model(model, manifest, draft, assets=weights.folder.assets, dtype=dtype, facts=metadata, merge=merge)
     if weights.folder is not scratch or known_folders():  # for `remove`
         record_export(manifest.run_id(), weights.commit)
@@ -112,6 +115,8 @@ def export(
         _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
     else:
         log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}")
+    if weights.unmerged:
+        log.note("unmerged", _unmerged_text(weights), level="warning")
     return Path(to)
 
 
@@ -121,15 +126,36 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     status = ended_status(manifest.run_id(), [weights.folder]) or stopped_status(weights.folder) or last
     rows = [row for row in status.curve if row[1] <= weights.commit]
     tokens = {row[1]: row[2] for row in rows} | {status.commits: status.tokens_total}
-    found: dict[str, Any] = {"tokens": known} if (known := weights.tokens or tokens.get(weights.commit)) else {}
+    found = _token_facts(weights.tokens or tokens.get(weights.commit), weights.tokens_discarded)
     losses = [(commit, loss) for seq, commit, _, loss in rows if seq >= weights.rollback]
     if weights.heldout_loss is not None:
         losses.append((weights.commit, weights.heldout_loss))
     if rows and rows[0][1] == 0:
-        found["first_heldout_loss"] = rows[0][3]
+        has_other_sequences = rows[0][0] < sequences_amended_at(status) <= rows[-1][0]
+        if not has_other_sequences:
+            found["first_heldout_loss"] = rows[0][3]
         if losses:
             found["heldout_commit"], found["heldout_loss"] = losses[-1]
     return found | ({"metrics": last.metrics} if weights.is_final and _has_metrics_of(last, weights.commit) else {})
+
+
+def _token_facts(merged: int | None, discarded: int | None) -> dict[str, Any]:
+    """Count the tokens in the weights. If it is unknown how many a rollback discarded, the count is an upper limit."""
+    if not merged:
+        return {}
+    if discarded is None:
+        return {"tokens": merged, "tokens_include_discarded": True}
+    return {"tokens": merged - discarded}
+
+
+def _unmerged_text(weights: StoredWeights) -> str:
+    total = len(weights.digests)
+    problem = f"{len(weights.unmerged)} of {total} fragments hold no merged work, so part of this model is untrained"
+    if len(weights.unmerged) == total:
+        problem = "these are the initial weights: they hold no merged work"
+    if weights.is_final:
+        return f"{problem}; train further with `geo-diloco extend FOUNDER_DIR --set tokens=TOTAL`"
+    return f"{problem}; export a later commit, once the learners' work is merged"
 
 
 def _has_metrics_of(status: RunStatus, commit: int) -> bool:

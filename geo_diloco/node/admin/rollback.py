@@ -20,10 +20,10 @@ from geo_diloco.node.admin.owner import (
     send_order,
     wait_syncer,
 )
-from geo_diloco.node.admin.stopped import last_known
+from geo_diloco.node.admin.stopped import folder_archive, last_known
 from geo_diloco.node.host.rundir import RunDir, is_held, read_manifest
 from geo_diloco.runtime.net.client import TransferRefused
-from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, SnapshotArchive, best_snapshot
+from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, best_snapshot
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.releases import FIRST_VERSION, is_before
 from geo_diloco.runtime.wire.status import RunStatus
@@ -42,14 +42,15 @@ def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
 
     Returns:
         One dict for each snapshot, oldest first, with its commit number (`snapshot`), its `heldout_loss` (None if not
-        measured), the time `saved_at`, and whether it is the `best`.
+        measured), the time `saved_at`, and whether it is the `best`. Weights that a rollback has discarded are never
+        the best, nor are those measured on other sequences than the newest snapshot.
 
     Raises:
         RunDirError: The folder has no readable manifest.
     """
     folder = RunDir(Path(run_dir))
     read_manifest(folder)
-    records = SnapshotArchive(folder.snapshots).records()
+    records = folder_archive(folder).records()
     best = best_snapshot(records)
     return [
         {"snapshot": each.commit, "heldout_loss": each.loss, "saved_at": each.saved_at, "best": each is best}
@@ -92,7 +93,7 @@ def rollback(
     if cancel and snapshot != "best":
         raise ConfigError("--cancel keeps the current weights, so it takes no --snapshot; give only one of them")
     try:
-        record = None if cancel else SnapshotArchive(folder.snapshots).find(snapshot)
+        record = None if cancel else folder_archive(folder).find(snapshot)
     except RunDirError as exc:
         running_status(folder, manifest.run_id())  # raises if the peer's release is too old to keep snapshots
         raise RunDirError(f"{exc}. To end an interrupted rollback without a snapshot, add --cancel") from exc

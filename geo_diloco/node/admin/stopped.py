@@ -15,12 +15,14 @@ from geo_diloco.node.host.rundir import RunDir, is_held, joined_snapshot, read_m
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.messages import Commit, Open, ending_of
-from geo_diloco.runtime.storage.chain import read_log, winning_chain
+from geo_diloco.runtime.storage.archive import SnapshotArchive
+from geo_diloco.runtime.storage.chain import read_entries, read_log, winning_chain
 from geo_diloco.runtime.wire.status import (
     RunStatus,
     SyncerInfo,
     TimedRoundInfo,
     epoch_of,
+    rule_infos,
     schedule_info,
     top_contributors,
 )
@@ -40,6 +42,17 @@ def last_known(folder: RunDir) -> Observation:
             written = max(each.stat().st_mtime for each in (folder.chain, folder.summary) if each.exists())
             return Observation(status, max(0.0, time.time() - written), stale=True)
     return Observation(None, stale=True)
+
+
+def folder_archive(folder: RunDir) -> SnapshotArchive:
+    """Open the folder's archive with all rollbacks on its chain. Peers before 0.6.0 do not list them there."""
+    archive = SnapshotArchive(folder.snapshots)
+    if records := archive.records():
+        with suppress(RunDirError, OSError):  # snapshots stay usable beside a damaged chain
+            archive.learn_rollbacks(
+                read_entries(folder.chain) if folder.chain.exists() else [], len(records[0].digests)
+            )
+    return archive
 
 
 def stopped_status(folder: RunDir) -> RunStatus | None:
@@ -78,4 +91,5 @@ def stopped_status(folder: RunDir) -> RunStatus | None:
             ledger.contributors.values(), {each.peer: each.host for each in summary.learners}
         ),
         schedule=schedule_info(rules_at(manifest.rules(), whole.amended)) if whole else summary.schedule,
+        rules=rule_infos(rules_at(manifest.rules(), whole.amended), whole.amended) if whole else summary.rules,
     )

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from torch import Tensor, nn
 
 from geo_diloco.errors import DigestMismatch, LayoutError, RunDirError, TapeError
 from geo_diloco.manifest import Digest
+from geo_diloco.node.admin.stopped import folder_archive
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot, read_manifest
 from geo_diloco.numerics.codecs.fragment import decode_fragment
 from geo_diloco.numerics.fragments import (
@@ -24,7 +26,8 @@ from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.protocol.messages import Commit, Entry, Found, Reform, Snapshot, ending_of
 from geo_diloco.runtime.storage.archive import SnapshotArchive
-from geo_diloco.runtime.storage.chain import read_log, winning_chain
+from geo_diloco.runtime.storage.chain import read_entries, read_log, winning_chain
+from geo_diloco.runtime.storage.rollbacks import tokens_discarded_by
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.tape import from_json
@@ -55,6 +58,10 @@ class StoredWeights:
     """The entry at which the last rollback before this commit began, or 0. Earlier losses are of discarded weights."""
     heldout_loss: float | None = None
     """The loss of exactly these weights, if it is stored with them."""
+    tokens_discarded: int | None = 0
+    """How many of the merged tokens rollbacks have removed from these weights, or None if that is unknown."""
+    unmerged: tuple[int, ...] = ()
+    """The fragments that still have their initial weights, because no work was merged into them or kept."""
 
     @property
     def is_final(self) -> bool:
@@ -108,8 +115,10 @@ def from_snapshot(folder: RunDir, snapshot: Snapshot, chain: Chain) -> StoredWei
 
 def from_archive(folder: RunDir, name: str | int) -> StoredWeights:
     """Find the archived snapshot "best" or a numbered one. Raises ConfigError or RunDirError."""
-    archive = SnapshotArchive(folder.snapshots)
+    archive = folder_archive(folder)
     record = archive.find(name)
+    rollback = max((each.seq for each in archive.rollbacks if each.last_commit < record.commit), default=0)
+    initial = record.digests if record.commit == 0 else _initial_digests(folder)
     return StoredWeights(
         folder=folder,
         read=lambda p: archive.read(record, p),
@@ -120,7 +129,23 @@ def from_archive(folder: RunDir, name: str | int) -> StoredWeights:
         run_is_finished=False,
         is_complete=False,
         heldout_loss=record.loss,
+        rollback=rollback,
+        tokens_discarded=tokens_discarded_by(rollback, archive.rollbacks),
+        unmerged=_unchanged(record.digests, initial),
     )
+
+
+def _initial_digests(folder: RunDir) -> Sequence[Digest]:
+    """Return the digests of the initial weights, or nothing if the folder lacks the start of the chain."""
+    with suppress(RunDirError, OSError):
+        entries = read_entries(folder.chain) if folder.chain.exists() else []
+        if entries and isinstance(entries[0], Found):
+            return entries[0].state_digests
+    return ()
+
+
+def _unchanged(digests: Sequence[Digest], initial: Sequence[Digest]) -> tuple[int, ...]:
+    return tuple(p for p, (digest, first) in enumerate(zip(digests, initial, strict=False)) if digest == first)
 
 
 def _from_checkpoint(folder: RunDir, chain: Chain) -> Iterator[StoredWeights]:
@@ -171,15 +196,24 @@ def _advance(
             break
         if commit.version >= version:
             heads[commit.fragment] = commit.version, commit.state_digest
+    rollback = max([rollback, *(each.rollback for each in updates)])
+    digests = [digest for _, digest in heads]
+    unmerged = tuple(p for p, (version, _) in enumerate(heads) if version == 0)
+    archive = SnapshotArchive(folder.snapshots)
+    if rollback:
+        archive.learn_rollbacks([entry for _, entry in chain], len(heads))
+        unmerged = _unchanged(digests, _initial_digests(folder))
     return StoredWeights(
         folder=folder,
         read=read,
         updates=updates,
         layout_digest=start.layout_digest,
-        digests=[digest for _, digest in heads],
+        digests=digests,
         commit=sum(version for version, _ in heads),
         run_is_finished=ending_of([entry for _, entry in chain]) is not None,
         is_complete=is_complete,
         tokens=updates[-1].tokens_total if updates else None if isinstance(start, Found) else _tokens_of(start),
-        rollback=max([rollback, *(each.rollback for each in updates)]),
+        rollback=rollback,
+        tokens_discarded=tokens_discarded_by(rollback, archive.rollbacks),
+        unmerged=unmerged,
     )

@@ -14,6 +14,8 @@ from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.resources import estimate
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, best_snapshot
+from geo_diloco.runtime.storage.chain import winning_chain
+from geo_diloco.runtime.storage.rollbacks import Rollback
 
 WRITE_BYTES_PER_S = 1_000_000
 """The archive's average write rate limit: one snapshot in 67 minutes at 1B parameters."""
@@ -47,22 +49,53 @@ class Archiver:
         self._tried_at = max((each.saved_at for each in self._kept), default=-math.inf)
         self._periodic_at = max((each.saved_at for each in self._kept if each.periodic), default=-math.inf)
 
-    def wants(self, commit: int, loss: float | None, *, is_final: bool = False) -> bool:
-        """Whether weights with this loss would be saved now. The final ones are exempt from the write rate."""
+    def rolled_back(self, seq: int, num_commits: int) -> None:
+        """Record the run's last rollback, which began at entry `seq`. Call it on the event loop.
+
+        If this peer missed its entries, no weights up to the current `num_commits` can be the best any more.
+        """
+        archive, ctx = self._archive, self._ctx
+        if any(each.seq == seq for each in archive.rollbacks):
+            return
+        chain = winning_chain((signed.digest, entry) for signed, entry in ctx.chain.entries())
+        archive.learn_rollbacks([entry for _, entry in chain], ctx.layout.num_fragments)
+        if all(each.seq != seq for each in archive.rollbacks):
+            missed = Rollback(seq=seq, last_commit=num_commits)
+            archive.rollbacks = sorted([*archive.rollbacks, missed], key=lambda each: each.seq)
+        self._kept = archive.records()
+        try:
+            archive.save_rollbacks()
+        except OSError as exc:
+            ctx.log.note("snapshots", f"the list of rollbacks was not saved: {exc}", level="warning", cause=exc)
+
+    def wants(self, commit: int, loss: float | None, *, is_final: bool = False, sequences: int = 0) -> bool:
+        """Whether weights with this loss would be saved now. The final ones are exempt from the write rate.
+
+        `sequences` is as in `ArchivedSnapshot`.
+        """
         if any(each.commit == commit for each in self._kept):
             return False
         if not is_final and 0 <= self._clock() - self._tried_at < self._size / WRITE_BYTES_PER_S:
             return False
         best = best_snapshot(self._kept)
-        is_best = loss is not None and (best is None or best.loss is None or loss < best.loss)
+        to_beat = best.loss if best is not None and best.sequences == sequences else None
+        is_best = loss is not None and (to_beat is None or loss < to_beat)
         return is_best or (self._is_period_over() and not is_final and (self._slots > 1 or best is None))
 
     def _is_period_over(self) -> bool:
         return not 0 <= self._clock() - self._periodic_at < PERIOD_S
 
-    def offer(self, commit: int, loss: float | None, fragments: Iterable[Tensor], *, is_final: bool = False) -> None:
+    def offer(
+        self,
+        commit: int,
+        loss: float | None,
+        fragments: Iterable[Tensor],
+        *,
+        is_final: bool = False,
+        sequences: int = 0,
+    ) -> None:
         """Save the weights if `wants` accepts them. `fragments` is read only in that case. A failure is logged."""
-        if not self.wants(commit, loss, is_final=is_final):
+        if not self.wants(commit, loss, is_final=is_final, sequences=sequences):
             return
         ctx, self._tried_at = self._ctx, self._clock()
         record = ArchivedSnapshot(
@@ -72,6 +105,7 @@ class Archiver:
             periodic=self._is_period_over(),
             layout_digest=ctx.layout.digest,
             num_elements=ctx.layout.num_elements,
+            sequences=sequences,
         )
         if record.periodic:
             self._periodic_at = self._tried_at

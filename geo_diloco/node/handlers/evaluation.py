@@ -34,7 +34,7 @@ from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Audit, Evaluate
 from geo_diloco.protocol.events import Audited, Evaluated
-from geo_diloco.protocol.messages import is_partly_restored
+from geo_diloco.protocol.messages import completed_rollback, is_partly_restored
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.outer_state import audit_losses
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -110,7 +110,9 @@ class EvaluationHandler:
         self._archiver = Archiver(ctx)
         self._model_lock = asyncio.Lock()
         self.has_diverged = False
-        """Whether the last loss was NaN or infinite."""
+        """Whether the last loss was NaN or infinite, and no rollback has replaced those weights."""
+        self._rollback = 0
+        """The entry at which the last complete rollback began."""
         self._status_results = results or EvaluationResults()
 
     @property
@@ -164,6 +166,24 @@ class EvaluationHandler:
         if (sequences := driver.core.rules.evaluation.sequences) != self._sequences:
             self._sequences = sequences
             self._evaluator.read_again()
+
+    @property
+    def _amended_sequences(self) -> int:
+        return 0 if self._sequences == self._ctx.manifest.evaluation.sequences else self._sequences
+
+    async def follow_rollbacks(self, driver: Driver) -> None:
+        """After each rollback, stop judging the run by the weights that it discarded."""
+        while True:
+            await driver.wait_until(lambda: completed_rollback(driver.core.ledger.heads) > self._rollback)
+            self._rollback = completed_rollback(driver.core.ledger.heads)
+            self.has_diverged = False
+            self._archiver.rolled_back(self._rollback, driver.core.ledger.num_commits)
+
+    def reopen(self) -> None:
+        """Forget the end of a run that has been extended."""
+        self._has_timed_out = False
+        with suppress(OSError):
+            (self._ctx.run_dir.root / LATE_FILE).unlink()
 
     def _yields_to_audit(self) -> bool:
         """Whether to skip a periodic measurement because an audit is using the memory-mapped model.
@@ -329,7 +349,8 @@ class EvaluationHandler:
             measures = self._can_measure and core.rules.evaluation.every_seconds > 0
             if (measures and core.serves) or ledger.num_commits == seen or is_partly_restored(ledger.heads):
                 continue
-            if not self._archiver.wants(ledger.num_commits, ledger.heldout[-1][1] if ledger.heldout else None):
+            loss = ledger.heldout[-1][1] if ledger.heldout else None
+            if not self._archiver.wants(ledger.num_commits, loss, sequences=self._amended_sequences):
                 continue
             seen, thetas = await self._ctx.worker.call(self._thetas)
             if measures:
@@ -365,7 +386,8 @@ class EvaluationHandler:
                 what += "; a model that does not read text needs a method heldout_loss() or heldout_metrics()"
             self._ctx.log.note("evaluation", f"held-out loss can't be measured: {what}", level="warning", cause=exc)
             return None
-        self.has_diverged = loss is None and self._can_measure and not self._interrupt.is_set()
+        if seq is None or seq >= self._rollback:
+            self.has_diverged = loss is None and self._can_measure and not self._interrupt.is_set()
         if loss is not None and seq is not None:
             self._results[1:] = [(seq, loss)]
             self._report_sources()
@@ -419,6 +441,7 @@ class EvaluationHandler:
 
     def _measure_and_archive(self, commit: int, is_final: bool) -> float | None:
         """Measure the model and offer it to the archive; without held-out data, as an unmeasured snapshot."""
+        sequences = self._amended_sequences
         try:
             measure = self._evaluator.measure
             loss = self._loss(measure if is_final else partial(measure, before_pass=self._run_queued_audit))
@@ -426,7 +449,7 @@ class EvaluationHandler:
             self._archiver.offer(commit, None, self._fragments())
             raise
         if loss is not None:
-            self._archiver.offer(commit, loss, self._fragments(), is_final=is_final)
+            self._archiver.offer(commit, loss, self._fragments(), is_final=is_final, sequences=sequences)
         return loss
 
     def _fragments(self) -> Iterator[Tensor]:

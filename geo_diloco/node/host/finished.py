@@ -21,7 +21,14 @@ from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS, loss_curve, round_
 from geo_diloco.protocol.events import Totals
 from geo_diloco.protocol.messages import Commit, Entry, Found, Record, Reform, ending_of
 from geo_diloco.runtime.storage.chain import read_base, read_log, winning_chain
-from geo_diloco.runtime.wire.status import RunStatus, TimedRoundInfo, epoch_of, schedule_info, top_contributors
+from geo_diloco.runtime.wire.status import (
+    RunStatus,
+    TimedRoundInfo,
+    epoch_of,
+    rule_infos,
+    schedule_info,
+    top_contributors,
+)
 
 LATE_FILE = "heldout.json"
 _MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training")
@@ -112,6 +119,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
             {each.peer: each.host for each in last.learners},
         ),
         schedule=schedule_info(rules_at(manifest.rules(), whole.amended)) if whole else last.schedule,
+        rules=rule_infos(rules_at(manifest.rules(), whole.amended), whole.amended) if whole else last.rules,
         **{name: getattr(last, name) for name in _MEASURED},
         is_language_model=manifest.model.factory is None,
         tokens_total=finished.tokens_total,

@@ -104,6 +104,8 @@ class ListeningNode(Node):
         self._endpoints.begin(self._syncer, proof)
         self._spawn(rollback.watch(), name="loss")
         self._spawn(self._evaluation.archive_periodically(self.driver), name="archive")
+        self._spawn(self._evaluation.follow_rollbacks(self.driver), name="rollbacks")
+        self._spawn(self._follow_extensions(), name="extensions")
         self._start_tasks(self._first)
         self._spawn(self._maintain(proof), name="maintenance")
         self._spawn(self._endpoints.lag.run(), name="lag")
@@ -117,7 +119,7 @@ class ListeningNode(Node):
             self._spawn(self.backups.run(), name="backups")
             self._spawn(self.backups.sync_documents(), name="backup documents")
         self._has_started = True
-        self._spawn(self.progress.run(), name="progress")
+        self._spawn(self._log_progress(), name="progress")
         self._spawn(self._report_damage(), name="damage")
         info = write_founder_info(ctx, maddrs=self._directory.visible_maddrs, http=self._endpoints.address)
         return replace(info, **self._syncer_info())
@@ -259,6 +261,20 @@ class ListeningNode(Node):
             return
         await self._evaluation.finish(self.driver, self._endpoints.late_heldout)
         self.finished.set()
+
+    async def _follow_extensions(self) -> None:
+        """Undo `_finish` whenever the owner extends the run, so that this peer stays."""
+        while True:
+            await self.finished.wait()
+            await self.driver.wait_until(lambda: not self.core.election.is_finished)
+            self.finished.clear()
+            self._endpoints.late_heldout.clear()
+            self._evaluation.reopen()
+
+    async def _log_progress(self) -> None:
+        while True:
+            await self.progress.run()
+            await self.driver.wait_until(lambda: self.core.ledger.finished is None)
 
     async def _drain(self) -> None:
         """Commit the merge in progress and hand over."""

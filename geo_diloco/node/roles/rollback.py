@@ -19,6 +19,7 @@ from geo_diloco.node.host.context import NodeContext
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.fragments import fragment_digest
+from geo_diloco.protocol.amendments import amended_at
 from geo_diloco.protocol.events import RollbackAsked
 from geo_diloco.protocol.messages import BlobRef, completed_rollback, is_partly_restored
 from geo_diloco.runtime.driver import Driver
@@ -60,8 +61,12 @@ class RollbackHandler:
         return completed_rollback(self._driver.core.ledger.heads)
 
     def loss_problem(self) -> str:
-        """Say so if the loss has jumped since the last rollback, or, on the syncer, is not finite."""
-        core, since = self._driver.core, self.completed
+        """Say so if the loss has jumped, or, on the syncer, is not finite.
+
+        Losses from before a rollback, or from before an amendment of the held-out sequences, are not comparable.
+        """
+        core = self._driver.core
+        since = max(self.completed, amended_at(core.ledger.amended).get("sequences", 0))
         if core.serves and self._has_diverged():
             return "the held-out loss is not finite"
         return describe_jump([loss for seq, loss in core.ledger.heldout if seq >= since])

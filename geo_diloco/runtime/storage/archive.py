@@ -2,6 +2,7 @@
 
 Each snapshot is a folder named after its number of commits, with one raw float32 file per fragment. Its record is
 written last and deleted first. Nothing here refers to the chain or the blob store, so compaction cannot affect it.
+For the same reason the archive keeps its own list of the run's rollbacks.
 """
 
 from __future__ import annotations
@@ -17,12 +18,15 @@ from pydantic import TypeAdapter
 
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.manifest import Digest
+from geo_diloco.protocol.messages import Entry
 from geo_diloco.runtime.storage.disk import atomic_write, fsync_folder
+from geo_diloco.runtime.storage.rollbacks import Rollback, find_rollbacks, is_discarded
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 RECORD_FILE = "snapshot.json"
+ROLLBACKS_FILE = "rollbacks.json"
 CANCEL_ROLLBACK = "cancel"
 """In a rollback order, stands for the current weights instead of a snapshot's number."""
 
@@ -40,13 +44,25 @@ class ArchivedSnapshot:
     layout_digest: Digest
     num_elements: tuple[int, ...]
     digests: tuple[Digest, ...] = ()
+    sequences: int = 0
+    """The number of sequences that `loss` was measured on, if an amendment has changed it; otherwise 0."""
+    is_discarded: bool = False
+    """Whether a rollback has discarded these weights. The archive derives this when it reads the record."""
 
 
 _RECORD = TypeAdapter(ArchivedSnapshot)
+_ROLLBACKS = TypeAdapter(list[Rollback])
+
+
+def _comparable(snapshots: Sequence[ArchivedSnapshot]) -> list[ArchivedSnapshot]:
+    """Return the snapshots that no rollback has discarded, and that were measured like the newest of them."""
+    measured = [each for each in snapshots if each.loss is not None and not each.is_discarded]
+    return [each for each in measured if each.sequences == measured[-1].sequences]
 
 
 def best_snapshot(snapshots: Sequence[ArchivedSnapshot]) -> ArchivedSnapshot | None:
-    return min((each for each in snapshots if each.loss is not None), key=lambda each: each.loss or 0.0, default=None)
+    """Return the snapshot with the lowest comparable loss. `snapshots` are oldest first."""
+    return min(_comparable(snapshots), key=lambda each: each.loss or 0.0, default=None)
 
 
 def thinned(snapshots: Sequence[ArchivedSnapshot], count: int) -> list[ArchivedSnapshot]:
@@ -55,7 +71,8 @@ def thinned(snapshots: Sequence[ArchivedSnapshot], count: int) -> list[ArchivedS
     The one with the best loss has priority, then the newest periodic one, then others at gaps that grow with age.
     """
     best = best_snapshot(snapshots)
-    kept = [each for each in snapshots if each.periodic or each is best]
+    beaten = [each for each in _comparable(snapshots) if each is not best]
+    kept = [each for each in snapshots if each.periodic or (each.loss is not None and each not in beaten)]
 
     def worth(i: int) -> tuple[bool, bool, float]:
         if i == len(kept) - 1:
@@ -73,6 +90,20 @@ class SnapshotArchive:
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self.rollbacks: list[Rollback] = []
+        """The run's rollbacks as far as they are known, oldest first."""
+        with suppress(OSError, ValueError):
+            self.rollbacks = _ROLLBACKS.validate_json((root / ROLLBACKS_FILE).read_bytes())
+
+    def learn_rollbacks(self, entries: Sequence[Entry], num_fragments: int) -> None:
+        """Add the rollbacks in these entries of the run's chain."""
+        archived = {each.commit: each.digests for each in self.records()}
+        self.rollbacks = find_rollbacks(entries, num_fragments, self.rollbacks, archived)
+
+    def save_rollbacks(self) -> None:
+        """Store the rollbacks, because compaction will delete their entries. Raises OSError."""
+        self.root.mkdir(exist_ok=True)
+        atomic_write(self.root / ROLLBACKS_FILE, _ROLLBACKS.dump_json(self.rollbacks))
 
     def records(self) -> list[ArchivedSnapshot]:
         """Return the complete snapshots, oldest first."""
@@ -81,7 +112,7 @@ class SnapshotArchive:
             with suppress(OSError, ValueError):
                 record = _RECORD.validate_json(path.read_bytes())
                 if str(record.commit) == path.parent.name and len(record.digests) == len(record.num_elements):
-                    found.append(record)
+                    found.append(replace(record, is_discarded=is_discarded(record.commit, self.rollbacks)))
         return sorted(found, key=lambda each: each.commit)
 
     def find(self, name: str | int) -> ArchivedSnapshot:
@@ -121,7 +152,8 @@ class SnapshotArchive:
             for p, theta in enumerate(fragments):
                 digests.append(fragment_digest(theta))
                 atomic_write(folder / f"{p}.f32", theta.numpy().data.cast("B"))
-            atomic_write(folder / RECORD_FILE, _RECORD.dump_json(replace(record, digests=tuple(digests))))
+            stored = _RECORD.dump_json(replace(record, digests=tuple(digests)), exclude={"is_discarded"})
+            atomic_write(folder / RECORD_FILE, stored)
             fsync_folder(self.root)
         except BaseException:
             shutil.rmtree(folder, ignore_errors=True)

@@ -28,10 +28,15 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         tags=["geo_diloco", *["lora"] * is_adapter],
     )
     unit = "samples" if manifest.data.own == "script" else "tokens"
+    is_trained = "unmerged_fragments" not in facts or len(facts["unmerged_fragments"]) < facts["fragments"]
+    summary = "This model was trained with geo_diloco."
+    if not is_trained:
+        summary = "These are the initial weights of a geo_diloco run. They hold none of its training."
     rows = {
         "Base model": base and f"{_text(base)}, revision {_text(spec.revision)}",
         "Method": f"LoRA of rank {spec.lora.rank}" if spec.lora else "All weights",
-        "Trained on": f"{facts['tokens']:,} {unit}" if "tokens" in facts else None,
+        "Trained on": _amount_text(facts, unit) if is_trained else None,
+        "Untrained": _unmerged_text(facts) if is_trained else None,
         "Held-out loss": _loss_text(facts),
         **{_text(name): f"{value:.4g}" for name, value in facts.get("metrics", {}).items()},
         "Run": f"`{manifest.run_id()}`" + (f", commit {facts['commit']}" if "commit" in facts else ""),
@@ -39,7 +44,7 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
     table = "\n".join(f"| {name} | {value} |" for name, value in rows.items() if value)
     code = "\n".join(_loading_code(manifest, folder, model) if has_config else _factory_code(manifest))
     return (
-        f"---\n{header.to_yaml()}\n---\n\n# {_text(manifest.name)}\n\nThis model was trained with geo_diloco.\n\n"
+        f"---\n{header.to_yaml()}\n---\n\n# {_text(manifest.name)}\n\n{summary}\n\n"
         f"| Training | |\n|---|---|\n{table}\n\n## Use\n\n```python\n{code}\n```\n"
     )
 
@@ -53,11 +58,25 @@ def _literal(value: object) -> str:
     return repr(value).replace("`", r"\x60")
 
 
+def _amount_text(facts: Mapping[str, Any], unit: str) -> str | None:
+    if "tokens" not in facts:
+        return None
+    amount = f"{facts['tokens']:,} {unit}"
+    return f"At most {amount}; a rollback discarded some" if facts.get("tokens_include_discarded") else amount
+
+
+def _unmerged_text(facts: Mapping[str, Any]) -> str | None:
+    if "unmerged_fragments" not in facts:
+        return None
+    return f"{len(facts['unmerged_fragments'])} of {facts['fragments']} fragments have their initial weights"
+
+
 def _loss_text(facts: Mapping[str, Any]) -> str | None:
     if "heldout_loss" not in facts:
         return None
     when = "" if facts["heldout_commit"] == facts["commit"] else f" at commit {facts['heldout_commit']}"
-    return f"{facts['heldout_loss']:.4f}{when} (before training: {facts['first_heldout_loss']:.4f})"
+    first = f" (before training: {facts['first_heldout_loss']:.4f})" if "first_heldout_loss" in facts else ""
+    return f"{facts['heldout_loss']:.4f}{when}{first}"
 
 
 def _factory_code(manifest: RunManifest) -> list[str]:

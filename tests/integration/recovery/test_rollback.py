@@ -126,6 +126,20 @@ def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_after_a_rollback_the_best_snapshot_is_not_a_discarded_one(tmp_path: Path) -> None:
+    folder = tmp_path / "founder"
+    with found(tmp_path) as founder:
+        with join(founder.invite, tmp_path / "learner") as peer:
+            Trainer(peer).train(lambda: best(folder)["snapshot"] >= 6)
+        rollback(folder, 0)
+        wait_until((folder / "snapshots/rollbacks.json").exists, "the founder's record of the rollback")
+        assert best(folder)["snapshot"] == 0
+    assert SnapshotArchive(folder / "snapshots").find("best").commit == 0  # without the chain
+    facts = json.loads((export(folder, tmp_path / "model") / "geo_diloco.json").read_text())
+    assert (facts["tokens"], facts["unmerged_fragments"]) == (0, [0, 1])
+
+
+@pytest.mark.slow
 def test_rollback_after_compaction_restart_and_handover(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "ENTRIES_KEPT", 48)
     monkeypatch.setattr(compaction, "COMPACT_FROM", 0)

@@ -16,6 +16,7 @@ from geo_diloco.node.host.resources import estimate
 from geo_diloco.node.roles.rollback import describe_jump
 from geo_diloco.numerics.fragments import layout_from_module
 from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, thinned
+from geo_diloco.runtime.storage.rollbacks import Rollback, is_discarded
 from tests.support.node.contexts import node_context
 from tests.support.node.large_run import MANIFEST
 
@@ -23,7 +24,9 @@ LAYOUT = layout_from_module(torch.nn.Linear(499, 500), num_fragments=2)
 """1 MB, so one snapshot per second may be written."""
 
 
-def offer(root: Path, at: int, loss: float, *, is_final: bool = False, fails: bool = False, **config: Any) -> list[int]:
+def offer(
+    root: Path, at: int, loss: float, *, is_final: bool = False, fails: bool = False, sequences: int = 0, **config: Any
+) -> list[int]:
     """Offer weights to a restarted archiver at a time that is also their number; return the numbers kept."""
 
     def fragments() -> Iterator[torch.Tensor]:
@@ -33,9 +36,9 @@ def offer(root: Path, at: int, loss: float, *, is_final: bool = False, fails: bo
                 raise OSError(errno.ENOSPC, "No space left on device")
 
     ctx = node_context("syncer", root, MANIFEST, LAYOUT, **config)
-    archive.Archiver(ctx, lambda: at).offer(at, loss, fragments(), is_final=is_final)
+    archive.Archiver(ctx, lambda: at).offer(at, loss, fragments(), is_final=is_final, sequences=sequences)
     ctx.chain.close()
-    return sorted(int(each.name) for each in root.glob("snapshots/*"))
+    return sorted(int(each.name) for each in root.glob("snapshots/[0-9]*"))
 
 
 def test_the_best_and_periodic_snapshots_are_archived(tmp_path: Path) -> None:
@@ -45,6 +48,34 @@ def test_the_best_and_periodic_snapshots_are_archived(tmp_path: Path) -> None:
     assert offer(tmp_path, 600, 9.0) == [0, 20, 600]
     stored = SnapshotArchive(tmp_path / "snapshots")
     assert stored.read(stored.find("best"), 1).unique().tolist() == [3.0]
+
+
+def test_losses_on_other_sequences_are_not_compared(tmp_path: Path) -> None:
+    offer(tmp_path, 0, 5.0)
+    offer(tmp_path, 10, 3.0)
+    assert offer(tmp_path, 20, 4.0, sequences=64) == offer(tmp_path, 30, 4.5, sequences=64) == [0, 10, 20]
+    assert SnapshotArchive(tmp_path / "snapshots").find("best").commit == 20
+
+
+def test_after_a_rollback_that_the_peer_missed_only_later_weights_can_be_the_best(tmp_path: Path) -> None:
+    offer(tmp_path, 0, 5.0)
+    offer(tmp_path, 10, 3.0)
+    ctx = node_context("syncer", tmp_path, MANIFEST, LAYOUT)
+    archive.Archiver(ctx).rolled_back(seq=25, num_commits=15)
+    ctx.chain.close()
+    assert offer(tmp_path, 20, 4.0) == [0, 10, 20]
+    assert SnapshotArchive(tmp_path / "snapshots").find("best").commit == 20
+
+
+@pytest.mark.parametrize(
+    ("targets", "kept"),
+    [((4, 16), [0, 4, 12, 16, 22]), ((4, 8), [0, 4, 8, 22]), ((None, 16), [12, 16, 22]), ((4, None), [22])],
+)
+def test_only_ancestors_of_the_current_weights_survive_two_rollbacks(
+    targets: tuple[int | None, ...], kept: list[int]
+) -> None:
+    rollbacks = [Rollback(seq=last, last_commit=last, target=to) for last, to in zip((10, 20), targets, strict=True)]
+    assert [commit for commit in (0, 4, 8, 12, 16, 20, 22) if not is_discarded(commit, rollbacks)] == kept
 
 
 def test_the_archive_keeps_to_its_write_rate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
