@@ -258,6 +258,16 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.AWAY: "away",
     Why.EXCLUDED: "excluded",
     # A learner's links and contributions
+    Why.DOWNLINK_WASTES_WORK: (
+        "this learner's work is not being merged: it downloads {rate_mbit:.2g} Mbit/s, and the run's updates need "
+        "{needed_mbit:.2g} Mbit/s. Stop it to save power, unless you can give it a faster link or a higher --max-down, "
+        "or the run's owner raises interval_steps"
+    ),
+    Why.LEARNER_BEHIND: "has missed the last {rounds} merges",
+    Why.LEARNER_DISTANT: (
+        "too far from the syncer to join every merge: a round trip takes at least {round_trip_ms:ms}; a larger "
+        "interval (H) would let it keep up"
+    ),
     Why.DOWNLINK_SLOW: (
         "behind: it downloads {rate_mbit:.2g} Mbit/s, updates need {needed_mbit:.2g} Mbit/s; a larger interval (H) "
         "would let it keep up"

@@ -75,6 +75,8 @@ class Policies:
     """A slow collector does not lower a learner's estimate of its own uplink."""
     excuses_lagging_learners: bool = _since(6)
     """A learner that misses two sweeps does not shrink the merges, and one with a slow downlink is warned."""
+    frees_round_slots: bool = _since(6)
+    """A round stops waiting for a minority before it would keep another round from opening."""
 
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}

@@ -505,6 +505,7 @@ class PeerMachine:
             waiting=() if self._syncer is None else self._syncer.waiting(now),
             bottleneck=None if self._syncer is None else self._syncer.bottleneck(now),
             collectors=self._session.collectors if self._syncer is None else self._syncer.collectors(),
+            slow_standbys=() if self._syncer is None else self._syncer.slow_standbys(),
             tokens=self.tokens(),
             uplink="" if self._learner is None else self._learner.uplink(),
             training=None if self._learner is None else self._learner.training_status(),

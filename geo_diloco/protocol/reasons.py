@@ -251,6 +251,9 @@ class Why:
     EXCLUDED = Code[()]()
 
     # A learner's links and contributions
+    DOWNLINK_WASTES_WORK = Code[float, float]("rate_mbit", "needed_mbit")
+    LEARNER_BEHIND = Code[int]("rounds")
+    LEARNER_DISTANT = Code[int]("round_trip_ms")
     DOWNLINK_SLOW = Code[float, float]("rate_mbit", "needed_mbit")
     DOWNLINK_SLOW_FOR_CODEC = Code[float, float]("rate_mbit", "needed_mbit")
     CODEC_UNMEASURED = Code[str]("codec")

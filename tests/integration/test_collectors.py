@@ -1,25 +1,31 @@
 """Live runs in which standbys share the merge."""
 
+import asyncio
 import signal
 import sys
-from contextlib import ExitStack, closing
+import threading
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 
 import pytest
 
 from geo_diloco import tape
+from geo_diloco.bench.harness.relay import Flow, LinkQueue, Relay
 from geo_diloco.cli.monitor.status_text import status_text
-from geo_diloco.config import load_manifest
+from geo_diloco.config import PeerConfig, load_manifest
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import ElectionSpec, StopSpec
 from geo_diloco.node import replay
+from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.roles import base
 from geo_diloco.protocol.events import Received, UploadDone, UploadFailed
 from geo_diloco.protocol.messages import Commit, Decision, DeltaReport, MergeReport
 from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.wire.invite import Invite
 from tests.support.elected_run import ElectedRun
+from tests.support.ports import free_port
 from tests.support.releases import WIRE_6, Peers, released_code
-from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, tiny_manifest
+from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, health_of, tiny_manifest
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -96,6 +102,45 @@ def test_a_learner_uploads_to_a_standby_that_joins_after_it(tmp_path, monkeypatc
                 wait_until(lambda: founder.commits >= goal, "commits")
     uploads = [each for each in events_of(tmp_path / "learner") if isinstance(each, UploadDone | UploadFailed)]
     assert next(type(each) for each in uploads if each.collector) is UploadDone
+
+
+@contextmanager
+def home_link(target_port):
+    """Yield a port that forwards to a server at 100 kbit/s towards it and 20 kbit/s from it."""
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
+    running = Relay(target_port, (Flow(LinkQueue(12_500, 0.02)), Flow(LinkQueue(2_500, 0.02)))).running()
+    try:
+        yield asyncio.run_coroutine_threadsafe(running.__aenter__(), loop).result()
+    finally:
+        asyncio.run_coroutine_threadsafe(running.__aexit__(None, None, None), loop).result()
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
+
+
+def test_a_standby_on_a_slow_link_loses_its_fragment_and_is_named(tmp_path):
+    manifest = tiny_manifest()
+    manifest = replace(manifest, model=replace(manifest.model, factory_arguments={"width": 160}), election=ONE_ELECTOR)
+    port = free_port()
+    with ExitStack() as peers:
+        founder = peers.enter_context(ThreadedServer(tmp_path / "founder", manifest))
+        wait_until(lambda: founder.handle, "the founder")
+        peers.enter_context(ThreadedLearner(tmp_path / "learner", founder.handle.invite))
+        wait_until(lambda: founder.commits >= 8, "commits")
+        address = f"127.0.0.1:{peers.enter_context(home_link(port))}"
+        config = PeerConfig(run_dir=tmp_path / "standby", announce=address, port=port, port_mapping=False)
+        standby = peers.enter_context(Standby(Invite.parse(founder.handle.invite), config))
+        wait_until(lambda: founder.handle.status()["slow_standbys"], "the end of the trial")
+        status = founder.handle.status()
+        assert [(each["peer"], each["fragments_max"]) for each in status["slow_standbys"]] == [
+            (standby.status()["peer"], 0)
+        ]
+        assert "standby_slow" in [each.code for each in health_of(status).problems]
+        wait_until(lambda: min(founder.handle.status()["versions"]) > max(status["versions"]) + 4, "every fragment")
+    assert "refused" not in {each.message.verdict for each in received(tmp_path / "learner", Decision)}
+    assert replay(tmp_path / "founder" / "tape.jsonl").divergence is None
 
 
 class SharingRun(ElectedRun):

@@ -594,7 +594,7 @@ class LearnerMachine:
         self._uplink.step_done(event.step_time_us, now)
         self.downlink.advance(now)
         self._loss = event.loss
-        effects: list[Effect] = []
+        effects = self._warn_if_behind()
         for fragment in sorted(self._open_rounds, key=lambda p: self._open_rounds[p].round):
             effects += self._sample_if_ready(fragment)
         step_time_us = min(event.step_time_us, self._reported_step_time_us)
@@ -608,6 +608,12 @@ class LearnerMachine:
                 *self._retry_failed_uploads(),
             ]
         return effects
+
+    def _warn_if_behind(self) -> list[Effect]:
+        rates = self.downlink.take_warning(len(self.accounts))
+        if rates is None or not self._rules.policies.excuses_lagging_learners:
+            return []
+        return [Note("downlink", Why.DOWNLINK_WASTES_WORK(*rates), "warning")]
 
     def site_evaluated(self, event: SiteEvaluated) -> list[Effect]:
         self._heldout = (event.loss if self._heldout is None else self._heldout[0], event.loss)

@@ -149,7 +149,8 @@ class Collectors:
             for peer in sorted(set(self._inbox.collector_of.values())):
                 load = self._load_of(peer)
                 patience_ms = self._trials.patience_ms(load, waits[None]) + CHECK_MS
-                if self._trials.has_kept_up(peer) or not self._runs_trials:
+                is_first_trial = self._runs_trials and not self._trials.has_kept_up(peer)
+                if not is_first_trial or load.interval_ms == 0:
                     patience_ms += self._lease_ms
                 if peer in overdue or waits[peer] > patience_ms:
                     self._trials.timed_out(peer, waits[peer], load, now)
@@ -165,7 +166,9 @@ class Collectors:
         self._checked_at = now
         waits: Counter[ServerId] = Counter()
         for fragment in map(FragmentId, range(len(self._plan))):
-            if self._waits_for_server(fragment):
+            if self._rounds.get(fragment) is None:  # a rollback cancels rounds
+                self._waited_ms[fragment] = 0
+            elif self._waits_for_server(fragment):
                 self._waited_ms[fragment] += elapsed_ms
             server = self._inbox.collector_of.get(fragment)
             waits[server] = max(waits[server], self._waited_ms[fragment])
@@ -303,7 +306,8 @@ class Collectors:
             self._trials.syncer_committed(began_at, now, len(self._ledger.heads))
             return []
         load = self._load_of(server)
-        if not self._runs_trials or load.collector > self._plan.count(server):  # it is already losing fragments
+        is_losing_fragments = load.collector > self._plan.count(server)
+        if not self._runs_trials or is_losing_fragments or load.interval_ms == 0:
             return []
         slow = self._trials.collector_committed(server, began_at, now, load)
         notes = [Note("collectors", Why.SERVER_LAGS(server, slow.round_ms, slow.syncer_round_ms))] if slow else []

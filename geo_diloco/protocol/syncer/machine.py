@@ -58,7 +58,7 @@ from geo_diloco.protocol.messages import (
     Welcome,
 )
 from geo_diloco.protocol.reasons import Reason, Text, Why
-from geo_diloco.protocol.status import Bottleneck, LearnerStatus, RoundStatus, StandingStatus, Waiting
+from geo_diloco.protocol.status import Bottleneck, LearnerStatus, RoundStatus, SlowStandby, StandingStatus, Waiting
 from geo_diloco.protocol.syncer.allocator import ShareAllocator
 from geo_diloco.protocol.syncer.cadence import Cadence
 from geo_diloco.protocol.syncer.closing import Closing
@@ -551,7 +551,7 @@ class SyncerMachine:
 
     def learner_status(self, now: MonoMs) -> tuple[LearnerStatus, ...]:
         learners = tuple(
-            member.status(self._activity_of(member.peer, now), now)
+            replace(member.status(self._activity_of(member.peer, now), now), lag=self._rounds.lag_of(member.peer))
             for member in self._membership.all()
             if member.trains
         )
@@ -600,6 +600,9 @@ class SyncerMachine:
 
     def collectors(self) -> tuple[Collector, ...]:
         return self._collectors.table
+
+    def slow_standbys(self) -> tuple[SlowStandby, ...]:
+        return self._collectors.slow_standbys() if self._ledger.finished is None else ()
 
     def round_status(self) -> tuple[RoundStatus, ...]:
         return self._rounds.history()

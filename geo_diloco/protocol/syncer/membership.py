@@ -82,6 +82,8 @@ class Member:
     """The learner's tokens per step between its last two reports; 0 if unknown."""
     delivered_step: int = 0
     """The learner's step at its last delivery, or at its first `Hello`."""
+    missed_rounds: int = 0
+    """The rounds that have waited for the learner in vain since its last delivery."""
     is_demoted: bool = False
     """Whether the learner delayed a round without delivering. Its claimed speed is then ignored until it delivers."""
     obeys_limits: bool = False
@@ -352,6 +354,7 @@ class Membership:
         member = self._members.get(peer)
         if member is not None:
             member.delivered_step = member.step
+            member.missed_rounds = 0
             member.missed_closing = False
             self.set_demoted(member, False, now)
         times = None if member is None else member.sampled.pop(fragment, None)

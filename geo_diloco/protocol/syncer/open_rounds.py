@@ -23,7 +23,7 @@ from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR
 from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
 from geo_diloco.protocol.syncer.pacing import Pacer
-from geo_diloco.protocol.syncer.quorum import QuorumInputs, decide
+from geo_diloco.protocol.syncer.quorum import QuorumDecision, QuorumInputs, decide
 from geo_diloco.protocol.syncer.rounds import ClosedRound, Round, close_round, merge_inputs
 from geo_diloco.protocol.syncer.tally import (
     GIVE_UP_INTERVALS,
@@ -36,6 +36,8 @@ from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 MERGE_RETRY_MS = 1000
 ROUND_HISTORY_MAX = 12
+BEHIND_SWEEPS = 2
+"""A learner that misses this many sweeps is behind. One that is merely late delivers to every other sweep."""
 
 
 class OpenRounds:
@@ -223,6 +225,7 @@ class OpenRounds:
     def sampled(self, peer: PeerId, message: Sampled, now: MonoMs) -> None:
         """Record when a learner sampled for a round. Repeated messages are ignored."""
         self.pacer.sampled(peer, message.fragment, now)
+        self.pacer.answered(peer, message.round, now)
         round_ = self._rounds.get(message.fragment)
         if round_ is not None and round_.number == message.round and peer not in round_.sampled:
             round_.sampled[peer] = now - round_.opened_at
@@ -310,7 +313,8 @@ class OpenRounds:
         is_overdue = overdue_at is not None and now >= overdue_at
         round_.tally.is_forced = should_flush or is_overdue or conditions.ending is not None
         inputs = round_.quorum_inputs(now, conditions, self._clock.ms_until(round_.due_again), sync)
-        decision, hold = decide(inputs, sync), self.pacer.hold(round_, conditions.live, sync, now)
+        decision = self._free_slot_in_time(decide(inputs, sync), inputs)
+        hold = self.pacer.hold(round_, conditions.live, sync, now)
         if decision.close and hold is not None:
             decision = hold
         round_.reason, round_.recheck_at = decision.reason, decision.until
@@ -335,6 +339,25 @@ class OpenRounds:
             return [*effects, self._close(round_, now, reason)]
         round_.is_dirty = close
         return []
+
+    def _free_slot_in_time(self, decision: QuorumDecision, inputs: QuorumInputs) -> QuorumDecision:
+        """End a grace window for a minority of the learners before the round keeps another one from opening.
+
+        If the quorum itself took over half of that time, the missing learners are not what delays the run.
+        """
+        sync, step_us = self.rules.sync, self.pacer.step_us()
+        has_few_slots = self.rules.policies.frees_round_slots and sync.rounds_in_flight_max < sync.num_fragments
+        if not has_few_slots or step_us is None or decision.until is None or inputs.quorum_at is None:
+            return decision
+        slot_ms = sync.interval_steps * step_us * sync.rounds_in_flight_max // (1000 * sync.num_fragments)
+        open_ms = slot_ms - (self._estimates.sync_ms or 0)
+        had_quick_quorum = 2 * (inputs.quorum_at - inputs.opened_at) <= open_ms
+        if not had_quick_quorum or 2 * inputs.missing > inputs.live:
+            return decision
+        until = MonoMs(inputs.opened_at + open_ms)
+        if inputs.now >= until:
+            return QuorumDecision(True, Why.WINDOW_OVER(decision.reason))
+        return replace(decision, until=min(until, decision.until))
 
     def _comparison_deadline(self, round_: Round, inputs: QuorumInputs) -> MonoMs | None:
         """Return until when a round waits for more deltas, if it has too few for screening to compare.
@@ -410,15 +433,38 @@ class OpenRounds:
     def _counts_as_absent(self, member: Member) -> bool:
         """Return whether a learner that missed the round reduces the merge's portion.
 
-        Suspects do not, nor do learners without a delivery for `GIVE_UP_INTERVALS`. For a slow learner, those intervals
-        are measured in its own steps.
+        Suspects do not, nor do learners that are behind or have delivered nothing for `GIVE_UP_INTERVALS`. For a slow
+        learner, those intervals are measured in its own steps.
         """
+        if self.rules.policies.excuses_lagging_learners and self._is_behind(member):
+            return False
         if self._membership.standings.is_suspect(member.peer):
             return False
         if self._membership.is_awaited(member.peer):
             return not self._stragglers.is_given_up(member.peer)
         steps_max = GIVE_UP_INTERVALS * self.rules.sync.interval_steps
         return member.step_time_us > 0 and member.step - member.delivered_step <= steps_max
+
+    def _is_behind(self, member: Member) -> bool:
+        """Return whether a learner keeps missing rounds, although its steps, uplink and distance do not explain that.
+
+        Its downloads are the usual cause. Its work may never arrive, so merges do not leave room for it.
+        """
+        sync = self.rules.sync
+        if member.missed_rounds <= BEHIND_SWEEPS * sync.num_fragments:
+            return False
+        has_trained = member.step - member.delivered_step >= sync.interval_steps
+        is_uploading = not member.keeps_up or self._inbox.uploading(member.peer) is not None
+        return has_trained and not is_uploading and not self.pacer.is_distant(member.peer, sync)
+
+    def lag_of(self, peer: PeerId) -> Text:
+        """Return why a live learner misses merges, for status reports. Empty if it is neither behind nor far away."""
+        member = self._membership.live_member(peer)
+        if member is None:
+            return ""
+        if self.pacer.is_distant(peer, self.rules.sync):
+            return Why.LEARNER_DISTANT(self.pacer.round_trip_ms(peer))
+        return Why.LEARNER_BEHIND(member.missed_rounds) if self._is_behind(member) else ""
 
     def _may_commit_more(self) -> bool:
         """Return whether another merge fits within the run's commit limit, counting the running merges."""
@@ -430,6 +476,9 @@ class OpenRounds:
         outer = limit_momentum(self.rules.outer, self._ledger.heads[round_.fragment])
         closing = close_round(round_, items, live, now=now, reason=reason, outer=outer)
         taken = {item.contribution.id.peer for item in closing.taken}
+        for member in live:
+            if member.peer not in taken and self._membership.is_awaited(member.peer):
+                member.missed_rounds += 1
         absent = [each.peer for each in live if each.peer not in taken and self._counts_as_absent(each)]
         counted, portion = self._weight_policy.weigh(closing.taken, absent, round_.fragment, now)
         rbar_min = self._weight_policy.rbar_min(counted, round_.fragment)
