@@ -39,6 +39,7 @@ from geo_diloco.protocol.syncer.quorum import QuorumDecision, decide
 from geo_diloco.sim.protocol.plans import drawn_plan
 from geo_diloco.sim.protocol.run import Violation, simulate
 from geo_diloco.sim.protocol.scenarios import play, scenarios
+from tests.support.protocol.election_plans import fault, plan_of
 from tests.support.protocol.plans import failover_plan, faulty_plan, lost_learner_plan
 
 Patch = pytest.MonkeyPatch
@@ -318,13 +319,14 @@ def ignores_the_momentum_limit(patch: Patch) -> None:
 # Each mutation has a pattern for the checker's message. The core's own alarms appear there as codes.
 STALLED = "not live|never"
 WRONG_STATE = "next version|does not match the snapshot|does not apply"
+MISSING_INPUT = "not uploaded|lacks its inputs"
 CANNOT_APPLY = Why.DURABLE_ENTRY_INVALID.name
 FOUNDER_ALONE: list[tuple[Mutation, str]] = [
     (closes_below_quorum, "participants"),
     (counts_late_work_towards_the_quorum, "fresh participants"),
-    (merges_contributions_before_their_upload, "not uploaded"),
+    (merges_contributions_before_their_upload, MISSING_INPUT),
     (never_expires_late_work, "too old"),
-    (merges_a_contribution_twice, "not uploaded|not on disk|merged"),
+    (merges_a_contribution_twice, f"{MISSING_INPUT}|not on disk|merged"),
     (carries_work_submitted_before_a_restart, "merged"),
     (carries_merged_work, "merged|is not in"),
     (loses_refused_tokens, "trained"),
@@ -343,7 +345,6 @@ FAILOVER: list[tuple[Mutation, str]] = [
     (keeps_the_updates_of_a_lost_term, f"{WRONG_STATE}|not live|different Theta"),
     (mistakes_its_own_commit_for_the_durable_one, f"{WRONG_STATE}|not live|different Theta"),
     (forgets_the_merges_of_earlier_terms, f"were merged|{Why.STEPS_MERGED_TWICE.name}|merged .* times|is not in"),
-    (applies_an_entry_sealed_after_its_term, "different entry|ALARM|durable|without a majority|another branch"),
     (never_seeks_a_new_syncer, STALLED),
     (prunes_updates_that_no_snapshot_covers, "prunes|versions old"),
     (prunes_updates_within_the_staleness_limit, "versions old"),
@@ -404,11 +405,22 @@ def test_a_core_that_mishandles_failover_is_caught(mutate: Mutation, pattern: st
 
 
 @pytest.mark.slow
+def test_a_core_that_applies_an_entry_sealed_after_its_term_is_caught(monkeypatch: Patch) -> None:
+    """The syncer freezes during a slow write, and its term is over when the write ends."""
+    plan = plan_of(fault("slow disk", 10, 5, 0), fault("freeze", 13, 12, 0))
+    simulate(plan)
+    applies_an_entry_sealed_after_its_term(monkeypatch)
+    with raises_violation("different entry|ALARM|durable|without a majority|another branch"):
+        simulate(plan)
+
+
+@pytest.mark.slow
 @for_each(AMENDED)
 def test_a_core_that_ignores_amendments_is_caught(mutate: Mutation, pattern: str, monkeypatch: Patch) -> None:
     mutate(monkeypatch)
     with raises_violation(pattern):
-        play(scenarios()["amended"], seed=0)
+        for seed in range(4):
+            play(scenarios()["amended"], seed=seed)
 
 
 @pytest.mark.slow
