@@ -47,6 +47,8 @@ from geo_diloco.protocol.events import (
     FoundRun,
     FragmentReplaced,
     HandoverAsked,
+    LimitLifted,
+    LimitReached,
     Merged,
     MergeFailed,
     Paused,
@@ -299,7 +301,10 @@ class PeerMachine:
             case Connected():
                 if not event.seeking or self._syncer is not None:
                     return []
-                return [*self._session.connected(event.peer, now, knows_collectors=event.knows_collectors)]
+                greeting = self._session.connected(
+                    event.peer, now, knows_collectors=event.knows_collectors, knows_limits=event.knows_limits
+                )
+                return [*greeting]
             case Disconnected():
                 return self._on_disconnected(event, now)
             case Received():
@@ -562,6 +567,8 @@ def _learner_event(learner: LearnerMachine, event: Event, now: MonoMs) -> list[E
             return learner.start_alone()
         case Paused() | Unpaused():
             return learner.set_activity("paused" if isinstance(event, Paused) else "training")
+        case LimitReached() | LimitLifted():
+            return learner.set_waiting(isinstance(event, LimitReached))
         case SiteEvaluated():
             return learner.site_evaluated(event)
         case WorkDiscarded():

@@ -44,7 +44,7 @@ STOP = TrainingLimit(tokens=0, is_closing=True)
 
 
 @dataclass(slots=True)
-class _Sweep:
+class _ClosingSweep:
     """The closing rounds of all fragments."""
 
     began_at: MonoMs
@@ -66,7 +66,7 @@ class Closing:
         self._inbox = inbox
         self._rounds = rounds
         self.is_on = rounds.rules.policies.closes_runs and not rounds.rules.sync.lockstep
-        self._sweep: _Sweep | None = None
+        self._sweep: _ClosingSweep | None = None
         self._num_early = 0
         self._tokens_at_resume: int | None = None
         """The sum of the learners' tokens when training went on. They must train more before the run closes again."""
@@ -143,7 +143,7 @@ class Closing:
         expected = [member for member in learners if self._is_expected(member, limit_ms, now)]
         effects: list[Effect] = []
         if self._sweep is None and (is_ending or self._is_trained(learners, expected, now)):
-            self._sweep = _Sweep(now, self._fragments_to_close())
+            self._sweep = _ClosingSweep(now, self._fragments_to_close())
         if self._sweep is not None:
             stops = [each for member in learners for each in self._send_limit(member, STOP, now)]
             effects = self._advance_sweep(self._sweep, expected, limit_ms, now)
@@ -255,7 +255,7 @@ class Closing:
 
     # -- the closing rounds ---------------------------------------------------------------------------------------
 
-    def _advance_sweep(self, sweep: _Sweep, expected: list[Member], limit_ms: int, now: MonoMs) -> list[Effect]:
+    def _advance_sweep(self, sweep: _ClosingSweep, expected: list[Member], limit_ms: int, now: MonoMs) -> list[Effect]:
         effects: list[Effect] = []
         if sweep.fragments and not sweep.time_is_up and now - sweep.began_at >= limit_ms:
             sweep.time_is_up = True
@@ -265,14 +265,14 @@ class Closing:
             effects += self._advance_fragment(sweep, fragment, expected, now)
         return effects
 
-    def _give_up(self, sweep: _Sweep, limit_ms: int) -> list[Effect]:
+    def _give_up(self, sweep: _ClosingSweep, limit_ms: int) -> list[Effect]:
         late = [member for peer in sorted(sweep.debtors) if (member := self._membership.get(peer)) is not None]
         for member in late:
             member.missed_closing = True
         return [Note("closing", Why.CLOSING_MISSED(member.peer, limit_ms / 1000), "warning") for member in late]
 
     def _advance_fragment(
-        self, sweep: _Sweep, fragment: FragmentId, expected: list[Member], now: MonoMs
+        self, sweep: _ClosingSweep, fragment: FragmentId, expected: list[Member], now: MonoMs
     ) -> list[Effect]:
         round_ = self._rounds.get(fragment)
         if round_ is not None and round_.closing is not None:

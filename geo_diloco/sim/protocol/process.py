@@ -501,7 +501,8 @@ class Process(SimProcess):
             return
         self.syncer_peer, self._syncer_link = peer, link
         knows_collectors = self.world.plan.uses_collectors and not self.host.plan.predates_collectors
-        self.handle(Connected(peer, seeking=True, knows_collectors=knows_collectors))
+        knows_limits = not self.host.plan.predates_collectors
+        self.handle(Connected(peer, seeking=True, knows_collectors=knows_collectors, knows_limits=knows_limits))
 
     def _poll_directory(self) -> None:
         """Report the directory's candidates to the core, and repeat every few seconds."""

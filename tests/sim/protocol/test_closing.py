@@ -1,0 +1,166 @@
+"""Simulated ends of runs: learners stop at the budget, and closing rounds merge their last work."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
+from geo_diloco.protocol.amendments import Changes
+from geo_diloco.protocol.effects import Note, Send
+from geo_diloco.protocol.events import StepDone
+from geo_diloco.protocol.messages import Progress, TrainingLimit
+from geo_diloco.protocol.reasons import Why
+from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, learners
+from geo_diloco.sim.protocol.run import Run
+from geo_diloco.sim.protocol.training import tokens_in_step
+from geo_diloco.sim.protocol.world import Watch
+
+STANDBY = HostPlan(serves=True, elects=True)
+STEP_TOKENS = 24
+BUDGET = 100 * STEP_TOKENS
+LEASE_MS = 3_000
+STEP_MS = 500
+TIME_LIMIT_MS = 2 * LEASE_MS + 4 * STEP_MS
+
+
+def plan_of(trainers=None, **changes):
+    plan = Plan(
+        hosts=(FOUNDER, *(trainers or learners(*[STEP_MS] * 8))),
+        sync=SyncSpec(interval_steps=8, num_fragments=4, overlap_steps=2, quorum=1),
+        stop=StopSpec(tokens=BUDGET),
+        election=ElectionSpec(electors=1, lease_seconds=LEASE_MS / 1000),
+        num_elements=(100, 300, 200, 150),
+    )
+    return replace(plan, **changes)
+
+
+class Ending(Watch):
+    """Runs a plan and counts the steps. Calls `at_closing` with the run when the learners are first told to stop."""
+
+    def __init__(self, plan, at_closing=lambda run: None):
+        self.run = Run(plan)
+        self.run.world.watches += (self,)
+        self._at_closing = at_closing
+        self.closing_at = None
+        self.trained = 0
+        self.steps = Counter()
+        self.steps_beyond = Counter()
+        self.codes = Counter()
+        self.messages = []
+        self.outcome = self.run.go()
+        self.ledger = self.run.world.syncer().core.ledger
+
+    def handled(self, process, event, effects):
+        clock = self.run.world.clock
+        if isinstance(event, StepDone):
+            self.steps[process.host.index] += 1
+            self.steps_beyond[process.host.index] += self.trained >= BUDGET
+            self.trained += tokens_in_step(event.step)
+        for effect in effects:
+            if isinstance(effect, Note):
+                self.codes[effect.reason.code] += 1
+            if isinstance(effect, Send):
+                self.messages.append((process.peer, effect.to, effect.message))
+                stops = isinstance(effect.message, TrainingLimit) and effect.message.is_closing
+                if stops and self.closing_at is None:
+                    self.closing_at = clock.now
+                    clock.after(0, lambda: self._at_closing(self.run))
+
+    def assert_all_work_is_merged(self):
+        assert self.ledger.tokens == [self.trained] * 4
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("step_ms", [[STEP_MS] * 8, [30] * 8, [200, 200, 300, 400, 500, 700, 1_000, 2_000]], ids=str)
+def test_eight_learners_stop_at_the_budget_and_all_their_work_is_merged(step_ms, seed):
+    ending = Ending(plan_of(learners(*step_ms), seed=seed))
+    ending.assert_all_work_is_merged()
+    assert ending.trained >= BUDGET
+    assert max(ending.steps_beyond.values()) <= 2
+    assert ending.codes[Why.CLOSED_EARLY.name] == 0
+
+
+def test_one_learner_trains_exactly_the_budget():
+    ending = Ending(plan_of(learners(100), stop=StopSpec(tokens=30 * STEP_TOKENS)))
+    ending.assert_all_work_is_merged()
+    assert ending.steps == {1: 30}
+
+
+@pytest.mark.parametrize("quorum", [1, 3])
+@pytest.mark.parametrize("stop", [StopSpec(minutes=0.02), StopSpec(minutes=0.2), StopSpec(commits=10)], ids=str)
+def test_every_stop_rule_ends_with_all_work_merged(stop, quorum):
+    sync = SyncSpec(interval_steps=8, num_fragments=4, overlap_steps=2, quorum=quorum)
+    ending = Ending(plan_of(learners(400, 500, 600), stop=stop, sync=sync))
+    ending.assert_all_work_is_merged()
+    assert ending.trained > 0
+
+
+@pytest.mark.parametrize("commits", [1, 3, 4, 5, 10])
+def test_a_limit_on_commits_includes_the_closing_rounds_and_leaves_time_to_train(commits):
+    ending = Ending(plan_of(learners(100, 100), stop=StopSpec(commits=commits)))
+    assert ending.outcome.num_commits == commits
+    assert min(ending.steps.values()) >= 2 * commits - 1  # a round is due every two steps
+
+
+@pytest.mark.parametrize("death", ["crash", "vanish", "freeze"])
+def test_a_death_in_the_closing_round_delays_the_end_by_at_most_the_time_limit(death):
+    def die(run):
+        process = run.world.hosts[3].process
+        process.freeze() if death == "freeze" else process.crash(with_host=death == "vanish")
+
+    plan = plan_of(stop=StopSpec(minutes=0.1))
+    undisturbed = Ending(plan)
+    ending = Ending(plan, die)
+    assert ending.outcome.ended_at_ms - undisturbed.outcome.ended_at_ms <= TIME_LIMIT_MS
+    assert len(set(ending.ledger.tokens)) > 1  # its work reached some fragments only
+    assert min(ending.ledger.tokens) >= 7 / 8 * ending.trained - STEP_TOKENS
+
+
+@pytest.mark.parametrize("death", ["crash", "freeze"])
+def test_the_others_train_the_share_of_a_learner_that_dies_with_it(death):
+    def die(run):
+        process = run.world.hosts[3].process
+        process.freeze() if death == "freeze" else process.crash(with_host=False)
+
+    sync = SyncSpec(interval_steps=40, num_fragments=4, overlap_steps=2, quorum=1)
+    ending = Ending(plan_of(sync=sync), die)
+    assert ending.codes[Why.CLOSED_EARLY.name] == 1
+    assert BUDGET <= ending.ledger.tokens_total() <= BUDGET + 2 * 8 * STEP_TOKENS
+
+
+def test_a_learner_that_never_submits_stalls_the_run_once():
+    ending = Ending(plan_of((*learners(STEP_MS, STEP_MS), HostPlan(step_ms=STEP_MS, never_submits=True))))
+    assert ending.codes[Why.CLOSING_MISSED.name] == 1
+    assert ending.ledger.tokens_total() >= BUDGET
+
+
+@pytest.mark.parametrize("stop", [StopSpec(tokens=4 * BUDGET), StopSpec(minutes=0.4), StopSpec(commits=24)], ids=str)
+def test_a_failover_in_the_closing_round_loses_no_work(stop):
+    hosts = (FOUNDER, STANDBY, STANDBY, *learners(*[STEP_MS] * 8))
+    plan = plan_of(hosts=hosts, stop=stop, election=ElectionSpec(electors=3, lease_seconds=LEASE_MS / 1000))
+    ending = Ending(plan, lambda run: run.world.syncer().crash(with_host=False))
+    assert ending.outcome.num_elections >= 1
+    ending.assert_all_work_is_merged()
+
+
+def test_an_older_learner_gets_no_limit_and_is_in_every_closing_round():
+    ending = Ending(plan_of((*learners(STEP_MS, STEP_MS), HostPlan(step_ms=STEP_MS, predates_collectors=True))))
+    old = ending.run.world.hosts[3].peer
+    assert not any(to == old and isinstance(message, TrainingLimit) for _, to, message in ending.messages)
+    assert all(each.backlog is None for by, _, each in ending.messages if by == old and isinstance(each, Progress))
+    assert ending.outcome.participants[-4:] == (3, 3, 3, 3)
+    assert ending.ledger.tokens_total() >= BUDGET
+
+
+def test_a_very_slow_learner_does_not_delay_the_end():
+    alone = Ending(plan_of(learners(100)))
+    ending = Ending(plan_of(learners(100, 7_000)))
+    assert ending.outcome.ended_at_ms <= alone.outcome.ended_at_ms + 1_000
+
+
+def test_a_raised_budget_lifts_the_limits():
+    amend = PlannedFault(kind="amend", at_ms=6_500, for_ms=0, changes=Changes(tokens=2 * BUDGET))
+    ending = Ending(plan_of(faults=(amend,)))
+    ending.assert_all_work_is_merged()
+    assert 2 * BUDGET <= ending.trained <= 2 * BUDGET + 2 * 8 * STEP_TOKENS
