@@ -154,7 +154,8 @@ def _is_server_error(record: logging.LogRecord) -> bool:
     error = record.exc_info[1] if record.exc_info else None
     if isinstance(error, asyncio.InvalidStateError):
         *_, (frame, _line) = traceback.walk_tb(error.__traceback__)
-        return frame.f_globals["__name__"] != "aiohttp.web_protocol"
+        module: str = frame.f_globals["__name__"]
+        return module != "aiohttp.web_protocol"
     return not isinstance(error, HttpProcessingError)
 
 
