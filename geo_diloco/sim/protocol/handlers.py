@@ -132,6 +132,7 @@ class SimChainHandler:
         """The signed entries that this process has seen, by digest."""
         self._wanted: dict[Digest, set[Digest]] = {}
         """The updates being downloaded, each with the digests of the commits that refer to it."""
+        self._downloads: dict[Digest, list[BlobTransfer]] = {}
         self._downlink = SerialResource(process.clock)
         self._collectors: tuple[Collector, ...] = ()
 
@@ -257,12 +258,10 @@ class SimChainHandler:
         syncer = next(iter(process.download_sources()), None)
         standby = self._preferred_standby(fragment, syncer)
         least_ms = self._download_ms()
-        transfers: list[BlobTransfer] = []
+        transfers = self._downloads.setdefault(update.digest, [])
 
         def arrived() -> None:
-            for transfer in transfers:
-                transfer.cancel()
-            transfers.clear()
+            self._cancel_download(update.digest)
             process.retry(0, lambda: self._try_download(update))
 
         def begin(source: HandlerContext | None) -> None:
@@ -274,6 +273,11 @@ class SimChainHandler:
             is_collector = any(each.peer == standby.peer for each in self._collectors)
             wait_ms = PATIENCE_MS if is_collector else HEAD_START_MS
             process.run_after(wait_ms, lambda: begin(syncer) if transfers else None)
+
+    def _cancel_download(self, update: Digest) -> None:
+        transfers = self._downloads.pop(update, [])
+        while transfers:
+            transfers.pop().cancel()
 
     def _preferred_standby(self, fragment: FragmentId, syncer: HandlerContext | None) -> HandlerContext | None:
         """Choose the fragment's collector, or else a mirror that collects nothing. Servers use no mirrors."""
@@ -316,6 +320,7 @@ class SimChainHandler:
             process.write(lambda: self._update_stored(update))
 
     def _update_stored(self, update: Digest) -> None:
+        self._cancel_download(update)  # the syncer may have pushed it
         self._process.disk.blobs.add(update)
         self._process.disk.damaged.discard(update)
         for digest in sorted(self._wanted.pop(update, ())):

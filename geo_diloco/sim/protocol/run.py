@@ -178,10 +178,11 @@ class Run:
         return any(each.saw_run_finish and each.core.serves for each in self.world.candidate_processes())
 
     def _all_caught_up(self) -> bool:
-        """Return whether there is a syncer and every peer that is not frozen has all durable entries."""
+        """Return whether there is a syncer and every peer that is not frozen has applied the run to its end."""
         head = self.chain.chain[-1].digest
         return self.world.syncer() is not None and all(
-            each.is_frozen or each.core.ledger.head_digest == head for each in self.world.processes()
+            each.is_frozen or (each.core.ledger.head_digest == head and each.saw_run_finish)
+            for each in self.world.processes()
         )
 
     def _expect_liveness(self) -> None:
