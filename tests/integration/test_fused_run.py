@@ -1,6 +1,7 @@
 """A live run whose servers use the compiled kernels on several threads."""
 
 import threading
+import time
 from dataclasses import replace
 
 import pytest
@@ -51,7 +52,13 @@ def test_lockstep_gives_the_same_digests_with_one_and_two_merge_threads(tmp_path
     sync = replace(manifest.sync, num_fragments=4, overlap_steps=3, quorum=1, grace=False, lockstep=True)
     manifest = replace(manifest, sync=sync, stop=StopSpec(commits=16))
     monkeypatch.setattr(fused, "ELEMENTS_MIN", 1)
-    monkeypatch.setattr(OuterState, "merge", lambda *args: threads.add(threading.current_thread().name) or merge(*args))
+
+    def slow_merge(*args):
+        threads.add(threading.current_thread().name)
+        time.sleep(0.5)  # an idle thread would be used again, so the merges must overlap
+        return merge(*args)
+
+    monkeypatch.setattr(OuterState, "merge", slow_merge)
 
     def digests(count):
         folder = tmp_path / str(count)

@@ -38,6 +38,8 @@ from geo_diloco.sim.protocol.world import World
 LIVENESS_MS = 25_000
 """Time limit for every learner to adopt a new version of each fragment, counted from three leases after the faults end.
 """
+LIVENESS_LEASES = 4
+"""One for the old promises, two for a winner whose voter has joined a rival's term, and one for a roster change."""
 DRAIN_MS = 20_000
 """Time after the run's end in which every peer must learn of it."""
 LOG_LINES_SHOWN = 60
@@ -191,7 +193,7 @@ class Run:
         The time limit restarts after each manual intervention, that is, a reform or the replacement of a disk.
         """
         clock = self.world.clock
-        wait_ms = LIVENESS_MS + 3 * int(self.plan.election.lease_seconds * 1000)
+        wait_ms = LIVENESS_MS + LIVENESS_LEASES * int(self.plan.election.lease_seconds * 1000)
         interventions, before = self.world.num_interventions, self._versions()
 
         def is_live() -> bool:

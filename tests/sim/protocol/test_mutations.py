@@ -342,7 +342,6 @@ FOUNDER_ALONE: list[tuple[Mutation, str]] = [
 FAILOVER: list[tuple[Mutation, str]] = [
     (applies_entries_before_they_are_durable, "durable|different entry"),
     (serves_before_its_outer_state_catches_up, WRONG_STATE),
-    (keeps_the_updates_of_a_lost_term, f"{WRONG_STATE}|not live|different Theta"),
     (mistakes_its_own_commit_for_the_durable_one, f"{WRONG_STATE}|not live|different Theta"),
     (forgets_the_merges_of_earlier_terms, f"were merged|{Why.STEPS_MERGED_TWICE.name}|merged .* times|is not in"),
     (never_seeks_a_new_syncer, STALLED),
@@ -411,6 +410,16 @@ def test_a_core_that_applies_an_entry_sealed_after_its_term_is_caught(monkeypatc
     simulate(plan)
     applies_an_entry_sealed_after_its_term(monkeypatch)
     with raises_violation("different entry|ALARM|durable|without a majority|another branch"):
+        simulate(plan)
+
+
+@pytest.mark.slow
+def test_a_core_that_keeps_the_updates_of_a_lost_term_is_caught(monkeypatch: Patch) -> None:
+    """The syncer commits while it is cut off, and serves again before its successor has committed anything."""
+    plan = plan_of(fault("cut apart", 10, 10, side=(0, 3)), fault("vanish", 19, 9, 3), fault("vanish", 22, 6))
+    simulate(plan)
+    keeps_the_updates_of_a_lost_term(monkeypatch)
+    with raises_violation(f"{WRONG_STATE}|not live|different Theta"):
         simulate(plan)
 
 
