@@ -27,12 +27,14 @@ RunArgument = Annotated[
 ]
 
 
-def locate(where: str | Path | None, roles: Collection[str] = ANY_ROLE, *, takes_invite: bool = True) -> str:
+def locate(
+    where: str | Path | None, roles: Collection[str] = ANY_ROLE, *, takes_invite: bool = True, newest: bool = False
+) -> str:
     """Resolve a command's run argument to a run folder on this machine, or return it unchanged.
 
     A known run's name or id prefix gives the folder of a peer with one of `roles`. A path or an invite is returned
     unchanged. None means the invite in the environment, if it is set and `takes_invite` is true. Otherwise None means
-    the only run on this machine, or the only running one.
+    the only run on this machine, or the only running one. `newest` prefers the folder with the latest entries.
     """
     text = FROM_ENVIRONMENT if where is None else str(where)
     if text == FROM_ENVIRONMENT:
@@ -46,9 +48,12 @@ def locate(where: str | Path | None, roles: Collection[str] = ANY_ROLE, *, takes
     if text == FROM_ENVIRONMENT:
         if takes_invite and not known:
             raise RunDirError(f"this machine has no run, and {INVITE_VARIABLE} is not set; give an invite or a folder")
-        return str(folder_of(find_run(None), roles))
-    is_known = any(text == each.name or (len(text) >= ID_PREFIX_MIN and each.run.startswith(text)) for each in known)
-    return str(folder_of(find_run(text), roles)) if is_known else text
+        run = find_run(None)
+    elif any(text == each.name or (len(text) >= ID_PREFIX_MIN and each.run.startswith(text)) for each in known):
+        run = find_run(text)
+    else:
+        return text
+    return str(folder_of(run.most_advanced() if newest else run, roles))
 
 
 def runs(as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list, with the folders.")] = False) -> None:

@@ -8,7 +8,7 @@ import shutil
 from collections import defaultdict
 from collections.abc import Collection
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +54,12 @@ class LocalRun:
     def position(self) -> tuple[bool, float, int]:
         """Return whether the run is finished, its progress and its commits, from the most advanced folder."""
         return max(map(_position, self.folders))[2:]
+
+    def most_advanced(self) -> LocalRun:
+        """Return the run with only the folders whose chains reach furthest, which the founder's may not."""
+        positions = {each: _position(each)[:2] for each in self.folders}
+        furthest = max(positions.values())
+        return replace(self, folders=tuple(each for each in self.folders if positions[each] == furthest))
 
     def summary(self) -> dict[str, Any]:
         is_finished, progress, commits = self.position()

@@ -47,6 +47,16 @@ def test_a_name_or_no_argument_selects_the_run_until_it_is_ambiguous(root, tmp_p
         assert command("snapshots", run["run"][:8]) == command("snapshots", run["folders"][0])
 
 
+def test_a_name_exports_the_newest_folder_if_the_founder_died_early(root, tmp_path):
+    command("export", root / "standby", "--to", tmp_path / "standby")
+    chain = root / "founder/chain.jsonl"
+    chain.write_text("".join(chain.read_text().splitlines(keepends=True)[:3]))
+    shutil.rmtree(root / "founder/state")
+    command("export", "fixture", "--to", tmp_path / "named")
+    named, standby = (json.loads((tmp_path / each / "geo_diloco.json").read_text()) for each in ("named", "standby"))
+    assert named["commit"] == standby["commit"] > 0
+
+
 def test_remove_asks_before_a_loss_and_keeps_the_users_files(root):
     (root / "founder/notes.txt").write_text("mine")
     with pytest.raises(ConfigError, match=r"owner's key.*never exported.*--yes"):
