@@ -11,6 +11,7 @@ from typing import Literal, get_args
 from geo_diloco.common.observability import printable
 from geo_diloco.monitoring.outlook import Failover, Trend, duration_text, failover, loss_trend, time_left
 from geo_diloco.monitoring.problems import REMEDIES, Problem, Severity, StoppedRole, find_problems, problem, resume_text
+from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.status import RunStatus
 
 __all__ = ["CODES", "STATES", "Failover", "Health", "Observation", "Problem", "Trend", "assess"]
@@ -116,6 +117,8 @@ def _normal_state(status: RunStatus) -> tuple[HealthState, str]:
         return "finished", f"The run is finished{reason}."
     if note := _rollback_text(status):
         return "healthy", note
+    if any(each.reason_code == Why.CLOSING.name for each in status.waiting):
+        return "healthy", "Training is over, and the learners' last work is being merged."
     if not status.commits:
         return "starting", "Waiting for the first commit."
     count = sum(each.state == "training" for each in status.learners)

@@ -132,7 +132,8 @@ def failover(status: RunStatus) -> Failover:
         return Failover(False, text, len(election.electors) > 1 or bool(election.unreachable) or election.term > 1)
     voters = [each for each in election.electors if each.here and each.peer != election.seat.peer]
     if len(voters) <= len(election.electors) // 2:
-        return Failover(False, f"The electors have no majority without the syncer; {_roster_advice(election)}.", True)
+        text = f"If the syncer failed now, the other electors would be no majority; {_roster_advice(election)}."
+        return Failover(False, text, True)
     return Failover(True, f"{len(standbys)} standby{'s' * (len(standbys) > 1)} can take over from the syncer.", True)
 
 

@@ -122,7 +122,8 @@ class ProgressLogger:
             parts = (run, self._learners_text(status), self._loss_text(status), self._stall_text(status))
             return "; ".join(filter(None, parts))
         if status.training is not None:
-            return f"{self._training_text(status)}; {run}; {self._syncer_text(status)}"
+            rounds = f"took part in {_plural(self.num_rounds, 'round')}"
+            return f"{self._training_text(status)}, {rounds}; {run}; {self._syncer_text(status)}"
         if not self._may_serve:
             return f"following; {run}; {self._syncer_text(status)}"
         if self._is_connected() or status.election is None:
@@ -163,8 +164,7 @@ class ProgressLogger:
         training = status.training
         assert training is not None
         loss = "" if training.loss is None else f", loss {training.loss:.4f}"
-        work = f"{training.tokens} tokens, took part in {_plural(self.num_rounds, 'round')}"
-        return f"step {training.step}{loss}, {work}"
+        return f"step {training.step}{loss}, {training.tokens} tokens"
 
     def _syncer_text(self, status: PeerStatus) -> str:
         opened = self._driver.core.election.opened

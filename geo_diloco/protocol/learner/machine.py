@@ -65,7 +65,7 @@ from geo_diloco.protocol.messages import (
     TrainingLimit,
     Welcome,
 )
-from geo_diloco.protocol.reasons import Text, Why, all_of
+from geo_diloco.protocol.reasons import Text, Why, all_of, code_of
 from geo_diloco.protocol.schedule import PROGRESS_MS, progress_due_ms
 from geo_diloco.protocol.shares.holder import ShareHolder
 from geo_diloco.protocol.status import FragmentTokens, TrainingStatus
@@ -547,7 +547,10 @@ class LearnerMachine:
             text = Why.WORK_DROPPED(account.fragment, message.reason)
             note = Note("rejected", text, "warning" if self._rejections.bit_count() == 1 else "debug")
             return [*dropped, DiscardWork(account.fragment), ForgetBlob(blob), note, *self._next_upload()]
-        note = Note("contribution", Why.WORK_CARRIED(account.fragment, message.reason))
+        is_routine = self._rules.policies.closes_runs and code_of(message.reason) == Why.SUPERSEDED.name
+        note = Note(
+            "contribution", Why.WORK_CARRIED(account.fragment, message.reason), "debug" if is_routine else "info"
+        )
         effects: list[Effect] = [*dropped, ForgetBlob(blob), note, *self._next_upload()]
         return effects + self._sample_if_ready(account.fragment)
 

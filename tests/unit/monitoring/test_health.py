@@ -9,6 +9,7 @@ from rich.console import Console
 
 from geo_diloco.cli.monitor.watch import json_line, log_line, screen_text
 from geo_diloco.monitoring.health import CODES, Observation, assess
+from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.support.election_status import A, B, C, election, seat
 
@@ -202,3 +203,8 @@ def test_slow_uploads_never_get_a_codec_that_sends_as_much_or_more(codec, advice
     changes = learner("training, uploading fragment 0") | waited(90) | {"rules": {"codec_up": {"value": codec}}}
     [problem] = assess(status(changes)).problems
     assert f"codec_up={advice}`" in problem.remedy if advice else "codec_up" not in problem.remedy
+
+
+def test_the_closing_round_is_not_reported_as_training():
+    closing = status({"waiting": [{"reason_code": Why.CLOSING.name}]})
+    assert "Training is over" in assess(closing).summary
