@@ -42,7 +42,8 @@ from typing import ClassVar
 
 
 def hide_invites(text: str) -> str:
-    """Mask any invites in a text. An error message may quote an invite that was given as the wrong argument."""
+    """Mask any invites and relay secrets in a text. An error may quote one that was given as the wrong argument."""
+    text = re.sub(r"(relay:/+)[A-Za-z0-9_-]{16,}", r"\1...", text)
     return re.sub(r"(gd\d+-)[A-Za-z0-9_-]{40,}", r"\1...", text)
 
 

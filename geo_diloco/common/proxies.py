@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import re
+import socket
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -110,6 +112,12 @@ class TunnelConnector(aiohttp.TCPConnector):
         """Return the proxy to use, if any, and the destination to request from it."""
         return proxy_for(url, is_peer=True), url
 
+    async def open_handler(self, url: URL, timeout: aiohttp.ClientTimeout) -> ResponseHandler:  # noqa: ASYNC109
+        """Open a connection outside the pool, without TLS. Raises ProxyError or OSError."""
+        plain = URL.build(scheme="http", host=url.raw_host or "", port=url.port, encoded=False)
+        request = aiohttp.ClientRequest("GET", plain, loop=asyncio.get_running_loop())
+        return await TunnelConnector._create_connection(self, request, [], timeout)
+
     async def _create_connection(
         self,
         req: aiohttp.ClientRequest,
@@ -136,6 +144,21 @@ class TunnelConnector(aiohttp.TCPConnector):
         if req.is_ssl():
             _, handler = await self._start_tls_connection(transport, req=req, timeout=timeout)
         return handler
+
+
+async def open_transport(
+    url: str, make_socket: Callable[[tuple[Any, ...]], socket.socket], timeout_s: float
+) -> asyncio.Transport:
+    """Connect to an http URL's host and port as peer traffic does. The caller sets the transport's protocol.
+
+    Raises ProxyError or OSError.
+    """
+    connector = TunnelConnector(socket_factory=make_socket)
+    async with connector:
+        handler = await connector.open_handler(URL(url), aiohttp.ClientTimeout(sock_connect=timeout_s))
+    if handler.transport is None:
+        raise ConnectionResetError("the connection was closed")
+    return handler.transport
 
 
 async def _open_tunnel(transport: asyncio.Transport, proxy: Proxy, destination: URL, timeout_s: float | None) -> None:

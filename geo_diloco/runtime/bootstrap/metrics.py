@@ -10,7 +10,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 
 from geo_diloco.runtime.bootstrap.limits import RECORDS_MAX
 from geo_diloco.runtime.bootstrap.node import BootstrapNode
+from geo_diloco.runtime.bootstrap.relay.server import RelayServer
 from geo_diloco.runtime.wire.bootstrap import DialOutcome
+from geo_diloco.runtime.wire.relay import RefusalCode
 from geo_diloco.version import __version__
 
 PREFIX = "geo_diloco_bootstrap"
@@ -20,8 +22,9 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 class BootstrapMetrics:
     """Counts HTTP requests, and reads the node's state at each scrape."""
 
-    def __init__(self, node: BootstrapNode, routes: Iterable[str]) -> None:
+    def __init__(self, node: BootstrapNode, routes: Iterable[str], relay: RelayServer | None = None) -> None:
         self._node = node
+        self._relay = relay
         self._registry = registry = CollectorRegistry()
         self.requests = Counter(f"{PREFIX}_http_requests", "HTTP requests.", ("route", "code"), registry=registry)
         self.dials = Counter(f"{PREFIX}_reachability_checks", "Reachability checks.", ("outcome",), registry=registry)
@@ -56,3 +59,15 @@ class BootstrapMetrics:
             for key, count in counts.items():
                 family.add_metric([key], count)
             yield family
+        if self._relay is not None:
+            yield from _relay_metrics(self._relay)
+
+
+def _relay_metrics(relay: RelayServer) -> Iterator[Metric]:
+    yield GaugeMetricFamily(f"{PREFIX}_relay_registrations", "Registered peers.", relay.num_registrations)
+    yield GaugeMetricFamily(f"{PREFIX}_relay_circuits", "Relayed connections.", relay.num_circuits)
+    yield CounterMetricFamily(f"{PREFIX}_relay_bytes", "Bytes that the relay passed on.", relay.bandwidth.num_bytes)
+    refusals = CounterMetricFamily(f"{PREFIX}_relay_refusals", "Refused connections.", labels=["reason"])
+    for code in get_args(RefusalCode):
+        refusals.add_metric([code], relay.refusals[code])
+    yield refusals

@@ -15,6 +15,8 @@ from geo_diloco.manifest import RunId
 from geo_diloco.runtime.bootstrap.limits import DIAL_RATES, HTTP_RATES, RequestLimiter
 from geo_diloco.runtime.bootstrap.metrics import CONTENT_TYPE, BootstrapMetrics
 from geo_diloco.runtime.bootstrap.node import BootstrapNode
+from geo_diloco.runtime.bootstrap.relay.acceptor import RelayAcceptor
+from geo_diloco.runtime.bootstrap.relay.server import RelayServer
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.net.limits import ConnectionLimiter, address_of, connections_max, network_of
 from geo_diloco.runtime.server.responses import Refusal, number, refusals, server_logger, write_response
@@ -30,8 +32,9 @@ FORWARDING_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 class BootstrapServer:
     """The HTTP server of one bootstrap."""
 
-    def __init__(self, node: BootstrapNode, *, dials_loopback: bool) -> None:
+    def __init__(self, node: BootstrapNode, *, dials_loopback: bool, relay: RelayServer | None = None) -> None:
         self._node, self._dials_loopback = node, dials_loopback
+        self._relay = relay
         self._requests, self._dials = RequestLimiter(*HTTP_RATES), RequestLimiter(*DIAL_RATES)
         self._monitoring = RequestLimiter(*HTTP_RATES)
         self._app = web.Application(middlewares=[self._count, refusals, self._throttle])
@@ -41,7 +44,7 @@ class BootstrapServer:
         router.add_get("/v1/bootstrap", self._describe, name="bootstrap")
         router.add_get("/v1/runs/{run:[0-9a-f]{40}}/peers", self._records, name="peers", allow_head=False)
         router.add_post("/v1/reachability", self._reachability, name="reachability")
-        self._metrics = BootstrapMetrics(node, router.named_resources())
+        self._metrics = BootstrapMetrics(node, router.named_resources(), relay)
 
     @asynccontextmanager
     async def listening(self, host: str, port: int) -> AsyncIterator[int]:
@@ -57,12 +60,13 @@ class BootstrapServer:
             max_headers=32,
         )
         await runner.setup()
+        assert runner.server is not None
+        acceptor = RelayAcceptor(runner.server, self._relay, limit=min(CONNECTIONS_MAX, connections_max()))
         try:
-            assert runner.server is not None
-            limiter = ConnectionLimiter(runner.server, limit=min(CONNECTIONS_MAX, connections_max()))
-            with closing(await _listen(limiter, host, port)) as listener:
+            with closing(await listen(acceptor.limiter, host, port)) as listener:
                 yield listener.sockets[0].getsockname()[1]
         finally:
+            await acceptor.close()
             await runner.cleanup()
 
     @web.middleware
@@ -125,12 +129,13 @@ class BootstrapServer:
         return _json(ReachabilityResult(source=str(source), port=port, outcome=outcome))
 
 
-async def _listen(limiter: ConnectionLimiter, host: str, port: int) -> asyncio.Server:
+async def listen(limiter: ConnectionLimiter, host: str, port: int) -> asyncio.Server:
+    """Raises ConfigError."""
     loop = asyncio.get_running_loop()
     try:
         if host in WILDCARD_HOSTS:
-            return await loop.create_server(limiter.make_protocol, sock=wildcard_socket(port))
-        return await loop.create_server(limiter.make_protocol, host, port)
+            return await loop.create_server(limiter.make_protocol, sock=wildcard_socket(port), backlog=CONNECTIONS_MAX)
+        return await loop.create_server(limiter.make_protocol, host, port, backlog=CONNECTIONS_MAX)
     except OSError as exc:
         raise ConfigError(f"can't listen on {host}:{port}: {exc.strerror or exc}; choose another --http-port") from exc
 

@@ -1,6 +1,6 @@
 """Run a bootstrap: a long-lived DHT node at a known address that any number of runs can share.
 
-Its only persistent state is its libp2p identity, which is part of its multiaddress.
+Its only persistent state is its libp2p identity, which is part of its multiaddress, and its relay's secret.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from geo_diloco.runtime.bootstrap.node import BootstrapNode
+from geo_diloco.runtime.bootstrap.relay.server import RelayServer
 from geo_diloco.runtime.bootstrap.server import BootstrapServer
 from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
 from geo_diloco.runtime.discovery.directory import OnStatus
@@ -29,6 +30,7 @@ class HttpOptions:
 
     False for a public bootstrap, where a request from loopback may come from a reverse proxy that forwards for anyone.
     """
+    relay: RelayServer | None = None
 
 
 @asynccontextmanager
@@ -54,7 +56,7 @@ async def open_bootstrap(
         stack.push_async_callback(node.close)
         urls = []
         if http is not None:
-            server = BootstrapServer(node, dials_loopback=http.dials_loopback)
+            server = BootstrapServer(node, dials_loopback=http.dials_loopback, relay=http.relay)
             port = await stack.enter_async_context(server.listening(http.host, http.port))
             hosts = dict.fromkeys(place[0] for place in map(tcp_of_maddr, node.visible_maddrs) if place)
             urls = [f"http://{host_port(host, port)}" for host in hosts]

@@ -149,7 +149,7 @@ def _is_count(value: object, *, minimum: int = 0) -> bool:
 def _is_address(value: object) -> bool:
     if not isinstance(value, str):
         return False
-    if value.startswith("https://"):
+    if "/" in value:
         return is_address(value)
     host, _, port = value.rpartition(":")
     is_well_formed = bool(_HOST.match(host)) and port.isascii() and port.isdecimal() and len(port) <= 5

@@ -11,7 +11,6 @@ import json
 import os
 import random
 import re
-import socket
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
@@ -27,8 +26,17 @@ from geo_diloco.common.proxies import ConnectError
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import Digest, PeerId, RunId, run_id_from_bytes
 from geo_diloco.runtime.discovery.contacts import CONTACTS_BYTES_MAX, Contacts, contacts_from_json
-from geo_diloco.runtime.net.connector import Authorizer, PeerConnector, PeerRequest, PeerResponse, PlainServerError
-from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, prepare
+from geo_diloco.runtime.net.connector import (
+    STALLED_REMEDY,
+    Authorizer,
+    HandshakeStalledError,
+    PeerConnector,
+    PeerRequest,
+    PeerResponse,
+    PlainServerError,
+)
+from geo_diloco.runtime.net.relay import RelayRefusedError
+from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, socket_factory
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
 from geo_diloco.runtime.wire.status import RunStatus
@@ -53,8 +61,15 @@ class StallError(TransferError):
     """A request made no progress for too long."""
 
 
+class StalledPathError(StallError):
+    """A connection opens, but the handshake or the first response does not arrive."""
+
+
 class PortClosedError(TransferError):
-    """The kernel refused a direct connection: nothing listens at that address, or a firewall rejects this machine."""
+    """The kernel refused a direct connection: nothing listens at that address, or a firewall rejects this machine.
+
+    For a relayed peer, the relay saw that peer close its registration. A relay that is down is never this error.
+    """
 
 
 class NoTlsError(TransferError):
@@ -90,14 +105,7 @@ def make_session(*, congestion: Sequence[str] = (), receive_bytes: int = 0, dial
     `transfer/routes.py` limits. `dial_from` is the local address to bind; by default the kernel chooses. See
     `sockets.prepare` for the other arguments.
     """
-
-    def make_socket(info: tuple[Any, ...]) -> socket.socket:
-        sock = socket.socket(info[0], info[1], info[2])
-        prepare(sock, congestion=congestion, receive_bytes=receive_bytes)
-        if dial_from:
-            sock.bind((dial_from, 0))
-        return sock
-
+    make_socket = socket_factory(congestion=congestion, receive_bytes=receive_bytes, dial_from=dial_from)
     return aiohttp.ClientSession(
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
         connector=PeerConnector(limit=0, keepalive_timeout=60, socket_factory=make_socket),
@@ -235,12 +243,31 @@ async def translate_http_errors(url: str) -> AsyncIterator[None]:
     except UnicodeError as exc:  # from the resolver
         raise TransferError("not a valid host name", address=address) from exc
     except ConnectError as exc:
-        failure = NoTlsError if isinstance(exc, PlainServerError) else TransferError
-        raise failure(exc.problem, address=address, remedy=exc.remedy) from exc
+        raise _error_class(exc)(exc.problem, address=address, remedy=exc.remedy) from exc
     except (aiohttp.ClientError, HttpProcessingError, OSError) as exc:
         is_refused = isinstance(exc, aiohttp.ClientConnectorError) and exc.os_error.errno == errno.ECONNREFUSED
         kind = PortClosedError if is_refused else TransferError
         raise kind(_describe_failure(address, exc), address=address) from exc
+
+
+def _error_class(failure: ConnectError) -> type[TransferError]:
+    if isinstance(failure, RelayRefusedError) and failure.code == "left":
+        return PortClosedError
+    if isinstance(failure, HandshakeStalledError):
+        return StalledPathError
+    return NoTlsError if isinstance(failure, PlainServerError) else TransferError
+
+
+async def explain_timeout(session: Session, base_url: str) -> TransferError:
+    """Return the reason why a request timed out: either no connection opens, or one opens and then stalls."""
+    try:
+        async with translate_http_errors(base_url), asyncio.timeout(CONNECT_S + 2):
+            await cast(PeerConnector, session.connector).probe(base_url, session.timeout)
+    except TransferError as exc:
+        return exc
+    return StalledPathError(
+        "a connection opens, but then stalls", address=address_from_url(base_url), remedy=STALLED_REMEDY
+    )
 
 
 def _describe_failure(url: str, failure: Exception) -> str:

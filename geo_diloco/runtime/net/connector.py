@@ -3,6 +3,8 @@
 The expected peer id, called the pin, is the user part of the URL (`wire/urls.py`). It is also part of the connection
 pool's key, so a connection is reused only for the same pin. The connector also remembers how many streams each server
 allows, and keeps no more idle connections than that.
+
+A URL with a route leads through a relay, unless the relay names a local address at which the same key answers.
 """
 
 from __future__ import annotations
@@ -10,7 +12,9 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from typing import Any, cast
 
@@ -22,15 +26,28 @@ from yarl import URL
 
 from geo_diloco.common.proxies import ConnectError, TunnelConnector
 from geo_diloco.manifest import PeerId
+from geo_diloco.runtime.net.relay import is_dialable, request_circuit, translate_relay_errors
 from geo_diloco.runtime.net.tls import HANDSHAKE_S, PlainTextError, TlsTransport, peer_of
 from geo_diloco.runtime.wire.releases import RELEASE_WITHOUT_TLS, THIS_RELEASE, incompatibility
-from geo_diloco.runtime.wire.urls import ANY_PEER
+from geo_diloco.runtime.wire.urls import ANY_PEER, split_route
 
 STREAMS_HEADER = "X-Streams-Max"
 """The response header that tells a client how many blob requests it may have open at this server."""
 STREAMS_ALLOWED_MAX = 32
 """The highest value of `STREAMS_HEADER`. It restricts no transfer, and is assumed for a server that states none."""
 SERVERS_MAX = 1024
+DIRECT_S = 5.0
+"""The time in which a relayed peer must complete the handshake at its local address."""
+DIRECT_CONNECT = aiohttp.ClientTimeout(sock_connect=1.5)
+DIRECT_RETRY_S = 120.0
+"""How long to use the relay after a peer's local address has failed."""
+STALLED_REMEDY = (
+    "unless the peer is frozen, the path drops large packets, as some VPNs do: "
+    "lower this machine's MTU, for example with `sudo ip link set DEVICE mtu 1280`"
+)
+
+ServerKey = tuple[str | None, int | None, str]
+"""A server's host and port, and its route if they are a relay's."""
 
 Authorizer = Callable[[aiohttp.ClientRequest, str], None]
 """Adds headers to a request, given the verified server: a peer id, a reverse proxy's origin, or "" without TLS."""
@@ -42,6 +59,10 @@ class HandshakeError(ConnectError):
 
 class PlainServerError(HandshakeError):
     """The server answered without TLS, as the release with wire version 5 does."""
+
+
+class HandshakeStalledError(HandshakeError):
+    """The connection opened, but the handshake did not finish."""
 
 
 class PeerResponse(aiohttp.ClientResponse):
@@ -62,6 +83,12 @@ class PeerRequest(aiohttp.ClientRequest):
 
     pin = ""
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.route, path = split_route(self.url.raw_path)
+        if self.route:
+            self.url = self.url.with_path(path, encoded=True, keep_query=True)
+
     def update_auth(self, auth: aiohttp.BasicAuth | None, trust_env: bool = False) -> None:
         self.pin = auth.login if auth else ""
 
@@ -70,7 +97,7 @@ class PeerRequest(aiohttp.ClientRequest):
 
     @property
     def connection_key(self) -> ConnectionKey:
-        return super().connection_key._replace(server_hostname=self.pin)
+        return super().connection_key._replace(server_hostname=f"{self.pin}/{self.route}")
 
     async def send(self, conn: Connection) -> aiohttp.ClientResponse:
         connector = self.session.connector
@@ -92,20 +119,21 @@ class PeerConnector(TunnelConnector):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._streams: dict[tuple[str | None, int | None], int] = {}
+        self._streams: dict[ServerKey, int] = {}
+        self._local: dict[ServerKey, str] = {}
+        """The local addresses at which relayed peers have answered."""
+        self._relayed_until: dict[ServerKey, float] = {}
 
     def allow_streams(self, key: ConnectionKey, streams: int) -> None:
-        self._streams.pop((key.host, key.port), None)
-        self._streams[key.host, key.port] = streams
+        _remember(self._streams, _server_of(key), streams)
         self._close_surplus(key)
-        if len(self._streams) > SERVERS_MAX:
-            del self._streams[next(iter(self._streams))]
 
     def streams_allowed(self, url: str) -> int:
         """Return how many blob requests the server at `url` last allowed at once."""
         try:
             parsed = URL(url)
-            return self._streams.get((parsed.raw_host, parsed.port), STREAMS_ALLOWED_MAX)
+            route, _ = split_route(parsed.raw_path)
+            return self._streams.get((parsed.raw_host, parsed.port, route), STREAMS_ALLOWED_MAX)
         except ValueError:  # reported when it is dialed
             return STREAMS_ALLOWED_MAX
 
@@ -120,7 +148,7 @@ class PeerConnector(TunnelConnector):
             self._close_surplus(key)
 
     def _close_surplus(self, key: ConnectionKey) -> None:
-        kept = max(2, self._streams.get((key.host, key.port), STREAMS_ALLOWED_MAX))  # one for each direction
+        kept = max(2, self._streams.get(_server_of(key), STREAMS_ALLOWED_MAX))  # one for each direction
         while (idle := self._conns.get(key)) and len(idle) > kept:
             idle.pop()[0].close()
 
@@ -132,21 +160,94 @@ class PeerConnector(TunnelConnector):
     ) -> ResponseHandler:
         if req.url.scheme == "http":
             return await super()._create_connection(req, traces, timeout)
-        pin = cast(PeerRequest, req).pin
-        context = _pinning_context() if pin else await asyncio.to_thread(ca_context)
-        handler = await super()._create_connection(req, traces, timeout)
-        if (raw := handler.transport) is None:
-            raise HandshakeError("the connection was closed before the TLS handshake", "the peer may be full")
-        try:
-            transport = await _handshake(raw, context, None if pin else req.host.rstrip("."))
-            if pin:
-                _check_pin(peer_of(transport), pin)
-        except BaseException:
-            raw.abort()
-            raise
-        transport.set_protocol(handler)
-        handler.connection_made(transport)
-        return handler
+        request = cast(PeerRequest, req)
+        if request.route:
+            return await self._connect_relayed(request, timeout)
+        context = _pinning_context() if request.pin else await asyncio.to_thread(ca_context)
+        return await _secure(await super()._create_connection(req, traces, timeout), request, context)
+
+    async def probe(self, base_url: str, timeout: aiohttp.ClientTimeout) -> None:  # noqa: ASYNC109
+        """Open and close a connection to a peer without a handshake, so that only small packets are needed."""
+        url = URL(base_url)
+        route, _ = split_route(url.raw_path)
+        opened = await self._open_circuit(url, route, timeout) if route else await self.open_handler(url, timeout)
+        cast(ResponseHandler, opened).close()
+
+    async def _connect_relayed(self, request: PeerRequest, timeout: aiohttp.ClientTimeout) -> ResponseHandler:  # noqa: ASYNC109
+        server = _server_of(request.connection_key)
+        local = self._local.get(server)
+        while True:  # at most twice, because a failure at the local address rules it out for a while
+            if local and (direct := await self._connect_locally(request, local)):
+                return direct
+            prefers_direct = not local and time.monotonic() >= self._relayed_until.get(server, 0.0)
+            opened = await self._open_circuit(request.url, request.route, timeout, prefers_direct=prefers_direct)
+            if not isinstance(opened, str):
+                return await _secure(opened, request, _pinning_context())
+            local = opened
+
+    async def _connect_locally(self, request: PeerRequest, address: str) -> ResponseHandler | None:
+        server = _server_of(request.connection_key)
+        if is_dialable(address):
+            with suppress(OSError, ConnectError):
+                async with asyncio.timeout(DIRECT_S):
+                    handler = await self.open_handler(URL(f"http://{address}"), DIRECT_CONNECT)
+                    await _secure(handler, request, _pinning_context())
+                _remember(self._local, server, address)
+                return handler
+        self._local.pop(server, None)
+        _remember(self._relayed_until, server, time.monotonic() + DIRECT_RETRY_S)
+        return None
+
+    async def _open_circuit(
+        self,
+        url: URL,
+        route: str,
+        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109
+        *,
+        prefers_direct: bool = False,
+    ) -> ResponseHandler | str:
+        """Return a connection to the peer through the relay, or the peer's local address if the relay names it."""
+        with translate_relay_errors():
+            handler = await self.open_handler(url, timeout)
+            if (transport := handler.transport) is None:
+                raise EOFError("the connection was closed")
+            try:
+                local = await request_circuit(transport, route, prefers_direct=prefers_direct)
+            except BaseException:
+                transport.abort()
+                raise
+        if local is None:
+            return handler
+        transport.abort()
+        return local
+
+
+def _server_of(key: ConnectionKey) -> ServerKey:
+    return key.host, key.port, (key.server_hostname or "").rpartition("/")[2]
+
+
+def _remember(table: dict[ServerKey, Any], server: ServerKey, value: object) -> None:
+    table.pop(server, None)
+    table[server] = value
+    if len(table) > SERVERS_MAX:
+        del table[next(iter(table))]
+
+
+async def _secure(handler: ResponseHandler, request: PeerRequest, context: ssl.SSLContext) -> ResponseHandler:
+    """Run the TLS handshake on a new connection, and check the server's key."""
+    raw = handler.transport
+    if raw is None or raw.is_closing():
+        raise HandshakeError("the connection was closed before the TLS handshake", "the peer may be full")
+    try:
+        transport = await _handshake(raw, context, None if request.pin or request.route else request.host.rstrip("."))
+        if request.pin or request.route:
+            _check_pin(peer_of(transport), request.pin, request.route)
+    except BaseException:
+        raw.abort()
+        raise
+    transport.set_protocol(handler)
+    handler.connection_made(transport)
+    return handler
 
 
 class _HandshakeWaiter(asyncio.Protocol):
@@ -168,8 +269,11 @@ async def _handshake(raw: asyncio.Transport, context: ssl.SSLContext, hostname: 
         transport = TlsTransport(raw, context, waiter, hostname=hostname)
     except ValueError as exc:
         raise HandshakeError("not a valid host name") from exc
-    async with asyncio.timeout(HANDSHAKE_S):
-        await waiter.done.wait()
+    try:
+        async with asyncio.timeout(HANDSHAKE_S):
+            await waiter.done.wait()
+    except TimeoutError as exc:
+        raise HandshakeStalledError("a connection opens, but the TLS handshake stalls", STALLED_REMEDY) from exc
     if transport.is_closing():
         reason = getattr(waiter.failure, "strerror", None) or "connection closed"
         hint = "the peer may be full, or another service uses that port"
@@ -182,15 +286,16 @@ async def _handshake(raw: asyncio.Transport, context: ssl.SSLContext, hostname: 
     return transport
 
 
-def _check_pin(found: PeerId | None, pin: str) -> None:
+def _check_pin(found: PeerId | None, pin: str, route: str) -> None:
     if found is None:
         raise HandshakeError(
             "the certificate is not a peer's",
             "give a reverse proxy's address as https://HOST, and exempt peers from TLS inspection",
         )
-    if pin not in (ANY_PEER, found):
+    if pin not in (ANY_PEER, found) or not found.startswith(route):
+        expected = route if pin == ANY_PEER else pin
         raise HandshakeError(
-            f"the server is another peer than {pin[:8]} ({found[:8]})", "the address is outdated or intercepted"
+            f"the server is another peer than {expected[:8]} ({found[:8]})", "the address is outdated or intercepted"
         )
 
 

@@ -129,6 +129,11 @@ class ControlLink:
         return self._peer or PeerId("")
 
     @property
+    def is_relayed(self) -> bool:
+        """Whether the other end dialed this peer through a relay."""
+        return bool(self._socket.get_extra_info("is_relayed"))
+
+    @property
     def is_closing(self) -> bool:
         return self._closing.is_set()
 

@@ -110,6 +110,14 @@ class ConnectionLimiter:
         self._total += 1
         return True
 
+    def release(self, address: str) -> None:
+        """Stop counting a connection that `handlers` no longer lists."""
+        if self._counts[address]:
+            self._total -= 1
+            self._counts[address] -= 1
+            if not self._counts[address]:
+                del self._counts[address]
+
     @contextmanager
     def serving(self, connection: HttpConnection, address: str) -> Iterator[None]:
         """Count a connection as busy within the block, and as idle afterwards."""

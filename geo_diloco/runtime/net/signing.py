@@ -18,9 +18,10 @@ from geo_diloco.errors import TransferError
 from geo_diloco.manifest import PeerId
 from geo_diloco.runtime.net.access import DENIALS, AccessDenied
 from geo_diloco.runtime.net.client import Response, Session, add_middleware, make_session, set_authorizer
-from geo_diloco.runtime.net.connector import PeerConnector
+from geo_diloco.runtime.net.connector import PeerConnector, PeerRequest
 from geo_diloco.runtime.wire.authorization import CHALLENGE, DENIAL_HEADER, Principal
 from geo_diloco.runtime.wire.identity import is_peer_id
+from geo_diloco.runtime.wire.urls import split_route
 
 TICKETS_MAX = 1024
 SECOND_OPINION_S = 5.0
@@ -51,13 +52,13 @@ class RequestSigner:
         if request.method == "PUT" and is_peer_id(server) and not self.may_upload_to(PeerId(server)):
             raise TransferError(f"peer {server[:8]} has not shown a valid standby credential")
         if server:
-            ticket, counters = self._tickets.get(request.url.origin()) or ("", itertools.count())
+            ticket, counters = self._tickets.get(_origin_of(request)) or ("", itertools.count())
             request.headers["Authorization"] = self.principal.authorization(
                 server, request.method, request.url.raw_path_qs, ticket=ticket, counter=next(counters)
             )
 
     async def middleware(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> Response:
-        origin = request.url.origin()
+        origin = _origin_of(request)
         response = await send(request)
         if self._take_ticket(origin, response) and request.method != "PUT":  # a streamed body can't be sent again
             response = await send(request)
@@ -96,7 +97,7 @@ class RequestSigner:
         origins: set[URL] = set()
         for url in trusted:
             with suppress(ValueError):  # reported when it is dialed
-                origins.add(URL(url).origin())
+                origins.add(_origin(URL(url), split_route(URL(url).raw_path)[0]))
         timeout, denials = asyncio.timeout(None), list[AccessDenied]()
 
         def notify(origin: URL, denial: AccessDenied | None) -> None:
@@ -117,6 +118,15 @@ class RequestSigner:
             raise
         finally:
             self._on_outcome.remove(notify)
+
+
+def _origin_of(request: aiohttp.ClientRequest) -> URL:
+    return _origin(request.url, cast(PeerRequest, request).route)
+
+
+def _origin(url: URL, route: str) -> URL:
+    """Return what identifies a server. All servers behind a relay have its host and port."""
+    return url.origin() / route if route else url.origin()
 
 
 def sign_requests(session: Session, principal: Principal) -> RequestSigner:

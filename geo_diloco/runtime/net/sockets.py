@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -41,6 +41,21 @@ def prepare(sock: socket.socket, *, congestion: Sequence[str], receive_bytes: in
             with suppress(OSError):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name.encode())
                 return
+
+
+def socket_factory(
+    *, congestion: Sequence[str], receive_bytes: int = 0, dial_from: str = ""
+) -> Callable[[tuple[Any, ...]], socket.socket]:
+    """Return a function that makes a prepared socket for a result of `getaddrinfo`, bound to `dial_from` if given."""
+
+    def make_socket(info: tuple[Any, ...]) -> socket.socket:
+        sock = socket.socket(info[0], info[1], info[2])
+        prepare(sock, congestion=congestion, receive_bytes=receive_bytes)
+        if dial_from:
+            sock.bind((dial_from, 0))
+        return sock
+
+    return make_socket
 
 
 def congestion_in_use(sock: socket.socket) -> str:

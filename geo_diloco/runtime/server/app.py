@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing
 from typing import Any, Protocol
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from geo_diloco.common.proxies import ConnectError
+from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.protocol.ballots import Ballot
@@ -53,6 +55,7 @@ from geo_diloco.runtime.net.versions import VersionGate, client_release
 from geo_diloco.runtime.server.auth import Authenticator, rights_of
 from geo_diloco.runtime.server.blobs import BlobPort, BlobRoutes
 from geo_diloco.runtime.server.queue import TransferQueue
+from geo_diloco.runtime.server.relayed import Registration
 from geo_diloco.runtime.server.responses import (
     METER,
     Refusal,
@@ -69,6 +72,7 @@ from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
+from geo_diloco.runtime.wire.status import RelayInfo
 
 ENTRIES_PER_RESPONSE_MAX = 512
 ENTRY_RESPONSE_BYTES_MAX = 1 << 20
@@ -175,6 +179,7 @@ class HttpServer:
         """The remote address of every control connection, including those not yet authenticated."""
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
+        self._registration: Registration | None = None
         self._status_at: float | None = None
         self._status_body = b""
         self._nonces = NonceRegistry()
@@ -232,8 +237,30 @@ class HttpServer:
         self._runner, self._listener = runner, listener
         return int(listener.sockets[0].getsockname()[1])
 
+    async def register(
+        self, relay: RelayAddress, on_change: Callable[[ConnectError | None], None] = lambda failure: None
+    ) -> None:
+        """Accept connections through a relay too. Call it after `start`. See `Registration.start` for the errors."""
+        assert self._listener is not None
+        self._registration = Registration(
+            relay,
+            self._identity,
+            self._port.run,
+            listening=self._listener.sockets[0].getsockname()[:2],
+            congestion=self._bandwidth.controls,
+            receive_bytes=self._bandwidth.receive_bytes,
+        )
+        await self._registration.start(self._limiter.make_protocol, on_change)
+
+    def relay_status(self) -> RelayInfo | None:
+        if self._registration is None:
+            return None
+        return self._registration.status([peer for peer, link in self._links.items() if link.is_relayed])
+
     async def stop(self) -> None:
         """Flush and close every control connection, then stop listening."""
+        if self._registration is not None:
+            await self._registration.stop()
         for link in list(self._all_links):
             link.close("leaving", code=CLOSE_LEAVING)
         if self._listener is not None:

@@ -19,7 +19,7 @@ from geo_diloco.errors import InviteError, RefusedError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.wire.credentials import Grant, from_base64, to_base64, token_key
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
-from geo_diloco.runtime.wire.urls import is_bootstrap_url, url_from_address
+from geo_diloco.runtime.wire.urls import is_bootstrap_url, is_relayed, url_from_address
 
 PREFIX = "gd1-"
 CHECK_BYTES = 4
@@ -107,7 +107,7 @@ class Invite:
         role = self.grant.role if self.grant else "standby"
         if serves and role != "standby":
             raise RefusedError(
-                f"a {role} invite can't serve", remedy="omit --announce, or ask the owner for a standby invite"
+                f"a {role} invite can't serve", remedy="omit --announce and --relay, or ask for a standby invite"
             )
         if trains and role == "viewer":
             raise RefusedError(
@@ -127,6 +127,8 @@ class Invite:
             fields["bootstrap_urls"] = list(self.bootstrap_urls)
         if self.tls:
             fields["tls"] = True
+        if any(map(is_relayed, self.contacts)):
+            fields["relay"] = True  # makes an older release say that it is too old
         if self.secret:
             fields["secret"] = self.secret
         if self.grant is not None:
@@ -150,6 +152,7 @@ class Invite:
         if not isinstance(secret, str) or not isinstance(grant, str):
             raise InviteError("invite: secret and grant must be text; ask for a new one")
         tls = fields.pop("tls", False) is not False
+        fields.pop("relay", None)
         contacts = fields.pop("contacts", [])
         if not isinstance(contacts, list) or not all(isinstance(address, str) for address in contacts):
             raise InviteError("invite: contacts must be a list of addresses; ask for a new one")

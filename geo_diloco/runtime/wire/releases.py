@@ -13,6 +13,8 @@ from geo_diloco.version import __version__
 
 _VERSION = r"[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}"
 _USER_AGENT = re.compile(rf"geo-diloco/({_VERSION})\S{{0,32}} wire/([0-9]{{1,4}})")
+RELAY_SINCE = "0.6.0"
+"""The first release that can dial a peer behind a relay."""
 
 
 @dataclass(frozen=True)

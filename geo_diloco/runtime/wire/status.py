@@ -286,6 +286,20 @@ class BootstrapInfo(_StatusModel):
     silent_since: float | None = None
 
 
+class RelayInfo(_StatusModel):
+    """The relay through which the reporting peer accepts connections. The load is that of about the last minute."""
+
+    address: str = ""
+    problem: str = ""  # why the peer is not registered there now
+    remedy: str = ""
+    peers: list[str] = []  # those whose control connection to the reporting peer is relayed
+    measured_s: float = 0.0  # 0 until the load is known
+    bytes_per_s: int = 0  # of this run, in both directions together
+    limit_bytes_per_s: int = 0  # for all runs together; 0 means no limit
+    held_share: float = 0.0  # of the time in which that limit held back some of this run's traffic
+    busy_share: float = 0.0  # of one core
+
+
 class LimitInfo(_StatusModel):
     """Bandwidth limits in bytes per second and the daily quota in bytes. 0 means no limit."""
 
@@ -411,6 +425,7 @@ class RunStatus(_StatusModel):
     uptime_s: float = 0.0
     election: ElectionInfo | None = None
     bootstraps: BootstrapInfo = Field(default_factory=BootstrapInfo)
+    relay: RelayInfo | None = None
     limits: LimitInfo = Field(default_factory=LimitInfo)
     transfers: list[TransferInfo] = []
     loss_warning: str = ""  # set while the held-out loss is far above its best, or not finite

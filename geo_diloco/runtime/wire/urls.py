@@ -2,6 +2,8 @@
 
 The address `host:port` becomes `https://PEER_ID@host:port`: the user part pins the server's key, and is never sent.
 The address `https://host[:port]` names a reverse proxy with an ordinary certificate, and is its own base URL.
+The address `host:port/ROUTE` names a peer behind the relay at `host:port`. Its route is the start of its id, and the
+base URL keeps it as a path, which is not sent either.
 """
 
 from __future__ import annotations
@@ -15,7 +17,10 @@ from geo_diloco.errors import RemoteProtocolError
 ANY_PEER = "peer"
 """Replaces the peer id in a URL when the server's id is not known yet, so that any key is accepted."""
 _HOST = r"(?P<host>[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])"
-_ADDRESS = re.compile(rf"(?P<scheme>https://)?{_HOST}(?::(?P<port>[0-9]{{1,5}}))?")
+_ROUTE_LENGTH = 32
+ROUTE = f"[0-9a-f]{{{_ROUTE_LENGTH}}}"
+_ADDRESS = re.compile(rf"(?P<scheme>https://)?{_HOST}(?::(?P<port>[0-9]{{1,5}}))?(?:/(?P<route>{ROUTE}))?")
+_ROUTED_PATH = re.compile(rf"/({ROUTE})(/.*)?")
 _PIN = re.compile(r"^https://[^/@]*@")
 
 
@@ -25,10 +30,27 @@ def host_port(host: str, port: int) -> str:
 
 
 def is_address(text: str) -> bool:
-    """Whether the text is `host:port` or `https://host[:port]`."""
-    if (match := _ADDRESS.fullmatch(text)) is None:
+    """Whether the text is `host:port`, `host:port/ROUTE` or `https://host[:port]`."""
+    match = _ADDRESS.fullmatch(text)
+    if match is None or (match["scheme"] and match["route"]):
         return False
     return 0 < int(match["port"]) < 65536 if match["port"] else bool(match["scheme"])
+
+
+def route_of(peer: str) -> str:
+    """Return the name under which a relay knows this peer. Only the holder of the peer's key can register it."""
+    return peer[:_ROUTE_LENGTH]
+
+
+def is_relayed(address: str) -> bool:
+    match = _ADDRESS.fullmatch(address)
+    return match is not None and bool(match["route"])
+
+
+def split_route(path: str) -> tuple[str, str]:
+    """Split a URL's path into the route, which is "" for a direct address, and the path that the server sees."""
+    match = _ROUTED_PATH.fullmatch(path)
+    return (match[1], match[2] or "/") if match else ("", path)
 
 
 def is_bootstrap_url(text: str) -> bool:
