@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import shlex
 import signal
 from collections.abc import Coroutine, Sequence
 from functools import partial
@@ -16,8 +17,11 @@ import typer
 
 from geo_diloco.cli.options import BOOTSTRAP_PORT, option, say
 from geo_diloco.common.machine_settings import STATE
+from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError
 from geo_diloco.runtime.terminal import stop_signals
+
+RELAY_RATE = "1gbit"
 
 
 def bootstrap(
@@ -46,8 +50,18 @@ def bootstrap(
             help="URL or multiaddress of another bootstrap to share the directory with. Repeatable.",
         ),
     ] = None,
+    relay: Annotated[
+        bool, typer.Option("--relay", help="Relay connections to founders and standbys that have no open port.")
+    ] = False,
+    max_up: Annotated[
+        str | None,
+        typer.Option(help=f"Limit on relayed traffic, which runs share evenly, or none. [default: {RELAY_RATE}]"),
+    ] = None,
 ) -> None:
-    """Host a bootstrap: a stable address through which the peers of any run find each other."""
+    """Host a bootstrap: a stable address through which the peers of any run find each other.
+
+    With --relay, this is the only machine of a run that needs open ports.
+    """
     from geo_diloco.config import is_loopback, load_peer_config, split_announce, state_root
 
     load_peer_config({"host": host, "announce": announce}, environment={})  # validate the addresses as a peer would
@@ -56,9 +70,15 @@ def bootstrap(
         raise ConfigError("--port 0: --announce needs a fixed port that others can connect to; set --port")
     if port and port == http_port:
         raise ConfigError(f"--http-port {port}: the DHT uses that port (--port); choose another")
-    given = {"bootstraps": ",".join(join or ())}
-    others = load_peer_config(given, environment={}, flag_names={"bootstraps": "--join"}).bootstraps
+    if relay and http_port is None:
+        raise ConfigError("--relay: the relay uses the HTTP port; add --http-port 31331")
+    if max_up is not None and not relay:
+        raise ConfigError("--max-up: it limits only relayed traffic; add --relay, or leave it out")
+    given = {"bootstraps": ",".join(join or ()), "max_up": max_up or RELAY_RATE}
+    settings = load_peer_config(given, environment={}, flag_names={"bootstraps": "--join"})
 
+    from geo_diloco.runtime.bootstrap.relay.secret import load_or_create_secret
+    from geo_diloco.runtime.bootstrap.relay.server import RelayServer
     from geo_diloco.runtime.bootstrap.service import HttpOptions, open_bootstrap
     from geo_diloco.runtime.discovery.addresses import DirectoryAddresses, listen_maddrs
     from geo_diloco.runtime.discovery.dht import load_library
@@ -71,20 +91,27 @@ def bootstrap(
             port_mapping=port_mapping is not False,
         )
         folder = state_dir if state_dir is not None else state_root() / "bootstrap"
-        http = None if http_port is None else HttpOptions(host, http_port, is_loopback(announce or host))
+        secret = load_or_create_secret(folder) if relay else ""
+        relaying = RelayServer(secret, bytes_per_s=settings.max_up) if relay else None
+        http = None if http_port is None else HttpOptions(host, http_port, is_loopback(announce or host), relaying)
         async with open_bootstrap(addresses, folder, http=http, on_status=partial(say, err=True)) as (node, urls):
-            _print_addresses(node.visible_maddrs, urls, as_json=as_json)
-            await node.maintain(others)
+            address = RelayAddress(urls[0].removeprefix("http://"), secret).to_string() if relay else ""
+            _print_addresses(node.visible_maddrs, urls, address, as_json=as_json)
+            await node.maintain(settings.bootstraps)
 
     load_library()
     asyncio.run(_until_told(serve()))
 
 
-def _print_addresses(maddrs: Sequence[str], urls: Sequence[str], *, as_json: bool) -> None:
+def _print_addresses(maddrs: Sequence[str], urls: Sequence[str], relay: str, *, as_json: bool) -> None:
     if as_json:
-        say(json.dumps({"maddrs": maddrs, **({"urls": urls} if urls else {})}))
+        fields = {"maddrs": maddrs, "urls": urls, "relay": relay}
+        say(json.dumps({name: value for name, value in fields.items() if value}))
         return
     say("bootstrap is up; start a run with")
+    if relay:
+        say(f"  geo-diloco start run.toml --relay {shlex.quote(relay)}")
+        say("keep that address private: its holders can use the relay. A founder with an open port needs only")
     for url in urls:
         say(f"  geo-diloco start run.toml --bootstrap {url}")
     if urls:

@@ -35,6 +35,19 @@ def time_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
     return lines
 
 
+def relay_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
+    """State what a relay sends in an hour, which its host may charge for. It receives as much."""
+    seconds = step_seconds or recipe.guess_step_seconds()
+    manifest = recipe.manifest
+    mbit = recipe.mbit(manifest.codec_up, seconds) + recipe.mbit(manifest.codec_down, seconds)
+    gigabytes = mbit / 8000 * 3600
+    learners = recipe.learners if recipe.learners > 1 else _FLEET_SIZES[-1]
+    return [
+        f"relay: if the run uses one, it sends about {gigabytes:,.2f} GB an hour for each learner, and "
+        f"{learners * gigabytes:,.1f} GB for {learners:,}."
+    ]
+
+
 def fleet_lines(plan: ServerPlan, start: ServerPlan) -> list[str]:
     """Describe the plan for a given number of learners. `start` has the settings before they were fitted to it."""
     load, learners = plan.load(), _count(plan.recipe.learners, "learner")

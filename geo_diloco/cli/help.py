@@ -9,7 +9,12 @@ from typing import Any
 
 from typer.core import TyperCommand, TyperGroup
 
-_SERVING = {"Network": "--announce", "Bandwidth": "", "Monitoring": "--dashboard --dashboard-listen", "Backups": ""}
+_SERVING = {
+    "Network": "--relay --announce",
+    "Bandwidth": "",
+    "Monitoring": "--dashboard --dashboard-listen",
+    "Backups": "",
+}
 SECTIONS = {
     "": {
         "Everyday commands": "demo init preview start join status dashboard doctor export runs",

@@ -24,7 +24,7 @@ NoTrain = Annotated[
     bool,
     typer.Option(
         "--no-train",
-        help="Follow the run without training. With --announce, act as a standby for the syncer.",
+        help="Follow the run without training. With --announce or --relay, act as a standby for the syncer.",
     ),
 ]
 
@@ -40,14 +40,15 @@ def join(
 ) -> None:
     """Join a run and train until it is finished.
 
-    With --announce, this peer can also take over if the syncer fails. Press Ctrl-C to leave; join again to resume.
+    With --announce or --relay, this peer can also take over if the syncer fails. Press Ctrl-C to leave; join again to
+    resume.
     """
     from geo_diloco.config import default_root
     from geo_diloco.runtime.wire.invite import Invite
 
     parsed = Invite.parse(invite_text(invite))
     settings = peer_config(flags.pop("config"), **flags)
-    parsed.check_role(trains=not no_train, serves=bool(settings.announce))
+    parsed.check_role(trains=not no_train, serves=settings.can_serve)
     _check_flags(flags, settings, no_train)
     with optional_dashboard(dashboard, dashboard_listen) as page:
         if page is not None:
@@ -62,10 +63,10 @@ options.add_settings(join, list(SETTINGS))
 
 
 def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool) -> None:
-    if flags["keep_contributions"] and not settings.announce:
-        raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce HOST:PORT")
-    if flags["backup"] and settings.backup and not settings.announce:
-        raise ConfigError("--backup: only applies to a peer that can be syncer; give --announce HOST:PORT")
+    if flags["keep_contributions"] and not settings.can_serve:
+        raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce or --relay")
+    if flags["backup"] and settings.backup and not settings.can_serve:
+        raise ConfigError("--backup: only applies to a peer that can be syncer; give --announce or --relay")
     if flags["pace_ms"] and no_train:
         raise ConfigError(f"--pace {settings.pace_ms}: only a peer that trains has inner steps; leave out --no-train")
     if no_train and (flags["hours"] or flags["when_idle"] or flags["pause_on_battery"]):
@@ -110,7 +111,7 @@ def _train(invite: Invite, settings: PeerConfig, on_training: Callable[[], None]
 
 
 def _run_without_training(invite: Invite, settings: PeerConfig) -> int:
-    """Run as a standby if `settings.announce` gives this peer an address, and otherwise as a follower."""
+    """Run as a standby if this peer has an address, and otherwise as a follower."""
     from geo_diloco.node import run_follower, run_standby
 
-    return run_standby(invite, settings) if settings.announce else run_follower(invite, settings)
+    return run_standby(invite, settings) if settings.can_serve else run_follower(invite, settings)

@@ -10,6 +10,7 @@ import dataclasses
 import json
 import os
 import shlex
+import threading
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -106,6 +107,8 @@ def _serve(source: Path, settings: PeerConfig, page: Dashboard | None, *, as_jso
     def on_ready(info: FounderInfo) -> None:
         stop_talking()
         (_print_json if as_json else _print_text)(_as_files(info) if hide_invite else info)
+        if info.finished is None:
+            threading.Thread(target=_warn_if_unreachable, args=(info,), name="reachability", daemon=True).start()
         if page is not None:
             page.watch_on_demand(info.run_dir)
 
@@ -113,6 +116,23 @@ def _serve(source: Path, settings: PeerConfig, page: Dashboard | None, *, as_jso
         from geo_diloco.node import run_founder
 
         raise typer.Exit(run_founder(source, settings, on_ready=on_ready))
+
+
+def _warn_if_unreachable(info: FounderInfo) -> None:
+    from geo_diloco.node.doctor.founder import unreachable_finding
+
+    if (found := unreachable_finding(info)) is None:
+        return
+    start = f"geo-diloco start {shlex.quote(str(info.run_dir))}"
+    verdict = "nobody outside can" if found.state == "error" else "machines outside this network may not"
+    say(
+        f"warning ({found.code}): {verdict} reach this founder: {found.detail}. The ways out:\n"
+        f"  - {found.fix}\n"
+        f"  - Run the bootstrap with --relay, press Ctrl-C here, and resume with `{start} --relay ADDRESS`.\n"
+        "  - Use an SSH tunnel or Tailscale, as docs/guides/networks.md shows.\n"
+        "A new address needs the new invite that `start` then prints.",
+        err=True,
+    )
 
 
 def _warn_if_name_in_use(manifest: Path) -> None:
@@ -165,7 +185,7 @@ def restore(
     else:
         say("the run's token could not be recovered and was replaced: every peer needs a new invite")
     say(
-        "resume with this command, plus this machine's --host, --announce and --bootstrap, and any --port "
+        "resume with this command, plus --relay or this machine's --host, --announce and --bootstrap, and any --port "
         f"that the run had\n  geo-diloco start {folder}"
     )
 
@@ -183,6 +203,8 @@ def _print_json(info: FounderInfo) -> None:
 
 def _print_text(info: FounderInfo) -> None:
     from geo_diloco.config import is_loopback
+    from geo_diloco.runtime.wire.releases import RELAY_SINCE
+    from geo_diloco.runtime.wire.urls import is_relayed
 
     folder = shlex.quote(str(info.run_dir))
     if info.finished is not None:
@@ -193,7 +215,10 @@ def _print_text(info: FounderInfo) -> None:
         return
     say(f"run {info.run} {_run_state(info)}; its files are in {info.run_dir}")
     if is_loopback(info.http):
-        say("\njoin from this machine (it listens on loopback only; for others: --host 0.0.0.0 --announce HOST):\n")
+        others = "--relay ADDRESS, or --host 0.0.0.0 --announce HOST"
+        say(f"\njoin from this machine (it listens on loopback only; for others: {others}):\n")
+    elif is_relayed(info.http):
+        say(f"\njoin from any machine with geo-diloco {RELAY_SINCE} or newer; older releases can't use a relay:\n")
     else:
         say("\njoin from any machine that reaches this one:\n")
     invite = info.learner_invite or info.invite
@@ -202,8 +227,8 @@ def _print_text(info: FounderInfo) -> None:
     else:
         say(f"  geo-diloco join {invite}{' --data-dir YOUR_DATA' if info.own_data else ''}\n")
     if info.learner_invite:
-        say("that is the learner invite, which you can share. A standby (join --announce) needs the full invite;")
-        say(f"keep it private, because its holders can become the syncer. It is in {info.run_dir / 'invite.txt'}\n")
+        say("that is the learner invite, which you can share. A standby (join --relay or --announce) needs the full")
+        say(f"invite; keep it private, because its holders can become the syncer. It is in {info.run_dir}/invite.txt\n")
     else:
         say("that is the full invite: its holders can become the syncer, so share it only with people you trust\n")
     say("press Ctrl-C to stop; resume with")

@@ -173,7 +173,7 @@ class MachineSettings(_Model):
 
     host: str = _network(
         "127.0.0.1",
-        "Address to listen on; 0.0.0.0 for all. [default: 127.0.0.1, this machine only]",
+        "Address to listen on; 0.0.0.0 for all. [default: 127.0.0.1, this machine only; with --relay, all]",
         commands=("start", "doctor"),
         stored=True,
     )
@@ -190,6 +190,13 @@ class MachineSettings(_Model):
         commands=("start", "doctor"),
         stored=True,
     )
+    relay: str = _network(
+        "",
+        "Accept connections through this relay, without an open port. `geo-diloco bootstrap --relay` prints it.",
+        commands=("start", "doctor"),
+        stored=True,
+        metavar="ADDRESS",
+    )
     dht_host: str = _network(
         "127.0.0.1",
         "Address to listen on for peer discovery (DHT). [default: same as --host]",
@@ -202,6 +209,13 @@ class MachineSettings(_Model):
         commands=("start",),
         stored=True,
         within=(0, 65535),
+    )
+    dht_announce: str = _network(
+        "",
+        "Outside port that is mapped to --dht-port, as in a rented container. [default: the same port]",
+        commands=("start",),
+        stored=True,
+        metavar="[HOST:]PORT",
     )
     port_mapping: bool = _network(
         True,

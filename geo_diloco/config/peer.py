@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from platformdirs import user_state_path
-from pydantic import BeforeValidator, ConfigDict, Field, ValidationError, create_model, field_validator
+from pydantic import BeforeValidator, ConfigDict, Field, ValidationError, ValidationInfo, create_model, field_validator
 
 from geo_diloco.common.machine_settings import SETTING_TYPES, SETTINGS, MachineSettings, Unit, flag_of
+from geo_diloco.common.relay_address import RELAY_FORM, RelayAddress
 from geo_diloco.config.hours import HOURS_FORM, Hours
 from geo_diloco.config.listen import LISTEN_FORM, split_listen
 from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, bytes_per_s, num_bytes, num_seconds
@@ -32,6 +33,8 @@ _BOOTSTRAP = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/[^/\s]+/tcp/[0-9]{1,5}/p2p/[1
 BOOTSTRAPS_MAX = 15
 """The most bootstraps that a user may give. An invite holds 16 addresses, of which one is the founder's."""
 _CONTACT = re.compile(r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]):([0-9]{1,5})")
+_ROUTE = re.compile(r"/[0-9a-f]{32}$")
+"""Ends the address of a peer behind a relay."""
 CONTACTS_MAX = 16
 CONTACT_FORM = "HOST:PORT of a peer's HTTP server, such as 192.0.2.7:31340"
 NO_LIMIT = "none"
@@ -82,6 +85,8 @@ _SYNTAX: dict[str, Any] = {
         pattern=r"^$|^(https://)?([^\s:/\[\]]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?$",
         description="HOST or HOST:PORT, as others reach this machine, or https://HOST[:PORT] of a reverse proxy",
     ),
+    "relay": Field(repr=False, description=f"{RELAY_FORM}, or {NO_LIMIT}"),
+    "dht_announce": Field(description=f"PORT or HOST:PORT, as others reach the DHT port, or {NO_LIMIT}"),
     "bootstraps": Field(
         description=f"up to {BOOTSTRAPS_MAX} multiaddresses such as /ip4/192.0.2.1/tcp/31330/p2p/Qm..., "
         "or URLs such as http://192.0.2.1:31331"
@@ -131,6 +136,32 @@ class PeerConfig(_Fields):
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+
+    @property
+    def can_serve(self) -> bool:
+        """Whether a peer that joins with these settings accepts connections, and so can be a standby."""
+        return bool(self.announce or self.relay)
+
+    @field_validator("relay", mode="before")
+    @classmethod
+    def _check_relay(cls, value: object, info: ValidationInfo) -> str:
+        if value in ("", NO_LIMIT):
+            return ""
+        if info.data.get("announce"):
+            raise ConfigError("--relay and --announce both say how others reach this machine; give only one")
+        try:
+            return RelayAddress.parse(str(value)).to_string()
+        except ValueError as exc:  # it would be reported with the value, which holds a secret
+            raise ConfigError(f"--relay: not a relay's address; {exc}, or {NO_LIMIT}") from exc
+
+    @field_validator("dht_announce", mode="before")
+    @classmethod
+    def _check_dht_announce(cls, value: object) -> str:
+        if value in ("", NO_LIMIT):
+            return ""
+        if not split_listen(str(value))[1]:
+            raise ValueError("the port must be from 1 to 65535")
+        return str(value)
 
     @field_validator("run_dir", "data_dir", mode="after")
     @classmethod
@@ -269,6 +300,8 @@ def _is_bootstrap(address: str) -> bool:
 
 
 def _is_contact(address: str) -> bool:
+    if not address.startswith("https://"):
+        address = _ROUTE.sub("", address)
     bare = address.removeprefix("https://")
     form = _CONTACT.fullmatch(bare) or (_CONTACT.fullmatch(f"{bare}:443") if bare != address else None)
     return form is not None and 0 < int(form[1]) < 65536
@@ -302,9 +335,10 @@ def default_root(run: RunId) -> Path:
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether a host, `host:port` or multiaddress is `localhost` or a loopback IP. Names are not resolved."""
+    """Return whether a host, address, URL or multiaddress is `localhost` or a loopback IP. Names are not resolved."""
     parts = address.split("/")
-    host = parts[2] if address.startswith("/") and len(parts) > 2 else address.removeprefix("https://")
+    has_prefix = address.startswith(("/", "http://", "https://"))
+    host = parts[2] if has_prefix and len(parts) > 2 else parts[0]
     if host.count(":") == 1:
         host = host.partition(":")[0]
     elif host.startswith("["):

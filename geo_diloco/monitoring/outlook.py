@@ -116,6 +116,11 @@ def time_left(status: RunStatus, *, is_stalled: bool) -> tuple[float | None, str
     return seconds, f"Ends in about {duration_text(seconds)}, at the limit of {what}."
 
 
+def standby_flags(status: RunStatus) -> str:
+    """Return the flags with which a standby of this run is most likely to be reachable."""
+    return "--host 0.0.0.0 --announce HOST" if status.relay is None else "--relay ADDRESS"
+
+
 def failover(status: RunStatus) -> Failover:
     """Assess whether a standby could replace the syncer.
 
@@ -128,7 +133,7 @@ def failover(status: RunStatus) -> Failover:
         return Failover(None, "Only the syncer can tell whether failover is possible.")
     standbys = [each for each in election.standbys if each.peer != election.seat.peer]
     if not standbys:
-        text = "No standby can take over; add one with `geo-diloco join INVITE --host 0.0.0.0 --announce HOST`."
+        text = f"No standby can take over; add one with `geo-diloco join INVITE {standby_flags(status)}`."
         return Failover(False, text, len(election.electors) > 1 or bool(election.unreachable) or election.term > 1)
     voters = [each for each in election.electors if each.here and each.peer != election.seat.peer]
     if len(voters) <= len(election.electors) // 2:

@@ -10,6 +10,8 @@ from typing import Literal
 
 from geo_diloco.common.observability import printable
 from geo_diloco.monitoring.outlook import duration_text
+from geo_diloco.monitoring.relay import bottleneck_texts, peers_too_old
+from geo_diloco.runtime.wire.releases import RELAY_SINCE
 from geo_diloco.runtime.wire.status import RunStatus
 
 Severity = Literal["stalled", "unknown", "degraded", "starting"]
@@ -55,7 +57,10 @@ REMEDIES = {
     "rollback_interrupted": "Repeat `geo-diloco rollback RUN_DIR`. Without a snapshot, continue from the current "
     "weights with `geo-diloco rollback RUN_DIR --cancel`.",
     "loss_rising": "If it does not recover, `geo-diloco rollback RUN_DIR` restores the best weights.",
-    "standby_unreachable": "Check the standby's firewall and its --announce address.",
+    "standby_unreachable": "Check the standby's firewall and its --announce address, or its relay.",
+    "relay_down": "Check the bootstrap that relays; this peer registers again by itself.",
+    "relay_slow": "Raise the bootstrap's --max-up, or lengthen the interval.",
+    "relay_unsupported": f"Upgrade those peers to geo-diloco {RELAY_SINCE} or newer, and start them again.",
     "standby_slow": "Give it a faster link or more cores, or restart it with --no-mirror so that it only stands by.",
     "bootstraps_silent": "Restart a bootstrap, or give new peers --contact HOST:PORT of the syncer.",
     "backup_overdue": "Check the syncer's log, and the space and credentials of the backup location.",
@@ -94,6 +99,7 @@ def is_election_overdue(status: RunStatus) -> bool:
 
 def find_problems(status: RunStatus) -> Iterator[Problem]:
     """Yield the root cause if the run is delayed, and then risks such as an unreachable standby or a late backup."""
+    yield from _relay_problems(status)
     checks = (_follower_problem, _disk_problem) if status.role != "syncer" else _SYNCER_CHECKS
     if cause := next(filter(None, (check(status) for check in (damage_problem, *checks))), None):
         yield cause
@@ -108,6 +114,20 @@ def find_problems(status: RunStatus) -> Iterator[Problem]:
         yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
     if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:
         yield problem("backup_overdue", "degraded", f"No backup has succeeded for {duration_text(backup.pending_s)}.")
+
+
+def _relay_problems(status: RunStatus) -> Iterator[Problem]:
+    if (relay := status.relay) and relay.problem:
+        is_stalled = status.activity.idle_s > _patience_s(status)
+        cause = f"Peer {status.peer[:8]} can't be reached through {relay.address}: {relay.problem}."
+        remedy = printable(relay.remedy[:200])
+        remedy = remedy and f"{remedy[0].upper()}{remedy[1:]}."
+        yield problem("relay_down", "stalled" if is_stalled else "degraded", cause, remedy)
+    elif texts := bottleneck_texts(status):
+        yield problem("relay_slow", "degraded", *texts)
+    if names := ", ".join(peer[:8] for peer in peers_too_old(status)[:4]):
+        cause = f"Peers {names} are too old to use a relay, so they could not follow a failover to a relayed standby."
+        yield problem("relay_unsupported", "degraded", cause)
 
 
 def damage_problem(status: RunStatus) -> Problem | None:
@@ -272,7 +292,7 @@ def _round_problem(status: RunStatus) -> Problem | None:
 
 
 def _overload_problem(status: RunStatus) -> Problem | None:
-    if (found := status.bottleneck) is None or found.for_s < PATIENCE_S:
+    if (found := status.bottleneck) is None or found.for_s < PATIENCE_S or bottleneck_texts(status):
         return None
     return problem("overloaded", "degraded", found.cause, printable(found.remedy[:400]))
 

@@ -67,12 +67,29 @@ def _plain_lines(status: RunStatus) -> list[str]:
     if status.from_folder:
         sites = [f"  {plain_text(each.host)}: held-out {each.heldout:.4f}" for each in status.learners if each.heldout]
         return [*lines, *sites, _export_text(status)]
-    lines += [*_plan_lines(status), *_learner_lines(status, verbose=False), *_slow_standby_lines(status)]
-    return [*lines, *_standing_lines(status), *_refused_lines(status)]
+    lines += [*_plan_lines(status), *_relay_lines(status), *_learner_lines(status, verbose=False)]
+    return [*lines, *_slow_standby_lines(status), *_standing_lines(status), *_refused_lines(status)]
 
 
 def _plan_lines(status: RunStatus) -> list[str]:
     return [] if status.plan is None or status.finished else [f"plan: {status.plan.text[:300]}"]
+
+
+def _relay_lines(status: RunStatus) -> list[str]:
+    """Describe the reporting peer's relay, and name the servers behind any relay. Learners are marked in their rows."""
+    from geo_diloco.monitoring.relay import load_text
+    from geo_diloco.runtime.wire.urls import is_relayed
+
+    lines = []
+    if status.relay is not None:
+        lines.append(f"relay {plain_text(status.relay.address)} {load_text(status, status.relay)}")
+    standbys = (status.election.standbys or []) if status.election else []
+    servers = {each.peer: "standby" for each in standbys if is_relayed(each.address)}
+    if status.served_by and is_relayed(status.served_by.address):
+        servers[status.served_by.peer] = "syncer"
+    if servers:
+        lines.append(f"behind a relay: {', '.join(f'{role} {peer[:8]}' for peer, role in servers.items())}")
+    return lines
 
 
 def _title_lines(status: RunStatus) -> list[str]:
@@ -130,7 +147,7 @@ def _lines(status: RunStatus) -> list[str]:
         lines.append(f"the owner rolled the model back at entry {status.rollback}")
     if status.from_folder:
         return [*lines, _export_text(status)]
-    lines += [*_plan_lines(status), _bytes_text(status)]
+    lines += [*_plan_lines(status), *_relay_lines(status), _bytes_text(status)]
     if status.disk_bytes:
         whose = "the syncer" if status.role == "syncer" else status.peer[:8]
         lines.append(f"{status.disk_bytes / 1e6:.1f} MB on {whose}'s disk")
@@ -270,14 +287,18 @@ def _standby_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
         return [f"{'standby' if len(found) == 1 else 'standbys'} ready to take over: {names}"]
     if election.standbys is None or election.role != "syncer":
         return []
-    return ["no standby: nobody can take over from the syncer (join ... --host 0.0.0.0 --announce HOST adds one)"]
+    from geo_diloco.monitoring.outlook import standby_flags
+
+    return [f"no standby: nobody can take over from the syncer (join ... {standby_flags(status)} adds one)"]
 
 
 def _unreachable_lines(election: ElectionInfo) -> list[str]:
     names = [f"standby {each.peer[:8]}{_at(each.address)}" for each in election.unreachable]
     if election.dialled is False and election.role != "syncer":
         names.append("this standby")
-    return [f"{name} is unreachable and can't take over: check its firewall and --announce" for name in names]
+    return [
+        f"{name} is unreachable and can't take over: check its firewall and --announce, or its relay" for name in names
+    ]
 
 
 def _bootstrap_lines(status: RunStatus) -> list[str]:
@@ -302,6 +323,8 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
         loss = "-" if learner.loss is None else f"{learner.loss:.4f}"
         loss += "" if learner.heldout is None else f", held-out {learner.heldout:.4f}"
         pace = f"{learner.tokens_per_s:.0f} tokens/s, loss {loss}, {plain_text(learner.doing)}"
+        if status.relay is not None:
+            pace += ", relayed" if learner.peer in status.relay.peers else ", direct"
         lines.append(
             f"  {learner.peer[:8]}  {plain_text(learner.host)}  {'' if learner.connected else 'away, '}"
             f"step {learner.step}, {pace if learner.connected else f'loss {loss}'}"

@@ -72,7 +72,7 @@ async def _hand_over(
         target = _successor(to, status)
         if status.election and status.election.standbys == []:
             raise ConfigError(
-                "no standby is online to take over: start one (join --no-train --host 0.0.0.0 --announce HOST); this "
+                "no standby is online to take over: start one (join --no-train with --relay or --announce); this "
                 "peer remains the syncer"
             )
 

@@ -25,6 +25,7 @@ from geo_diloco.node.host.settings import with_stored_settings
 from geo_diloco.node.roles.backups import BackupScheduler
 from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
+from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.discovery.dht import load_library
 
 __all__ = ["Founder", "FounderInfo", "ListeningPeer"]
@@ -174,8 +175,11 @@ class Founder(ListeningPeer):
             supervisor: Handles `geo-diloco leave` and the resource limits, if given.
         """
         with preparing():
-            if config.backup and not (isinstance(source, Path) and source.is_dir()):
+            is_new = not (isinstance(source, Path) and source.is_dir())
+            if config.backup and is_new:
                 BackupRepository(config.backup).check(None)  # before the model is loaded and the corpus indexed
+            if config.relay:
+                _check_relay(config, check, must_answer=is_new)
             load_library()
             self._ctx = prepare_founder(source, config, quiet=quiet)
         super().__init__(NodeThread("geo_diloco founder"))
@@ -207,6 +211,14 @@ class Founder(ListeningPeer):
         self._ctx.log.close()
         discard_if_never_founded(self._ctx)
         self._ctx.run_dir.release()
+
+
+def _check_relay(config: PeerConfig, check: Callable[[], None], *, must_answer: bool) -> None:
+    thread = NodeThread("geo_diloco relay check")  # the caller's thread may have an event loop, as in a notebook
+    try:
+        thread.wait(check_relay(config, must_answer=must_answer), check=check)
+    finally:
+        thread.stop()
 
 
 def _stall_check(

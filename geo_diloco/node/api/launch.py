@@ -156,8 +156,8 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
         ```
     """
     parsed, config = _invite(invite), _settings(config, settings)
-    if settings.get("backup") and config.backup and not config.announce:
-        raise ConfigError('backup: only applies to a peer that can be syncer; give announce="HOST:PORT"')
+    if settings.get("backup") and config.backup and not config.can_serve:
+        raise ConfigError("backup: only applies to a peer that can be syncer; give announce or relay")
     if config.parallel == "off":
         return SeparatePeer(parsed, config, 'parallel="off"') if launched_ranks() > 1 else _join_alone(parsed, config)
     num_ranks = launched_ranks(any_launcher=config.parallel is not None)

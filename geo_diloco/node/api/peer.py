@@ -35,6 +35,7 @@ from geo_diloco.node.roles.outbound import InitialState, OutboundNode
 from geo_diloco.node.startup.consent import record_learner
 from geo_diloco.node.startup.data import PeerData
 from geo_diloco.node.startup.join import enter
+from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.protocol.messages import BlobRef
@@ -95,7 +96,7 @@ class Peer:
     _is_entered = False
 
     def __init__(self, invite: Invite, config: PeerConfig) -> None:
-        invite.check_role(serves=bool(config.announce))
+        invite.check_role(serves=config.can_serve)
         self._invite = invite
         self._config = config
         self.device: torch.device = claim_device(config.device)
@@ -132,6 +133,7 @@ class Peer:
             self._config, self._signals.has_deadline = config, config.leave_within > 0
             set_threads(config.threads)
             self._check_device()
+            self._thread.wait(check_relay(config), check=self._signals.check)
             own = self._own_config()
             self.metrics_url = serve_metrics(self._thread, config.metrics, invite.run, lambda: self._node, self._log)
             self._supervisor.start(invite.run, self._run_dir, own, self._log, cuda=self.device.type == "cuda")
@@ -348,7 +350,7 @@ class Peer:
         if not self._is_fitted and (warning := check_script(self.manifest, layout, self._own_config(), model)):
             self._log.note("memory", warning, level="warning")
         initial = self._begin(layout, device_text(device, self.world_size))
-        if self._config.announce and not self.finished:
+        if self._config.can_serve and not self.finished:
             with disk_failures(self._run_dir.root):
                 folder = self._run_dir.root / "standby"
                 self._sidecar = Sidecar(self._invite, folder, self._config, self._log)
@@ -601,14 +603,14 @@ class Peer:
         return 0 if handler is None or handler.allotment is None else handler.allotment.cursor
 
     def _own_config(self) -> PeerConfig:
-        return learner_settings(self._config) if self._config.announce else self._config
+        return learner_settings(self._config) if self._config.can_serve else self._config
 
     def _check_resources(self, layout: Layout) -> None:
         if self._is_checked:
             return
         manifest, config = self.manifest, self._config
         check_resources(manifest, layout, "learner", self._own_config(), self._run_dir.root)
-        if config.announce:
+        if config.can_serve:
             check_limits(manifest, layout, "syncer", config.model_copy(update=split_limits(config, STANDBY_PERCENT)))
         if (cache := fit_data_cache(manifest, layout, self._own_config())) < config.data_cache:
             config = self._config = config.model_copy(update={"data_cache": cache})

@@ -94,7 +94,8 @@ class Sidecar:
                 env=environment | standby_environment(config) | {INVITE_VARIABLE: invite.to_string()},
                 start_new_session=True,
             )
-        log.note("standby", f"beside this learner a standby can take over, at {config.announce}; its files: {folder}")
+        where = f"at {config.announce}" if config.announce else "through the relay"
+        log.note("standby", f"beside this learner a standby can take over, {where}; its files: {folder}")
         threading.Thread(target=self._wait, args=(folder / "console.log",), name="standby", daemon=True).start()
 
     def _wait(self, console: Path) -> None:

@@ -29,6 +29,7 @@ from geo_diloco.node.startup.assets import check_download
 from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.node.startup.found import FounderInfo, restore_state
 from geo_diloco.node.startup.join import JoinContext, catch_up, enter
+from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.wire.invite import Invite
@@ -81,6 +82,7 @@ class Standby(ListeningPeer):
 
 async def _join(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog) -> ListeningNode:
     """Find the run, then restore or download its state. Raises LayoutError or RunDirError."""
+    await check_relay(config)
     join = await enter(invite, run_dir, config, log)
     async with AsyncExitStack() as on_failure:
         on_failure.push_async_callback(join.close)

@@ -72,9 +72,9 @@ def _check_accelerator(config: PeerConfig) -> CheckResult:
 def _processes(config: PeerConfig, *, trains: bool) -> dict[Role, PeerConfig]:
     """Return the role and settings of each process that `join` would start."""
     if not trains:
-        return {"syncer" if config.announce else "follower": config}
-    processes: dict[Role, PeerConfig] = {"learner": learner_settings(config) if config.announce else config}
-    if config.announce:
+        return {"syncer" if config.can_serve else "follower": config}
+    processes: dict[Role, PeerConfig] = {"learner": learner_settings(config) if config.can_serve else config}
+    if config.can_serve:
         processes["syncer"] = config.model_copy(update=split_limits(config, STANDBY_PERCENT))
     return processes
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from geo_diloco.config import PeerConfig, default_root, state_root
 from geo_diloco.errors import RunDirError
 from geo_diloco.node.doctor.bootstraps import bootstrap_results, probe_bootstrap
-from geo_diloco.node.doctor.inbound import InboundCheck
+from geo_diloco.node.doctor.inbound import InboundCheck, check_relay_address
 from geo_diloco.node.doctor.link import check_link
 from geo_diloco.node.doctor.probes import ProbeFailure, ProbeLoop, Prober, endpoint_of
 from geo_diloco.node.doctor.report import CHECKS, CheckResult, Diagnosis, finding, finding_from, skipped
@@ -18,7 +18,7 @@ from geo_diloco.node.doctor.syncer import SyncerSearch
 from geo_diloco.node.doctor.worker import WORKER_TIMEOUTS, check_machine
 from geo_diloco.node.host.credentials import folder_principal
 from geo_diloco.node.host.rundir import RunDir, check_joinable_folder
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.host.settings import bootstraps_of, read_ports, relay_of
 from geo_diloco.runtime.net.client import Session, fetch_manifest, make_session
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.wire.authorization import Principal
@@ -54,7 +54,7 @@ async def check_network(
 ) -> tuple[list[CheckResult], bytes]:
     """Return the results, and the run's manifest if a peer served it."""
     results: list[CheckResult] = []
-    addresses = dict.fromkeys((*(invite.all_bootstraps if invite else ()), *config.bootstraps))
+    addresses = dict.fromkeys((*(invite.all_bootstraps if invite else ()), *bootstraps_of(config)))
     run, manifest, is_reached, is_running = invite.run if invite else None, b"", False, False
     async with make_session() as plain, make_session() as signed:  # bootstraps never see the credential
         probes = await asyncio.gather(*(probe_bootstrap(prober, plain, each, run) for each in addresses))
@@ -64,7 +64,7 @@ async def check_network(
             sign_requests(signed, principal)
             search = SyncerSearch(prober, signed, invite, probes)
             await search.run(config.contacts, RunDir(folder))
-            results.append(search.invite_result(principal, trains=trains, serves=bool(config.announce)))
+            results.append(search.invite_result(principal, trains=trains, serves=config.can_serve))
             results.append(search.syncer_result())
             if search.best is not None:
                 prober.on_wait("a sample download")
@@ -78,8 +78,10 @@ async def check_network(
             urls = [each.address for each in probes if each.is_http and each.failure is None]
             results.append(await InboundCheck(prober, plain, config, urls, is_running=is_running).run())
             is_reached &= bool(await prober.resolve(endpoint_of(config.announce)[0]))
+        elif relay := relay_of(config):
+            results.append(await check_relay_address(prober, relay))
         else:
-            results.append(skipped("inbound", "without --announce, a peer only dials out"))
+            results.append(skipped("inbound", "without --announce or --relay, a peer only dials out"))
     if not addresses and invite is None:
         prober.is_proxied("https://peer.invalid")  # parses the proxy variables and connects nowhere
     return [*results, *prober.results(fatal=not is_reached)], manifest

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 import psutil
 
+from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.config import PeerConfig, is_loopback
 from geo_diloco.node.doctor.probes import ProbeFailure, Prober, endpoint_of
 from geo_diloco.node.doctor.report import CheckResult, finding, passed, skipped
@@ -16,6 +17,7 @@ from geo_diloco.node.host.settings import http_address
 from geo_diloco.runtime.bootstrap.client import check_reachability
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.net.client import Session, read_small
+from geo_diloco.runtime.server.relayed import try_relay
 from geo_diloco.runtime.wire.bootstrap import ReachabilityResult
 from geo_diloco.runtime.wire.urls import host_port, url_from_address
 
@@ -99,6 +101,16 @@ class InboundCheck:
         if self._is_running:  # a private run answers this unsigned request with 401
             return not isinstance(answer, ProbeFailure) or answer.status == 401
         return self._accepted.is_set()
+
+
+async def check_relay_address(prober: Prober, relay: RelayAddress) -> CheckResult:
+    """Check that the relay accepts its address's secret."""
+    failure = await prober.request(relay.endpoint, try_relay(relay))
+    if failure is None:
+        return passed("inbound", f"the relay at {relay.endpoint} accepts this machine")
+    if isinstance(failure, ProbeFailure) and failure.is_local:
+        return skipped("inbound", f"{relay.endpoint}: see the {failure.kind} check")
+    return finding("inbound-relay-failed", f"{relay.endpoint}: {failure.problem}", failure.remedy)
 
 
 def _mismatch(

@@ -41,7 +41,7 @@ async def check_link(
         return skipped("link", "the run has no recent update to download")
     down = statistics.mean(each.size for each in updates) * _rounds_per_s(peer.status)
     up = down * _upload_ratio(peer.status) if trains else 0.0
-    processes = 2 if trains and config.announce else 1  # a learner and its standby split the limits
+    processes = 2 if trains and config.can_serve else 1  # a learner and its standby split the limits
     for flag, limit, needed in (("--max-down", config.max_down, down), ("--max-up", config.max_up, up)):
         if 0 < limit < needed * processes:
             detail = f"the run's pace needs about {_rate(needed * processes)}, and {flag} allows {_rate(limit)}"

@@ -21,6 +21,8 @@ from geo_diloco.errors import GeoDilocoError, RemoteProtocolError, TransferError
 from geo_diloco.node.doctor.report import CheckResult, finding, passed, skipped
 from geo_diloco.runtime.discovery.records import tcp_of_maddr
 from geo_diloco.runtime.net.client import BusyError
+from geo_diloco.runtime.net.connector import HandshakeStalledError
+from geo_diloco.runtime.net.relay import RelayDownError, RelayRefusedError
 from geo_diloco.runtime.net.signing import CredentialRefused
 from geo_diloco.runtime.wire.urls import url_from_host
 
@@ -48,7 +50,9 @@ class ProbeLoop(asyncio.SelectorEventLoop):
 
 @dataclass(frozen=True)
 class ProbeFailure:
-    kind: Literal["dns", "proxy", "refused", "silent", "busy", "denied", "unexpected"]
+    kind: Literal[
+        "dns", "proxy", "refused", "silent", "stalled", "relay", "unregistered", "busy", "denied", "unexpected"
+    ]
     problem: str
     """A description of the failure. If the kind is "denied", it is a key of `DENIAL_PARTS`."""
     remedy: str = ""
@@ -66,10 +70,10 @@ class ProbeFailure:
 
 
 def endpoint_of(address: str) -> tuple[str, int]:
-    """Return the host and port of a multiaddr, a URL without a path, or `host:port`."""
+    """Return the host and port of a multiaddr, a URL without a path, or a peer's address."""
     if address.startswith("/"):
         return tcp_of_maddr(address) or ("", 0)
-    host, port = split_announce(address.removeprefix("http://").rstrip("/"))
+    host, port = split_announce(address.removeprefix("http://").removeprefix("https://").partition("/")[0])
     return host.lower(), port or (443 if address.startswith("https://") else 80)
 
 
@@ -158,6 +162,12 @@ def _classify(error: BaseException) -> ProbeFailure:
             return ProbeFailure("denied", cause.denial.reason)
         if isinstance(cause, BusyError):
             return ProbeFailure("busy", "it is limiting requests", "try again later")
+        if isinstance(cause, HandshakeStalledError):
+            return ProbeFailure("stalled", cause.problem)
+        if isinstance(cause, RelayRefusedError) and cause.code in ("offline", "left", "no-answer"):
+            return ProbeFailure("unregistered", cause.problem, cause.remedy)
+        if isinstance(cause, RelayDownError | RelayRefusedError):
+            return ProbeFailure("relay", cause.problem)
         if isinstance(cause, ProxyTargetError):
             return ProbeFailure("silent", cause.problem)
         if isinstance(cause, ProxyError):

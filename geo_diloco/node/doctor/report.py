@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 from geo_diloco.errors import GeoDilocoError, hide_invites
+from geo_diloco.runtime.net.connector import STALLED_REMEDY
 
 CheckState = Literal["ok", "skipped", "warning", "error"]
 CHECKS = (
@@ -31,6 +32,8 @@ FIXES = {
     "syncer-down": "ask the owner to resume the run or correct --announce, or name a standby with --contact HOST:PORT",
     "syncer-port-closed": "ask the owner to open or forward that TCP port, and to check the port in --announce",
     "syncer-unreachable": "check this machine's connection, then ask the owner to check --announce and the firewall",
+    "syncer-path-stalled": STALLED_REMEDY,
+    "syncer-relay-down": "ask the relay's operator to start the bootstrap with --relay and to open its HTTP port",
     "syncer-address-wrong": "ask the owner to restart the peer with the right --announce and to send a new invite",
     "syncer-missing": "wait for the election, or run `geo-diloco status` to see what prevents it",
     "syncer-stalled": "ask the owner to follow the remedy that `geo-diloco status` gives",
@@ -40,6 +43,7 @@ FIXES = {
     "inbound-loopback": "pass --host 0.0.0.0",
     "inbound-port-closed": "allow that TCP port in the firewall and forward it on the router",
     "inbound-address-wrong": "pass --announce with the address and port at which others reach this machine",
+    "inbound-relay-failed": "try again later, or use another relay",
     "model-unavailable": "install the run's model code, or join from the owner's training script",
     "memory-low": "free some memory or use a larger machine",
     "disk-low": "free some space or choose another --run-dir",

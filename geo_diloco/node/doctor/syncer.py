@@ -23,12 +23,28 @@ from geo_diloco.node.search import all_answers, directory_candidates, known_cont
 from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.access import DENIAL_PARTS, AccessControl
-from geo_diloco.runtime.net.client import Session, fetch_manifest, fetch_status, raise_for_status, translate_http_errors
+from geo_diloco.runtime.net.client import (
+    Session,
+    StalledPathError,
+    explain_timeout,
+    fetch_manifest,
+    fetch_status,
+    raise_for_status,
+    translate_http_errors,
+)
 from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import address_from_url, host_port, is_address, is_private, pinned, url_from_address
+from geo_diloco.runtime.wire.urls import (
+    address_from_url,
+    host_port,
+    is_address,
+    is_private,
+    is_relayed,
+    pinned,
+    url_from_address,
+)
 
 REFERRALS_MAX = 8
 _RUN_FAULTS = (
@@ -118,7 +134,12 @@ class SyncerSearch:
                 self._peers[address] = answer
 
     async def _probe(self, address: str) -> LocatedPeer | ProbeFailure:
-        return await self._prober.request(address, self._ask(address))
+        answer = await self._prober.request(address, self._ask(address))
+        if isinstance(answer, ProbeFailure) and answer.kind == "silent":
+            reason = await self._prober.bounded(explain_timeout(self._session, url_from_address(address)))
+            if isinstance(reason, StalledPathError):
+                return ProbeFailure("stalled", reason.detail)
+        return answer
 
     async def _ask(self, address: str) -> LocatedPeer:
         url, session = url_from_address(address, peer=self._listed.get(address)), self._session
@@ -210,6 +231,12 @@ class SyncerSearch:
         detail = f"{address}: {failure.detail}"
         if failure.is_local:
             return skipped("syncer", f"{address}: see the {failure.kind} check")
+        if failure.kind == "stalled":
+            return finding("syncer-path-stalled", detail)
+        if failure.kind == "unregistered":
+            return finding("syncer-down", detail, "ask the owner to resume the run, and to check its log for the relay")
+        if failure.kind == "relay" or (failure.kind == "silent" and is_relayed(address)):
+            return finding("syncer-relay-down", detail)
         if failure.kind == "unexpected":
             return finding("syncer-address-wrong", f"{address} does not answer as this run's peer: {failure.detail}")
         issuer = self.failed_issuer if address in self._invite.contacts[:1] else ""

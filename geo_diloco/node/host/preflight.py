@@ -41,7 +41,7 @@ def checked_layout(
     if config is not None and not config.resource_check:
         return run_layout(manifest)
     spec, memory = manifest.model, _memory_bytes(config)
-    may_map = (in_files or (config is not None and bool(config.announce))) and can_map(manifest)
+    may_map = (in_files or (config is not None and config.can_serve)) and can_map(manifest)
     try:
         skeleton = bounded_skeleton(spec, memory * (manifest.sync.num_fragments if may_map else 1), compact=compact)
         if may_map:

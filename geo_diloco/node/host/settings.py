@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from yarl import URL
 
 from geo_diloco.common.machine_settings import SETTINGS
+from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
 from geo_diloco.node.host.rundir import RunDir
@@ -18,11 +19,30 @@ from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, DirectoryAddr
 from geo_diloco.runtime.discovery.records import maddr_of, tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.transfer.context import TransferContext, make_transfer_context
-from geo_diloco.runtime.wire.urls import host_port, is_address, is_private, pinned, url_from_host
+from geo_diloco.runtime.wire.urls import host_port, is_address, is_private, pinned, route_of, url_from_host
 
 
-def http_address(config: PeerConfig, bound_port: int) -> str:
+def relay_of(config: PeerConfig) -> RelayAddress | None:
+    return RelayAddress.parse(config.relay) if config.relay else None
+
+
+def bootstraps_of(config: PeerConfig) -> tuple[str, ...]:
+    """Return the configured bootstraps. A relay's host is one of them."""
+    relay = relay_of(config)
+    return tuple(dict.fromkeys((relay.bootstrap_url, *config.bootstraps))) if relay else config.bootstraps
+
+
+def listen_host(config: PeerConfig) -> str:
+    """Return the address to listen on. By default, a relayed peer lets its local network connect directly."""
+    relay = relay_of(config)
+    is_open_to_neighbours = relay and not is_loopback(relay.endpoint) and "host" not in config.model_fields_set
+    return "0.0.0.0" if is_open_to_neighbours else config.host
+
+
+def http_address(config: PeerConfig, bound_port: int, peer: str = "") -> str:
     """Return the address that this peer publishes. Raises ConfigError if it can't be known."""
+    if relay := relay_of(config):
+        return f"{relay.endpoint}/{route_of(peer)}"
     if config.announce.startswith("https://"):
         with contextlib.suppress(ValueError):
             if is_address(origin := str(URL(config.announce))):  # normalized as in the credentials that name it
@@ -32,31 +52,58 @@ def http_address(config: PeerConfig, bound_port: int) -> str:
         host, port = split_announce(config.announce)
         return host_port(host, port or bound_port)
     if config.host in WILDCARD_HOSTS:
-        raise ConfigError(f"host = {config.host}: listening everywhere needs --announce HOST, this machine's address")
+        raise ConfigError(
+            f"host = {config.host}: listening everywhere needs --announce HOST, this machine's address, or --relay"
+        )
     return host_port(config.host, bound_port)
 
 
 def address_warning(config: PeerConfig, address: str) -> str:
     """Explain why others may not reach this peer at its published address; empty if nothing suggests that."""
-    if is_loopback(config.host) and not is_loopback(address) and not address.startswith("https://"):
+    if config.relay:
+        return ""
+    is_tunnelled = "host" in config.model_fields_set or address.startswith("https://")
+    if is_loopback(config.host) and not is_loopback(address) and not is_tunnelled:
         return (
-            f"--announce {config.announce}, but this process listens on {config.host} only: others can't reach it "
-            "there without port forwarding; use --host 0.0.0.0 to listen on all interfaces"
+            f"--announce {config.announce}, but this process listens on {config.host} only: use --host 0.0.0.0 to "
+            "listen on all interfaces, or --host 127.0.0.1 if a tunnel leads here"
         )
     if is_private(address):
         return (
             f"{address} is a private address, which only machines in the same network or VPN can reach; for others, "
-            "forward the port on the router and --announce its public address"
+            "use --relay, or forward the port on the router and --announce its public address"
         )
     return ""
+
+
+def is_port_mapped(config: PeerConfig, bound_port: int) -> bool:
+    """Whether others reach the HTTP server at another port than it listens on, as in a rented container."""
+    return split_announce(config.announce)[1] not in (0, bound_port) and not config.announce.startswith("https://")
+
+
+def dht_warning(config: PeerConfig, bound_port: int) -> str:
+    """Warn if the DHT probably announces a port that is not mapped; otherwise return an empty string."""
+    is_announced = config.dht_host in WILDCARD_HOSTS and config.dht_port and not config.dht_announce
+    if not (is_announced and is_port_mapped(config, bound_port)):
+        return ""
+    return (
+        f"--announce has another port than --port, but the DHT announces its own port {config.dht_port}; "
+        "if others reach that one at another port too, give it with --dht-announce PORT"
+    )
 
 
 def directory_addresses(config: PeerConfig) -> DirectoryAddresses:
     """Return the DHT's listening and announced addresses. A free port is chosen now if it must be announced."""
     listen, port = listen_maddrs(config.dht_host, config.dht_port)
     announce: tuple[str, ...] = ()
-    if config.announce and config.dht_host in WILDCARD_HOSTS:
-        announce = (maddr_of(split_announce(config.announce)[0], port),)
+    host = split_announce(config.announce)[0]
+    if config.dht_announce:
+        outside_host, _, outside_port = config.dht_announce.rpartition(":")
+        if not (config.dht_port and (outside_host or host)):
+            raise ConfigError(f"--dht-announce {config.dht_announce}: it needs a fixed --dht-port, and --announce")
+        announce = (maddr_of(outside_host.strip("[]") or host, int(outside_port)),)
+    elif host and config.dht_host in WILDCARD_HOSTS:
+        announce = (maddr_of(host, port),)
     return DirectoryAddresses(listen=listen, announce=announce, port_mapping=config.port_mapping)
 
 
@@ -76,8 +123,9 @@ def with_stored_settings(run_dir: RunDir, config: PeerConfig) -> PeerConfig:
         except (ValueError, TypeError) as exc:
             raise ConfigError(f"{run_dir.addresses} is damaged: {exc}; remove it and give the addresses again") from exc
     given = {key: getattr(config, key) for key in STORED_SETTINGS if key in config.model_fields_set}
-    merged = {key: value for key, value in (stored | given).items() if key in STORED_SETTINGS}
-    atomic_write(run_dir.addresses, json.dumps(merged, indent=1).encode())
+    replaced = ("announce", "dht_announce") if config.relay else ("relay",) if config.announce else ()
+    merged = {key: value for key, value in stored.items() if key in STORED_SETTINGS and key not in replaced} | given
+    atomic_write(run_dir.addresses, json.dumps(merged, indent=1).encode(), mode=0o600 if merged.get("relay") else 0o644)
     settings = {key: getattr(config, key) for key in config.model_fields_set} | merged
     return peer_config_from(settings)
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from geo_diloco.common.observability import Counters
+from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq
@@ -15,7 +17,7 @@ from geo_diloco.node.handlers.policy import access_status
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.corpus_summary import read_summary
 from geo_diloco.node.host.finished import last_status
-from geo_diloco.node.host.settings import http_address
+from geo_diloco.node.host.settings import http_address, listen_host, relay_of
 from geo_diloco.node.roles.backups import BackupScheduler
 from geo_diloco.node.roles.base import Node, directory_status
 from geo_diloco.node.roles.history import TrainingHistory, learning_rate
@@ -126,15 +128,26 @@ class Endpoints:
 
     async def listen(self, port: int) -> int:
         """Start the HTTP server and return its port. If `port` is taken and the user did not choose it, use any."""
-        host = self._ctx.config.host
+        config = self._ctx.config
+        host = listen_host(config)
+        relay = relay_of(config)
         try:
             bound = await self._server.start(host, port)
         except ConfigError:
-            if self._ctx.config.port:
+            is_any_port_fine = relay is not None and "port" not in config.model_fields_set
+            if config.port and not is_any_port_fine:
                 raise
             bound = await self._server.start(host, 0)
-        self.address = self._server.auth.address = http_address(self._ctx.config, bound)
+        self.address = self._server.auth.address = http_address(config, bound, self._ctx.identity.peer_id)
+        if relay is not None:
+            await self._server.register(relay, partial(self._log_relay, relay.endpoint))
         return bound
+
+    def _log_relay(self, endpoint: str, failure: ConnectError | None) -> None:
+        if failure is None:
+            self._ctx.log.note("relay", f"accepting connections through the relay at {endpoint}")
+        else:
+            self._ctx.log.note("relay", f"{endpoint}: {failure}; trying again", level="warning")
 
     def begin(self, syncer: SyncerHandler, proof: ProofCache) -> None:
         self._syncer, self._proof = syncer, proof
@@ -220,6 +233,7 @@ class Endpoints:
             mirror=self.why_no_mirror() or None,
             access=access_status(ctx, node.links),
             backup=self.backups.status() if self.backups else None,
+            relay=self._server.relay_status(),
             loop=self.lag.status(),
             version=__version__,
             refused=self._server.versions.refused(),

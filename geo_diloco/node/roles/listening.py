@@ -28,7 +28,10 @@ from geo_diloco.node.host.finished import LATE_FILE
 from geo_diloco.node.host.hardware import describe_machine
 from geo_diloco.node.host.settings import (
     address_warning,
+    bootstraps_of,
+    dht_warning,
     directory_addresses,
+    listen_host,
     read_ports,
     transfer_context_for,
     write_ports,
@@ -91,11 +94,12 @@ class ListeningNode(Node):
         port = await self._endpoints.listen(config.port or earlier.http)
         if warning := address_warning(config, self._endpoints.address):
             ctx.log.note("address", warning, level="warning")
+        if warning := dht_warning(config, port):
+            ctx.log.note("dht address", warning, level="warning")
         if self._directory is None:
             self._directory = await self._join_directory(config.dht_port or earlier.dht)
-        write_ports(
-            ctx.run_dir, http=port, host=config.host, maddrs=self._directory.visible_maddrs, peer=ctx.identity.peer_id
-        )
+        maddrs = self._directory.visible_maddrs
+        write_ports(ctx.run_dir, http=port, host=listen_host(config), maddrs=maddrs, peer=ctx.identity.peer_id)
         self._build(describe_machine(self._endpoints.address))
         await self._begin()
         proof = self.compactor.proof
@@ -121,7 +125,7 @@ class ListeningNode(Node):
         self._has_started = True
         self._spawn(self._log_progress(), name="progress")
         self._spawn(self._report_damage(), name="damage")
-        info = write_founder_info(ctx, maddrs=self._directory.visible_maddrs, http=self._endpoints.address)
+        info = write_founder_info(ctx, maddrs=self._directory.visible_maddrs, http=self._endpoints.address, port=port)
         return replace(info, **self._syncer_info())
 
     async def _save_initial_state(self) -> None:
@@ -160,21 +164,22 @@ class ListeningNode(Node):
         return await self._start_directory(0)
 
     async def _start_directory(self, port: int) -> Directory:
-        """Start the directory client. Only a new run waits for it; a resumed run joins it in the background."""
+        """Start the directory client. Only a new run without a relay waits for it; others join it in the background."""
         ctx, config = self.ctx, self.ctx.config
         where = directory_addresses(config.model_copy(update={"dht_port": port}))
         directory = await FallbackDirectory.start(
-            initial_peers=config.bootstraps,
+            initial_peers=bootstraps_of(config),
             addresses=where,
             identity=ctx.identity,
             identity_path=ctx.run_dir.root / "dht.key",
+            client_mode=bool(config.relay),  # the DHT port is not relayed
             state_dir=ctx.run_dir.directory,
             on_status=lambda status: ctx.log.note("directory", status),
         )
         try:
             directory.learn((await self.book.read()).maddrs)
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if ctx.loaded is None else HEAD_START_S):
+                async with asyncio.timeout(None if ctx.loaded is None and not config.relay else HEAD_START_S):
                     await directory.wait_joined()
         except BaseException:
             await directory.close()

@@ -132,7 +132,7 @@ class ProgressLogger:
         if self._is_connected() or status.election is None:
             state = {
                 True: "ready to take over",
-                False: "but unreachable: check its firewall and --announce",
+                False: "but unreachable: check its firewall and --announce, or its relay",
                 None: "not yet reached by the syncer",
             }[status.election.dialled if status.election else None]
             return f"a standby, {state}; {run}; {self._syncer_text(status)}"

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 
 from geo_diloco.common.observability import EventLog
@@ -22,7 +22,7 @@ from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.search import all_answers, fetch_authority, first_answer, try_peer
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
-from geo_diloco.runtime.net.client import Session, fetch_contacts, fetch_manifest
+from geo_diloco.runtime.net.client import Session, explain_timeout, fetch_contacts, fetch_manifest
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 
 ANSWER_S = 20.0
@@ -126,15 +126,18 @@ class Introduction:
         return url_from_address(self.address)
 
 
-async def first_introduction(session: Session, run: RunId, addresses: Sequence[str]) -> Introduction | dict[str, str]:
+async def first_introduction(
+    session: Session, run: RunId, addresses: Sequence[str]
+) -> Introduction | dict[str, Exception]:
     """Query the addresses concurrently. Return the first valid answer, or else each address's failure."""
-    problems: dict[str, str] = {}
+    problems: dict[str, Exception] = {}
 
     async def ask(address: str) -> Introduction | None:
-        def record(error: Exception) -> None:
-            problems[address] = f"no answer in {ANSWER_S:.0f} s" if isinstance(error, TimeoutError) else str(error)
-
-        return await try_peer(introduction_from(session, run, address), ANSWER_S, record)
+        record = partial(problems.__setitem__, address)
+        found = await try_peer(introduction_from(session, run, address), ANSWER_S, record)
+        if isinstance(problems.get(address), TimeoutError):
+            problems[address] = await explain_timeout(session, url_from_address(address))
+        return found
 
     return await first_answer(addresses, ask) or problems
 

@@ -33,8 +33,10 @@ from geo_diloco.node.handlers.elector import read_vote_record
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.credentials import write_invite, write_owner_invites
 from geo_diloco.node.host.disk import keeps_history
+from geo_diloco.node.host.invite_addresses import lan_addresses, reachable_maddrs, shareable
 from geo_diloco.node.host.resources import check_resources, mapped_threads, memory_budget
 from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
+from geo_diloco.node.host.settings import bootstraps_of, relay_of
 from geo_diloco.node.host.weights import parameters_in_files
 from geo_diloco.node.startup.consent import record_founder
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus
@@ -141,8 +143,9 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
 
 
 def _is_exposed(config: PeerConfig) -> bool:
-    """Return whether other machines can reach this peer, directly or through a tunnel that it announces."""
-    return not all(is_loopback(each) for each in (config.host, config.announce) if each)
+    """Return whether other machines can reach this peer, directly or through a tunnel or a relay."""
+    relay = relay_of(config)
+    return not all(is_loopback(each) for each in (config.host, config.announce, relay and relay.endpoint) if each)
 
 
 def _draft_folder() -> Path:
@@ -390,7 +393,7 @@ class FounderInfo:
         name: The run's name.
         peer: This peer's id.
         invite: This peer's invite. The founder's grants every role, so keep it private.
-        http: The `host:port` of this peer's HTTP server.
+        http: The `host:port` of this peer's HTTP server, or `host:port/ROUTE` behind a relay.
         maddrs: The multiaddrs of this peer's DHT node.
         run_dir: This peer's folder.
         served_by: The current syncer's peer id, or None while it is unknown.
@@ -414,12 +417,16 @@ class FounderInfo:
     own_data: str | None = None
 
 
-def write_founder_info(ctx: NodeContext, *, maddrs: Sequence[str], http: str) -> FounderInfo:
+def write_founder_info(ctx: NodeContext, *, maddrs: Sequence[str], http: str, port: int) -> FounderInfo:
     """Write a founder's or standby's invite files, and return its invites and addresses."""
-    known = dict.fromkeys((*ctx.config.bootstraps, *maddrs, *(ctx.invite.bootstrap_urls if ctx.invite else ())))
+    config = ctx.config
+    inherited = ctx.invite.bootstrap_urls if ctx.invite else ()
+    named = dict.fromkeys((*bootstraps_of(config), *reachable_maddrs(config, port, maddrs), *inherited))
+    known = shareable(http, named)
     urls = tuple(each for each in known if is_bootstrap_url(each))[:BOOTSTRAPS_MAX]
     bootstraps = tuple(each for each in known if not is_bootstrap_url(each))[:BOOTSTRAPS_MAX]
-    contacts = Contacts((http, *ctx.config.contacts)).addresses[:CONTACTS_MAX]
+    contacts = Contacts(shareable(http, (http, *config.contacts, *lan_addresses(config, port)))).addresses
+    contacts = contacts[:CONTACTS_MAX]
     policy = ctx.policy.current
     own = ctx.invite or Invite(run=ctx.run, bootstraps=bootstraps, contacts=contacts, token=ctx.token)
     own = replace(

@@ -13,11 +13,12 @@ import asyncio
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.proxies import Proxy, ProxyError, proxy_for
 from geo_diloco.common.retry import Backoff
-from geo_diloco.config import PeerConfig, manifest_from_bytes
+from geo_diloco.config import PeerConfig, is_loopback, manifest_from_bytes
 from geo_diloco.errors import (
     BlobError,
     ConfigError,
@@ -36,10 +37,16 @@ from geo_diloco.node.host.context import NEEDED_ROLES, NodeContext
 from geo_diloco.node.host.credentials import save_credential
 from geo_diloco.node.host.finished import finished_message, folders_of
 from geo_diloco.node.host.preflight import check_assets
-from geo_diloco.node.host.registry import register_folder
+from geo_diloco.node.host.registry import local_server_urls, register_folder
 from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot
-from geo_diloco.node.host.settings import directory_addresses, http_address, read_ports, transfer_context_for
+from geo_diloco.node.host.settings import (
+    bootstraps_of,
+    directory_addresses,
+    http_address,
+    read_ports,
+    transfer_context_for,
+)
 from geo_diloco.node.search import (
     CANDIDATES_MAX,
     cancel_all,
@@ -68,7 +75,9 @@ from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord
 from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.client import (
     ByteCounters,
+    PortClosedError,
     Session,
+    StalledPathError,
     fetch_layout,
     fetch_manifest,
     fetch_snapshot,
@@ -84,7 +93,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
-from geo_diloco.runtime.wire.urls import address_from_url, pinned, url_from_address
+from geo_diloco.runtime.wire.urls import address_from_url, is_private, is_relayed, pinned, url_from_address
 
 OVER_S = 10.0
 """How long to search for a run that a folder on this machine records as finished."""
@@ -93,6 +102,8 @@ HEAD_START_S = 3.0
 ALONE_S = 8.0
 """How long a learner or standby with stored state looks for peers before it resumes without them."""
 REASONS_MAX = 3
+LOCAL_S = 1.0
+"""How long a server on this machine has to answer before the run is looked for elsewhere."""
 
 
 @dataclass
@@ -185,12 +196,12 @@ async def enter(
     if proxy := _proxy_to((*config.contacts, *invite.contacts)):
         log.note("proxy", f"connecting through {proxy}")
     where, port = directory_addresses(config), read_ports(run_dir).http
-    earlier = http_address(config, port) if serves and port else ""
+    earlier = http_address(config, port, identity.peer_id) if serves and port else ""
     directory = await FallbackDirectory.start(
-        initial_peers=[*invite.all_bootstraps, *config.bootstraps],
+        initial_peers=[*invite.all_bootstraps, *bootstraps_of(config)],
         addresses=where,
         identity=identity,
-        client_mode=not serves,  # records held by volunteers would leave with them
+        client_mode=not serves or bool(config.relay),  # records held by volunteers would leave with them
         state_dir=run_dir.directory,
         on_status=lambda status: log.note("directory", status, level="debug" if proxy else "info"),
     )
@@ -255,12 +266,30 @@ def _resumable_manifest(join: JoinContext, *, serves: bool) -> bytes:
 
 async def _find_run(join: JoinContext, stored: bytes = b"") -> None:
     """Take the manifest from the directory or a contact. If neither answers in time, use the `stored` one, if any."""
+    if found := await _on_this_machine(join):
+        return _adopt_manifest(join, *found)
     searches = [asyncio.ensure_future(search(join)) for search in (_by_directory, _by_contacts)]
     try:
         done, _ = await asyncio.wait(searches, timeout=ALONE_S if stored else None, return_when=asyncio.FIRST_COMPLETED)
         _adopt_manifest(join, *(done.pop().result() if done else (stored, "")))
     finally:
         await cancel_all(searches)
+
+
+async def _on_this_machine(join: JoinContext) -> tuple[bytes, str] | None:
+    """Return the manifest and URL of a server on this machine, whose announced address may lead through a router.
+
+    A relay finds such servers by itself.
+    """
+    run = join.invite.run
+    if all(is_loopback(each) or is_relayed(each) for each in join.invite.contacts[:1]):
+        return None
+
+    async def fetch(url: str) -> tuple[bytes, str]:
+        return await fetch_manifest(join.session, url, run, counters=join.counters), url
+
+    urls = await asyncio.to_thread(local_server_urls, run, without=join.identity.peer_id)
+    return await first_answer(urls, lambda url: try_peer(fetch(url), LOCAL_S))
 
 
 async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
@@ -278,7 +307,8 @@ async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
         if isinstance(found, Introduction):
             is_silent = directory.silent_since is not None or not directory.can_find
             why = "no bootstrap answers" if is_silent else "the directory lists no reachable peer"
-            join.log.note("join", f"{why}: joining through {found.address}, {join.book.origin(found.address)}")
+            joining = f"joining through {found.address}, {join.book.origin(found.address)}"
+            join.log.note("join", f"{why}: {joining}" if directory.num_bootstraps else joining)
             await join.book.remember(Contacts((found.address,)), found.contacts)
             directory.learn(found.contacts.maddrs)
             return found.manifest, found.url
@@ -287,11 +317,15 @@ async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
         await backoff.wait()
 
 
-def _describe_failures(problems: dict[str, str]) -> str:
-    waiting = "waiting for a peer of the run, which may be over"
+def _describe_failures(problems: dict[str, Exception]) -> str:
+    """Suggest that the run is over only if nothing listens at any address. Silence may have any cause."""
+    waiting = "waiting for a peer of the run"
     if not problems:
         return f"{waiting}: no contacts are stored; --contact HOST:PORT names one"
-    reasons = "; ".join(sorted(problems.values())[:REASONS_MAX])
+    if all(isinstance(each, PortClosedError) for each in problems.values()):
+        waiting += ", which may be over"
+    telling_first = sorted(problems.values(), key=lambda each: (not isinstance(each, StalledPathError), str(each)))
+    reasons = "; ".join(map(str, telling_first[:REASONS_MAX]))
     return f"{waiting}: no known address answers ({len(problems)} asked): {reasons}"
 
 
@@ -309,7 +343,7 @@ async def _by_directory(join: JoinContext) -> tuple[bytes, str]:
         except DirectoryError as exc:
             join.log.note("directory", str(exc), level="warning", cause=exc)
         else:
-            if not candidates:
+            if not candidates and join.directory.num_bootstraps:
                 join.log.note("join", f"waiting for the syncer of run {run[:12]}: the directory lists none yet")
             if found := await first_answer(candidates, lambda candidate: _manifest_from(join, *candidate)):
                 return found
@@ -369,7 +403,8 @@ async def _catch_up_from(join: JoinContext, url: str, ctx: NodeContext, *, follo
     await check_same_layout(join, url, found.layout_digest, found.num_elements, ctx.layout)
     opened = authority.opened[authority.term] if authority.opened else None
     serving = url_from_address(opened.address, peer=opened.syncer) if opened else url
-    if serving != url and not followed and await _is_reachable(join, serving):
+    should_follow = serving != url and not followed and not await _is_syncer_at(join, url, serving)
+    if should_follow and await _is_reachable(join, serving):
         return await _catch_up_from(join, serving, ctx, followed=True)
     signed = await fetch_snapshot(session, url, counters=counters)
     if signed is None:
@@ -377,7 +412,7 @@ async def _catch_up_from(join: JoinContext, url: str, ctx: NodeContext, *, follo
     _check_sizes(snapshot := open_snapshot(signed), ctx.layout)
     await check_donated(session, url, signed, snapshot, authority, may_serve=ctx.may_serve)
     serves, url = signed.signer, pinned(url, signed.signer)
-    others = await _donors(join, snapshot)
+    others = await _donors(join, snapshot, serves)
     download = SnapshotDownload(join.transfers, ctx.store, syncer=url, others=others, log=join.log)
     signed, snapshot = await _download_snapshot(ctx, download, (signed, snapshot), authority)
     await ctx.worker.call(load_snapshot, snapshot, ctx.outer, ctx.store.get)
@@ -385,6 +420,15 @@ async def _catch_up_from(join: JoinContext, url: str, ctx: NodeContext, *, follo
     join.run_dir.joining.unlink(missing_ok=True)
     ctx.loaded = snapshot_loaded_event(snapshot, whole_chain=ctx.may_serve)
     return serves, url
+
+
+async def _is_syncer_at(join: JoinContext, url: str, serving: str) -> bool:
+    """Whether `url` is a shorter way to the syncer, such as its address on this machine or the local network."""
+    is_nearby = is_loopback(address := address_from_url(url)) or is_private(address)
+    syncer = urlsplit(serving).username
+    if not (is_nearby and syncer and urlsplit(url).username) or address == address_from_url(serving):
+        return False
+    return await try_peer(fetch_manifest(join.session, pinned(url, syncer), join.invite.run), None) is not None
 
 
 async def _is_reachable(join: JoinContext, url: str) -> bool:
@@ -428,10 +472,10 @@ def _verified_interrupted(file: Path, authority: Authority, layout: Layout) -> t
     return signed, snapshot
 
 
-async def _donors(join: JoinContext, snapshot: Snapshot) -> list[str]:
+async def _donors(join: JoinContext, snapshot: Snapshot, source: PeerId) -> list[str]:
     """Return the URLs of other peers that may have the snapshot's blobs, from the directory and the roster."""
     records = await join.find_records()
-    excluded = non_mirrors(records) | {join.identity.peer_id}
+    excluded = non_mirrors(records) | {join.identity.peer_id, source}
     candidates = [*directory_candidates(records), *((each.peer, each.address) for each in snapshot.roster)]
     return urls_of((peer, address) for peer, address in candidates if peer not in excluded)
 

@@ -16,6 +16,7 @@ from geo_diloco.errors import InviteError, RunDirError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.admin.owner import load_owned_run
 from geo_diloco.node.host.credentials import INVITES_FILE, LEARNER_INVITE_FILE, write_owner_invites
+from geo_diloco.node.host.invite_addresses import shareable
 from geo_diloco.node.host.rundir import RunDir, disk_failures, read_manifest
 from geo_diloco.protocol.access import AccessPolicy, AccessRole
 from geo_diloco.protocol.ballots import Roster
@@ -76,7 +77,8 @@ class OwnerFolder:
 
         It lists other serving peers as contacts, because the founder may be offline.
         """
-        contacts = self.addresses[:CONTACTS_MAX]
+        own = self.run.invite.contacts
+        contacts = (shareable(own[0], self.addresses) if own else self.addresses)[:CONTACTS_MAX]
         return replace(self.run.invite, token="", grant=None, contacts=contacts, tls=self.policy.tls)
 
     def record(self, grant: Grant | None) -> None:
