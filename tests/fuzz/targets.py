@@ -18,6 +18,7 @@ import numpy as np
 import torch
 import zstandard
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from yarl import URL
 
 from geo_diloco import errors
 from geo_diloco.config import manifest_from_bytes
@@ -31,8 +32,9 @@ from geo_diloco.protocol.messages import BlobRef, Entry, Envelope, Message, Snap
 from geo_diloco.protocol.reasons import Text
 from geo_diloco.runtime.discovery import records
 from geo_diloco.runtime.discovery.contacts import Contacts, contacts_from_json
+from geo_diloco.runtime.net.relay import is_dialable
 from geo_diloco.runtime.storage import pieces
-from geo_diloco.runtime.wire import credentials, invite, signed
+from geo_diloco.runtime.wire import credentials, invite, relay, signed
 from geo_diloco.runtime.wire.authorization import Authorization
 from geo_diloco.runtime.wire.identity import Identity, verify
 from geo_diloco.runtime.wire.urls import url_from_address
@@ -156,6 +158,17 @@ def _record(data: bytes) -> None:
         url_from_address(record.address, peer=PEER)
 
 
+def _relay(data: bytes) -> None:
+    message = relay.parse_line(data)
+    assert relay.parse_line(message.to_line()) == message
+    if isinstance(message, relay.Register):
+        is_signed = message.is_signed()
+        if message.knows("secret", _TOKEN) and is_signed:
+            assert message == _REGISTER, "a changed registration passed verification"
+    if isinstance(message, relay.Nearby) and is_dialable(message.address):
+        assert URL(f"http://{message.address}").port
+
+
 def _blob_headers(data: bytes) -> None:
     ref = BlobRef(DIGEST, 9_000_000)
     names = (pieces.SIZE_HEADER, pieces.HELD_HEADER, pieces.UNVERIFIED_HEADER, pieces.INLINE_INDEX_HEADER)
@@ -214,6 +227,26 @@ def _record_seeds() -> list[bytes]:
     return [body, b"\xc5\x01\x80" + body.ljust(0x180)]
 
 
+def _relay_seeds() -> list[bytes]:
+    messages = [
+        relay.Introduce(),
+        _REGISTER,
+        relay.Ping(),
+        relay.Returning(),
+        relay.Connect(route=_TOKEN, prefers_direct=True),
+        relay.Accept(ticket=_TOKEN),
+        relay.Challenge(nonce=_TOKEN),
+        relay.RelayReport(time_s=1.5, busy_s=0.5, run_bytes=9, held_s=0, limit_bytes_per_s=1e6),
+        relay.Incoming(ticket=_TOKEN, source="::1"),
+        relay.CircuitOpen(),
+        relay.Nearby(address=ADDRESS),
+        relay.Nearby(address="[::ffff:127.0.0.1]:1"),
+        relay.RelayRefusal(code="full"),
+    ]
+    assert set(map(type, messages)) == set(typing.get_args(relay.RelayMessage))
+    return [each.to_line() for each in messages]
+
+
 ENVELOPES = [dataclasses.replace(example(Envelope), message=example(kind)) for kind in typing.get_args(Message)]
 _LINE = signed.seal_envelope(ENVELOPES[0], SIGNER).encode()
 _FRAMES = [
@@ -224,6 +257,8 @@ _HEADER = Authorization(RUN[:12], PEER, "4" * 48, 1, "5" * 128, CREDENTIAL).to_s
 _MANIFESTS = [path.read_bytes() for path in sorted(FIXTURES.glob("*/founder/manifest.json"))]
 _LAYOUT = layout_from_module(torch.nn.LayerNorm(2), num_fragments=2).to_json().encode()
 _CHUNK = chunks.encode_chunk([CorpusRecord("text", True), CorpusRecord(np.arange(4), False)])
+_TOKEN = "6" * 32
+_REGISTER = relay.Register.create(SIGNER, "secret", _TOKEN, run=RUN, process=_TOKEN, local=ADDRESS)
 _REMOTE = errors.RemoteProtocolError
 
 TARGETS = {
@@ -239,6 +274,7 @@ TARGETS = {
     "invite": Target(_invite, errors.InviteError, _invite_seeds()),
     "record": Target(_record, _REMOTE, _record_seeds()),
     "contacts": Target(contacts_from_json, _REMOTE, [Contacts((ADDRESS,), (MADDR,)).to_json()]),
+    "relay": Target(_relay, _REMOTE, _relay_seeds()),
     "blob-headers": Target(_blob_headers, _REMOTE, [b"9000000 0-1,4-4 3000000-3000009 AAAA"]),
     "frame": Target(_frame, errors.FrameError, _FRAMES),
     "sparse-frame": Target(_sparse_frame, errors.FrameError, _SPARSE_PARTS),

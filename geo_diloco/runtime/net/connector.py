@@ -40,7 +40,7 @@ DIRECT_S = 5.0
 """The time in which a relayed peer must complete the handshake at its local address."""
 DIRECT_CONNECT = aiohttp.ClientTimeout(sock_connect=1.5)
 DIRECT_RETRY_S = 120.0
-"""How long to use the relay after a peer's local address has failed."""
+"""How long to use the relay after the local address that it names has failed."""
 STALLED_REMEDY = (
     "unless the peer is frozen, the path drops large packets, as some VPNs do: "
     "lower this machine's MTU, for example with `sudo ip link set DEVICE mtu 1280`"
@@ -175,17 +175,20 @@ class PeerConnector(TunnelConnector):
 
     async def _connect_relayed(self, request: PeerRequest, timeout: aiohttp.ClientTimeout) -> ResponseHandler:  # noqa: ASYNC109
         server = _server_of(request.connection_key)
-        local = self._local.get(server)
-        while True:  # at most twice, because a failure at the local address rules it out for a while
-            if local and (direct := await self._connect_locally(request, local)):
+        known = self._local.get(server)
+        if known and (direct := await self._connect_locally(request, known)) is not None:
+            return direct
+        prefers_direct = time.monotonic() >= self._relayed_until.get(server, 0.0)
+        opened = await self._open_circuit(request.url, request.route, timeout, prefers_direct=prefers_direct)
+        if isinstance(opened, str):
+            if opened != known and (direct := await self._connect_locally(request, opened)) is not None:
                 return direct
-            prefers_direct = not local and time.monotonic() >= self._relayed_until.get(server, 0.0)
-            opened = await self._open_circuit(request.url, request.route, timeout, prefers_direct=prefers_direct)
-            if not isinstance(opened, str):
-                return await _secure(opened, request, _pinning_context())
-            local = opened
+            _remember(self._relayed_until, server, time.monotonic() + DIRECT_RETRY_S)
+            opened = await self._open_circuit(request.url, request.route, timeout)
+        return await _secure(cast(ResponseHandler, opened), request, _pinning_context())
 
     async def _connect_locally(self, request: PeerRequest, address: str) -> ResponseHandler | None:
+        """Return None on failure. Compare with None, because a handler without queued responses is false."""
         server = _server_of(request.connection_key)
         if is_dialable(address):
             with suppress(OSError, ConnectError):
@@ -195,7 +198,6 @@ class PeerConnector(TunnelConnector):
                 _remember(self._local, server, address)
                 return handler
         self._local.pop(server, None)
-        _remember(self._relayed_until, server, time.monotonic() + DIRECT_RETRY_S)
         return None
 
     async def _open_circuit(

@@ -73,6 +73,9 @@ class RelayChannel(asyncio.Protocol):
             self.transport.pause_reading()
         self._changed.set()
 
+    def eof_received(self) -> None:
+        self.transport.abort()  # the default would wait until the other end has read everything
+
     def connection_lost(self, exc: Exception | None) -> None:
         self._failure = exc or EOFError("the connection was closed")
         self._changed.set()
@@ -149,7 +152,7 @@ def is_dialable(endpoint: str) -> bool:
     """Whether a peer could listen at this `ip:port`. Link-local addresses, where clouds keep credentials, are out."""
     host, _, port = endpoint.rpartition(":")
     try:
-        address = ipaddress.ip_address(host.strip("[]"))
+        address = ipaddress.IPv6Address(host[1:-1]) if host.startswith("[") else ipaddress.IPv4Address(host)
     except ValueError:
         return False
     address = getattr(address, "ipv4_mapped", None) or address

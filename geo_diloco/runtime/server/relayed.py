@@ -35,6 +35,7 @@ from geo_diloco.runtime.wire.relay import (
     Ping,
     Register,
     RelayReport,
+    Returning,
 )
 from geo_diloco.runtime.wire.status import RelayInfo
 from geo_diloco.runtime.wire.urls import host_port
@@ -91,6 +92,7 @@ class Registration:
         self._reports: deque[RelayReport] = deque(maxlen=REPORTS_KEPT)
         self._failure: ConnectError | None = None
         self._dials: set[asyncio.Task[None]] = set()
+        self._channel: RelayChannel | None = None
         self._task: asyncio.Task[None] | None = None
 
     async def start(
@@ -103,13 +105,16 @@ class Registration:
         """
         self._make_protocol = make_protocol
         self._on_change = on_change
-        self._task = asyncio.create_task(self._stay_registered(await self._register_first()), name="relay")
+        self._channel = await self._register_first()
+        self._task = asyncio.create_task(self._stay_registered(), name="relay")
 
     async def stop(self) -> None:
         """Leave the relay. Connections that are open stay open."""
         tasks = [*self._dials, *([self._task] if self._task else [])]
         for task in tasks:
             task.cancel()
+        if self._channel is not None:
+            self._channel.transport.abort()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _register_first(self) -> RelayChannel | None:
@@ -140,7 +145,9 @@ class Registration:
                     challenge = await channel.answer(Challenge)
                     channel.send(self._claim(challenge, channel.transport))
                     report = await channel.answer(RelayReport)
-            except BaseException:
+            except BaseException as exc:
+                if isinstance(exc, TimeoutError):
+                    channel.send(Returning())
                 channel.transport.abort()
                 raise
         self._reports.clear()
@@ -165,18 +172,18 @@ class Registration:
     async def _dial(self) -> asyncio.Transport:
         return await open_transport(self._relay.bootstrap_url, self._make_socket, CONNECT_S)
 
-    async def _stay_registered(self, channel: RelayChannel | None) -> None:
+    async def _stay_registered(self) -> None:
         backoff = Backoff(max_s=RETRY_S_MAX)
         while True:
             try:
-                channel = channel or await self.register()
+                self._channel = self._channel or await self.register()
                 self._set_failure(None)
                 backoff.reset()
-                await self._serve(channel)
+                await self._serve(self._channel)
             except ConnectError as failure:
+                self._channel = None
                 self._set_failure(failure)
                 await asyncio.sleep(REFUSED_RETRY_S if is_final(failure) else backoff.next_s())
-            channel = None
 
     def _set_failure(self, failure: ConnectError | None) -> None:
         self._failure = failure
@@ -196,6 +203,9 @@ class Registration:
                         dial = asyncio.create_task(self._accept(message), name="relayed connection")
                         self._dials.add(dial)
                         dial.add_done_callback(self._dials.discard)
+        except ConnectError:
+            channel.send(Returning())
+            raise
         finally:
             pings.cancel()
             channel.transport.abort()

@@ -98,6 +98,12 @@ class Ping(_RelayMessage):
     type: Literal["ping"] = "ping"
 
 
+class Returning(_RelayMessage):
+    """Sent before a server drops a registration that it will open again. A close without it means that it stopped."""
+
+    type: Literal["returning"] = "returning"
+
+
 class Connect(_RelayMessage):
     type: Literal["connect"] = "connect"
     route: Annotated[str, Field(pattern=rf"^{ROUTE}$")]
@@ -161,9 +167,9 @@ class RelayRefusal(_RelayMessage):
     """A `RefusalCode`, unless the relay has a newer release."""
 
 
-RelayMessage = (
-    Introduce | Register | Ping | Connect | Accept | Challenge | RelayReport | Incoming | CircuitOpen | Nearby
-) | RelayRefusal
+_ToRelay = Introduce | Register | Ping | Returning | Connect | Accept
+_FromRelay = Challenge | RelayReport | Incoming | CircuitOpen | Nearby | RelayRefusal
+RelayMessage = _ToRelay | _FromRelay
 _MESSAGES: TypeAdapter[RelayMessage] = TypeAdapter(Annotated[RelayMessage, Field(discriminator="type")])
 
 

@@ -8,13 +8,14 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 
 import psutil
+import pytest
 
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.runtime.bootstrap.limits import RecordStore
 from geo_diloco.runtime.bootstrap.relay.server import RelayServer
 from geo_diloco.runtime.bootstrap.server import BootstrapServer
 from geo_diloco.runtime.net.client import make_session
-from geo_diloco.runtime.net.relay import RelayChannel, request_circuit
+from geo_diloco.runtime.net.relay import RelayChannel, RelayRefusedError, request_circuit
 from geo_diloco.runtime.server.relayed import Registration
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
@@ -69,6 +70,12 @@ async def _site(options):
             await site.stop()
 
 
+def _abort(writer):
+    """asyncio's `abort` fails on a transport that has finished a delayed close."""
+    if not writer.is_closing() or writer.transport.get_write_buffer_size():
+        writer.transport.abort()
+
+
 def _node_without_dht():
     overlay = SimpleNamespace(is_alive=True, num_contacts=0, records=RecordStore(time.time), requests={})
     return SimpleNamespace(overlay=overlay, joins={})
@@ -115,6 +122,12 @@ class RelaySite:
             await it.server.register(self.address)
         return it
 
+    async def register_peer(self, it, *, listening):
+        """Register a peer that names `listening` as its local address."""
+        registration = Registration(self.address, it.identity, RUN, listening=listening)
+        self.stack.push_async_callback(registration.stop)
+        await registration.start(it.server._limiter.make_protocol, lambda failure: None)
+
     async def session(self, source=FAR):
         return await self.stack.enter_async_context(make_session(dial_from=source))
 
@@ -127,7 +140,7 @@ class RelaySite:
         server = StreamServer(route_of(identity.peer_id), registration, asyncio.Queue(), [])
 
         def on_connection(reader, writer):
-            self.stack.callback(writer.transport.abort)
+            self.stack.callback(_abort, writer)
             server.accepted.put_nowait((reader, writer))
 
         self.stack.push_async_callback(registration.stop)
@@ -138,9 +151,12 @@ class RelaySite:
 
     async def circuit(self, server, source=FAR):
         """Return the client's and the server's end of a new circuit, each a reader and a writer."""
+        return await self.open_circuit(server.route, source), await server.accepted.get()
+
+    async def open_circuit(self, route, source=FAR):
         reader, writer = await self.stream(source)
-        await request_circuit(writer.transport, server.route, prefers_direct=False)
-        return (reader, writer), await server.accepted.get()
+        await request_circuit(writer.transport, route, prefers_direct=False)
+        return reader, writer
 
     async def listener(self, on_connection):
         """Return the port of a new listener."""
@@ -148,11 +164,17 @@ class RelaySite:
         self.stack.callback(listener.close)
         return listener.sockets[0].getsockname()[1]
 
+    async def silent_listener(self):
+        """Return the port of a listener that never answers, and the list of its connections."""
+        writers = []
+        self.stack.callback(lambda: [writer.close() for writer in writers])
+        return await self.listener(lambda reader, writer: writers.append(writer)), writers
+
     # ---- the protocol by hand
 
     async def stream(self, source=FAR):
         reader, writer = await asyncio.open_connection(NEAR, self.port, local_addr=(source, 0))
-        self.stack.callback(lambda: writer.transport.abort())
+        self.stack.callback(_abort, writer)
         return reader, writer
 
     async def channel(self, message, source=FAR):
@@ -178,3 +200,9 @@ class RelaySite:
 
 def claim(identity, nonce, *, secret=SECRET, run=RUN, process="0" * 32, local=None):
     return Register.create(identity, secret, nonce, run=run, process=process, local=local)
+
+
+async def refusal_of(attempt):
+    with pytest.raises(RelayRefusedError) as caught:
+        await attempt
+    return caught.value.code

@@ -33,11 +33,11 @@ class RelayAcceptor:
         return connection
 
     async def close(self) -> None:
+        for connection in self._pending:  # first, because a task that has not started closes nothing
+            connection.transport.abort()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for connection in list(self._pending):
-            connection.transport.abort()
         if self._relay is not None:
             self._relay.close()
 

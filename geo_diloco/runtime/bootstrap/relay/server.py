@@ -38,6 +38,7 @@ from geo_diloco.runtime.wire.relay import (
     Register,
     RelayRefusal,
     RelayReport,
+    Returning,
 )
 from geo_diloco.runtime.wire.urls import route_of
 
@@ -81,6 +82,8 @@ class _Server:
     channel: RelayChannel
     source: IPAddress
     run: _RelayedRun
+    waiting: set[asyncio.Future[RelayChannel]] = field(default_factory=set)
+    """The dial-backs that it was asked for, and that have not arrived."""
 
 
 class RelayServer:
@@ -176,6 +179,9 @@ class RelayServer:
         finally:
             if self._servers.get(route) is server:
                 del self._servers[route]
+            for accepted in server.waiting:
+                if not accepted.done():
+                    accepted.set_exception(_Refuse("no-answer"))
             run.registrations -= 1
             self._forget_if_unused(run)
 
@@ -206,6 +212,8 @@ class RelayServer:
             server.channel.send(report)
             async with asyncio.timeout(SILENCE_S):
                 message = await server.channel.receive()
+            if isinstance(message, Returning):
+                return
             if not isinstance(message, Ping):
                 raise _Refuse("malformed")
             await asyncio.sleep(PING_PAUSE_S)
@@ -244,8 +252,9 @@ class RelayServer:
             held.enter_context(self._circuit_slot(server.run, network_of(str(source))))
             on_admitted()
             accepted = await self._call_back(server, Incoming(ticket=ticket, source=str(source)))
+            server_socket = held.enter_context(_take_socket(accepted))
             channel.send(CircuitOpen())
-            sockets = held.enter_context(_take_socket(channel)), held.enter_context(_take_socket(accepted))
+            sockets = held.enter_context(_take_socket(channel)), server_socket
             held.callback(self._circuits.pop, ticket, None)
             self._circuits[ticket] = Circuit(sockets, self.bandwidth, server.run.traffic, held.pop_all().close)
 
@@ -273,6 +282,7 @@ class RelayServer:
     async def _call_back(self, server: _Server, incoming: Incoming) -> RelayChannel:
         accepted: asyncio.Future[RelayChannel] = asyncio.get_running_loop().create_future()
         self._tickets[incoming.ticket] = accepted
+        server.waiting.add(accepted)
         server.channel.send(incoming)
         try:
             async with asyncio.timeout(ACCEPT_S):
@@ -281,6 +291,7 @@ class RelayServer:
             raise _Refuse("no-answer") from None
         finally:
             self._tickets.pop(incoming.ticket, None)
+            server.waiting.remove(accepted)
 
 
 def _source(channel: RelayChannel) -> IPAddress:
