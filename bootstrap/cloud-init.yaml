@@ -14,6 +14,8 @@ write_files:
       ANNOUNCE=
       # Optional: other bootstraps, as http://HOST:31331, separated by commas.
       JOIN=
+      # Optional: --relay, for founders and standbys without an open port. Put quotes around several flags.
+      BOOTSTRAP_FLAGS=
 
 package_update: true
 packages: [ca-certificates, git, python3-venv]

@@ -15,6 +15,7 @@ x-service: &service
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  # A relay admits one connection for every four files, up to 4,096.
   ulimits:
     nofile: 16384
   logging:
@@ -23,10 +24,11 @@ x-service: &service
 services:
   bootstrap:
     <<: *service
+    # Compose also reads this service where only a relayed standby runs, so ANNOUNCE may be empty.
     command: >-
       bootstrap --state-dir /var/lib/geo-diloco
       --host 0.0.0.0 --port 31330 --http-port 31331 --no-port-mapping
-      --announce=${ANNOUNCE:?set it to the public name or address of this machine}
+      --announce=${ANNOUNCE?set it to the public name or address of this machine, or to nothing with GEO_DILOCO_RELAY}
       --join=${JOIN:-} ${BOOTSTRAP_FLAGS:-}
     volumes: ["bootstrap:/var/lib/geo-diloco"]
     healthcheck:
@@ -45,8 +47,9 @@ services:
     command: >-
       join /run/secrets/invite --no-train --run-dir /var/lib/geo-diloco/run
       --host 0.0.0.0 --port 31340 --dht-port 31341 --no-port-mapping --metrics 31350
-      --announce=${ANNOUNCE:?set it to the public name or address of this machine}
-      ${STANDBY_FLAGS:-}
+      --announce=${ANNOUNCE:-} ${STANDBY_FLAGS:-}
+    environment:
+      GEO_DILOCO_RELAY: ${GEO_DILOCO_RELAY:-}
     secrets: [invite]
     volumes: ["standby:/var/lib/geo-diloco"]
     stop_grace_period: 5m

@@ -14,11 +14,13 @@ import pytest
 import yaml
 
 from benchmarks.support.namespaces import Namespaces
+from geo_diloco.runtime.bootstrap.relay.server import CIRCUITS_MAX, FILES_PER_CIRCUIT
 from tests.support.hosting import KIT
 from tests.support.net.systemctl import expand, read_unit
 from tests.support.net.virtual_host import VirtualHost, require_virtual_hosts
 
 ROLES = ("bootstrap", "standby")
+RELAY = f"relay://{'0' * 32}@boot.example.org:31331"
 
 
 @pytest.fixture
@@ -35,6 +37,28 @@ def test_systemd_accepts_the_unit(host: VirtualHost, role: str) -> None:
     host.run(f"systemd-analyze security --offline=true --threshold=20 {unit}")
 
 
+@pytest.mark.parametrize(
+    ("settings", "starts"),
+    [
+        ({}, False),
+        ({"ANNOUNCE": ""}, False),
+        ({"ANNOUNCE": "a.example.org"}, True),
+        ({"GEO_DILOCO_RELAY": RELAY}, True),
+    ],
+)
+def test_a_standby_needs_an_address_or_a_relay(settings: dict[str, str], starts: bool) -> None:
+    (check,) = read_unit(KIT / "systemd/geo-diloco-standby.service")["ExecStartPre"]
+    command = expand(check, settings)
+    assert RELAY not in " ".join(command)
+    assert (subprocess.run(command, env=settings).returncode == 0) == starts
+
+
+def test_the_relay_has_enough_files_for_all_its_connections() -> None:
+    (in_unit,) = read_unit(KIT / "systemd/geo-diloco-bootstrap.service")["LimitNOFILE"]
+    in_compose = yaml.safe_load((KIT / "compose.yaml").read_text())["services"]["bootstrap"]["ulimits"]["nofile"]
+    assert min(int(in_unit), in_compose) >= FILES_PER_CIRCUIT * CIRCUITS_MAX
+
+
 def compose_config(settings: dict[str, str]) -> subprocess.CompletedProcess[str]:
     command = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
     if not shutil.which(command[0]) or subprocess.run([*command, "version"], capture_output=True).returncode:
@@ -44,7 +68,12 @@ def compose_config(settings: dict[str, str]) -> subprocess.CompletedProcess[str]
 
 
 @pytest.mark.parametrize(
-    "optional", [{}, {"JOIN": "http://a:1,http://b:2", "BOOTSTRAP_FLAGS": "--json", "STANDBY_FLAGS": "--max-up 1mbit"}]
+    "optional",
+    [
+        {},
+        {"JOIN": "http://a:1,http://b:2", "BOOTSTRAP_FLAGS": "--relay --json", "STANDBY_FLAGS": "--max-up 1mbit"},
+        {"ANNOUNCE": "", "GEO_DILOCO_RELAY": RELAY},
+    ],
 )
 def test_compose_has_the_commands_of_the_units(optional: dict[str, str]) -> None:
     settings = {"ANNOUNCE": "boot.example.org", **optional}
@@ -56,6 +85,8 @@ def test_compose_has_the_commands_of_the_units(optional: dict[str, str]) -> None
         command = command.replace(f"/var/lib/geo-diloco-{role}", service["volumes"][0]["target"])
         assert service["command"] == expand(command, settings | {"CREDENTIALS_DIRECTORY": "/run/secrets"})[1:]
         assert Path(service["build"]["context"], service["build"]["dockerfile"]).is_file()
+    environment = json.loads(done.stdout)["services"]["standby"]["environment"]
+    assert environment == {"GEO_DILOCO_RELAY": settings.get("GEO_DILOCO_RELAY", "")}
 
 
 def test_compose_requires_an_address() -> None:

@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from benchmarks.support.namespaces import Namespaces
+from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import StopSpec
 from geo_diloco.protocol.messages import Commit
@@ -50,17 +51,21 @@ class Deployment:
             with self.network.inside(number):
                 self.hosts[name] = stack.enter_context(closing(VirtualHost(root / name)))
 
-    def follow(self, name: str, *headings: str) -> None:
-        """Run the commands of these sections. The package is already installed."""
+    def follow(self, name: str, *headings: str, block: int = 0, relay: str = "") -> str:
+        """Run one block of commands from each section, and return their output. The package is already installed."""
+        output = ""
         for heading in headings:
-            script = README.split(f"\n## {heading}\n")[1].split("```")[1].removeprefix("sh\n")
+            script = README.split(f"\n## {heading}\n")[1].split("```")[2 * block + 1].removeprefix("sh\n")
             script = script.replace("sudo TORCH_INDEX=URL sh bootstrap/install.sh\n", "")
+            script = re.sub(r"systemctl restart (\S+)", r"systemctl stop \1; systemctl start \1", script)
             for placeholder, number in (("HOST", NAMES.index(name)), ("BOOT_1", 0), ("BOOT_2", 1)):
                 script = script.replace(placeholder, self.network.address(number))
+            script = script.replace("ADDRESS", relay)
             if script.startswith("geo-diloco"):
                 self.hosts[name].start(script)
             else:
-                self.hosts[name].run(script)
+                output += self.hosts[name].run(script)
+        return output
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         def check() -> object:
@@ -131,6 +136,36 @@ def test_an_old_invite_outlives_a_bootstrap_and_the_founder(deployment: Deployme
     standby.run("systemctl stop geo-diloco-standby")
     assert invite not in process and "gd1-" not in standby.logs()
     assert not re.search("Traceback|not permitted|Permission denied|Read-only", standby.logs())
+
+
+def test_a_relayed_run_needs_no_open_port_and_outlives_an_upgrade_of_the_relay(deployment: Deployment) -> None:
+    hosts = deployment.hosts
+    bootstrap, founder, standby = hosts["bootstrap-1"], hosts["founder"], hosts["standby"]
+    for name in ("founder", "standby"):
+        deployment.network.run(NAMES.index(name), "iptables -I INPUT ! -i lo -p tcp --syn -j DROP")
+    deployment.follow("bootstrap-1", "Install", "Start the bootstraps")
+    assert "_relay_" not in deployment.get("bootstrap-1", 31331, "/metrics")
+    (relay,) = re.findall(r"relay://\S+", deployment.follow("bootstrap-1", "Add a relay"))
+    deployment.wait(lambda: relay in bootstrap.logs(), "the same address in the journal")
+
+    (founder.root / "run.toml").write_text(toml_from_manifest(replace(demo_manifest(), stop=StopSpec(minutes=60.0))))
+    deployment.follow("founder", "Add a relay", block=1, relay=relay)
+    deployment.wait(lambda: "geo-diloco join gd1-" in founder.logs(), "the invites")
+    shutil.copy(founder.root / "my-run/invite.txt", standby.root)
+    deployment.follow("standby", "Install")
+    deployment.follow("standby", "Add a relay", block=2, relay=relay)
+    deployment.wait(lambda: "through the relay" in standby.logs(), "the standby's registration")
+
+    deployment.follow("bootstrap-1", "Upgrade")
+    shutil.copy(founder.root / "my-run/invite-learner.txt", hosts["learner-1"].root)
+    deployment.follow("learner-1", "Add learners")
+    deployment.wait(lambda: deployment.is_merged("learner-1"), "the learner's work")
+    deployment.wait(deployment.has_three_electors, "a seat for the standby")
+    assert "geo_diloco_bootstrap_relay_registrations 2.0" in deployment.get("bootstrap-1", 31331, "/metrics")
+    assert standby.run("stat -c %a /etc/geo-diloco.env") == "600\n"
+    command = standby.run("cat /proc/$(cat /run/geo-diloco-standby.pid)/cmdline")
+    assert RelayAddress.parse(relay).secret not in command + standby.logs() + founder.logs()
+    assert not re.search("Traceback|not permitted|Permission denied|Read-only", bootstrap.logs() + standby.logs())
 
 
 def test_a_bootstrap_keeps_its_identity_over_an_upgrade_and_a_move(deployment: Deployment) -> None:
