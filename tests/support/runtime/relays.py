@@ -1,13 +1,14 @@
 """Run a relay on loopback, with peers behind it, and speak its protocol by hand."""
 
 import asyncio
+import os
 import socket
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from types import SimpleNamespace
 
-import psutil
 import pytest
 
 from geo_diloco.common.relay_address import RelayAddress
@@ -52,7 +53,8 @@ def run_with_relay(scenario, **options):
 
 
 def _open_sockets():
-    return {(each.fd, each.laddr) for each in psutil.Process().net_connections("tcp")}
+    targets = {os.path.realpath(entry) for entry in Path("/proc/self/fd").iterdir()}
+    return {each for each in targets if "socket:" in each}
 
 
 @asynccontextmanager

@@ -1,7 +1,8 @@
 """Copy bytes between a client's and a server's connection, without keeping any.
 
 A chunk is only peeked at, and leaves the source's socket once the target's socket has taken it. All circuits therefore
-share one buffer. A slow reader also slows the sender at once, whose stall detection counts acknowledged bytes.
+share one buffer. A slow reader also slows the sender, whose stall detection counts acknowledged bytes. Those run ahead
+by the kernel's receive buffer, which stays small unless the circuit has been fast.
 """
 
 from __future__ import annotations

@@ -15,8 +15,9 @@ from geo_diloco.runtime.net.client import PortClosedError, StalledPathError, exp
 from geo_diloco.runtime.net.connector import HandshakeError
 from geo_diloco.runtime.net.control import connect_control
 from geo_diloco.runtime.net.relay import RelayDownError, is_dialable
-from geo_diloco.runtime.server import app
+from geo_diloco.runtime.server import app, relayed
 from geo_diloco.runtime.storage.store import PIECE_BYTES, BlobStore, blob_ref
+from geo_diloco.runtime.transfer import scheduler
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.upload import upload_blob
@@ -303,7 +304,10 @@ def test_a_circuit_that_opens_and_then_stalls_is_named(monkeypatch):
 
 
 @pytest.mark.parametrize("direction", ["up", "down"])
-def test_a_transfer_resumes_after_the_relay_restarts(tmp_path, direction):
+def test_a_transfer_resumes_after_the_relay_restarts(tmp_path, monkeypatch, direction):
+    monkeypatch.setattr(relayed, "RETRY_S_MAX", 0.02)
+    monkeypatch.setattr(scheduler, "BACKOFF_S", 0.02)
+
     async def scenario(site):
         it = await site.peer(tmp_path / "server")
         mine = BlobStore(tmp_path / "mine")
