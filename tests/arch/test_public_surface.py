@@ -34,6 +34,7 @@ PEER_FLAGS = [
     *("--announce", "--bootstrap", "--config", "--dht-host", "--dht-port", "--host", "--log-level", "--port"),
     *("--congestion", "--max-down", "--max-up", "--mirror", "--quota"),
     *("--keep-history", "--leave-within", "--max-disk", "--max-memory", "--port-mapping"),
+    *("--relay", "--dht-announce"),
 ]
 COMMANDS: dict[str, list[str]] = {
     "dashboard": ["--allow-host", "--contact", "--listen"],
@@ -47,7 +48,10 @@ COMMANDS: dict[str, list[str]] = {
         "--plain",
         "--run-dir",
     ],
-    "bootstrap": ["--announce", "--host", "--http-port", "--join", "--json", "--port", "--port-mapping", "--state-dir"],
+    "bootstrap": [
+        *("--announce", "--host", "--http-port", "--join", "--json", "--max-up", "--port", "--port-mapping"),
+        *("--relay", "--state-dir"),
+    ],
     "init": [
         "--answer-field",
         "--chat-template",

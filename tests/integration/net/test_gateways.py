@@ -6,15 +6,11 @@ import socket
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from benchmarks.support.namespaces import Namespaces
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.protocol.messages import Commit
-from geo_diloco.runtime.wire.identity import Identity
-from tests.support.elected_run import ElectedRun
+from tests.support.net.gateway_run import GatewayRun
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
@@ -23,48 +19,10 @@ HOSTS = {"founder": 0, "standby-1": 1, "learner-1": 2, "learner-2": 3, "tool": 2
 ROUTER = 4
 
 
-class GatewayRun(ElectedRun):
-    """Gives each peer its own host, environment and state folder."""
-
-    def __init__(self, root: Path, network: Namespaces) -> None:
-        super().__init__(root, num_commits=100_000)
-        self.network = network
-        self.proxies: dict[int, str] = {}
-
-    def _start(self, name: str, *arguments: str) -> Any:
-        host = HOSTS[name]
-        flags = (*self.network.flags(host), "--no-port-mapping") if name.startswith("standby") else ()
-        with self.network.inside(host), pytest.MonkeyPatch.context() as patch:
-            patch.setenv("XDG_STATE_HOME", str(self.root / f"state-{name}"))
-            patch.setenv("http_proxy", self.proxies.get(host, ""))
-            return super()._start(name, *arguments, *flags)
-
-    def election(self, name: str) -> dict[str, Any]:
-        with self.network.inside(HOSTS[name]):
-            return self.status_of(self.root / name).get("election", {})
-
-    def log(self, name: str) -> str:
-        return (self.root / f"{name}.log").read_text()
-
-    def tool(self, command: str, *flags: str) -> str:
-        assert self._start("tool", command, self._ready["invite"], *flags).wait() == 0, self.log("tool")
-        return self.log("tool")
-
-    def wait_merged(self, learner: int, syncer: str, *, after_term: int = -1) -> None:
-        self.wait_training(learner)
-        peer = Identity.load_or_create(RunDir(self.learner_dir(learner)).identity_key).peer_id
-
-        def is_merged() -> bool:
-            entries = [each for each in self.entries_of(self.root / syncer) if each.header.term > after_term]
-            return any(part.peer == peer for each in entries if isinstance(each, Commit) for part in each.participants)
-
-        self.wait(is_merged, f"work of learner {learner} at {syncer}")
-
-
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[GatewayRun]:
     require_network_tools()
-    with Namespaces(5) as network, closing(GatewayRun(tmp_path, network)) as started:
+    with Namespaces(5) as network, closing(GatewayRun(tmp_path, network, HOSTS)) as started:
         yield started
 
 
@@ -96,8 +54,8 @@ def test_behind_a_proxy_the_first_invite_outlives_the_founder_and_a_bootstrap(ru
         run.proxies[host] = f"http://{network.place_behind(host, ROUTER, nat=False)}:{PORT}"
     urls = f"http://{public}:7001,http://{public}:7003"
     flags = ("bootstrap", "--host", "0.0.0.0", "--announce", public, "--no-port-mapping", "--join", urls)
-    first = run._start("boot-a", *flags, "--port", "7000", "--http-port", "7001")
-    second = run._start("boot-b", *flags, "--port", "7002", "--http-port", "7003")
+    first = run._start("boot-a", *flags, "--port", "7000", "--http-port", "7001", "--state-dir", str(run.root / "a"))
+    second = run._start("boot-b", *flags, "--port", "7002", "--http-port", "7003", "--state-dir", str(run.root / "b"))
     with tinyproxy(network, ROUTER, run.root, "Allow 192.168.0.0/16"):
         run.start_founder(*network.flags(0), "--no-port-mapping", *(f"--bootstrap={url}" for url in urls.split(",")))
         run.start_standby(1)

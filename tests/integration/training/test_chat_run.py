@@ -1,4 +1,4 @@
-"""Chat runs with real processes: the README's five commands, scripts, and several ranks."""
+"""Chat runs with real processes: the README's commands, scripts, and several ranks."""
 
 import json
 import random

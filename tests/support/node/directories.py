@@ -11,6 +11,7 @@ from geo_diloco.runtime.discovery.records import PeerRecord
 class UnreachableDirectory:
     """A fake directory whose bootstraps never answer."""
 
+    num_bootstraps = 1
     num_contacts = 0
     can_find = False
     silent_since = 1000.0

@@ -126,6 +126,7 @@ class FakeNode:
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
     fake = FakeNode()
+    monkeypatch.setattr("geo_diloco.cli.start._warn_if_unreachable", lambda info: None)
     module = importlib.import_module("geo_diloco.node")
     loop = types.ModuleType("geo_diloco.training.loop")
     for name in (
@@ -231,7 +232,9 @@ def test_the_nodes_exit_status_is_the_commands(node: FakeNode) -> None:
 
 
 def test_who_can_join_is_told_as_it_is(node: FakeNode) -> None:
-    assert "join from this machine (it listens on loopback only; for others: --host" in run("start", "run.toml").stdout
+    assert "join from this machine (it listens on loopback only; for others: --relay" in run("start", "run.toml").stdout
+    node.info = FounderInfo(http=f"192.0.2.1:31331/{'ab' * 16}")
+    assert "older releases can't use a relay" in run("start", "run.toml").stdout
     node.info = FounderInfo(http="192.0.2.1:31340")
     assert "join from any machine that reaches this one" in run("start", "run.toml").stdout
 
@@ -275,6 +278,12 @@ def test_join_without_training_follows(node: FakeNode) -> None:
 def test_join_without_training_under_an_address_stands_by(node: FakeNode) -> None:
     run("join", LOCAL.to_string(), "--no-train", "--announce", "127.0.0.1:5")
     assert node.calls == [("standby", LOCAL, PeerConfig(announce="127.0.0.1:5"))]
+
+
+def test_join_without_training_behind_a_relay_stands_by(node: FakeNode) -> None:
+    relay = f"relay://{'s' * 32}@127.0.0.1:5"
+    run("join", LOCAL.to_string(), "--no-train", "--relay", relay)
+    assert node.calls == [("standby", LOCAL, PeerConfig(relay=relay))]
 
 
 def test_amend_says_what_is_in_force_since_when(node: FakeNode) -> None:
@@ -418,6 +427,14 @@ def test_a_divergence_is_an_error_that_names_the_record(node: FakeNode) -> None:
 def test_a_bootstrap_cannot_announce_a_port_that_it_does_not_know() -> None:
     with pytest.raises(ConfigError, match="--port 0: --announce needs a fixed port"):
         run("bootstrap", "--port", "0", "--announce", "example.org")
+
+
+@pytest.mark.parametrize(
+    ("flags", "remedy"), [(["--relay"], "add --http-port"), (["--max-up", "1mbit"], "add --relay")]
+)
+def test_a_relay_flag_names_the_flag_that_it_needs(flags: list[str], remedy: str) -> None:
+    with pytest.raises(ConfigError, match=remedy):
+        run("bootstrap", "--port", "0", *flags)
 
 
 @pytest.mark.parametrize("host", ["", "a b"])

@@ -78,6 +78,14 @@ def test_a_thinner_uplink_changes_the_codec_and_then_the_interval() -> None:
     assert "warning: that exceeds 0.1 Mbit/s" in init("--uplink", "100kbit", "--step-seconds", "0.001")[1]
 
 
+def test_the_relays_traffic_is_that_of_both_directions_for_every_learner() -> None:
+    _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1")
+    up, down = re.search(r"needs ([\d.]+) Mbit/s up and ([\d.]+) down", said).groups()
+    each, total = re.search(r"about ([\d.]+) GB an hour for each learner, and ([\d.]+) GB for 4", said).groups()
+    assert float(each) == pytest.approx((float(up) + float(down)) * 3600 / 8000, rel=0.1)
+    assert float(total) == pytest.approx(4 * float(each), rel=0.1)
+
+
 def test_each_fleet_flag_works_alone() -> None:
     plain, said = init("--device", "cpu")
     assert "server" not in said

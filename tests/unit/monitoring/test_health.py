@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from geo_diloco.cli.monitor.status_text import status_lines
 from geo_diloco.cli.monitor.watch import json_line, log_line, screen_text
 from geo_diloco.monitoring.health import CODES, Observation, assess
 from geo_diloco.protocol.reasons import Why
@@ -34,6 +35,15 @@ def pending(seconds):
 
 def damaged(kind, **fields):
     return {"damage": {"kind": kind, "seq": 8, "last_seq": 9, "file": "blobs/abc"} | fields} | waited(90)
+
+
+def relayed(**fields):
+    return {"relay": {"address": "192.0.2.9:31331", "measured_s": 60.0, "limit_bytes_per_s": 10**6} | fields}
+
+
+def older(address):
+    older_peers = [{"peer": B, "version": "0.5.0", "connected": True}]
+    return {"older_peers": older_peers, "election": election(standbys=[seat(C, address=address)])}
 
 
 def losses(*values):
@@ -98,6 +108,16 @@ def status(changes):
         ({"election": election(unreachable=[seat(C)])}, "degraded standby_unreachable"),
         ({"bootstraps": {"count": 1, "silent_since": 1.0}}, "degraded bootstraps_silent"),
         ({"bootstraps": {"count": 0, "silent_since": 1.0}}, "healthy"),
+        (relayed(held_share=0.5, busy_share=0.5), "healthy"),
+        (relayed(held_share=0.9, measured_s=5.0), "healthy"),
+        (relayed(held_share=0.9), "degraded relay_slow"),
+        (relayed(busy_share=0.9), "degraded relay_slow"),
+        (relayed(held_share=0.5) | {"bottleneck": {"code": "egress", "for_s": 900.0}}, "degraded relay_slow"),
+        (relayed() | {"bottleneck": {"code": "egress", "for_s": 900.0}}, "degraded overloaded"),
+        (relayed(problem="the relay does not answer"), "degraded relay_down"),
+        (relayed(problem="the relay does not answer") | learner("away") | waited(90), "stalled relay_down no_learners"),
+        (older(f"192.0.2.9:31331/{C[:32]}"), "degraded relay_unsupported"),
+        (older("192.0.2.9:31340"), "healthy"),
         ({"backup": {"pending_s": 9000}}, "degraded backup_overdue"),
         ({"schedule": {"stop_tokens": 10**400}}, "unknown invalid_status"),
     ],
@@ -105,6 +125,13 @@ def status(changes):
 def test_verdict(changes, expected):
     health = assess(status(changes))
     assert [health.state, *(each.code for each in health.problems)] == expected.split()
+
+
+@pytest.mark.parametrize(("held_share", "verdict"), [(0.0, "is not the bottleneck"), (0.9, "is the bottleneck")])
+def test_the_status_says_whether_the_relay_is_the_bottleneck(held_share, verdict):
+    lines = status_lines(status(relayed(held_share=held_share, bytes_per_s=10**6, peers=[B])), verbose=False)
+    assert f"relay 192.0.2.9:31331 carries 8.00 Mbit/s for this run, and {verdict}" in lines
+    assert [line for line in lines if B[:8] in line and ", relayed" in line]
 
 
 @pytest.mark.parametrize("role", ["follower", "syncer"])

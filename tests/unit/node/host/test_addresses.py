@@ -75,7 +75,8 @@ def test_a_damaged_file_is_named(run_dir: RunDir, kept: bytes) -> None:
 @pytest.mark.parametrize(
     ("host", "announce", "expected"),
     [
-        ("127.0.0.1", "a.example", "listens on 127.0.0.1 only"),
+        (None, "a.example", "listens on 127.0.0.1 only"),
+        ("127.0.0.1", "a.example", ""),
         ("0.0.0.0", "100.64.0.1", "private address"),
         ("::", "[fd00::1]", "private address"),
         ("10.0.0.1", "", "private address"),
@@ -83,8 +84,8 @@ def test_a_damaged_file_is_named(run_dir: RunDir, kept: bytes) -> None:
         ("127.0.0.1", "", ""),
     ],
 )
-def test_an_address_that_others_may_not_reach_is_warned_of(host: str, announce: str, expected: str) -> None:
-    config = PeerConfig(host=host, announce=announce)
+def test_an_address_that_others_may_not_reach_is_warned_of(host: str | None, announce: str, expected: str) -> None:
+    config = said(host=host, announce=announce)
     warning = address_warning(config, http_address(config, 7))
     assert expected in warning and bool(warning) == bool(expected)
 

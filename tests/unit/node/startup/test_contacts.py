@@ -34,7 +34,7 @@ from geo_diloco.protocol.ballots import Elector
 from geo_diloco.protocol.messages import EntryHeader, Found
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.discovery.records import PeerRecord
-from geo_diloco.runtime.net.client import Session, make_session
+from geo_diloco.runtime.net.client import PortClosedError, Session, StalledPathError, make_session
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import Identity
@@ -221,7 +221,7 @@ def test_invalid_contact_is_reported_and_does_not_block_a_valid_one(
     async def go(session: Session) -> None:
         async with peer_at(tmp_path, port) as liar:
             problems = await first_introduction(session, RUN, [liar])
-            assert isinstance(problems, dict) and why in problems[liar]
+            assert isinstance(problems, dict) and why in str(problems[liar])
             async with peer_at(tmp_path, honest()) as good:
                 found = await first_introduction(session, RUN, [liar, good])
                 assert isinstance(found, Introduction) and found.address == good
@@ -236,7 +236,11 @@ def test_each_unreachable_contact_gets_a_reason(tmp_path: Path, monkeypatch: pyt
         async with silent_peer() as silent:
             problems = await first_introduction(session, RUN, [silent, "127.0.0.1:1"])
             assert isinstance(problems, dict)
-            assert problems[silent] == "no answer in 0 s" and "127.0.0.1" in problems["127.0.0.1:1"]
+            assert isinstance(problems[silent], StalledPathError)
+            assert isinstance(problems["127.0.0.1:1"], PortClosedError)
+            assert "may be over" not in join._describe_failures(problems)
+            del problems[silent]
+            assert "may be over" in join._describe_failures(problems)
 
     with_session(go)
 
