@@ -68,12 +68,7 @@ def bootstrap(
     announced_host, announced_port = split_announce(announce)
     if announce and not (announced_port or port):
         raise ConfigError("--port 0: --announce needs a fixed port that others can connect to; set --port")
-    if port and port == http_port:
-        raise ConfigError(f"--http-port {port}: the DHT uses that port (--port); choose another")
-    if relay and http_port is None:
-        raise ConfigError("--relay: the relay uses the HTTP port; add --http-port 31331")
-    if max_up is not None and not relay:
-        raise ConfigError("--max-up: it limits only relayed traffic; add --relay, or leave it out")
+    _check_http_flags(port, http_port, max_up, relay=relay)
     given = {"bootstraps": ",".join(join or ()), "max_up": max_up or RELAY_RATE}
     settings = load_peer_config(given, environment={}, flag_names={"bootstraps": "--join"})
 
@@ -101,6 +96,15 @@ def bootstrap(
 
     load_library()
     asyncio.run(_until_told(serve()))
+
+
+def _check_http_flags(port: int, http_port: int | None, max_up: str | None, *, relay: bool) -> None:
+    if port and port == http_port:
+        raise ConfigError(f"--http-port {port}: the DHT uses that port (--port); choose another")
+    if relay and http_port is None:
+        raise ConfigError("--relay: the relay uses the HTTP port; add --http-port 31331")
+    if max_up is not None and not relay:
+        raise ConfigError("--max-up: it limits only relayed traffic; add --relay, or leave it out")
 
 
 def _print_addresses(maddrs: Sequence[str], urls: Sequence[str], relay: str, *, as_json: bool) -> None:

@@ -97,6 +97,8 @@ def directory_addresses(config: PeerConfig) -> DirectoryAddresses:
     listen, port = listen_maddrs(config.dht_host, config.dht_port)
     announce: tuple[str, ...] = ()
     host = split_announce(config.announce)[0]
+    if config.dht_announce and config.relay:
+        raise ConfigError(f"--dht-announce {config.dht_announce}: a peer behind a relay has no DHT port; leave it out")
     if config.dht_announce:
         outside_host, _, outside_port = config.dht_announce.rpartition(":")
         if not (config.dht_port and (outside_host or host)):
