@@ -32,6 +32,7 @@ from typing import Any
 from benchmarks.support.namespace_links import device_bytes
 from benchmarks.support.namespaces import Namespaces, why_no_namespaces
 from geo_diloco.bench.cases.transfer import BlobPeer, quantile
+from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import Session, make_session, read_small
@@ -41,7 +42,7 @@ from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.urls import url_from_host
+from geo_diloco.runtime.wire.urls import route_of, url_from_address, url_from_host
 
 ROOT = Path(__file__).resolve().parents[1]
 SERVER, CLIENT = 0, 1
@@ -71,14 +72,19 @@ LINKS = {
 # ---- the two ends, each a process in its namespace
 
 
-async def serve(folder: Path, congestion: str, ref: BlobRef) -> None:
-    """Serve until standard input closes, then print the bytes received."""
+async def serve(folder: Path, congestion: str, ref: BlobRef, relay: str) -> None:
+    """Print the URL, serve until standard input closes, then print the bytes received."""
     port = BlobPeer()
     port.announced[ref.digest] = ref
-    server = HttpServer(
-        port, Identity.generate(), _store(folder, ref), bandwidth=BandwidthLimits(congestion=congestion)
-    )
-    print(await server.start("0.0.0.0", 0), flush=True)
+    identity = Identity.generate()
+    server = HttpServer(port, identity, _store(folder, ref), bandwidth=BandwidthLimits(congestion=congestion))
+    if relay:
+        address = RelayAddress.parse(relay)
+        await server.start("127.0.0.1", 0)  # so that the client can't go direct
+        await server.register(address)
+        print(url_from_address(f"{address.endpoint}/{route_of(identity.peer_id)}"), flush=True)
+    else:
+        print(url_from_host(Namespaces.address(SERVER), await server.start("0.0.0.0", 0)), flush=True)
     await asyncio.to_thread(sys.stdin.read)
     print(server.counters.blob_in, flush=True)
     await server.stop()
@@ -148,11 +154,11 @@ class Bench:
         self._ref = BlobStore(self._full).put(os.urandom(link.blob_bytes))
         namespaces.shape(CLIENT, delay_ms=link.round_trip_ms / 2, mbit_per_s=link.mbit_per_s, loss=link.loss)
 
-    def ours(self, direction: str, *, cuts: int = 0) -> dict[str, Any]:
+    def ours(self, direction: str, *, cuts: int = 0, relay: str = "") -> dict[str, Any]:
         """Measure one transfer. `received` counts the bulk bytes that arrived, including an upload's index."""
         with tempfile.TemporaryDirectory(dir=self._folder) as empty:
             theirs, mine = (Path(empty), self._full) if direction == "up" else (self._full, Path(empty))
-            with self._served(theirs) as (server, url):
+            with self._served(theirs, relay) as (server, url):
                 with self._namespaces.inside(CLIENT):
                     client = self._end("dial", mine, "--url", url, "--direction", direction)
                 for number in range(1, cuts + 1):
@@ -168,12 +174,12 @@ class Bench:
             return figures
 
     @contextmanager
-    def _served(self, folder: Path) -> Iterator[tuple[subprocess.Popen[str], str]]:
+    def _served(self, folder: Path, relay: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
         with self._namespaces.inside(SERVER):
-            server = self._end("serve", folder)
+            server = self._end("serve", folder, "--relay", relay)
         try:
             assert server.stdout is not None
-            yield server, url_from_host(Namespaces.address(SERVER), int(server.stdout.readline()))
+            yield server, server.stdout.readline().strip()
         finally:
             server.kill()
             server.wait()
@@ -289,14 +295,14 @@ def main() -> int:
     parser.add_argument("--congestion", default="bbr,cubic")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--json", action="store_true", help="the rows as one object on the last line")
-    for hidden in ("role", "folder", "blob", "url", "direction"):
+    for hidden in ("role", "folder", "blob", "url", "direction", "relay"):
         parser.add_argument(f"--{hidden}", default="", help=argparse.SUPPRESS)
     asked = parser.parse_args()
     if asked.role:
         digest, _, size = asked.blob.partition(":")
         ref = BlobRef(Digest(digest), int(size))
         end = (
-            serve(Path(asked.folder), asked.congestion, ref)
+            serve(Path(asked.folder), asked.congestion, ref, asked.relay)
             if asked.role == "serve"
             else dial(Path(asked.folder), asked.congestion, ref, asked.url, asked.direction)
         )
