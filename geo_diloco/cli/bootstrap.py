@@ -58,10 +58,7 @@ def bootstrap(
         typer.Option(help=f"Limit on relayed traffic, which runs share evenly, or none. [default: {RELAY_RATE}]"),
     ] = None,
 ) -> None:
-    """Host a bootstrap: a stable address through which the peers of any run find each other.
-
-    With --relay, this is the only machine of a run that needs open ports.
-    """
+    """Host a bootstrap: a stable address through which the peers of any run find, or with --relay reach, each other."""
     from geo_diloco.config import is_loopback, load_peer_config, split_announce, state_root
 
     load_peer_config({"host": host, "announce": announce}, environment={})  # validate the addresses as a peer would

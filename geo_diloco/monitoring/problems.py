@@ -26,6 +26,14 @@ PENDING_S = 15.0
 UPLOAD_S = 3600.0
 """How long uploads may hold up a round before the run counts as stalled."""
 _REFORM = "`geo-diloco reform RUN_DIR --electors all-live --force`"
+_CONNECTION_CODES = frozenset(
+    {
+        *("no_syncer", "new_syncer", "no_majority", "disconnected", "commits_blocked", "not_durable"),
+        *("no_learners", "learners_silent", "below_quorum", "overloaded", "slow_uploads", "round_overdue"),
+        *("standby_unreachable", "bootstraps_silent"),
+    }
+)
+"""The problems that a relay's failure causes. Their own remedies would not help."""
 
 REMEDIES = {
     "unreachable": "Check that the founder or a standby is running; `geo-diloco doctor INVITE` tests the connection.",
@@ -99,7 +107,20 @@ def is_election_overdue(status: RunStatus) -> bool:
 
 def find_problems(status: RunStatus) -> Iterator[Problem]:
     """Yield the root cause if the run is delayed, and then risks such as an unreachable standby or a late backup."""
-    yield from _relay_problems(status)
+    found = list(_run_problems(status))
+    if (relay := status.relay) and relay.problem:
+        is_stalled = any(each.severity == "stalled" and each.code in _CONNECTION_CODES for each in found)
+        cause = f"Peer {status.peer[:8]} can't be reached through {relay.address}: {relay.problem}."
+        remedy = printable(relay.remedy[:200])
+        remedy = remedy and f"{remedy[0].upper()}{remedy[1:]}."
+        yield problem("relay_down", "stalled" if is_stalled else "degraded", cause, remedy)
+        found = [each for each in found if each.code not in _CONNECTION_CODES]
+    elif texts := bottleneck_texts(status):
+        yield problem("relay_slow", "degraded", *texts)
+    yield from found
+
+
+def _run_problems(status: RunStatus) -> Iterator[Problem]:
     checks = (_follower_problem, _disk_problem) if status.role != "syncer" else _SYNCER_CHECKS
     if cause := next(filter(None, (check(status) for check in (damage_problem, *checks))), None):
         yield cause
@@ -114,17 +135,6 @@ def find_problems(status: RunStatus) -> Iterator[Problem]:
         yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
     if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:
         yield problem("backup_overdue", "degraded", f"No backup has succeeded for {duration_text(backup.pending_s)}.")
-
-
-def _relay_problems(status: RunStatus) -> Iterator[Problem]:
-    if (relay := status.relay) and relay.problem:
-        is_stalled = status.activity.idle_s > _patience_s(status)
-        cause = f"Peer {status.peer[:8]} can't be reached through {relay.address}: {relay.problem}."
-        remedy = printable(relay.remedy[:200])
-        remedy = remedy and f"{remedy[0].upper()}{remedy[1:]}."
-        yield problem("relay_down", "stalled" if is_stalled else "degraded", cause, remedy)
-    elif texts := bottleneck_texts(status):
-        yield problem("relay_slow", "degraded", *texts)
     if names := ", ".join(peer[:8] for peer in peers_too_old(status)[:4]):
         cause = f"Peers {names} are too old to use a relay, so they could not follow a failover to a relayed standby."
         yield problem("relay_unsupported", "degraded", cause)

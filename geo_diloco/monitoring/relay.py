@@ -19,7 +19,8 @@ def bottleneck_texts(status: RunStatus) -> tuple[str, str] | None:
     if relay is None or relay.measured_s < MEASURED_S_MIN:
         return None
     held_max = SATURATED_SHARE if status.bottleneck is None else HELD_SHARE_OVERLOADED
-    interval = "lengthen the interval with `geo-diloco amend RUN_DIR --set interval_steps=N`"
+    steps = (status.bottleneck and status.bottleneck.interval_steps) or "N"
+    interval = f"lengthen the interval with `geo-diloco amend RUN_DIR --set interval_steps={steps}`"
     if relay.held_share >= held_max:
         cause = (
             f"The relay's limit of {_mbit(relay.limit_bytes_per_s)} holds this run back "

@@ -26,6 +26,7 @@ from geo_diloco.runtime.wire.invite_source import INVITE_VARIABLE
 
 TERM_S = 3600.0
 """Seconds after which a leaving standby is killed. It normally exits once its last snapshot is written or stalls."""
+FOLLOW_S = 3.0
 LEARNER_ONLY_SETTINGS = {name for name, setting in SETTINGS.items() if setting.scope == "learner"}
 SHARED_SETTINGS = {name for name, setting in SETTINGS.items() if setting.scope == "both"}
 RATES = {name for name in SHARED_SETTINGS if SETTINGS[name].unit == "rate"}
@@ -74,6 +75,22 @@ def _text(name: str, value: object) -> str:
     return ",".join(value) if isinstance(value, tuple) else str(value)
 
 
+def follow_console(console: Path, offset: int, log: EventLog) -> int:
+    """Repeat the standby's lines about its relay from `offset` on, and limit the file's size. Return the new offset."""
+    with console.open("rb") as file:
+        file.seek(offset)
+        lines, newline, _ = file.read(LOG_SEGMENT_BYTES).rpartition(b"\n")
+        size = file.seek(0, os.SEEK_END)
+    for line in lines.decode("utf-8", "replace").splitlines():
+        topic, _, text = line.partition(": ")
+        if topic == "relay":
+            log.note("standby's relay", text)
+    if size > LOG_SEGMENT_BYTES:  # its log.jsonl has the same lines
+        os.truncate(console, 0)
+        return 0
+    return offset + len(lines) + len(newline)
+
+
 class Sidecar:
     """Starts and stops the standby process. The creating thread must outlive it; `request_leave` is signal-safe."""
 
@@ -86,6 +103,7 @@ class Sidecar:
         environment = {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
         watchdog_command = [sys.executable, "-I", "-S", str(Path(watchdog.__file__)), str(os.getpid()), "", str(TERM_S)]
         with (folder / "console.log").open("ab") as console:
+            offset = console.tell()
             self._process = subprocess.Popen(
                 [*watchdog_command, *command, "--run-dir", str(folder)],
                 stdin=subprocess.PIPE,
@@ -96,16 +114,15 @@ class Sidecar:
             )
         where = f"at {config.announce}" if config.announce else "through the relay"
         log.note("standby", f"beside this learner a standby can take over, {where}; its files: {folder}")
-        threading.Thread(target=self._wait, args=(folder / "console.log",), name="standby", daemon=True).start()
+        threading.Thread(target=self._wait, args=(folder / "console.log", offset), name="standby", daemon=True).start()
 
-    def _wait(self, console: Path) -> None:
-        """Watch the standby process: limit the size of its console log, and warn if it exits unexpectedly."""
+    def _wait(self, console: Path, offset: int) -> None:
+        """Watch the standby process: follow its console log from `offset`, and warn if it exits unexpectedly."""
         while (status := self._process.poll()) is None:
             with contextlib.suppress(OSError):
-                if console.stat().st_size > LOG_SEGMENT_BYTES:  # its log.jsonl has the same lines
-                    os.truncate(console, 0)
+                offset = follow_console(console, offset, self._log)
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(60)
+                self._process.wait(FOLLOW_S)
         if not self._is_leaving:
             text = f"this learner's standby exited (exit status {status}): see console.log in its folder"
             self._log.note("standby", text, level="warning")

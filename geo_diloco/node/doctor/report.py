@@ -43,7 +43,7 @@ FIXES = {
     "inbound-loopback": "pass --host 0.0.0.0",
     "inbound-port-closed": "allow that TCP port in the firewall and forward it on the router",
     "inbound-address-wrong": "pass --announce with the address and port at which others reach this machine",
-    "inbound-relay-failed": "try again later, or use another relay",
+    "inbound-relay-failed": "check that the bootstrap runs with --relay and that its --http-port is open",
     "model-unavailable": "install the run's model code, or join from the owner's training script",
     "memory-low": "free some memory or use a larger machine",
     "disk-low": "free some space or choose another --run-dir",

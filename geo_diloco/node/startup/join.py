@@ -324,6 +324,8 @@ def _describe_failures(problems: dict[str, Exception]) -> str:
         return f"{waiting}: no contacts are stored; --contact HOST:PORT names one"
     if all(isinstance(each, PortClosedError) for each in problems.values()):
         waiting += ", which may be over"
+        if all(map(is_loopback, problems)):
+            waiting += " or on another machine (this invite works only on the founder's)"
     telling_first = sorted(problems.values(), key=lambda each: (not isinstance(each, StalledPathError), str(each)))
     reasons = "; ".join(map(str, telling_first[:REASONS_MAX]))
     return f"{waiting}: no known address answers ({len(problems)} asked): {reasons}"

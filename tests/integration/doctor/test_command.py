@@ -46,7 +46,7 @@ def test_a_crashing_torch_and_a_silent_peer(tmp_path: Path) -> None:
     report = json.loads(done.stdout)
     assert (done.returncode, report["ok"]) == (1, False)
     assert done.stderr and all(line.startswith("waiting for ") for line in done.stderr.splitlines())
-    assert [each["code"] for each in report["findings"]] == ["install-broken", "syncer-unreachable"]
+    assert [each["code"] for each in report["findings"]] == ["install-broken", "syncer-path-stalled"]
     assert "importing torch" in report["findings"][0]["detail"]
     assert [each["check"] for each in report["checks"]] == list(CHECKS)
     assert "hunter2" not in done.stdout and invite not in done.stdout

@@ -41,6 +41,9 @@ def relayed(**fields):
     return {"relay": {"address": "192.0.2.9:31331", "measured_s": 60.0, "limit_bytes_per_s": 10**6} | fields}
 
 
+RELAY_DOWN = relayed(problem="the relay does not answer")
+
+
 def older(address):
     older_peers = [{"peer": B, "version": "0.5.0", "connected": True}]
     return {"older_peers": older_peers, "election": election(standbys=[seat(C, address=address)])}
@@ -114,8 +117,10 @@ def status(changes):
         (relayed(busy_share=0.9), "degraded relay_slow"),
         (relayed(held_share=0.5) | {"bottleneck": {"code": "egress", "for_s": 900.0}}, "degraded relay_slow"),
         (relayed() | {"bottleneck": {"code": "egress", "for_s": 900.0}}, "degraded overloaded"),
-        (relayed(problem="the relay does not answer"), "degraded relay_down"),
-        (relayed(problem="the relay does not answer") | learner("away") | waited(90), "stalled relay_down no_learners"),
+        (RELAY_DOWN | {"bootstraps": {"count": 1, "silent_since": 1.0}}, "degraded relay_down"),
+        (RELAY_DOWN | learner("away"), "stalled relay_down"),
+        (RELAY_DOWN | {"role": "follower", "election": election(role="peer")}, "stalled relay_down"),
+        (RELAY_DOWN | {"disk_full": "1 MB left"}, "stalled disk_full relay_down"),
         (older(f"192.0.2.9:31331/{C[:32]}"), "degraded relay_unsupported"),
         (older("192.0.2.9:31340"), "healthy"),
         ({"backup": {"pending_s": 9000}}, "degraded backup_overdue"),
@@ -125,6 +130,11 @@ def status(changes):
 def test_verdict(changes, expected):
     health = assess(status(changes))
     assert [health.state, *(each.code for each in health.problems)] == expected.split()
+
+
+def test_a_slow_relays_remedy_has_the_interval_that_would_fit():
+    (found,) = assess(status(relayed(held_share=0.9) | {"bottleneck": {"interval_steps": 96}})).problems
+    assert "interval_steps=96`" in found.remedy
 
 
 @pytest.mark.parametrize(("held_share", "verdict"), [(0.0, "is not the bottleneck"), (0.9, "is the bottleneck")])

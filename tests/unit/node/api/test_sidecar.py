@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import io
 from pathlib import Path
 
 import pytest
 
+from geo_diloco.common.observability import LOG_SEGMENT_BYTES, EventLog
 from geo_diloco.config import PeerConfig, load_peer_config, peer_config_from
-from geo_diloco.node.api.sidecar import LEARNER_ONLY_SETTINGS, RATES, SIZES, learner_settings, standby_environment
+from geo_diloco.node.api.sidecar import (
+    LEARNER_ONLY_SETTINGS,
+    RATES,
+    SIZES,
+    follow_console,
+    learner_settings,
+    standby_environment,
+)
 from tests.support.node.invites import MADDR
 
 CONFIG = peer_config_from(
@@ -56,6 +65,8 @@ def test_every_setting_that_is_not_about_training_gets_there(name: str) -> None:
         "port": 1,
         "dht_host": "0.0.0.0",
         "dht_port": 2,
+        "dht_announce": "40002",
+        "relay": f"relay://{'s' * 32}@relay.example:31331",
         "bootstraps": (MADDR,),
         "contacts": ("192.0.2.7:31340",),
         "data_dir": Path("texts"),
@@ -100,3 +111,15 @@ def test_the_learner_dials_out_only_and_leaves_the_vote_to_the_standby() -> None
     assert (own.device, own.save_every_s, own.pace_ms) == ("cuda", 3.0, 30)
     assert (own.data_dir, own.bootstraps) == (Path("texts"), (MADDR,))
     assert own.contacts == CONFIG.contacts
+
+
+def test_the_learner_repeats_what_its_standby_says_about_the_relay(tmp_path):
+    console = tmp_path / "console.log"
+    shown = io.StringIO()
+    log = EventLog(stream=shown)
+    console.write_text("relay: accepting\nrun: 3% done\nrelay: refu")
+    offset = follow_console(console, 0, log)
+    with console.open("a") as file:
+        file.write("sed\n" + "x" * LOG_SEGMENT_BYTES)
+    assert follow_console(console, offset, log) == console.stat().st_size == 0
+    assert shown.getvalue() == "standby's relay: accepting\nstandby's relay: refused\n"

@@ -240,7 +240,7 @@ def test_each_unreachable_contact_gets_a_reason(tmp_path: Path, monkeypatch: pyt
             assert isinstance(problems["127.0.0.1:1"], PortClosedError)
             assert "may be over" not in join._describe_failures(problems)
             del problems[silent]
-            assert "may be over" in join._describe_failures(problems)
+            assert "may be over or on another machine" in join._describe_failures(problems)
 
     with_session(go)
 
