@@ -9,9 +9,7 @@ from pathlib import Path
 
 from geo_diloco.config.peer import state_root
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import RunId, run_id_from_bytes
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.manifest import RunId
 
 
 def register_folder(root: Path) -> None:
@@ -31,17 +29,6 @@ def known_folders() -> list[Path]:
     runs = state_root() / "runs"
     found = {each.resolve() for each in (*runs.glob("*"), *runs.glob("*/peer-*"), *state_root().glob("folders/*"))}
     return sorted(each for each in found if os.path.isfile(each / "manifest.json"))
-
-
-def local_server_urls(run: RunId, *, without: str) -> list[str]:
-    """Return where the run's founder and standbys last listened on this machine, leaving out the peer `without`."""
-    urls = []
-    with suppress(OSError, ConfigError):
-        for folder in map(RunDir, known_folders()):
-            ports = read_ports(folder)
-            if ports.url and ports.peer not in ("", without) and run_id_from_bytes(folder.manifest.read_bytes()) == run:
-                urls.append(ports.url)
-    return urls
 
 
 def record_export(run: RunId, commit: int) -> None:

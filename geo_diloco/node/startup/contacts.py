@@ -17,9 +17,11 @@ from pathlib import Path
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import default_root, is_loopback, manifest_from_bytes
-from geo_diloco.errors import ManifestError, RemoteProtocolError, TransferError
-from geo_diloco.manifest import PeerId, RunId
+from geo_diloco.errors import ConfigError, ManifestError, RemoteProtocolError, TransferError
+from geo_diloco.manifest import PeerId, RunId, run_id_from_bytes
+from geo_diloco.node.host.registry import known_folders
 from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.host.settings import read_ports
 from geo_diloco.node.search import all_answers, fetch_authority, first_answer, try_peer
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.net.client import Session, explain_timeout, fetch_contacts, fetch_manifest
@@ -124,6 +126,17 @@ class Introduction:
     @property
     def url(self) -> str:
         return url_from_address(self.address)
+
+
+def local_server_urls(run: RunId, *, without: str) -> list[str]:
+    """Return where the run's founder and standbys last listened on this machine, leaving out the peer `without`."""
+    urls = []
+    with suppress(OSError, ConfigError):
+        for folder in map(RunDir, known_folders()):
+            ports = read_ports(folder)
+            if ports.url and ports.peer not in ("", without) and run_id_from_bytes(folder.manifest.read_bytes()) == run:
+                urls.append(ports.url)
+    return urls
 
 
 async def first_introduction(

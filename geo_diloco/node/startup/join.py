@@ -37,7 +37,7 @@ from geo_diloco.node.host.context import NEEDED_ROLES, NodeContext
 from geo_diloco.node.host.credentials import save_credential
 from geo_diloco.node.host.finished import finished_message, folders_of
 from geo_diloco.node.host.preflight import check_assets
-from geo_diloco.node.host.registry import local_server_urls, register_folder
+from geo_diloco.node.host.registry import register_folder
 from geo_diloco.node.host.resources import Role
 from geo_diloco.node.host.rundir import RunDir, joined_snapshot
 from geo_diloco.node.host.settings import (
@@ -60,7 +60,7 @@ from geo_diloco.node.search import (
 )
 from geo_diloco.node.startup.assets import Downloader, check_download
 from geo_diloco.node.startup.base_model import fetch_base
-from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_introduction
+from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_introduction, local_server_urls
 from geo_diloco.node.startup.donors import check_contents, check_donated
 from geo_diloco.node.startup.download import SnapshotDownload, blobs_of, interrupted_snapshot, should_resume
 from geo_diloco.node.startup.repair import open_chain
