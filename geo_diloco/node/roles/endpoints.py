@@ -143,6 +143,10 @@ class Endpoints:
             await self._server.register(relay, partial(self._log_relay, relay.endpoint))
         return bound
 
+    def relay_problem(self) -> str:
+        relay = self._server.relay_status()
+        return relay.problem if relay else ""
+
     def _log_relay(self, endpoint: str, failure: ConnectError | None) -> None:
         if failure is None:
             self._ctx.log.note("relay", f"accepting connections through the relay at {endpoint}")

@@ -101,6 +101,7 @@ class ListeningNode(Node):
         maddrs = self._directory.visible_maddrs
         write_ports(ctx.run_dir, http=port, host=listen_host(config), maddrs=maddrs, peer=ctx.identity.peer_id)
         self._build(describe_machine(self._endpoints.address))
+        self.progress.relay_problem = self._endpoints.relay_problem
         await self._begin()
         proof = self.compactor.proof
         rollback = RollbackHandler(ctx, self.driver, self._syncer.put_update, lambda: self._evaluation.has_diverged)

@@ -57,6 +57,8 @@ class ProgressLogger:
         self._commits = -1
         """The commit count at the last periodic line."""
         self._has_logged_first_commit = False
+        self.relay_problem: Callable[[], str] = lambda: ""
+        """Returns why this peer is not registered at its relay, if it has one."""
         self.num_rounds = 0
         """The rounds that merged this learner's work since this process started."""
 
@@ -121,6 +123,8 @@ class ProgressLogger:
 
     def _text(self, status: PeerStatus) -> str:
         run = f"{status.progress:.0%} of the run is done, {_plural(status.num_commits, 'commit')}"
+        if problem := self.relay_problem():
+            return f"{run}; only this peer's own network can reach it, because {problem}"
         if self._serves:
             parts = (run, self._learners_text(status), self._loss_text(status), self._stall_text(status))
             return "; ".join(filter(None, parts))

@@ -99,7 +99,8 @@ class FallbackDirectory(Directory):
                     break
         finally:
             await _cancel(requests)
-        if len(problems) == len(requests):
+        is_outage_known = self.silent_since is not None
+        if len(problems) == len(requests) and not is_outage_known:
             self._report_status(f"no bootstrap answers over HTTP: {'; '.join(sorted(problems))}")
         return merge_records(found, run)
 

@@ -212,3 +212,11 @@ def test_the_loss_of_discarded_weights_is_not_logged(tmp_path, rollback, is_show
     peer = Peer(tmp_path)
     peer.serves, peer.ledger.heads = True, [SimpleNamespace(rollback=rollback)]
     assert ("held-out loss 2.5000" in peer.poll(FIRST_S)[-1]) == is_shown
+
+
+def test_a_server_without_its_relay_says_so_instead_of_asking_for_learners(tmp_path):
+    peer = Peer(tmp_path)
+    peer.serves = True
+    peer.logger.relay_problem = lambda: "the relay does not answer"
+    (line,) = peer.poll(FIRST_S)
+    assert line.endswith("because the relay does not answer")
