@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+from geo_diloco.common.observability import size_text
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.protocol.sharing import STEPS_ENOUGH, is_short
 from geo_diloco.training.capacity import ALONE_SECONDS_MAX, LOAD_MAX, MEASURED_LEARNERS_MAX, SERVER_CORES, ServerPlan
@@ -42,10 +43,12 @@ def relay_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
     mbit = recipe.mbit(manifest.codec_up, seconds) + recipe.mbit(manifest.codec_down, seconds)
     gigabytes = mbit / 8000 * 3600
     learners = recipe.learners if recipe.learners > 1 else _FLEET_SIZES[-1]
-    return [
-        f"relay: if the run uses one, it sends about {gigabytes:,.2f} GB an hour for each learner, and "
-        f"{learners * gigabytes:,.1f} GB for {learners:,}."
-    ]
+    alone = f"relay: if the run uses one, it sends about {gigabytes:,.2f} GB an hour for one learner"
+    speedup = recipe.guess_merge_speedup(learners)
+    if speedup == 1:
+        return [f"{alone}, and {learners * gigabytes:,.1f} GB for {learners:,}."]
+    total = size_text(round(1e9 * gigabytes * speedup * recipe.guess_seconds(1, seconds) / 3600))
+    return [f"{alone}.", f"{learners:,} learners merge more often, and need about {total} for the whole run."]
 
 
 def fleet_lines(plan: ServerPlan, start: ServerPlan) -> list[str]:

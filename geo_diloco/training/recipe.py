@@ -28,7 +28,7 @@ from geo_diloco.manifest import (
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, fallbacks, with_codec_defaults
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.numerics.fragments import named_trainable
-from geo_diloco.protocol.sharing import STEPS_ENOUGH, total_steps
+from geo_diloco.protocol.sharing import INTERVAL_MIN, MERGES_ENOUGH, STEPS_ENOUGH, is_short, step_share, total_steps
 from geo_diloco.training.chat.sizing import choose_length
 from geo_diloco.training.chat.template import BUILT_IN
 from geo_diloco.training.corpus import list_files
@@ -136,6 +136,17 @@ class Recipe:
     def guess_seconds(self, learners: int, step_seconds: float) -> float:
         """Estimate how long equal learners take to train the budget."""
         return total_steps(self.manifest.rules()) * step_seconds / learners
+
+    def guess_merge_speedup(self, learners: int) -> float:
+        """Estimate how much more often equal learners merge than one does, if their links are fast enough."""
+        rules = self.manifest.rules()
+        if self.adaptive_manifest().adaptive is None or not is_short(rules, learners):
+            return 1.0
+        step = max(step_share(rules, 1 / learners), 1 / self.manifest.data.batch_size)
+        steps = total_steps(rules) / (learners * step)
+        longest = self.manifest.sync.interval_steps
+        interval = min(longest, max(INTERVAL_MIN, round(steps / MERGES_ENOUGH)))
+        return longest / (interval * step)
 
     def mbit(self, codec: CodecSpec, step_seconds: float) -> float:
         """Estimate one learner's traffic in the direction that uses `codec`, in Mbit/s."""

@@ -81,9 +81,16 @@ def test_a_thinner_uplink_changes_the_codec_and_then_the_interval() -> None:
 def test_the_relays_traffic_is_that_of_both_directions_for_every_learner() -> None:
     _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1")
     up, down = re.search(r"needs ([\d.]+) Mbit/s up and ([\d.]+) down", said).groups()
-    each, total = re.search(r"about ([\d.]+) GB an hour for each learner, and ([\d.]+) GB for 4", said).groups()
+    each, total = re.search(r"about ([\d.]+) GB an hour for one learner, and ([\d.]+) GB for 4", said).groups()
     assert float(each) == pytest.approx((float(up) + float(down)) * 3600 / 8000, rel=0.1)
     assert float(total) == pytest.approx(4 * float(each), rel=0.1)
+
+
+def test_the_relays_traffic_counts_the_shorter_interval_of_a_fleet() -> None:
+    manifest, said = init("--model", "tiny", "--data", CORPUS, "--step-seconds", "0.01", "--uplink", "9gbit")
+    hourly, total = re.search(r"([\d.]+) GB an hour for one learner.\n8 learners .* about ([\d.]+) MB", said).groups()
+    hours_alone = 0.01 * manifest.stop.tokens / manifest.rules().tokens_per_step / 3600
+    assert float(total) / 1000 > 2 * float(hourly) * hours_alone > 0
 
 
 def test_each_fleet_flag_works_alone() -> None:
