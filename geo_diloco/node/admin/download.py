@@ -92,6 +92,9 @@ async def download(
                 problem = f"the download failed: {error}"
                 log.note("export", problem, level="warning")
                 continue
+            if status.get("role") != "syncer" and not status.get("finished"):
+                problem = "the peer that answered is not the syncer, and may be behind"
+                log.note("export", f"{problem}; if another peer took over, export its folder", level="warning")
             folder.manifest.write_bytes(syncer.manifest.canonical_bytes())
             folder.summary.write_text(json.dumps(status))  # its losses go into the model card
             for name, blob in assets.items():

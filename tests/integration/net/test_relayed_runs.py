@@ -85,6 +85,18 @@ def test_a_run_behind_routers_survives_its_founder_and_a_restart_of_the_relay(ma
     assert not [log.name for log in run.root.rglob("*log*") if secret in log.read_text() and log.stem != "bootstrap"]
 
 
+def test_an_export_warns_if_only_a_deposed_founder_answers(make_run):
+    run = make_run("founder", "standby-1", "standby-2", "tool")
+    run.start_founder("--relay", run.relay)
+    for number in (1, 2):
+        run.start_standby(number, "--relay", run.relay)
+    run.wait(lambda: len(run.election("standby-1").get("roster", ())) == 3, "three electors")
+    assert "may be behind" not in run.tool("export", "--to", str(run.root / "first"))
+    run.kill(*run.folders())
+    run.start_founder()
+    assert "may be behind" in run.tool("export", "--to", str(run.root / "second"))
+
+
 def test_the_invite_outlives_a_restart_and_a_new_address_of_the_founder(make_run):
     run = make_run("founder", "learner-1")
     run.start_founder("--relay", run.relay)
