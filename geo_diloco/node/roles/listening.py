@@ -217,12 +217,13 @@ class ListeningNode(Node):
         peers = [elector.peer for elector in self.core.election.roster]
 
         def is_open() -> bool:
-            return self.core.serves or self._why_finished() is not None or self.failure is not None
+            has_syncer = self.core.serves or self._followed is not None  # the only elector may elect a standby
+            return has_syncer or self._why_finished() is not None or self.failure is not None
 
         if self.ctx.loaded is not None and peers != [self.ctx.identity.peer_id]:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FIND_S):
-                    await self.driver.wait_until(lambda: is_open() or self._followed is not None)
+                    await self.driver.wait_until(is_open)
             return
 
         while not is_open():
