@@ -29,6 +29,7 @@
     ├── BlobError                  GD-401  bytes that don't match their digest, or aren't there
     ├── LayoutError                GD-402  two models whose fragment layouts differ
     ├── DigestMismatch             GD-403  a state that should be bit-identical is not
+    │   └── ArithmeticMismatch     GD-406  this machine computes other bits than its peers
     ├── TapeError                  GD-404  a tape that can't be read or that diverges
     └── SimulationError            GD-405  a simulated run broke an invariant
 
@@ -259,6 +260,12 @@ class DigestMismatch(GeoDilocoError):
     """A fragment's digest differs from the digest that the commit records."""
 
     code = "GD-403"
+
+
+class ArithmeticMismatch(DigestMismatch):
+    """This machine decodes or applies a known update to other bits than its peers."""
+
+    code = "GD-406"
 
 
 class TapeError(GeoDilocoError):

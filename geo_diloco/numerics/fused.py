@@ -10,6 +10,7 @@ both. Norms, cosines and the merged gradient may differ in rounding, and only th
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -37,6 +38,7 @@ Piece = tuple[slice, "Chunk"]
 
 ELEMENTS_MIN = 1 << 20
 """The smallest fragment for which the kernels are used. NumPy merges a smaller one within tens of milliseconds."""
+CODEC_NAMES: Final = ("int4", "sparse")
 _EMPTY: Final[Floats] = np.empty(0, dtype=np.float32)
 _NO_GAPS: Final = np.frombuffer(b"", dtype=np.uint8)
 _NO_STARTS: Final = np.empty((0, 3), dtype=np.int32)
@@ -44,7 +46,13 @@ _NO_STARTS: Final = np.empty((0, 3), dtype=np.int32)
 
 def handles(frame: codec.Bytes, num_elements: int) -> bool:
     """Return whether the kernels decode this frame. Raises FrameError if the header of a large frame is invalid."""
-    return num_elements >= ELEMENTS_MIN and codec.inspect(frame).codec in ("int4", "sparse")
+    return num_elements >= ELEMENTS_MIN and codec.inspect(frame).codec in CODEC_NAMES
+
+
+def disable() -> None:
+    """Make this process use the NumPy code for fragments of every size."""
+    global ELEMENTS_MIN
+    ELEMENTS_MIN = sys.maxsize
 
 
 @dataclass(frozen=True, slots=True)

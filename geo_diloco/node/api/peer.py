@@ -37,6 +37,7 @@ from geo_diloco.node.startup.data import PeerData
 from geo_diloco.node.startup.join import enter
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.numerics.fragments import Layout
+from geo_diloco.numerics.selfcheck import check_arithmetic, check_kernels
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.discovery.dht import load_library
@@ -310,6 +311,7 @@ class Peer:
             The learner. Call its `step` after every optimizer step.
 
         Raises:
+            ArithmeticMismatch: If this machine computes other bits than its peers.
             LayoutError: If the model's parameters differ from the run's.
             ModelError: If the checkpoint does not fit the model and optimizer.
             RefusedError: If the run does not admit this peer.
@@ -573,6 +575,7 @@ class Peer:
 
     def _begin(self, layout: Layout, device: str) -> InitialState:
         node = self._joined
+        self._check_arithmetic(layout)
         with disk_failures(self._run_dir.root):
             initial = self._thread.wait(node.start(layout, trains=True, device=device), check=self._check)
         handler = node.learner
@@ -595,6 +598,12 @@ class Peer:
     def _check_device(self, used: torch.device | None = None) -> None:
         if (warning := device_warning(self._config.device, self.device, used)) is not None:
             self._log.note("device", warning, level="warning")
+
+    def _check_arithmetic(self, layout: Layout) -> None:
+        check_arithmetic()
+        if not check_kernels((self.manifest.codec_up, self.manifest.codec_down), max(layout.num_elements)):
+            text = "the compiled kernels give wrong results on this machine, so this learner uses slower NumPy code"
+            self._log.note("arithmetic", text, level="warning")
 
     def _cursor(self) -> int:
         if self._stream is not None:
