@@ -33,8 +33,16 @@ def has_native_bfloat16(device: torch.device) -> bool:
         return bool(module.is_bf16_supported(including_emulation=False))
 
 
+def uses_main_memory(device: torch.device) -> bool:
+    """Return whether tensors on the device take main memory, as with the unified memory of Apple silicon."""
+    return device.type in ("cpu", "mps")
+
+
 def free_memory(device: torch.device) -> int:
-    """Return the bytes that this process can still allocate on an accelerator, including those in its own cache."""
+    """Return the bytes that this process can still allocate on an accelerator, including those in its own cache.
+
+    For MPS this is only Metal's limit for one process, and less main memory may be free.
+    """
     module = device_module(device)
     if device.type == "mps":
         return int(module.recommended_max_memory() - module.current_allocated_memory())

@@ -30,6 +30,7 @@ from geo_diloco.node.host.resources import (
     role_needs,
 )
 from geo_diloco.numerics.fragments import Layout
+from geo_diloco.training.devices import uses_main_memory
 
 
 def check_capacity(config: PeerConfig, manifest_text: str, folder: Path, *, trains: bool) -> Iterator[CheckResult]:
@@ -93,7 +94,7 @@ def _check_resources(
     try:
         if "learner" in processes:
             plan = fit_learner(manifest, layout, processes["learner"])
-            memory += plan.needed_bytes * plan.work.on_cpu
+            memory += plan.needed_bytes * uses_main_memory(pick_device(processes["learner"].device))
             choices += f"; training {plan}"
     except (ConfigError, ResourceError) as exc:
         results = {"memory": finding_from("memory-low", exc), **results}

@@ -17,7 +17,8 @@ from geo_diloco.node.host.hardware import pick_device, pick_dtype
 from geo_diloco.node.host.memory import memory_remedy
 from geo_diloco.node.host.training_memory import ModelMemory, Workload
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.training.devices import free_memory
+from geo_diloco.training.devices import free_memory, uses_main_memory
+from geo_diloco.training.models.frozen import has_quantizer
 
 USABLE_SHARE = 0.9
 """The fraction of free memory that a plan may use, if any fits. The rest is for fragmentation and kernel workspaces."""
@@ -62,7 +63,7 @@ class TrainingPlan:
 def fit_learner(manifest: RunManifest, layout: Layout, config: PeerConfig) -> TrainingPlan:
     """Fill in the choices that `config` leaves open. Raises ResourceError if none fits, or ConfigError."""
     device = pick_device(config.device)
-    free = _host_budget(manifest, layout, config) if device.type == "cpu" else free_memory(device)
+    free = _budget(manifest, layout, config, device)
     plan = choose_plan(manifest, layout, config, device, free)
     if plan.fits or not config.resource_check:
         return plan
@@ -87,7 +88,8 @@ def choose_plan(
     if config.quantize_base and not can_quantize:
         why = "--parallel fsdp shards the base instead" if manifest.model.lora else "this run trains all weights"
         raise ConfigError(f"--quantize-base: {why}", remedy="leave it out")
-    for quantized in (config.quantize_base,) if "quantize_base" in given or not can_quantize else (False, True):
+    is_open = can_quantize and "quantize_base" not in given and has_quantizer()
+    for quantized in (False, True) if is_open else (config.quantize_base,):
         works = _workloads(replace(base, quantized=quantized), config, manifest.data.sequence_length)
         plans = [TrainingPlan(name, work, memory.training_bytes(work), free_bytes) for work in works]
         smallest = min(plans, key=lambda plan: plan.needed_bytes)
@@ -111,6 +113,14 @@ def _workloads(base: Workload, config: PeerConfig, sequence_length: int) -> Iter
         yield from (replace(base, micro_batch=size, checkpointing=checkpointing) for size in sizes)
 
 
+def _budget(manifest: RunManifest, layout: Layout, config: PeerConfig, device: torch.device) -> int:
+    """Return the memory that one rank's training may take on the device."""
+    if not uses_main_memory(device):
+        return free_memory(device)
+    host = _host_budget(manifest, layout, config)
+    return host if device.type == "cpu" else min(host, free_memory(device))
+
+
 def _host_budget(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:
     """Return the main memory that is left for one rank's training."""
     node = resources.host_bytes(manifest, layout, "learner", config)
@@ -123,7 +133,7 @@ def _remedy(manifest: RunManifest, layout: Layout, config: PeerConfig, device: t
     if (unrestricted := choose_plan(manifest, layout, open_config, device, plan.free_bytes)).fits:
         return f"it fits with {unrestricted.flags()}"
     memory, work = ModelMemory(manifest, layout), unrestricted.work
-    if device.type == "cpu":
+    if uses_main_memory(device) and (device.type == "cpu" or plan.needed_bytes <= free_memory(device)):
         unlimited = _host_budget(manifest, layout, config.model_copy(update={"max_memory": 0}))
         total = plan.needed_bytes + config.max_memory - plan.free_bytes
         remedies = [
@@ -133,10 +143,16 @@ def _remedy(manifest: RunManifest, layout: Layout, config: PeerConfig, device: t
     else:
         remedies = [f"use a device with over {size_text(unrestricted.needed_bytes)} free"]
         counts = [count for count in (2, 4, 8, 16, 32, 64) if count >= work.ranks]
+    if device.type == "mps":  # it has no collectives
+        counts = []
     for count in counts:
         if memory.training_bytes(replace(work, ranks=count, is_sharded=True, quantized=False)) <= plan.free_bytes:
             remedies.append(f"use --parallel fsdp on {count} ranks")
             break
+    if manifest.model.lora and not work.is_sharded and not has_quantizer():
+        four_bits = open_config.model_copy(update={"quantize_base": True})
+        if choose_plan(manifest, layout, four_bits, device, plan.free_bytes).fits:
+            remedies.append("run `pip install bitsandbytes` for a 4-bit base")
     if manifest.model.pretrained and not (manifest.model.lora or manifest.model.from_scratch):
         remedies.append("ask the owner for a run with --lora")
     return ", ".join(remedies)

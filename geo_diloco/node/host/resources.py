@@ -23,7 +23,7 @@ from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.chain.plausibility import CREDIT_FACTOR
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 from geo_diloco.runtime.cgroups import num_processors
-from geo_diloco.training.devices import free_memory
+from geo_diloco.training.devices import free_memory, uses_main_memory
 from geo_diloco.training.distributed.group import launched_ranks
 from geo_diloco.training.lifecycle.memory import local_part
 from geo_diloco.training.models.bounds import MemoryShortageError
@@ -274,12 +274,17 @@ def check_script(manifest: RunManifest, layout: Layout, config: PeerConfig, mode
     parts = [(local_part(each), each.requires_grad) for each in model.parameters()]
     held = sum(part.nbytes for part, _ in parts if part.device == device)
     needed = sum(part.nbytes + 4 * part.numel() * (part.element_size() < 4) for part, trains in parts if trains)
-    if on_cpu := device.type == "cpu":
+    on_cpu = device.type == "cpu"
+    if uses_main_memory(device):
         check_limits(manifest, layout, "learner", config, training_bytes=held + needed)
         free = (available_memory() - host_bytes(manifest, layout, "learner", config)) // num_local_ranks(config)
+        if not on_cpu:
+            free = min(free, free_memory(device))
+        remedy = memory_remedy()
     else:
         free = free_memory(device)
-    where, remedy = ("additional memory", memory_remedy()) if on_cpu else (f"memory on {device}", "use a larger device")
+        remedy = "use a larger device"
+    where = "additional memory" if on_cpu else f"memory on {device}"
     _require(MemoryShortageError, layout, "learner", (needed, max(0, free)), f"{where} for its gradients", remedy)
     guess = ModelMemory(manifest, layout).training_bytes(workload(manifest, config, on_cpu=on_cpu)) - held
     if guess <= free:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -54,6 +55,11 @@ class _Product(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
         weight, scales = ctx.saved_tensors
         return gradient @ _expanded(weight, scales, ctx.shape, gradient.dtype), None, None, None
+
+
+def has_quantizer() -> bool:
+    """Return whether the library for 4-bit weights is installed, without importing it."""
+    return find_spec("bitsandbytes") is not None
 
 
 def is_quantizable(name: str, shape: Sequence[int]) -> bool:

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.training.devices import device_module, has_streams
+from geo_diloco.training.lifecycle.memory import is_out_of_memory
 
 Wait = Callable[[], object]
 """Blocks until a transfer is done with its host memory. May be called from any thread."""
@@ -80,9 +81,19 @@ def add_from_host(pairs: Iterable[tuple[Tensor, Tensor]]) -> Wait:
                 events[tensor.device] = _upload_and_add(tensor, host)
             else:
                 tensor.add_(host.to(tensor.device))
-        except torch.OutOfMemoryError:
+        except RuntimeError as error:
+            if not _is_refused_allocation(error, tensor.device):
+                raise
             tensor.copy_(tensor.cpu().add_(host))
     return partial(_wait, list(events.values()))
+
+
+def _is_refused_allocation(error: RuntimeError, device: torch.device) -> bool:
+    """Return whether the addition failed for lack of memory before it changed the tensor.
+
+    MPS raises a plain RuntimeError for that. With streams, such an error may come after the addition was queued.
+    """
+    return isinstance(error, torch.OutOfMemoryError) if has_streams(device) else is_out_of_memory(error)
 
 
 def _download(tensor: Tensor, host: Tensor) -> Any:

@@ -6,6 +6,7 @@ import gc
 import weakref
 from dataclasses import replace
 from functools import cache
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -90,6 +91,40 @@ def test_a_run_that_cannot_fit_names_what_would(card):
         chosen(run)
     with pytest.raises(ConfigError, match="trains all weights"):
         chosen(run, quantize_base=True)
+
+
+def test_four_bits_are_not_chosen_without_bitsandbytes(card, monkeypatch):
+    run = recipe("Llama-3.2-1B", lora=True, layers=4)
+    card.free = choose_plan(*run, PeerConfig(), GPU, 0).needed_bytes
+    assert fit_learner(*run, PeerConfig()).work.quantized
+    monkeypatch.setattr("geo_diloco.training.models.frozen.find_spec", lambda name: None)
+    assert not fit_learner(*run, PeerConfig(resource_check=False)).work.quantized
+    with pytest.raises(ResourceError, match="pip install bitsandbytes"):
+        chosen(run)
+
+
+def test_unified_memory_is_one_pool(card, monkeypatch):
+    run = recipe("Llama-3.2-1B", layers=4)
+    copies = resources.host_bytes(*run, "learner", PeerConfig())
+    monkeypatch.setattr(fitting, "pick_device", lambda wanted: torch.device("mps"))
+    monkeypatch.setattr(resources, "available_memory", lambda: copies + 20 * GB)
+    assert fit_learner(*run, PeerConfig()).free_bytes == 20 * GB
+    with pytest.raises(ResourceError, match="pass a --max-memory above"):
+        chosen(run, max_memory=copies + 2 * GB)
+    card.free = 8 * GB
+    with pytest.raises(ResourceError, match=r"use a device with over \S+ GB free, ask the owner"):
+        chosen(run)
+
+
+def test_a_script_shares_unified_memory_with_the_host_copies(monkeypatch):
+    run = recipe("Llama-3.2-1B", layers=4)
+    copies = resources.host_bytes(*run, "learner", PeerConfig())
+    parameter = Mock(device=torch.device("mps"), nbytes=GB, numel=lambda: GB // 4, element_size=lambda: 4)
+    monkeypatch.setattr(resources, "local_part", lambda tensor: tensor)
+    monkeypatch.setattr(resources, "free_memory", lambda device: 80 * GB)
+    monkeypatch.setattr(resources, "available_memory", lambda: copies + GB // 2)
+    with pytest.raises(ResourceError, match="memory on mps for its gradients"):
+        resources.check_script(*run, PeerConfig(), Mock(parameters=lambda: iter([parameter])))
 
 
 def test_precision_follows_the_device(card):
