@@ -11,6 +11,7 @@ import dataclasses
 import json
 import math
 import re
+import sys
 import typing
 from collections.abc import Iterator, Mapping
 from importlib import resources
@@ -54,6 +55,8 @@ _COUNT_MAX = 1 << 62
 _SEED = {"ge": 0, "le": (1 << 63) - 1}
 _SHARE = {"ge": 0.0, "le": 1.0}
 _NOT_EMPTY = {"min_length": 1, "max_length": 4096}
+_STORES_ANY_NAME = sys.platform not in ("win32", "darwin")
+_WINDOWS_DEVICE = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
 SOURCES_MAX = 32
 _SOURCE_LIMITS: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("source", "text_field", "messages_field", "prompt_field", "answer_field"), _NOT_EMPTY),
@@ -240,10 +243,11 @@ def _dotted_keys(values: Mapping[str, Any]) -> Iterator[str]:
             yield from (f"{key}.{inner}" for inner in _dotted_keys(value))
 
 
-def manifest_from_bytes(canonical: bytes) -> RunManifest:
+def manifest_from_bytes(canonical: bytes, *, is_new: bool = False) -> RunManifest:
     """Parse and validate the manifest of a founded run, from a peer or from disk. Raises ManifestError.
 
-    The bytes must be canonical, so that the run id is the hash of exactly what was parsed.
+    The bytes must be canonical, so that the run id is the hash of exactly what was parsed. Asset names must be
+    portable in a run that `is_new`, and in any run on Windows and macOS.
     """
     source = "the run's manifest"
     if len(canonical) > FILE_BYTES_MAX:
@@ -269,6 +273,8 @@ def manifest_from_bytes(canonical: bytes) -> RunManifest:
             raise ManifestError(f"{source}: {key} = {shown(value)}; allowed are {num_digits} hexadecimal digits")
     legs = {leg: values.pop(f"codec_{leg}") for leg in _LEGS if f"codec_{leg}" in values}
     assets = _assets_from(values.pop("assets", []), source)
+    if is_new or not _STORES_ANY_NAME:
+        _check_portable(assets, source)
     tls, token_key = values.pop("tls", False) is True, values.pop("token_key", "")
     if not isinstance(token_key, str) or not re.fullmatch(r"([0-9a-f]{64})?", token_key):
         raise ManifestError(f"{source}: token_key = {shown(token_key)}; allowed are 64 hexadecimal digits")
@@ -297,6 +303,27 @@ def _assets_from(values: object, source: str) -> tuple[Asset, ...]:
         return tuple(_spec_from(each, Asset) for each in _Assets.model_validate({"assets": values}).assets)
     except ValidationError as exc:
         raise ManifestError(f"{source}: assets = {shown(values)}; allowed are up to 256 plain file names") from exc
+
+
+def _check_portable(assets: tuple[Asset, ...], source: str) -> None:
+    """Raise ManifestError unless Windows and macOS can store every asset and its folders under their own names."""
+    spellings: dict[str, str] = {}
+    for asset in assets:
+        parts = asset.name.split("/")
+        for depth, part in enumerate(parts, start=1):
+            path = "/".join(parts[:depth])
+            first = spellings.setdefault(path.lower(), path)
+            if _WINDOWS_DEVICE.fullmatch(part):
+                problem = "has the name of a device on Windows"
+            elif part.endswith("."):
+                problem = "ends in a dot, which Windows drops"
+            elif first != path:
+                problem = f"differs from assets/{first} only in case, which Windows and macOS ignore"
+            else:
+                continue
+            raise ManifestError(
+                f"{source}: assets/{path} {problem}", remedy="the run's owner must rename it and start a new run"
+            )
 
 
 def changed_manifest(base: RunManifest, changes: Mapping[str, Any], *, source: str) -> RunManifest:

@@ -186,7 +186,8 @@ def _complete_manifest(
     token = derive_token(owner, manifest.nonce, 0)
     atomic_write(run_dir.token, token.encode(), mode=0o600)
     manifest = replace(manifest, tls=True, token_key=token_key(token))
-    return manifest_from_bytes(manifest.canonical_bytes()), model, layout, allocated  # as other peers will read it
+    manifest = manifest_from_bytes(manifest.canonical_bytes(), is_new=True)  # as other peers will read it
+    return manifest, model, layout, allocated
 
 
 def _check_is_free(run_dir: RunDir) -> None:
