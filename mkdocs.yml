@@ -71,6 +71,7 @@ nav:
       - guides/recovery.md
       - guides/simulation.md
   - Join a run:
+      - guides/install.md
       - guides/volunteering.md
       - guides/gpus.md
       - guides/rented.md

@@ -11,6 +11,14 @@ import pytest
 # Written so that this file does not contain what it looks for.
 OF_ONE_MACHINE = re.compile(r"/(?:home|Users|root)/\w|/wor[k]/|/opt/\w|file:/{2}/")
 PACKAGE_INDEX = re.compile(r"index-ur[l]|find-link[s]|pypi\.or[g]|pythonhosted\.or[g]|download\.pytorch")
+TORCH_BUILDS = re.compile(r"--index-ur[l] https://download\.pytorch\.org/whl/")
+ALLOWED = {
+    # Most GPU builds of torch are published only there.
+    "docs/guides/install.md": TORCH_BUILDS,
+    "geo_diloco/node/host/torch_builds.py": TORCH_BUILDS,
+    # It passes pip's own setting and a temporary folder to uv.
+    ".ci/wheels": re.compile(r"(?:index-ur[l]|find-link[s])(?:=\{|['\"])"),
+}
 
 
 @pytest.fixture(scope="module")
@@ -32,6 +40,7 @@ def test_no_tracked_file_names_a_path_of_one_machine(texts: list[tuple[str, str]
 
 
 def test_no_tracked_file_names_a_package_index(texts: list[tuple[str, str]]) -> None:
+    texts = [(name, ALLOWED[name].sub("", text) if name in ALLOWED else text) for name, text in texts]
     found = [f"{name}: {m[0]}" for name, text in texts for m in PACKAGE_INDEX.finditer(text)]
     assert not found
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
+import platform
 import re
 import subprocess
 from collections.abc import Sequence
@@ -13,7 +13,9 @@ from pathlib import Path
 
 import torch
 
+from geo_diloco import system
 from geo_diloco.errors import ConfigError
+from geo_diloco.node.host.torch_builds import ROCM_BUILD, XPU_BUILD, cuda_remedy, install_remedy
 from geo_diloco.training.devices import accelerator_type, device_module
 
 PCI_DEVICES = Path("/sys/bus/pci/devices")
@@ -21,7 +23,7 @@ ROCM_DEVICE = Path("/dev/kfd")
 _NVIDIA, _AMD, _INTEL, _DISPLAY_CLASS = "0x10de", "0x1002", "0x8086", "0x03"
 _INTEL_INTEGRATED = "0000:00:02.0"
 _LEARNERS_PER_GPU_MAX = 16
-_INSTALL = "(https://pytorch.org/get-started/locally/)"
+_MACOS_MIN = 14
 
 
 def usable_gpus() -> list[int]:
@@ -40,34 +42,62 @@ def gpu_problem(index: int = 0) -> ConfigError | None:
         gpu = torch.cuda.get_device_properties(index)
         return ConfigError(
             f"{build} has no kernels for {gpu.name} (compute capability {gpu.major}.{gpu.minor})",
-            remedy=f"install a build for a CUDA version that supports it {_INSTALL}",
+            remedy=cuda_remedy(10 * gpu.major + gpu.minor, _major(_query_gpu("driver_version"))),
         )
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return None
-    name, _, driver = _query_driver().rpartition(", ")
+    if platform.system() == "Darwin":
+        return _apple_problem(build)
+    return _nvidia_problem(build) or _pci_problem(build)
+
+
+def _nvidia_problem(build: str) -> ConfigError | None:
+    name, _, driver = _query_gpu("name,driver_version").rpartition(", ")
     if not name:
-        remedy = "install NVIDIA's driver, or give this container or job access to the GPU"
-        if _pci_cards(_NVIDIA):
-            return ConfigError("an NVIDIA GPU is present, but nvidia-smi does not list it", remedy=remedy)
-        if _pci_cards(_AMD) and ROCM_DEVICE.exists():
-            return ConfigError(
-                f"an AMD GPU is present, but {build} cannot use it",
-                remedy=f"install a ROCm build that supports it {_INSTALL}",
-            )
-        if set(_pci_cards(_INTEL)) - {_INTEL_INTEGRATED}:
-            return ConfigError(
-                f"an Intel GPU is present, but {build} cannot use it",
-                remedy=f"install its driver and an XPU build {_INSTALL}",
-            )
         return None
+    digits = _query_gpu("compute_cap").replace(".", "")  # old drivers reject any query with this field
+    remedy = cuda_remedy(int(digits) if digits.isdecimal() else None, _major(driver))
     if torch.version.cuda is None:
-        return ConfigError(
-            f"{name} is present, but {build} was built without CUDA", remedy=f"install a CUDA build {_INSTALL}"
-        )
+        return ConfigError(f"{name} is present, but {build} was built without CUDA", remedy=remedy)
     return ConfigError(
-        f"{name} is present, but {build} cannot start CUDA {torch.version.cuda} with driver {driver}",
-        remedy=f"check CUDA_VISIBLE_DEVICES, update the driver, or install a build for an older CUDA {_INSTALL}",
+        f"{name} is present, but {build} cannot start CUDA {torch.version.cuda} with driver {driver}", remedy=remedy
     )
+
+
+def _pci_problem(build: str) -> ConfigError | None:
+    if _pci_cards(_NVIDIA):
+        remedy = "install NVIDIA's driver, or give this container or job access to the GPU"
+        return ConfigError("an NVIDIA GPU is present, but nvidia-smi does not list it", remedy=remedy)
+    if _pci_cards(_AMD) and ROCM_DEVICE.exists():
+        remedy = install_remedy(ROCM_BUILD, f"check that this user may open {ROCM_DEVICE}")
+        return ConfigError(
+            f"an AMD GPU is present, but {build} cannot use it", remedy=f"if ROCm supports the card, {remedy}"
+        )
+    if set(_pci_cards(_INTEL)) - {_INTEL_INTEGRATED}:
+        remedy = install_remedy(XPU_BUILD, "check that this user may open the devices in /dev/dri")
+        return ConfigError(
+            f"an Intel GPU is present, but {build} cannot use it", remedy=f"install Intel's XPU driver, then {remedy}"
+        )
+    return None
+
+
+def _apple_problem(build: str) -> ConfigError | None:
+    if _first_line("/usr/sbin/sysctl", "-n", "sysctl.proc_translated") == "1":
+        return ConfigError(
+            "this Mac has an Apple GPU, but this Python is an x86-64 program under Rosetta",
+            remedy="install Python for arm64, then run in the checkout: "
+            "arch -arm64 python3 -m venv .venv-arm64 && .venv-arm64/bin/pip install -c constraints.txt .",
+        )
+    if platform.machine() != "arm64":
+        return None
+    release = platform.mac_ver()[0]
+    if (_major(release) or _MACOS_MIN) < _MACOS_MIN:
+        remedy = f"update to macOS {_MACOS_MIN} or newer"
+    elif torch.backends.mps.is_built():
+        remedy = "run outside any virtual machine or sandbox that hides the GPU"
+    else:
+        remedy = "run in the checkout: pip install --force-reinstall -c constraints.txt torch"
+    return ConfigError(f"this Mac has an Apple GPU, but {build} cannot use it on macOS {release}", remedy=remedy)
 
 
 def reserve_gpu(candidates: Sequence[int], folder: Path) -> tuple[int, int | None]:
@@ -79,7 +109,7 @@ def reserve_gpu(candidates: Sequence[int], folder: Path) -> tuple[int, int | Non
             uuid = module.get_device_properties(index).uuid  # indices depend on which devices are visible
             handle = os.open(folder / f"{uuid}.{slot}", os.O_CREAT | os.O_RDWR, 0o600)
             try:
-                fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                system.lock(handle)
             except OSError:
                 os.close(handle)
             else:
@@ -100,9 +130,18 @@ def _has_kernels(index: int) -> bool:
     )
 
 
-def _query_driver() -> str:
-    """Return "name, driver version" of the first GPU, or an empty string."""
-    command = ["nvidia-smi", "--query-gpu=name,driver_version", "--format=csv,noheader"]
+def _major(version: str) -> int | None:
+    major = version.partition(".")[0]
+    return int(major) if major.isdecimal() else None
+
+
+def _query_gpu(fields: str) -> str:
+    """Return these fields of the first NVIDIA GPU, separated by ", ", or an empty string."""
+    return _first_line("nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader")
+
+
+def _first_line(*command: str) -> str:
+    """Return the first line that a command prints, or an empty string if it fails."""
     try:
         output = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=5, check=True).stdout
     except (OSError, subprocess.SubprocessError):

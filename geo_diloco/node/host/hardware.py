@@ -60,7 +60,8 @@ def pick_device(wanted: str) -> torch.device:
     if device.type == "cpu" or device.type == kind == "mps":
         return device
     if device.type != kind:
-        problem = None if kind or device.type == "mps" else gpu_problem()
+        suits_system = (device.type == "mps") == (platform.system() == "Darwin")
+        problem = gpu_problem() if kind is None and suits_system else None
         problem = problem or ConfigError("not available on this machine", remedy="use --device auto")
         raise ConfigError(f"--device {wanted}: {problem.problem}", remedy=problem.remedy)
     index = device.index if ":" in wanted else _local_rank()
@@ -103,7 +104,7 @@ def device_warning(wanted: str, picked: torch.device, used: torch.device | None 
     if picked.type != "cpu" and used is not None and used.type == "cpu":
         return f"the model is on the CPU although {picked} is available; call model.to(peer.device)"
     if wanted == "auto" and picked.type == "cpu" and used is None and (problem := gpu_problem()):
-        return f"training on the CPU: {problem}. --device cpu silences this warning"
+        return f"training on the CPU (--device cpu silences this warning): {problem}"
     return None
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import platform
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,7 +12,7 @@ import pytest
 import torch
 
 from geo_diloco.errors import ConfigError
-from geo_diloco.node.host import gpus, hardware
+from geo_diloco.node.host import gpus, hardware, torch_builds
 from geo_diloco.node.host.hardware import claim_device, device_text, device_warning, pick_device
 from tests.support.devices import on_device
 
@@ -42,6 +44,8 @@ def cuda(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
     monkeypatch.setattr(hardware, "_reserved", set())
     monkeypatch.setattr(hardware, "default_root", lambda _: tmp_path)
     monkeypatch.setattr(gpus, "PCI_DEVICES", tmp_path / "pci")
+    monkeypatch.setattr(platform, "system", lambda: "Linux")
+    monkeypatch.setattr(platform, "machine", lambda: "x86_64")
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     return state
@@ -59,6 +63,57 @@ def test_unusable_gpu_is_explained(cuda, monkeypatch, tmp_path, version, reason)
     assert device_warning("cpu", CPU) is None
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert device_warning("auto", CPU) is None
+
+
+@pytest.mark.parametrize(
+    ("installed", "capability", "driver", "advice", "tag"),
+    [
+        ("cpu", "8.6", "581.29", "; run: ", "cu130"),
+        ("cpu", "6.1", "581.29", "; run: ", "cu126"),
+        ("cu130", "8.6", "535.54.03", "; run: ", "cu126"),
+        ("cpu", "12.0", "572.16", "580 or newer, then run: ", "cu130"),
+        ("cpu", "", "470.82", "525 or newer, then run: ", "cu126"),
+        ("cu130", "12.0", "572.16", "580 or newer", None),
+        ("cu130", "8.6", "581.29", "CUDA_VISIBLE_DEVICES", None),
+        ("cpu", "3.7", "470.82", "no published build", None),
+    ],
+)
+def test_the_command_suits_the_card_and_driver(cuda, monkeypatch, installed, capability, driver, advice, tag) -> None:
+    monkeypatch.setattr(gpus, "_query_gpu", {"name,driver_version": f"GPU, {driver}", "compute_cap": capability}.get)
+    monkeypatch.setattr(torch, "__version__", f"{torch_builds.TORCH_VERSION}+{installed}")
+    warning = device_warning("auto", CPU)
+    assert advice in warning
+    if tag is None:
+        assert "pip install" not in warning
+    else:
+        assert f" -m pip install torch=={torch_builds.TORCH_VERSION}+{tag} " in warning
+        assert warning.endswith(f"/whl/{tag}")
+
+
+def test_powershell_gets_the_call_operator_before_a_quoted_path(monkeypatch) -> None:
+    monkeypatch.setattr(platform, "system", lambda: "Windows")
+    monkeypatch.setattr(sys, "executable", r"D:\my runs\python.exe")
+    assert torch_builds.install_remedy("other", "").startswith(r"run: & 'D:\my runs\python.exe' -m pip ")
+
+
+def test_the_advice_and_the_guide_name_the_pinned_torch(pytestconfig) -> None:
+    pin = f"torch=={torch_builds.TORCH_VERSION}"
+    assert pin in (pytestconfig.rootpath / "constraints.txt").read_text("utf-8").splitlines()
+    guide = (pytestconfig.rootpath / "docs/guides/install.md").read_text("utf-8")
+    assert all(f"{pin}+{build.tag}" in guide for build in torch_builds.CUDA_BUILDS)
+
+
+@pytest.mark.parametrize(
+    ("machine", "translated", "advice"),
+    [("x86_64", "1", "arch -arm64"), ("arm64", "0", "update to macOS 14"), ("x86_64", "", "not available")],
+)
+def test_a_mac_that_cannot_use_its_gpu(cuda, monkeypatch, machine, translated, advice) -> None:
+    monkeypatch.setattr(platform, "system", lambda: "Darwin")
+    monkeypatch.setattr(platform, "machine", lambda: machine)
+    monkeypatch.setattr(platform, "mac_ver", lambda: ("13.6", (), machine))
+    monkeypatch.setattr(gpus, "_first_line", lambda *_: translated)
+    with pytest.raises(ConfigError, match=advice):
+        pick_device("mps")
 
 
 def test_gpu_without_a_driver(cuda, tmp_path) -> None:

@@ -1,0 +1,66 @@
+"""Choose the build of torch for a GPU, and say how to install it."""
+
+from __future__ import annotations
+
+import platform
+import sys
+from dataclasses import dataclass
+
+import torch
+
+from geo_diloco import system
+
+TORCH_VERSION = "2.13.0"
+"""The version in constraints.txt. Other versions have other builds."""
+ROCM_BUILD = "rocm7.2"
+XPU_BUILD = "xpu"
+_INDEX_OPTION = "--index-url https://download.pytorch.org/whl/"
+
+
+@dataclass(frozen=True)
+class CudaBuild:
+    """A published build, and the compute capabilities that it runs on, with 86 for 8.6."""
+
+    tag: str
+    driver_min: int
+    on_x86: range
+    on_arm: range
+
+    def supports(self, capability: int) -> bool:
+        return capability in (self.on_arm if platform.machine() == "aarch64" else self.on_x86)
+
+
+CUDA_BUILDS = (
+    CudaBuild("cu130", driver_min=580, on_x86=range(75, 130), on_arm=range(80, 130)),
+    CudaBuild("cu126", driver_min=525, on_x86=range(50, 100), on_arm=range(80, 100)),
+)
+
+
+def cuda_remedy(capability: int | None, driver: int | None) -> str:
+    """Say how to make an NVIDIA GPU usable, given its capability and the driver's major version, where known."""
+    builds = [CUDA_BUILDS[-1]] if capability is None else [each for each in CUDA_BUILDS if each.supports(capability)]
+    if not builds:
+        return f"no published build of torch {TORCH_VERSION} supports this GPU"
+    for build in builds:
+        if driver is None or driver >= build.driver_min:
+            return install_remedy(build.tag, "check CUDA_VISIBLE_DEVICES, or reinstall NVIDIA's driver and restart")
+    build = next((each for each in builds if _is_installed(each.tag)), builds[-1])
+    update = f"update NVIDIA's driver to {build.driver_min} or newer"
+    return update if _is_installed(build.tag) else f"{update}, then run: {_install_command(build.tag)}"
+
+
+def install_remedy(tag: str, if_installed: str) -> str:
+    """Return the advice to install a build, which ends with the command, or `if_installed`."""
+    return if_installed if _is_installed(tag) else f"run: {_install_command(tag)}"
+
+
+def _is_installed(tag: str) -> bool:
+    return str(torch.__version__) == f"{TORCH_VERSION}+{tag}"
+
+
+def _install_command(tag: str) -> str:
+    """Return the command for this environment. Without the tag in the version, pip would keep the installed build."""
+    python = system.quote(sys.executable)
+    if platform.system() == "Windows" and python != sys.executable:
+        python = f"& {python}"  # PowerShell runs a quoted path only after its call operator
+    return f"{python} -m pip install torch=={TORCH_VERSION}+{tag} {_INDEX_OPTION}{tag}"
