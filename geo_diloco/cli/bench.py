@@ -13,6 +13,7 @@ import typer
 
 from geo_diloco.cli.options import option
 from geo_diloco.errors import ConfigError
+from geo_diloco.runtime.discovery.availability import require_dht
 
 LEARNERS_MAX = 10_000
 PROCESSES_MAX = 64
@@ -40,6 +41,7 @@ def device_(
     as_json: AsJson = False,
 ) -> None:
     """Check training on this machine's GPU: agreement with the CPU, speed and memory. Takes about two minutes."""
+    require_dht("this benchmark")
     from geo_diloco.bench.cases.device import measure_device
 
     flags = {"device": device, "dtype": dtype, "compile": compile}
@@ -53,6 +55,7 @@ def overhead(
     as_json: AsJson = False,
 ) -> None:
     """Compare a learner's training speed in a run and alone."""
+    require_dht("this benchmark")
     from geo_diloco.bench.cases.overhead import measure_overhead
 
     _print(measure_overhead(num_pairs=pairs, seconds=seconds, say=typer.echo), as_json=as_json)
@@ -79,6 +82,7 @@ def memory(
     as_json: AsJson = False,
 ) -> None:
     """Measure each role's peak memory and its growth, from start to export. Downloads nothing."""
+    require_dht("this benchmark")
     from geo_diloco.bench.memory.run import MemoryPlan, measure_memory
 
     plan = MemoryPlan(
@@ -102,6 +106,7 @@ def kill(
     as_json: AsJson = False,
 ) -> None:
     """Measure the longest gap between merges after a learner is killed."""
+    require_dht("this benchmark")
     from geo_diloco.bench.cases.kill import measure_kill
 
     result = measure_kill(num_runs=runs, num_learners=learners, before_s=before, after_s=after, say=typer.echo)
@@ -116,6 +121,7 @@ def failover(
     as_json: AsJson = False,
 ) -> None:
     """Measure recovery time and learner stalls after the syncer is killed. Takes several minutes."""
+    require_dht("this benchmark")
     from geo_diloco.bench.cases.failover import measure_failover
 
     result = measure_failover(num_kills=kills, num_handovers=handovers, keep=keep, say=typer.echo)
@@ -141,6 +147,7 @@ def quality(
     as_json: AsJson = False,
 ) -> None:
     """Compare a demo run's loss with synchronous DiLoCo and with each learner training alone."""
+    require_dht("this benchmark")
     from geo_diloco.bench.cases.quality import measure_quality
 
     _print(measure_quality(minutes=minutes, num_learners=learners, say=typer.echo), as_json=as_json)
@@ -212,6 +219,7 @@ def star(
 
     Processes and transfers are real; training steps are simulated.
     """
+    require_dht("this benchmark")
     from geo_diloco.bench.star.plan import StarPlan, parse_link, parse_parameters
     from geo_diloco.bench.star.run import measure_star
 
@@ -253,6 +261,7 @@ def fleet(
 
     Processes and transfers are real; training steps are simulated.
     """
+    require_dht("this benchmark")
     from geo_diloco.bench.star.fleet import measure_fleet
 
     result = measure_fleet(file, warm_up_s=warm_up, seconds=60 * minutes, keep=keep, say=typer.echo)
@@ -289,6 +298,7 @@ def codec_(
     as_json: AsJson = False,
 ) -> None:
     """Compare the size and speed of each codec, and of hivemind's, on real training deltas."""
+    require_dht("this benchmark")
     from geo_diloco.bench.cases.codec import measure_codecs
     from geo_diloco.bench.star.plan import parse_link
 
@@ -347,6 +357,7 @@ def syncer(
 
         numbers = _numbers("100,300,1000" if learners is None else learners)
         return _print(measure_syncer(num_learners=numbers, seconds=seconds or 20.0, say=typer.echo), as_json=as_json)
+    require_dht("this benchmark")
     from geo_diloco.bench.cases.crowd import measure_crowd
 
     rows = [
@@ -364,6 +375,7 @@ def donor(
     as_json: AsJson = False,
 ) -> None:
     """Measure a learner's slowdown while a standby on its machine uploads the model to a new peer."""
+    require_dht("this benchmark")
     from geo_diloco.bench.cases.donor import measure_donor
 
     _print(measure_donor(num_pairs=pairs, seconds=seconds, rate=rate, say=typer.echo), as_json=as_json)

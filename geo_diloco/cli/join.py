@@ -14,6 +14,7 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config
 from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import ConfigError, GeoDilocoError, ModelError
+from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 
 if TYPE_CHECKING:
@@ -50,6 +51,8 @@ def join(
     settings = peer_config(flags.pop("config"), **flags)
     parsed.check_role(trains=not no_train, serves=settings.can_serve)
     _check_flags(flags, settings, no_train)
+    if settings.can_serve:
+        require_dht_for_standby()
     with optional_dashboard(dashboard, dashboard_listen) as page:
         if page is not None:
             page.watch_on_demand(settings.run_dir or default_root(parsed.run), parsed, settings.contacts)

@@ -24,6 +24,7 @@ from geo_diloco.cli.options import peer_config, say
 from geo_diloco.cli.runs import OWNER, locate
 from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import GeoDilocoError
+from geo_diloco.runtime.discovery.availability import require_dht
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
@@ -54,6 +55,7 @@ def start(
 
     This process is the syncer: it merges learners' work and does not train. Add learners with `join`.
     """
+    require_dht("starting a run")
     settings = peer_config(flags.pop("config"), device=device, **flags)
     source = Path(locate(source, OWNER, takes_invite=False))
     if source.is_file():
@@ -84,6 +86,7 @@ def extend(
 
     Learners join again with their old invites. For new data, use `init --from` instead.
     """
+    require_dht("extending a run")
     from geo_diloco.node import extend as extend_run
 
     folder = Path(locate(run, OWNER, takes_invite=False))

@@ -265,6 +265,8 @@ def child_environment(environment: Mapping[str, str]) -> dict[str, str]:
 
 def _kill_session(child: Child) -> None:
     """Kill the child's process group, and reap the child."""
+    if sys.platform == "win32":
+        raise NotImplementedError
     with contextlib.suppress(ProcessLookupError):
         os.killpg(child.pid, signal.SIGKILL)
     child.process.wait()

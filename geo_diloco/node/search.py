@@ -19,25 +19,26 @@ from __future__ import annotations
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from geo_diloco.config import default_root
-from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
+from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.host.settings import read_ports
-from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
+from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
+from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
 from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT, DirectoryAddresses
+from geo_diloco.runtime.discovery.availability import has_dht, missing_dht_error
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts
-from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.directory import OnStatus
 from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord, maddr_of, rank_candidates, tcp_of_maddr
 from geo_diloco.runtime.net.client import ByteCounters, Session, fetch_proof
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, read_proof
-from geo_diloco.runtime.wire.urls import address_from_url, is_address, url_from_address, url_from_host
+from geo_diloco.runtime.wire.urls import address_from_url, is_address, is_bootstrap_url, url_from_address, url_from_host
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -108,11 +109,36 @@ def referrals(raw_status: Mapping[str, Any]) -> tuple[str, ...]:
     return Contacts(tuple(map(str, addresses))).addresses
 
 
+def has_directory(bootstraps: Iterable[str]) -> bool:
+    """Return whether this machine can look up records. Without the DHT, that takes a bootstrap's URL."""
+    return has_dht() or any(map(is_bootstrap_url, bootstraps))
+
+
+def no_directory_error() -> DirectoryError:
+    """Build the error for a search that has neither a directory nor a contact that answers."""
+    return missing_dht_error(
+        "finding a run without a bootstrap URL or a peer's current address",
+        alternative="name its syncer or a standby with --contact HOST:PORT, get an invite that names one",
+    )
+
+
+def is_findable(invite: Invite, known: Contacts) -> bool:
+    """Return whether this machine has a directory or a contact to ask for the run."""
+    return bool(invite.contacts or known.addresses) or has_directory(invite.all_bootstraps)
+
+
 @asynccontextmanager
 async def visited_directory(
     invite: Invite, known: Contacts, on_status: OnStatus = lambda status: None
-) -> AsyncIterator[Directory]:
+) -> AsyncIterator[PeerDirectory]:
     """Open the directory, over the DHT or HTTP, as a temporary client that publishes nothing."""
+    if not has_dht():
+        async with AsyncExitStack() as stack:
+            over_http = HttpDirectory(invite.run, invite.bootstrap_urls, on_status)
+            stack.push_async_callback(over_http.close)
+            await over_http.wait_readable()
+            yield over_http
+        return
     with tempfile.TemporaryDirectory(prefix="geo-diloco-visit-") as folder:
         directory = await FallbackDirectory.start(
             initial_peers=invite.all_bootstraps,

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-import resource
 import secrets
 import signal
 import time
@@ -343,7 +342,6 @@ async def _report_forever(crowd: Crowd, learners: Sequence[CrowdLearner]) -> Non
 
 
 def _state(crowd: Crowd, learners: Sequence[CrowdLearner]) -> dict[str, Any]:
-    usage = resource.getrusage(resource.RUSAGE_SELF)
     return {
         "at": time.monotonic(),
         "welcome": sum(learner.is_welcome for learner in learners),
@@ -354,5 +352,5 @@ def _state(crowd: Crowd, learners: Sequence[CrowdLearner]) -> dict[str, Any]:
         "bulk_out": crowd.counters.blob_out,
         "ended": crowd.endings.total(),
         "endings": dict(crowd.endings.most_common(3)),
-        "cpu_s": usage.ru_utime + usage.ru_stime,
+        "cpu_s": time.process_time(),
     }

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 import statistics
 import subprocess
 import tempfile
@@ -92,7 +91,7 @@ def _joiner(url: str, rate: str) -> Iterator[None]:
     try:
         yield
     finally:
-        process.send_signal(signal.SIGKILL)
+        process.kill()
         process.wait()
 
 

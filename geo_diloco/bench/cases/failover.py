@@ -9,6 +9,7 @@ peers' files.
 from __future__ import annotations
 
 import signal
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -124,6 +125,8 @@ class FailoverRig:
         """Stop the syncer's process for `FREEZE_S`, wait for the next commits, and return by how much the term rose."""
         name, before = self._serving()
         process = self._running[name].process
+        if sys.platform == "win32":
+            raise NotImplementedError
         process.send_signal(signal.SIGSTOP)
         try:
             time.sleep(FREEZE_S)

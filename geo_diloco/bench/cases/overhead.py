@@ -188,7 +188,7 @@ class _CorePlan:
                     self.pin_thread(int(thread), trains=trains)
 
     def pin_thread(self, thread: int, *, trains: bool) -> None:
-        if self.is_possible:
+        if sys.platform == "linux" and self.is_possible:
             with suppress(ProcessLookupError):
                 os.sched_setaffinity(thread, self._training if trains else self._all - self._training)
 

@@ -16,6 +16,7 @@ import typer
 from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
 from geo_diloco.common.machine_settings import STATE
 from geo_diloco.errors import ConfigError
+from geo_diloco.runtime.discovery.availability import require_dht
 
 _LEARNERS_MAX = 64
 _MINUTES_MAX = 24 * 60
@@ -39,6 +40,7 @@ def demo(
     dashboard_listen: DashboardListen = None,
 ) -> None:
     """Train a small language model with several learners on this machine, over a real DHT and HTTP."""
+    require_dht("the demo")
     _check(minutes, learners)
     from rich.console import Console
     from rich.text import Text

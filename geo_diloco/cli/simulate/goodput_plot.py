@@ -33,7 +33,8 @@ def check_plot(path: Path) -> None:
         raise ConfigError(f"--plot {path}: no folder {file.parent}; make it first")
     try:
         existed = file.exists()
-        os.close(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK, 0o666))  # doesn't wait for a pipe's reader
+        no_wait = getattr(os, "O_NONBLOCK", 0)  # for a pipe without a reader
+        os.close(os.open(file, os.O_WRONLY | os.O_CREAT | no_wait, 0o666))
         if not existed:
             file.unlink()
     except OSError as exc:

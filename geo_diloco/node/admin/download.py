@@ -19,7 +19,7 @@ from geo_diloco.node.admin.weights import Chain, StoredWeights, check_layout, fr
 from geo_diloco.node.host.memory import available_memory, is_on_ram_disk
 from geo_diloco.node.host.preflight import can_map, check_assets, check_update, checked_layout
 from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.search import fetch_authority, known_contacts
+from geo_diloco.node.search import fetch_authority, is_findable, known_contacts, no_directory_error
 from geo_diloco.node.startup.base_model import fetch_base
 from geo_diloco.node.startup.download import SnapshotDownload
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Finished, Snapshot
@@ -119,6 +119,8 @@ async def _download_base(transfers: TransferContext, syncer: _Syncer, folder: Ru
 async def _find_syncer(session: Session, invite: Invite, contacts: Sequence[str]) -> _Syncer:
     """Find the peer that its election proof names as syncer, through contacts or the DHT."""
     known = known_contacts(invite.run, contacts)
+    if not is_findable(invite, known):
+        raise no_directory_error()
     finder = PeerFinder(
         session, invite, map(url_from_address, (*known.addresses, *invite.contacts)), timeout_s=ANSWER_S
     )

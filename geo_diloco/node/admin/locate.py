@@ -21,6 +21,8 @@ from geo_diloco.node.search import (
     cancel_all,
     directory_candidates,
     first_answer,
+    is_findable,
+    no_directory_error,
     referrals,
     try_peer,
     urls_of,
@@ -68,6 +70,7 @@ class PeerFinder:
         self._has_manifest: set[str] = set()
         self._failures: dict[str, str] = {}
         self._refusal = ""
+        self._is_findable = True
 
     def learn(self, address: str, peer: PeerId | None = None) -> None:
         """Add an address to the candidates, unless it is malformed."""
@@ -79,6 +82,8 @@ class PeerFinder:
         Prefer a refusal, then the failed request to `syncer`, then the latest failure. The latest says least, because
         it may concern a peer that left long ago.
         """
+        if not (self._is_findable or self._refusal or self.manifest_bytes):
+            return str(no_directory_error())
         return self._refusal or self._failures.get(syncer.address if syncer else "", self.why_not)
 
     def request_s(self, seconds: float) -> float:
@@ -144,6 +149,7 @@ class PeerFinder:
 
     async def _discover(self, known: Contacts, after_s: float) -> None:
         await asyncio.sleep(after_s)
+        self._is_findable = is_findable(self.invite, known)
         for address in (*known.addresses, *self.invite.contacts):
             self.learn(address)
         try:

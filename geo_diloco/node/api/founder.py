@@ -26,6 +26,7 @@ from geo_diloco.node.roles.backups import BackupScheduler
 from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
 from geo_diloco.node.startup.relay import check_relay
+from geo_diloco.runtime.discovery.availability import require_dht
 from geo_diloco.runtime.discovery.dht import load_library
 
 __all__ = ["Founder", "FounderInfo", "ListeningPeer"]
@@ -174,6 +175,7 @@ class Founder(ListeningPeer):
                 cleanup.
             supervisor: Handles `geo-diloco leave` and the resource limits, if given.
         """
+        require_dht("starting a run")
         with preparing():
             is_new = not (isinstance(source, Path) and source.is_dir())
             if config.backup and is_new:

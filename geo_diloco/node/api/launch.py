@@ -24,6 +24,7 @@ from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.host.hardware import set_threads
 from geo_diloco.node.startup.found import FounderInfo
+from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 from geo_diloco.training.distributed.agreement import RankAgreement
@@ -95,6 +96,7 @@ def found(manifest: RunManifest | Path | str, config: PeerConfig | None = None, 
         DataError: If the training data is missing or unreadable.
         RunDirError: If the run folder is in use or damaged.
         ResourceError: If this machine has too little memory or disk space.
+        DirectoryError: If hivemind is not installed, as on Windows.
 
     Example:
         ```python
@@ -137,6 +139,7 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
         RunDirError: If the run folder is in use or damaged.
         RefusedError: If the run does not admit this peer.
         ResourceError: If the run is too large for this machine.
+        DirectoryError: If `announce`, `relay` or the invite needs hivemind, and it is not installed.
         RunOverError: If the run has finished and no peer serves it any more.
 
     Example:
@@ -158,6 +161,8 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
     parsed, config = _invite(invite), _settings(config, settings)
     if settings.get("backup") and config.backup and not config.can_serve:
         raise ConfigError("backup: only applies to a peer that can be syncer; give announce or relay")
+    if config.can_serve:
+        require_dht_for_standby()
     if config.parallel == "off":
         return SeparatePeer(parsed, config, 'parallel="off"') if launched_ranks() > 1 else _join_alone(parsed, config)
     num_ranks = launched_ranks(any_launcher=config.parallel is not None)

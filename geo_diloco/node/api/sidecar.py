@@ -20,7 +20,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.config.listen import offset_port
 from geo_diloco.config.peer import ENVIRONMENT_PREFIX, LIMIT_MIN
 from geo_diloco.config.quantities import RATE_MIN
-from geo_diloco.runtime.discovery import watchdog
+from geo_diloco.runtime.discovery.p2pd import WATCHDOG
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import INVITE_VARIABLE
 
@@ -101,7 +101,7 @@ class Sidecar:
         command += ["--metrics", offset_port(config.metrics, 1) or "none"]
         folder.mkdir(parents=True, exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
-        watchdog_command = [sys.executable, "-I", "-S", str(Path(watchdog.__file__)), str(os.getpid()), "", str(TERM_S)]
+        watchdog_command = [sys.executable, "-I", "-S", str(WATCHDOG), str(os.getpid()), "", str(TERM_S)]
         with (folder / "console.log").open("ab") as console:
             offset = console.tell()
             self._process = subprocess.Popen(

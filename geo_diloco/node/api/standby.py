@@ -30,6 +30,7 @@ from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.node.startup.found import FounderInfo, restore_state
 from geo_diloco.node.startup.join import JoinContext, catch_up, enter
 from geo_diloco.node.startup.relay import check_relay
+from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.wire.invite import Invite
@@ -50,6 +51,7 @@ class Standby(ListeningPeer):
         supervisor: PeerSupervisor | None = None,
     ) -> None:
         """Join the run, waiting for it without a time limit. `check` is polled meanwhile, and may raise to abort."""
+        require_dht_for_standby()
         with preparing():
             load_library()
         self._held = hold_slot(invite.run, config.run_dir, is_standby=True)

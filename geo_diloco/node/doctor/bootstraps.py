@@ -14,6 +14,7 @@ from geo_diloco.node.doctor.libp2p import fetch_identity
 from geo_diloco.node.doctor.probes import ProbeFailure, Prober, endpoint_of
 from geo_diloco.node.doctor.report import CheckResult, finding, passed, skipped
 from geo_diloco.runtime.bootstrap.client import dht_address, fetch_info, fetch_records
+from geo_diloco.runtime.discovery.availability import absence_text, has_dht
 from geo_diloco.runtime.discovery.records import PeerRecord, rank_candidates
 from geo_diloco.runtime.net.client import Session
 from geo_diloco.runtime.wire.urls import host_port
@@ -50,7 +51,9 @@ async def probe_bootstrap(prober: Prober, session: Session, address: str, run: R
         return BootstrapProbe(address, info)
     prober.record_clock(info.time, sent_at)
     probe = BootstrapProbe(address, dht_problem="its DHT is not running")
-    if info.dht_up:
+    if info.dht_up and not has_dht():
+        probe.dht_problem = ""
+    elif info.dht_up:
         with suppress(RemoteProtocolError, TransferError):
             maddr = dht_address(address, info)
             probe.identity, port = maddr.rpartition("/")[2], endpoint_of(maddr)[1]
@@ -104,4 +107,6 @@ def bootstrap_results(
         elif probe.is_http or probe.host not in dead_hosts:
             code = "bootstrap-mismatch" if failure.kind == "unexpected" else "bootstrap-down"
             results.append(finding(code, f"{name}: {failure.problem}", failure.remedy, fatal=fatal))
+    if not has_dht():
+        results.append(skipped("bootstrap", f"this machine uses no DHT addresses, because {absence_text()}"))
     return results or [skipped("bootstrap", "none given")]

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from geo_diloco.config import PeerConfig, default_root, state_root
-from geo_diloco.errors import RunDirError
+from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.node.doctor.bootstraps import bootstrap_results, probe_bootstrap
 from geo_diloco.node.doctor.inbound import InboundCheck, check_relay_address
 from geo_diloco.node.doctor.link import check_link
@@ -19,10 +19,12 @@ from geo_diloco.node.doctor.worker import WORKER_TIMEOUTS, check_machine
 from geo_diloco.node.host.credentials import folder_principal
 from geo_diloco.node.host.rundir import RunDir, check_joinable_folder
 from geo_diloco.node.host.settings import bootstraps_of, read_ports, relay_of
+from geo_diloco.runtime.discovery.availability import has_dht, require_dht_for_standby
 from geo_diloco.runtime.net.client import Session, fetch_manifest, make_session
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.urls import is_bootstrap_url
 
 
 def diagnose(
@@ -54,7 +56,8 @@ async def check_network(
 ) -> tuple[list[CheckResult], bytes]:
     """Return the results, and the run's manifest if a peer served it."""
     results: list[CheckResult] = []
-    addresses = dict.fromkeys((*(invite.all_bootstraps if invite else ()), *bootstraps_of(config)))
+    named = dict.fromkeys((*(invite.all_bootstraps if invite else ()), *bootstraps_of(config)))
+    addresses = [each for each in named if has_dht() or is_bootstrap_url(each)]
     run, manifest, is_reached, is_running = invite.run if invite else None, b"", False, False
     async with make_session() as plain, make_session() as signed:  # bootstraps never see the credential
         probes = await asyncio.gather(*(probe_bootstrap(prober, plain, each, run) for each in addresses))
@@ -73,7 +76,9 @@ async def check_network(
             explained = [search.failed_issuer] if search.failed_issuer else []
             is_running = bool(config.announce) and await _is_running(prober, signed, invite, config.port, folder)
         results += bootstrap_results(probes, explained=explained, fatal=invite is None)
-        if config.announce:
+        if config.can_serve and (problem := _standby_problem()):
+            results.append(problem)
+        elif config.announce:
             prober.on_wait("a connection to the announced address")
             urls = [each.address for each in probes if each.is_http and each.failure is None]
             results.append(await InboundCheck(prober, plain, config, urls, is_running=is_running).run())
@@ -94,6 +99,14 @@ async def _is_running(prober: Prober, session: Session, invite: Invite, port: in
             answer = await prober.bounded(fetch_manifest(session, ports.url, invite.run))
             return not isinstance(answer, ProbeFailure) or answer.kind == "denied"
     return False
+
+
+def _standby_problem() -> CheckResult | None:
+    try:
+        require_dht_for_standby()
+    except DirectoryError as exc:
+        return finding_from("inbound-needs-dht", exc)
+    return None
 
 
 def _folder_problem(folder: Path, invite: Invite | None) -> CheckResult | None:

@@ -18,6 +18,7 @@ _NEW_INVITE = "ask the run's owner for a new invite"
 FIXES = {
     "install-broken": "reinstall that package, or install geo-diloco in a new virtual environment",
     "install-timeout": "try again when the machine is less busy, or pass a higher --timeout",
+    "install-arithmetic": "install geo-diloco in a new virtual environment",
     "accelerator-unusable": "choose another --device, such as cpu",
     "clock-skew": "turn on time synchronization on both machines, for example with `timedatectl set-ntp true`",
     "dns-failed": "check the spelling of the name and this machine's DNS settings",
@@ -39,6 +40,7 @@ FIXES = {
     "syncer-stalled": "ask the owner to follow the remedy that `geo-diloco status` gives",
     "syncer-incompatible": "install the release of geo-diloco that the run's owner uses",
     "syncer-finished": "get the model with `geo-diloco export`",
+    "inbound-needs-dht": "join without --announce and --relay",
     "inbound-listen-failed": "choose a free --port and a --host address that this machine has",
     "inbound-loopback": "pass --host 0.0.0.0",
     "inbound-port-closed": "allow that TCP port in the firewall and forward it on the router",

@@ -19,8 +19,9 @@ from geo_diloco.node.doctor.report import CheckResult, finding, finding_from, pa
 from geo_diloco.node.host.finished import ended_status, folders_of
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.host.settings import read_ports
-from geo_diloco.node.search import all_answers, directory_candidates, known_contacts
+from geo_diloco.node.search import all_answers, directory_candidates, known_contacts, no_directory_error
 from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT
+from geo_diloco.runtime.discovery.availability import has_dht
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.access import DENIAL_PARTS, AccessControl
 from geo_diloco.runtime.net.client import (
@@ -95,7 +96,7 @@ class SyncerSearch:
         local = address_from_url(read_ports(RunDir(default_root(run))).url)
         await self._ask_all(filter(None, (*saved.addresses, local)))
         await self._follow(())
-        if not (self._has_syncer or listed or self._denial()):
+        if has_dht() and not (self._has_syncer or listed or self._denial()):
             await self._search_dht(saved)
 
     @property
@@ -223,6 +224,8 @@ class SyncerSearch:
         return passed("syncer", f"{address} serves {status.name} in term {status.term}")
 
     def _unreachable(self, addresses: list[str]) -> CheckResult:
+        if not (addresses or self._bootstraps or has_dht()):
+            return finding_from("syncer-down", no_directory_error())
         is_guessed = not self._has_contacts and not self._referrals()
         if not addresses or (is_guessed and any(each.failure is None for each in self._bootstraps)):
             return finding("syncer-down", f"found no address of the syncer{self._dht_problem}")

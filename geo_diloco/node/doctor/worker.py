@@ -19,7 +19,9 @@ from importlib import import_module
 from pathlib import Path
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.node.doctor.report import CheckResult, finding, passed
+from geo_diloco.errors import ArithmeticMismatch
+from geo_diloco.node.doctor.report import CheckResult, finding, finding_from, passed
+from geo_diloco.runtime.discovery.availability import has_dht
 from geo_diloco.version import __version__
 
 WORKER_TIMEOUTS = 12
@@ -73,6 +75,29 @@ def _checks(config: PeerConfig, manifest: str, folder: Path, *, trains: bool) ->
     for name in LIBRARIES:
         yield f"importing {name.partition('.')[0]}"
         import_module(name)
+    if has_dht():
+        yield from _check_hivemind()
+    yield "importing geo-diloco"
+    from geo_diloco.node.doctor.capacity import check_capacity
+
+    yield "checking the arithmetic"
+    yield _install_result()
+    yield "checking the device and the model with torch"
+    yield from check_capacity(config, manifest, folder, trains=trains)
+
+
+def _install_result() -> CheckResult:
+    from geo_diloco.numerics.selfcheck import check_arithmetic
+
+    try:
+        check_arithmetic()
+    except ArithmeticMismatch as exc:
+        return finding_from("install-arithmetic", exc)
+    versions = ", ".join(f"{name} {sys.modules[name].__version__}" for name in ("torch", "transformers"))
+    return passed("install", f"geo-diloco {__version__}, Python {platform.python_version()}, {versions}")
+
+
+def _check_hivemind() -> Iterator[str]:
     yield "importing hivemind"
     from geo_diloco.runtime.discovery.dht import load_library
 
@@ -80,13 +105,6 @@ def _checks(config: PeerConfig, manifest: str, folder: Path, *, trains: bool) ->
     yield "running hivemind's p2pd"
     daemon = Path(str(sys.modules["hivemind"].__file__)).parent / "hivemind_cli" / "p2pd"
     subprocess.run([daemon, "-h"], capture_output=True, check=True, timeout=30)
-    yield "importing geo-diloco"
-    from geo_diloco.node.doctor.capacity import check_capacity
-
-    versions = ", ".join(f"{name} {sys.modules[name].__version__}" for name in ("torch", "transformers"))
-    yield passed("install", f"geo-diloco {__version__}, Python {platform.python_version()}, {versions}")
-    yield "checking the device and the model with torch"
-    yield from check_capacity(config, manifest, folder, trains=trains)
 
 
 def _main() -> None:

@@ -60,7 +60,8 @@ from geo_diloco.protocol.events import (
 )
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, Commit, Hello, Message, RoundOpen, Welcome
-from geo_diloco.runtime.discovery.dht import Directory
+from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
+from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
 from geo_diloco.runtime.discovery.records import tcp_of_maddr
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import ControlLink, connect_control
@@ -90,7 +91,7 @@ STRANDED_S = 60.0
 class Node(ABC):
     """Connects a state machine to its handlers, connections and background tasks, and shuts them down in order."""
 
-    def __init__(self, transfers: TransferContext, book: ContactBook, directory: Directory | None) -> None:
+    def __init__(self, transfers: TransferContext, book: ContactBook, directory: PeerDirectory | None) -> None:
         self.transfers, self.book = transfers, book
         self._directory = directory
         self._ctx: NodeContext | None = None
@@ -112,7 +113,7 @@ class Node(ABC):
         return self._ctx
 
     @property
-    def directory(self) -> Directory:
+    def directory(self) -> PeerDirectory:
         assert self._directory is not None
         return self._directory
 
@@ -418,9 +419,11 @@ class Node(ABC):
             ctx.log.note("leave", f"the summary could not be written: {exc}", level="warning")
 
 
-def directory_status(directory: Directory, invite: Invite | None) -> dict[str, Any]:
+def directory_status(directory: PeerDirectory, invite: Invite | None) -> dict[str, Any]:
     """Return the status fields on how many bootstraps this peer knows, and since when they have not answered."""
-    count = directory.num_bootstraps - (0 if invite is None else len(_author_maddrs(invite)))
+    count = directory.num_bootstraps
+    if invite is not None and not isinstance(directory, HttpDirectory):
+        count -= len(_author_maddrs(invite))
     return {"bootstraps": {"count": count, "silent_since": directory.silent_since}}
 
 

@@ -48,7 +48,7 @@ from geo_diloco.node.startup.join import HEAD_START_S, joined_blobs
 from geo_diloco.protocol.effects import RunFinished
 from geo_diloco.protocol.events import FoundRun, StopRequested
 from geo_diloco.protocol.messages import Commit, Finished
-from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
+from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.net.signing import sign_requests
@@ -66,7 +66,7 @@ FIND_S = 3.0
 class ListeningNode(Node):
     """Adds the syncer's handler, held-out evaluation and the HTTP server to `Node`."""
 
-    def __init__(self, ctx: NodeContext, *, directory: Directory | None = None, first: Place | None = None) -> None:
+    def __init__(self, ctx: NodeContext, *, directory: PeerDirectory | None = None, first: Place | None = None) -> None:
         """A standby passes the `directory` that it has already joined, and where it found the syncer."""
         book = ContactBook(ctx.run, ctx.log, own=ctx.run_dir.contacts, given=ctx.config.contacts)
         super().__init__(transfer_context_for(ctx.config, ctx.run_dir), book, directory)

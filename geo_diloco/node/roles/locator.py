@@ -22,8 +22,8 @@ from geo_diloco.node.search import (
 from geo_diloco.node.startup.contacts import ContactBook, ContactUpdater
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.events import Sighted, Sighting
+from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
 from geo_diloco.runtime.discovery.contacts import Contacts
-from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.records import MIRROR, PeerRecord, rank_candidates
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.net.client import fetch_status
@@ -53,7 +53,7 @@ class PeerLocator:
         self,
         ctx: NodeContext,
         driver: Driver,
-        directory: Directory,
+        directory: PeerDirectory,
         book: ContactBook,
         transfers: TransferContext,
         address: str,

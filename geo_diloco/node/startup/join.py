@@ -54,6 +54,7 @@ from geo_diloco.node.search import (
     directory_candidates,
     fetch_authority,
     first_answer,
+    no_directory_error,
     non_mirrors,
     try_peer,
     urls_of,
@@ -68,9 +69,10 @@ from geo_diloco.node.startup.scratch import map_state_if_needed
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.messages import Snapshot
-from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
+from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
+from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
+from geo_diloco.runtime.discovery.availability import has_dht
 from geo_diloco.runtime.discovery.contacts import Contacts
-from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord
 from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.client import (
@@ -114,7 +116,7 @@ class JoinContext:
     run_dir: RunDir
     identity: Identity
     log: EventLog
-    directory: Directory
+    directory: PeerDirectory
     transfers: TransferContext
     book: ContactBook
     manifest: RunManifest = field(default_factory=RunManifest)
@@ -187,24 +189,33 @@ async def enter(
 ) -> JoinContext:
     """Find a peer of the run, and fetch the manifest and its assets. Retries indefinitely and logs why it waits.
 
-    Raises RefusedError if this release can't take part in the run, DirectoryError if the DHT daemon can't be started,
-    and RunOverError if no peer is found and the run is known to be finished.
+    Raises RefusedError if this release can't take part in the run, DirectoryError if the DHT daemon can't be started
+    or there is nobody to ask, and RunOverError if no peer is found and the run is known to be finished.
     """
     repair = "restore it, or remove it to become a new peer, and then remove the folder `checkpoint` if there is one"
     identity = Identity.load_or_create(run_dir.identity_key, repair=repair)
     run_dir.lock_identity(identity.peer_id)
     if proxy := _proxy_to((*config.contacts, *invite.contacts)):
         log.note("proxy", f"connecting through {proxy}")
-    where, port = directory_addresses(config), read_ports(run_dir).http
+    port = read_ports(run_dir).http
     earlier = http_address(config, port, identity.peer_id) if serves and port else ""
-    directory = await FallbackDirectory.start(
-        initial_peers=[*invite.all_bootstraps, *bootstraps_of(config)],
-        addresses=where,
-        identity=identity,
-        client_mode=not serves or bool(config.relay),  # records held by volunteers would leave with them
-        state_dir=run_dir.directory,
-        on_status=lambda status: log.note("directory", status, level="debug" if proxy else "info"),
-    )
+    bootstraps = [*invite.all_bootstraps, *bootstraps_of(config)]
+
+    def on_status(status: str) -> None:
+        log.note("directory", status, level="debug" if proxy else "info")
+
+    directory: PeerDirectory
+    if has_dht():
+        directory = await FallbackDirectory.start(
+            initial_peers=bootstraps,
+            addresses=directory_addresses(config),
+            identity=identity,
+            client_mode=not serves or bool(config.relay),  # records held by volunteers would leave with them
+            state_dir=run_dir.directory,
+            on_status=on_status,
+        )
+    else:
+        directory = HttpDirectory(invite.run, bootstraps, on_status)
     book = ContactBook(
         invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts, own_address=earlier
     )
@@ -242,12 +253,20 @@ async def _find_run_or_its_end(join: JoinContext, *, serves: bool) -> None:
     run = join.invite.run
     message = await asyncio.to_thread(finished_message, run, [join.run_dir, *folders_of(run)])
     if not message:
-        return await _find_run(join, stored=await asyncio.to_thread(_resumable_manifest, join, serves=serves))
+        stored = await asyncio.to_thread(_resumable_manifest, join, serves=serves)
+        if not stored and _needs_contacts(join) and not (await join.book.read()).addresses:
+            raise no_directory_error()
+        return await _find_run(join, stored)
     try:
         async with asyncio.timeout(OVER_S):
             await _find_run(join)
     except TimeoutError as exc:
         raise RunOverError(message) from exc
+
+
+def _needs_contacts(join: JoinContext) -> bool:
+    """Return whether only contacts can lead to the run, because this peer has no DHT and no bootstrap URL."""
+    return not has_dht() and not join.directory.num_bootstraps
 
 
 def _resumable_manifest(join: JoinContext, *, serves: bool) -> bytes:
@@ -313,7 +332,8 @@ async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
             directory.learn(found.contacts.maddrs)
             return found.manifest, found.url
         if found or not directory.num_contacts:
-            join.log.note("contacts", _describe_failures(found), level="warning")
+            hint = f"; {no_directory_error()}" if _needs_contacts(join) else ""
+            join.log.note("contacts", _describe_failures(found) + hint, level="warning")
         await backoff.wait()
 
 

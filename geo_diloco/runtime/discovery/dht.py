@@ -25,6 +25,7 @@ from typing import Any, Self
 from geo_diloco.errors import DirectoryError
 from geo_diloco.runtime.discovery import records
 from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
+from geo_diloco.runtime.discovery.availability import has_dht
 from geo_diloco.runtime.discovery.directory import DirectoryRules, Greeting, LookupResult, OnStatus, SelfDialError
 from geo_diloco.runtime.discovery.p2pd import Daemon, DaemonOptions, StateFolder, unwritable_folder_error
 from geo_diloco.runtime.discovery.records import PeerRecord, maddr_of, rank_candidates
@@ -40,14 +41,6 @@ SHUTDOWN_S = 0.3
 DAEMON_CONNECTIONS_MAX = 64
 VERIFIED_MAX = 1024
 """Size of the cache of signature checks. Every replica returns the same records at every lookup."""
-_MALFORMED: tuple[type[Exception], ...] = (
-    importlib.import_module("google.protobuf.message").Error,
-    AssertionError,
-    LookupError,
-    TypeError,
-    ValueError,
-)
-"""The exceptions that hivemind raises for a malformed response."""
 
 
 class Directory(DirectoryRules):
@@ -295,12 +288,13 @@ def _with_assigned_port(visible: Sequence[str], listen: str) -> str:
 
 
 def load_library() -> None:
-    """Import the modules that `Directory.start` needs.
+    """Import the modules that `Directory.start` needs, if hivemind is installed.
 
     This takes seconds on a busy machine. Calling it from the main thread keeps the import interruptible; otherwise it
     runs in a pool thread, which the process must wait for.
     """
-    _import_hivemind()
+    if has_dht():
+        _import_hivemind()
 
 
 def _import_hivemind() -> Path:
@@ -325,6 +319,8 @@ def _steady_clock() -> Callable[[], float]:
 
     After a jump of ten minutes, other nodes would reject this machine's new records and keep its old ones.
     """
+    if sys.platform == "win32":
+        raise NotImplementedError
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
     began = time.time() - time.clock_gettime(clock)
     return lambda: began + time.clock_gettime(clock)
@@ -387,6 +383,12 @@ def _validator(identity: Identity | None) -> Any:
     return SignedByItsPeer()
 
 
+def _malformed_errors() -> tuple[type[Exception], ...]:
+    """Return the exceptions that hivemind raises for a malformed response."""
+    protobuf = importlib.import_module("google.protobuf.message")
+    return protobuf.Error, AssertionError, LookupError, TypeError, ValueError
+
+
 @contextlib.asynccontextmanager
 async def _translate_errors() -> AsyncIterator[None]:
     """Convert errors from hivemind and p2pd to DirectoryError. TimeoutError passes through."""
@@ -396,7 +398,7 @@ async def _translate_errors() -> AsyncIterator[None]:
         yield
     except TimeoutError:
         raise
-    except (P2PDaemonError, P2PHandlerError, *_MALFORMED, OSError, EOFError, RuntimeError) as error:
+    except (P2PDaemonError, P2PHandlerError, *_malformed_errors(), OSError, EOFError, RuntimeError) as error:
         raise DirectoryError(" ".join(str(error).split())[:300] or type(error).__name__) from error
 
 
@@ -412,7 +414,7 @@ def _prepare_identity(path: Path) -> None:
     if path.exists():
         try:
             PeerID.from_identity(path.read_bytes() if path.is_file() else b"")
-        except _MALFORMED as error:
+        except _malformed_errors() as error:
             hint = "restore it, or remove it, which changes this machine's /p2p/ address and the invites that name it"
             raise DirectoryError(f"{path} is not a valid libp2p key; {hint}") from error
         return

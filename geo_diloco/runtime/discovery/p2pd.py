@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import fcntl
 import os
 import signal
 import socket
@@ -36,6 +35,7 @@ CLOSE_S = 1.5
 """How long to wait for the watchdog to exit before killing it."""
 PORT_S = 0.5
 """How long to wait for a port that an exiting process may still hold."""
+WATCHDOG = Path(__file__).with_name("watchdog.py")
 FOLDER_PREFIX = "gd-p2p-"
 MESSAGE_BYTES_MAX = 4 * 2**20
 """hivemind's own default for one message to p2pd."""
@@ -98,7 +98,7 @@ class StateFolder:
         except OSError as error:
             raise unwritable_folder_error(path, error) from error
         try:
-            fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock_records(self._lock)
         except OSError as error:
             self._lock.close()
             raise DirectoryError(f"{path} is in use by another process; end it or choose another folder") from error
@@ -134,7 +134,15 @@ class StateFolder:
         self._lock.close()
 
 
+def _lock_records(file: IO[str]) -> None:
+    if sys.platform == "win32":
+        raise NotImplementedError
+    os.lockf(file.fileno(), os.F_TLOCK, 0)
+
+
 def _end_processes(marker: str) -> None:
+    if sys.platform == "win32":
+        raise NotImplementedError
     for signal_number in (signal.SIGTERM, signal.SIGKILL):
         found = _processes_with(marker)
         for process in found:
@@ -182,8 +190,7 @@ class Daemon:
             state.record_socket_folder(folder)
         except OSError as error:
             raise unwritable_folder_error(state.path, error) from error
-        script = Path(__file__).with_name("watchdog.py")
-        command = [sys.executable, "-I", "-S", str(script), str(os.getpid()), str(folder), str(TERM_S)]
+        command = [sys.executable, "-I", "-S", str(WATCHDOG), str(os.getpid()), str(folder), str(TERM_S)]
         process = await asyncio.create_subprocess_exec(
             *command,
             *options.arguments(f"/unix{folder}/p2pd.sock"),

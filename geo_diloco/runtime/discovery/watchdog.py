@@ -17,6 +17,8 @@ import signal
 import sys
 import time
 
+assert sys.platform != "win32"
+
 CHECK_S = 0.5
 """How often to check that the owning process is alive while its pipe stays open."""
 
