@@ -29,11 +29,11 @@ import psutil
 from benchmarks.link_use import CLIENT, ROOT, SERVER, Bench, Link
 from benchmarks.support.namespaces import Namespaces
 from geo_diloco.common.relay_address import RelayAddress
-from geo_diloco.runtime.net.limits import raise_file_limit
 from geo_diloco.runtime.server.relayed import Registration
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.relay import CircuitOpen, Connect, parse_line
 from geo_diloco.runtime.wire.urls import route_of
+from geo_diloco.system import raise_file_limit
 
 RELAY = 2
 LINK = Link(mbit_per_s=50.0, round_trip_ms=80.0, loss=0.0, blob_bytes=100_000_000)

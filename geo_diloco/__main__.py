@@ -14,7 +14,7 @@ import sys
 import threading
 from types import FrameType
 
-from geo_diloco.runtime.terminal import outlive_terminal, stop_signals
+from geo_diloco.system import HANGUP, outlive_terminal, stop_signals
 
 TAKES_PART = frozenset({"bootstrap", "start", "join"})
 """Commands that run until told to leave. Of the others, who is interrupted has not done what was asked."""
@@ -74,7 +74,7 @@ def _stop_listening() -> None:
 
 
 def _stop(number: int, frame: FrameType | None) -> None:
-    if number == signal.SIGHUP:
+    if number == HANGUP:
         signal.signal(number, signal.SIG_IGN)  # it often arrives twice, and must not interrupt the cleanup
         outlive_terminal(hung_up=True)
     raise SystemExit(128 + number)

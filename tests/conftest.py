@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import gc
 import os
 import re
@@ -95,6 +94,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Keep the other workers idle during a test marked `alone`. The wait does not count against its timeout."""
     if not _IS_SHARE:
         return (yield)
+    import fcntl  # Windows runs its tests without workers
+
     shared_folder = os.open(Path(item.config.option.basetemp).parent, os.O_RDONLY)
     try:
         fcntl.flock(shared_folder, fcntl.LOCK_EX if item.get_closest_marker("alone") else fcntl.LOCK_SH)

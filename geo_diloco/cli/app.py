@@ -15,7 +15,7 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from geo_diloco import __version__
+from geo_diloco import __version__, system
 from geo_diloco.cli.help import SectionedCommand, SectionedGroup
 from geo_diloco.errors import GeoDilocoError, UserError
 
@@ -136,11 +136,12 @@ def _about(
 
 def main() -> None:
     """Run the command line. An expected error prints one line on stderr; any other error shows a traceback."""
+    system.use_utf8_output()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # do not fail on characters that the terminal cannot encode
             stream.reconfigure(errors="backslashreplace")
     try:
-        status = app(prog_name="geo-diloco", standalone_mode=False)
+        status = app(system.command_arguments(), prog_name="geo-diloco", standalone_mode=False)
     except _UsageError as exc:
         if not exc.format_message().startswith("Usage:"):
             _exit_with(UserError(_usage_message(exc)))

@@ -19,7 +19,8 @@ from geo_diloco.cli.options import BOOTSTRAP_PORT, option, say
 from geo_diloco.common.machine_settings import STATE
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError
-from geo_diloco.runtime.terminal import stop_signals
+from geo_diloco.runtime.discovery.availability import require_dht
+from geo_diloco.system import stop_signals
 
 RELAY_RATE = "1gbit"
 
@@ -59,6 +60,7 @@ def bootstrap(
     ] = None,
 ) -> None:
     """Host a bootstrap: a stable address through which the peers of any run find, or with --relay reach, each other."""
+    require_dht("a bootstrap")
     from geo_diloco.config import is_loopback, load_peer_config, split_announce, state_root
 
     load_peer_config({"host": host, "announce": announce}, environment={})  # validate the addresses as a peer would

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from geo_diloco import system
 from geo_diloco.cli.data_text import LEGEND, example_text, source_lines
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import answer, check_number, say
@@ -158,7 +158,7 @@ def init(
             wishes |= {"has_weights": bool(weight), "own_data": own_data, "learners": learners or 1}
             text, summary = _fitted_manifest(model_keys, data_keys, wishes, on_gpu, fleet, private=private)
     _write_manifest(path, text, private=private)
-    answer(f"{summary}wrote {path}; edit it, then start the run: geo-diloco start {shlex.quote(str(path))}")
+    answer(f"{summary}wrote {path}; edit it, then start the run: geo-diloco start {system.quote(str(path))}")
 
 
 def _write_manifest(path: Path, text: str, *, private: bool) -> None:

@@ -6,6 +6,7 @@ the stored settings are derived from it. `--help` imports this module, so it loa
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,8 @@ if TYPE_CHECKING:  # type checkers read the declarations as the fields of a mode
 else:
     _Model = object
 
-STATE = "~/.local/state/geo_diloco"
+_STATE_HOMES = {"win32": "~/AppData/Local", "darwin": "~/Library/Application Support"}
+STATE = _STATE_HOMES.get(sys.platform, "~/.local/state") + "/geo_diloco"
 """The default of `config.state_root`, for help texts. XDG_STATE_HOME overrides it."""
 
 Unit = Literal["size", "limit", "duration", "rate", "amount"]

@@ -13,6 +13,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
+from geo_diloco import system
+
 
 def closed_segments(path: Path) -> dict[int, Path]:
     """Return the closed segments of a file by number, oldest first."""
@@ -31,7 +33,7 @@ class RotatingFile:
         """The segment number that the active file will get when it is rotated."""
         self._fd = self._open()
         self._size = os.fstat(self._fd).st_size
-        is_torn = self._size > 0 and os.pread(self._fd, 1, self._size - 1) != b"\n"
+        is_torn = self._size > 0 and system.pread(self._fd, 1, self._size - 1) != b"\n"
         self._pending = bytearray(b"\n" if is_torn else b"")
 
     @property
@@ -83,4 +85,4 @@ class RotatingFile:
             os.close(previous)
 
     def _open(self) -> int:
-        return os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
+        return system.open_descriptor(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)

@@ -321,7 +321,10 @@ def state_root() -> Path:
 
     Raises ConfigError if the user has no home folder.
     """
-    root = user_state_path("geo_diloco")
+    chosen = Path(os.environ.get("XDG_STATE_HOME", ""))
+    if chosen.is_absolute():  # on every system
+        return chosen / "geo_diloco"
+    root = user_state_path("geo_diloco", appauthor=False)
     if root.parts[0].startswith("~"):  # this would create a folder named "~" in the current folder
         raise ConfigError(
             "HOME is not set and this user has no home folder; set HOME or XDG_STATE_HOME, or give folders as flags"

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import mmap
+import sys
 from contextlib import suppress
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -20,10 +22,13 @@ def zero_vector(num_elements: int) -> Tensor:
     """
     if 4 * num_elements < _MAPPED_BYTES_MIN:
         return torch.zeros(num_elements, dtype=torch.float32, device="cpu")
+    if sys.platform == "win32":  # its allocator treats large blocks in this way by itself
+        return torch.from_numpy(np.zeros(num_elements, np.float32))
     size = 4 * num_elements
     # Linux aligns a mapping of whole huge pages. The padding is never touched, and the tail keeps small pages.
     pages = mmap.mmap(-1, size + -size % _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)
-    with suppress(AttributeError, OSError):  # Linux only; saves most page faults
-        pages.madvise(mmap.MADV_NOHUGEPAGE)
-        pages.madvise(mmap.MADV_HUGEPAGE, 0, size - size % _HUGE_PAGE_BYTES)
+    if sys.platform == "linux":
+        with suppress(AttributeError, OSError):  # saves most page faults
+            pages.madvise(mmap.MADV_NOHUGEPAGE)
+            pages.madvise(mmap.MADV_HUGEPAGE, 0, size - size % _HUGE_PAGE_BYTES)
     return torch.frombuffer(pages, dtype=torch.float32, count=num_elements)

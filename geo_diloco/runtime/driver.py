@@ -16,6 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
+from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import LocalProtocolError
@@ -40,8 +41,7 @@ JOBS_MAX = 65_536
 
 def now_ms() -> MonoMs:
     """Return the monotonic time in milliseconds, including system suspend if the platform supports that."""
-    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-    return MonoMs(time.clock_gettime_ns(clock) // 1_000_000)
+    return MonoMs(system.uptime_ns() // 1_000_000)
 
 
 class Worker:

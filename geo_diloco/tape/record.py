@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
+from geo_diloco import system
 from geo_diloco.common.rotation import closed_segments
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunId, RunRules
@@ -118,7 +119,7 @@ def _open_segments(path: Path, stack: ExitStack) -> list[tuple[BinaryIO, bool]]:
     Return each file with whether the segment before it is missing.
     """
     try:
-        active = stack.enter_context(path.open("rb"))
+        active = stack.enter_context(system.open_file(path))
     except FileNotFoundError:
         if not closed_segments(path):
             raise
@@ -127,7 +128,7 @@ def _open_segments(path: Path, stack: ExitStack) -> list[tuple[BinaryIO, bool]]:
     previous = 0
     for number, segment in closed_segments(path).items():
         with suppress(FileNotFoundError):
-            file = stack.enter_context(segment.open("rb"))
+            file = stack.enter_context(system.open_file(segment))
             files.append((file, number != previous + 1))
             previous = number
             if active is not None and os.path.sameopenfile(file.fileno(), active.fileno()):

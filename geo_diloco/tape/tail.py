@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
 
+from geo_diloco import system
 from geo_diloco.common.rotation import closed_segments
 from geo_diloco.errors import TapeError
 from geo_diloco.protocol.events import StepDone
@@ -55,7 +56,7 @@ def _newest_first(path: Path) -> Iterator[mmap.mmap]:
     try:
         for each in (path, *reversed(closed_segments(path).values())):
             if each.exists() and each.stat().st_size:
-                with each.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+                with system.open_file(each) as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
                     yield data
     except OSError as exc:
         raise TapeError(f"can't read the tape {path}: {exc.strerror or exc}") from exc

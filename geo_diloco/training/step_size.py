@@ -12,6 +12,7 @@ from statistics import median
 
 import torch
 
+from geo_diloco import system
 from geo_diloco.training.devices import device_module
 
 THROUGHPUT_MIN = 0.8
@@ -25,7 +26,7 @@ SIZE_FACTOR = 3
 def step_clock(device: torch.device) -> Callable[[], float]:
     """Return a clock for the work of the calling thread. On a CPU it leaves out the time that other programs take."""
     if device.type == "cpu":
-        return time.thread_time
+        return system.thread_seconds
 
     def when_idle() -> float:
         device_module(device).synchronize()

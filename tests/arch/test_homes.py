@@ -30,7 +30,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "peft": ("training/models/",),
     "platformdirs": ("config/peer.py", "demo/files.py"),
     "prometheus_client": ("monitoring/", "runtime/bootstrap/"),
-    "psutil": ("bench/", "node/", "training/"),
+    "psutil": ("bench/", "node/", "system/", "training/"),
     "pyarrow": ("training/data/",),
     "pydantic": (
         "common/machine_settings.py",

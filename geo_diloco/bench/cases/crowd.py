@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.bench.harness.usage import cpu_s, resident_bytes
@@ -24,11 +27,11 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.driver import counts_between, quantile
 from geo_diloco.runtime.net.client import poll_status
-from geo_diloco.runtime.net.limits import raise_file_limit
 from geo_diloco.runtime.server.app import LINKS_MAX
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import public_url, url_from_address
+from geo_diloco.system import raise_file_limit
 
 LEARNERS_PER_PROCESS = 500
 FILES_PER_LEARNER = 4
@@ -137,6 +140,8 @@ class _Crowd:
         return _CrowdReading(time.monotonic(), status, cpu_s(pid), resident_bytes(pid), self._states())
 
     def stop(self) -> None:
+        if sys.platform == "win32":
+            raise NotImplementedError
         self._children.end([*self._drivers], signal.SIGKILL, limit_s=5.0)
         self._children.end([self._founder], signal.SIGTERM, limit_s=60.0)
 
@@ -162,7 +167,7 @@ class _Crowd:
             "kb_per_learner": (end.rss - self._baseline_rss) / 1e3 / self._num_learners,
             "syncer_cpu": (end.syncer_cpu_s - begin.syncer_cpu_s) / elapsed_s,
             "driver_cpu": (end.total("cpu_s") - begin.total("cpu_s")) / elapsed_s,
-            "load": os.getloadavg()[0],
+            "load": psutil.getloadavg()[0],
             "rounds_per_min": len(commits) / elapsed_s * 60,
             "participants": sum(participants) / max(1, len(participants)),
             "uploads_per_s": (end.total("uploads") - begin.total("uploads")) / elapsed_s,

@@ -15,12 +15,13 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from geo_diloco import system
 from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.cli.demo.view import DemoFrame, DemoView
 from geo_diloco.demo.files import DemoFiles, demo_run, toml_from_manifest
 from geo_diloco.demo.processes import Child, ChildFailed, Children
-from geo_diloco.runtime.terminal import outlive_terminal, stop_signals
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.system import outlive_terminal, stop_signals
 
 _FRAME_S = 0.25
 _LEAVE_S = 45.0
@@ -52,11 +53,11 @@ class Interruption:
     again: threading.Event = field(default_factory=threading.Event)
 
     def on_signal(self, number: int, where: FrameType | None) -> None:
-        if number == signal.SIGHUP:
+        if number == system.HANGUP:
             outlive_terminal(hung_up=True)
         if not self.asked.is_set():
             self.asked.set()
-        elif number != signal.SIGHUP:
+        elif number != system.HANGUP:
             self.again.set()
 
     @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Annotated
@@ -46,7 +46,8 @@ def dashboard(
     with suppress(KeyboardInterrupt), _create("--listen", listen, allowed_hosts or ()) as page:
         page.watch(place, contacts or ())
         _announce(page, err=False)
-        threading.Event().wait()
+        while True:
+            time.sleep(3600)  # on Windows, Ctrl-C interrupts a sleep but not a wait for a lock
 
 
 @contextmanager

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from geo_diloco import system
 from geo_diloco.cli import options
 from geo_diloco.cli.options import say
 from geo_diloco.cli.runs import RunArgument, locate
@@ -39,7 +39,7 @@ async def _follow(run: str, logdir: Path, contacts: list[str]) -> None:
 
     watcher = StatusWatcher(parse_folder_or_invite(run), contacts, interval_s=INTERVAL_S)
     log = TensorBoardLog(logdir)
-    say(f"writing logs; view them with\n  tensorboard --logdir {shlex.quote(str(logdir))}")
+    say(f"writing logs; view them with\n  tensorboard --logdir {system.quote(str(logdir))}")
     error = ""
     async with watcher:
         while True:

@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from geo_diloco import system
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import changed_manifest
 from geo_diloco.config.validation import named as printable
@@ -127,7 +127,7 @@ def _finished_error(run: OwnedRun, status: RunStatus, settings: Sequence[str]) -
     command = ["geo-diloco", "extend", str(run.folder) if is_founders else "FOUNDER_DIR"]
     return ConfigError(
         f"the run is finished ({status.finish_reason}) and can't be amended any more; reopen it with "
-        f"`{shlex.join(command + [part for each in given for part in ('--set', each)])}`"
+        f"`{system.command_line(command + [part for each in given for part in ('--set', each)])}`"
     )
 
 

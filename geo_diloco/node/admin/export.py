@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shlex
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Any
 
 from torch import nn
 
+from geo_diloco import system
 from geo_diloco.common.observability import EventLog, compared_sizes, stderr_log
 from geo_diloco.config import checked_contacts
 from geo_diloco.errors import (
@@ -218,7 +218,9 @@ def _weights_for_invite(
         if not local:
             raise
         best = max(local, key=_rank)
-        raise DirectoryError(f"{error}, such as {shlex.quote(str(best.folder.root))} (commit {best.commit})") from error
+        raise DirectoryError(
+            f"{error}, such as {system.quote(str(best.folder.root))} (commit {best.commit})"
+        ) from error
 
 
 def _rank(weights: StoredWeights) -> tuple[bool, int, bool, int]:

@@ -6,13 +6,13 @@ founder the only elector and carries the amendment. This module checks the reque
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from geo_diloco import system
 from geo_diloco.common.observability import stderr_log
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError
 from geo_diloco.manifest import RunManifest, StopSpec
@@ -52,7 +52,7 @@ def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[s
         RunDirError: The folder is not the founder's, is damaged, or is still in use.
     """
     folder = RunDir(Path(run_dir))
-    manifest, quoted = read_manifest(folder), shlex.quote(str(folder.root))
+    manifest, quoted = read_manifest(folder), system.quote(str(folder.root))
     if not folder.key.exists():
         raise RunDirError(
             f"{folder.root} is not the founder's folder, which `extend` needs. To begin a new run from this one's "
@@ -87,9 +87,9 @@ def _founder_status(folder: RunDir, manifest: RunManifest) -> RunStatus:
 
 
 def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> tuple[Extension, StopSpec]:
-    chain, quoted = winning_chain(read_log(folder.chain)), shlex.quote(str(folder.root))
+    chain, quoted = winning_chain(read_log(folder.chain)), system.quote(str(folder.root))
     ledger = whole_ledger(manifest.run_id(), folder, chain) if chain else None
-    given = shlex.join(part for each in settings for part in ("--set", each))
+    given = system.command_line(part for each in settings for part in ("--set", each))
     if ledger is None or ledger.finished is None:
         resume = "" if is_held(folder.root) else f"resume it with `geo-diloco start {quoted}`, and "
         raise ConfigError(

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.common.observability import TaskProgress, stderr_log
 from geo_diloco.config import PeerConfig, default_root, peer_config_from
 from geo_diloco.errors import BackupError, BlobError, RemoteProtocolError, RunDirError
@@ -129,7 +129,7 @@ class _Restorer:
                 self._write_state(backup, folder)
                 register_folder(root)
                 if is_partly_restored(backup.snapshot.heads):
-                    cancel = shlex.join(["geo-diloco", "rollback", str(root), "--cancel"])
+                    cancel = system.command_line(["geo-diloco", "rollback", str(root), "--cancel"])
                     self._warn(f"this backup was made during a rollback; after `start`, run `{cancel}` to train on")
         except DiskError as exc:
             raise RunDirError(f"{exc}; repeat the command to continue") from exc
@@ -186,7 +186,7 @@ class _Restorer:
             return
         command = ["geo-diloco", "restore", self._url, "--key", str(self._key), *["--force"] * self._force]
         command += ["--run-dir", str(self._config.run_dir)] if self._config.run_dir else []
-        use, skip = (shlex.join([*command, flag]) for flag in ("--use-revoked", "--skip-revoked"))
+        use, skip = (system.command_line([*command, flag]) for flag in ("--use-revoked", "--skip-revoked"))
         names = list(backups)
         older = next((backups[each] for each in names[names.index(name) :] if each not in self._untrusted), None)
         other = f"To go back to commit {_commits(older)}, run `{skip}`" if older else "No trusted backup is left"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 from collections import defaultdict
 from collections.abc import Collection
@@ -12,6 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from geo_diloco import system
 from geo_diloco.common.observability import printable
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
@@ -129,7 +129,7 @@ def folder_of(run: LocalRun, roles: Collection[str] = ROLES) -> Path:
 
 def check_stopped(run: LocalRun) -> None:
     if running := [each for each in run.folders if each.is_running]:
-        commands = " and ".join(f"`geo-diloco leave {shlex.quote(str(each.path))}`" for each in running)
+        commands = " and ".join(f"`geo-diloco leave {system.quote(str(each.path))}`" for each in running)
         raise RunDirError(f"run {run.run[:8]} is running on this machine; stop it first with {commands}")
 
 
@@ -143,7 +143,7 @@ def remove_run(run: LocalRun) -> list[Path]:
         for folder in folders:
             with disk_failures(folder.root):
                 for path in _own_paths(folder):
-                    shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink(missing_ok=True)
+                    shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else system.remove(path)
     for path in (*(folder.root for folder in reversed(folders)), default_root(run.run)):
         with suppress(OSError):
             if not any(path.glob("peer-*")):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from geo_diloco import system
 from geo_diloco.config import checked_contacts
 from geo_diloco.errors import DirectoryError, InviteError, RefusedError, RunDirError
 from geo_diloco.manifest import RunId
@@ -25,8 +25,10 @@ from geo_diloco.node.host.settings import read_ports
 from geo_diloco.node.search import (
     directory_candidates,
     first_answer,
+    has_directory,
     known_contacts,
     likely_urls,
+    no_directory_error,
     urls_of,
     visited_directory,
 )
@@ -148,13 +150,16 @@ async def _fetch(target: StatusTarget) -> dict[str, Any]:
             async with asyncio.timeout(LIKELY_S):
                 if syncer := await finder.first(partial(_if_syncer, standbys)):
                     return syncer
+        can_look_up = has_directory(invite.all_bootstraps)
+        if standbys and not can_look_up:
+            return await _from_contacts(finder, standbys)
         if standbys:
             return await _from_directory(finder, known, standbys[0])
         ended = ended_status(invite.run, folders or folders_of(invite.run))
         if ended is not None and ended.end_is_durable:
             return ended.to_json()
         try:
-            return await _keep_searching(finder, known)
+            return await (_keep_searching(finder, known) if can_look_up else _from_contacts(finder, []))
         except DirectoryError as exc:
             if ended is not None:
                 return ended.to_json()
@@ -168,13 +173,24 @@ def _explain(failure: str, finder: PeerFinder, folders: Sequence[RunDir]) -> str
         failure = f"{failure}; {why_not}"
     if not folders:
         return f"{failure}; if the run has finished, use `geo-diloco status RUN_DIR` on a machine that took part"
-    root = shlex.quote(str(folders[0].root))
+    root = system.quote(str(folders[0].root))
     folder_note = f"{root} has no record that the run finished"
     if last is not None:
         folder_note += f"; `geo-diloco dashboard {root}` shows its last state, at {last.progress:.0%} done"
     if role := stopped_role(folders[0]):
         return f"{stopped_text(role, last)} {resume_text(role, root)} {folder_note} ({failure})"
     return f"{failure}; {folder_note}"
+
+
+async def _from_contacts(finder: PeerFinder, standbys: list[dict[str, Any]]) -> dict[str, Any]:
+    """Give the known addresses more time, and return the syncer's status or else a standby's."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(WITH_STANDBY_S if standbys else LIMIT_S):
+            if syncer := await finder.first(partial(_if_syncer, standbys)):
+                return syncer
+    if standbys:
+        return standbys[0]
+    raise DirectoryError(f"no status of run {finder.invite.run[:12]}: {finder.why_not}; {no_directory_error()}")
 
 
 async def _keep_searching(finder: PeerFinder, known: Contacts) -> dict[str, Any]:

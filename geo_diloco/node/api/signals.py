@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
-from geo_diloco.runtime.terminal import outlive_terminal, stop_signals
+from geo_diloco.system import HANGUP, outlive_terminal, stop_signals
 
 DUPLICATE_S = 1.0
 """A signal within this many seconds of the first one is treated as a duplicate."""
@@ -72,7 +72,7 @@ class StopSignals:
             self.raises = before
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if is_hangup := number == signal.SIGHUP:
+        if is_hangup := number == HANGUP:
             outlive_terminal(hung_up=True)
         if self._first_signal_at is not None:
             is_ignored = is_hangup or (number == signal.SIGTERM and (self.is_saving or self.has_deadline))

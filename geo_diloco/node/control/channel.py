@@ -1,4 +1,4 @@
-"""The Unix socket through which `pause`, `resume` and `leave` reach a peer.
+"""The local socket through which `pause`, `resume` and `leave` reach a peer.
 
 Sockets are in a folder that only their user can enter. A request is one word and the reply is a `PeerState` as JSON.
 No request is stored, so none can affect a later process.
@@ -11,16 +11,17 @@ import os
 import secrets
 import selectors
 import socket
-import sys
 import threading
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.config.peer import state_root
 from geo_diloco.errors import SlowError
+from geo_diloco.system.local_socket import LocalListener, connect
 
 REPLY_S = 30.0
 REQUEST_S = 2.0
@@ -57,10 +58,7 @@ def sockets_of(run: str = "") -> list[Path]:
 def send_request(path: Path, request: str) -> PeerState | None:
     """Return the peer's state after the request, or None if nothing listens. Raises SlowError or PermissionError."""
     try:
-        if path.stat().st_uid != os.geteuid():
-            raise PermissionError
-        with _connect(path) as connection, connection.makefile("rb") as reader:
-            connection.sendall(request.encode())
+        with connect(path, request.encode(), REPLY_S) as connection, connection.makefile("rb") as reader:
             line = reader.readline(REPLY_BYTES_MAX)
     except (FileNotFoundError, ConnectionError):
         return None
@@ -79,39 +77,29 @@ class CommandServer:
     def __init__(self, run: str, handle: Callable[[str], PeerState]) -> None:
         """Raises OSError, or ConfigError if this user has no state folder."""
         folder = state_root().absolute() / "peers"
-        folder.mkdir(parents=True, exist_ok=True)
-        folder.chmod(0o700)
         host = f"{zlib.crc32(os.fsencode(socket.gethostname())):08x}"  # a cluster's nodes share the home folder
         _remove_dead(folder.glob(f"{host}-*"))
         self.path = folder / f"{host}-{run[:8]}-{secrets.token_hex(3)}-{os.getpid()}"
         self._handle = handle
-        self._listener = socket.socket(socket.AF_UNIX)
-        draft = folder / secrets.token_hex(8)  # a socket looks dead between bind and listen
-        try:
-            with _address(draft) as address:
-                self._listener.bind(address)
-            self._listener.listen()
-            draft.rename(self.path)
-        except OSError:
-            self._listener.close()
-            raise
+        self._listener = LocalListener(self.path)
         self._closing, self._closer = socket.socketpair()
         self._thread = threading.Thread(target=self._serve, name="geo_diloco commands", daemon=True)
         self._thread.start()
 
     def _serve(self) -> None:
-        with self._listener, self._closing, selectors.DefaultSelector() as selector:
-            for each in (self._listener, self._closing):
+        listener = self._listener.socket
+        with closing(self._listener), self._closing, selectors.DefaultSelector() as selector:
+            for each in (listener, self._closing):
                 selector.register(each, selectors.EVENT_READ)
-            while all(key.fileobj is self._listener for key, _ in selector.select()):
-                with suppress(OSError), self._listener.accept()[0] as connection:
+            while all(key.fileobj is listener for key, _ in selector.select()):
+                with suppress(OSError), listener.accept()[0] as connection:
                     connection.settimeout(REQUEST_S)
-                    state = self._handle(connection.recv(64).decode(errors="replace"))
+                    state = self._handle(self._listener.read_request(connection).decode(errors="replace"))
                     connection.sendall(json.dumps(asdict(state)).encode() + b"\n")
 
     def close(self) -> None:
         with suppress(OSError):
-            self.path.unlink()
+            system.remove(self.path)
         with self._closer, suppress(OSError):
             self._closer.send(b"\0")
         self._thread.join(REQUEST_S)
@@ -121,28 +109,7 @@ def _remove_dead(paths: Iterator[Path]) -> None:
     for path in paths:
         with suppress(OSError):
             try:
-                with _connect(path):
+                with connect(path, b"", REPLY_S):
                     pass
             except ConnectionRefusedError:
                 path.unlink()
-
-
-@contextmanager
-def _connect(path: Path) -> Iterator[socket.socket]:
-    with socket.socket(socket.AF_UNIX) as connection, _address(path) as address:
-        connection.settimeout(REPLY_S)
-        connection.connect(address)
-        yield connection
-
-
-@contextmanager
-def _address(path: Path) -> Iterator[str]:
-    """Yield a socket address for `path`.
-
-    Socket addresses are limited to about 100 bytes, so on Linux this is a short path through a file descriptor.
-    """
-    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{folder}/{path.name}" if sys.platform == "linux" else str(path)
-    finally:
-        os.close(folder)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
+from geo_diloco import system
 from geo_diloco.errors import RunDirError, SlowError, UserError
 from geo_diloco.node.control.channel import PeerState, send_request, sockets_of
 from geo_diloco.runtime.wire.invite import parse_folder_or_invite
@@ -68,7 +68,7 @@ def _select(action: Action, where: str | None) -> tuple[Path, PeerState]:
                 f"the {other.role} in {other.run_dir} does not train and cannot {action}; `geo-diloco leave` stops it"
             )
     if len(peers) > 1:
-        folders = ", ".join(f"{shlex.quote(peer.run_dir)} ({peer.role})" for _, peer in peers)
+        folders = ", ".join(f"{system.quote(peer.run_dir)} ({peer.role})" for _, peer in peers)
         raise UserError(f"{len(peers)} peers are running; give `geo-diloco {action}` one of these folders: {folders}")
     return peers[0]
 
@@ -99,6 +99,6 @@ def _socket_in(folder: Path) -> list[Path]:
     if (folder / "lock").is_file():
         with suppress(FileNotFoundError), (folder / "lock").open("rb") as file:
             path = Path(os.fsdecode(file.read(4096)))
-            if path.parent.name == "peers" and path.is_socket():
+            if path.parent.name == "peers" and path.exists():
                 return [path]
     return sockets_of()  # the disk may have been full

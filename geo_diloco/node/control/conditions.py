@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 
 from geo_diloco.common.observability import EventLog
@@ -22,6 +23,7 @@ class IdleDetector:
     def __init__(self) -> None:
         self._busy = ""
         self._changing_since: float | None = None
+        self._played_at = -math.inf
 
     def update(self, use: MachineUse, now: float) -> str:
         """Return the reason to pause, or an empty string."""
@@ -33,6 +35,10 @@ class IdleDetector:
             self._changing_since = now
         elif now - self._changing_since >= (BUSY_S if busy else QUIET_S):
             self._busy, self._changing_since = busy, None
+        if use.is_playing:
+            self._played_at = now
+        if now - self._played_at < QUIET_S:
+            return f"a game or a full-screen program is in use (until {QUIET_S:.0f} s after it ends)"
         if use.input_age_s is not None and use.input_age_s < QUIET_S:
             return f"someone is using this machine (until {QUIET_S:.0f} s after the last input)"
         return self._busy and f"other programs are using the {self._busy} (until it is quiet for {QUIET_S:.0f} s)"
@@ -59,7 +65,7 @@ class PauseConditions:
             reasons.append("on battery power (until plugged in)")
         if self._sensor is not None:
             use = self._sensor.sample()
-            values = {"CPU load": use.cpu, "GPU load": use.gpu, "user input": use.input_age_s}
+            values = {"CPU load": use.cpu, "GPU load": use.gpu, "user input": use.input_age_s, "games": use.is_playing}
             readable = ", ".join(name for name, value in values.items() if value is not None)
             self._log.note("idle", f"--when-idle can read: {readable}")
             if reason := self._idle.update(use, time.monotonic()):

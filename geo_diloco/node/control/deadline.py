@@ -2,14 +2,13 @@
 
 Python runs signal handlers between bytecodes, so a step that hangs in native code never sees SIGTERM, and may hold the
 GIL too. The timer is therefore a child process that reads the interpreter's wakeup descriptor, which is written as
-soon as a signal arrives. The child runs this file, so it imports only the standard library.
+soon as a signal arrives.
 """
 
 from __future__ import annotations
 
 import math
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -19,8 +18,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import ClassVar
 
-_CANCEL = 0
-_STARTS = (signal.SIGTERM, signal.SIGHUP)
+from geo_diloco.system import forward_signals, kill_timer
+from geo_diloco.system.processes import after_fork, start_detached
+
 _wakeup_fds: set[int] = set()
 
 
@@ -49,16 +49,11 @@ class LeaveDeadline:
         self._is_started = False
         self._owner = os.getpid()
         reader, self._fd = os.pipe()
-        os.set_blocking(self._fd, False)
-        command = [sys.executable, "-I", "-S", __file__, str(self._owner), str(kill_s)]
-        self._process = subprocess.Popen(command, stdin=reader, stdout=subprocess.PIPE, start_new_session=True)
+        command = [sys.executable, "-I", "-S", kill_timer.__file__, str(self._owner), str(kill_s)]
+        self._process = start_detached(command, stdin=reader, stdout=subprocess.PIPE)
         os.close(reader)
-        if threading.current_thread() is threading.main_thread():
-            previous = signal.set_wakeup_fd(self._fd, warn_on_full_buffer=False)
-            if previous == -1:
-                _wakeup_fds.add(self._fd)
-            else:  # the script's event loop needs it
-                signal.set_wakeup_fd(previous)
+        if forward_signals(self._fd):
+            _wakeup_fds.add(self._fd)
         threading.Thread(target=self._watch, args=(on_start,), name="geo_diloco deadline", daemon=True).start()
 
     def _watch(self, on_start: Callable[[str], None]) -> None:
@@ -80,7 +75,7 @@ class LeaveDeadline:
         LeaveDeadline._halfway_at = math.inf
         if self._fd in _wakeup_fds:
             _release_wakeup_fd()
-        self._send(_CANCEL)  # a forked child may keep the pipe open
+        self._send(kill_timer.CANCEL)  # a forked child may keep the pipe open
         fd, self._fd = self._fd, -1
         os.close(fd)
 
@@ -96,28 +91,4 @@ def _release_wakeup_fd() -> None:
         _wakeup_fds.clear()
 
 
-os.register_at_fork(after_in_child=_release_wakeup_fd)  # SIGTERM to a data loader's worker is not for the peer
-
-
-def _run_timer(owner: int, kill_s: float) -> None:
-    for number in _STARTS:
-        signal.signal(number, signal.SIG_IGN)  # schedulers signal every process of a job
-    kill_at: float | None = None
-    while os.getppid() == owner:
-        left_s = 1.0 if kill_at is None else kill_at - time.monotonic()
-        if left_s <= 0:
-            os.kill(owner, signal.SIGKILL)
-            os.write(2, b"leave: killed at the --leave-within deadline; the last complete save is kept\n")
-            return
-        if select.select([0], [], [], min(1.0, left_s))[0]:
-            received = os.read(0, 4096)
-            if not received or _CANCEL in received:
-                return
-            if kill_at is None and (starts := [byte for byte in received if byte in _STARTS]):
-                kill_at = time.monotonic() + kill_s
-                os.write(1, bytes(starts[:1]))
-
-
-if __name__ == "__main__":
-    with suppress(OSError):
-        _run_timer(int(sys.argv[1]), float(sys.argv[2]))
+after_fork(_release_wakeup_fd)  # SIGTERM to a data loader's worker is not for the peer

@@ -10,6 +10,7 @@ from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
 from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.system.processes import mapped_bytes
 from geo_diloco.training.lifecycle.heap import release_free_memory
 
 GRACE_S = 30.0
@@ -23,7 +24,7 @@ class UsageLimits:
     def __init__(self, config: PeerConfig, run_dir: RunDir) -> None:
         self._config, self._run_dir = config, run_dir
         self._process = psutil.Process()
-        self._library_bytes = getattr(self._process.memory_info(), "shared", 0)
+        self._library_bytes = mapped_bytes(self._process.memory_info())
         self._over_since: dict[str, float] = {}
         self._disk_checked_at = -math.inf
 
@@ -57,4 +58,4 @@ class UsageLimits:
     def _resident_bytes(self) -> int:
         """Exclude files mapped since the start, such as checkpoints: the kernel can reclaim them."""
         info = self._process.memory_info()
-        return int(info.rss - max(0, getattr(info, "shared", 0) - self._library_bytes))
+        return int(info.rss - max(0, mapped_bytes(info) - self._library_bytes))

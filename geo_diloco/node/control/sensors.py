@@ -4,19 +4,12 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
-import sys
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 
 import psutil
 
-PROBE_S = 5.0
-_GNOME = (
-    "gdbus call --session --dest org.gnome.Mutter.IdleMonitor --object-path /org/gnome/Mutter/IdleMonitor/Core "
-    "--method org.gnome.Mutter.IdleMonitor.GetIdletime"
-)
+from geo_diloco.system import desktop
 
 
 @dataclass(frozen=True)
@@ -27,6 +20,8 @@ class MachineUse:
     """The CPU load, as a fraction of all cores."""
     gpu: float | None = None
     input_age_s: float | None = None
+    is_playing: bool | None = None
+    """Whether a program fills the screen or a game controller is in use."""
 
 
 class UseSensor:
@@ -40,7 +35,7 @@ class UseSensor:
         before, self._before = self._before, _cpu_seconds()
         others, total = (now - then for now, then in zip(self._before, before, strict=True))
         cpu = max(0.0, others / total) if total > 0 else 0.0
-        return MachineUse(cpu, _gpu_load() if self._cuda else None, _input_age_s())
+        return MachineUse(cpu, _gpu_load() if self._cuda else None, desktop.input_age_s(), desktop.is_playing())
 
 
 def on_battery() -> bool | None:
@@ -59,42 +54,17 @@ def _cpu_seconds() -> tuple[float, float]:
         with suppress(psutil.Error):
             used = each.cpu_times()
             own += used.user + used.system + used.children_user + used.children_system
-    busy = times.user + times.nice + times.system
+    busy = times.user + getattr(times, "nice", 0.0) + times.system
     return busy - own, busy + times.idle + getattr(times, "iowait", 0.0)
 
 
 def _gpu_load() -> float | None:
     """Return other processes' load on our GPU, or None if ours cannot be told apart, as in a container."""
-    rows = re.findall(r"^ *(\d+) +(\d+) +\S+ +(\d+|-) ", _output("nvidia-smi pmon -c 1 -s u"), re.MULTILINE)
+    rows = re.findall(
+        r"^ *(\d+) +(\d+) +\S+ +(\d+|-) ", desktop.probe_output("nvidia-smi pmon -c 1 -s u"), re.MULTILINE
+    )
     own = str(os.getpid())
     gpus = {gpu for gpu, pid, _ in rows if pid == own}
     if not gpus:
         return None
     return sum(int(load) for gpu, pid, load in rows if gpu in gpus and pid != own and load != "-") / 100
-
-
-def _input_age_s() -> float | None:
-    """Return the time since the last input on a login terminal or the desktop."""
-    ages = []
-    for user in psutil.users():
-        with suppress(OSError):
-            if user.terminal:
-                ages.append(abs(time.time() - os.stat(f"/dev/{user.terminal}").st_atime))
-    desktops = (
-        (sys.platform == "darwin", "ioreg -c IOHIDSystem -d 4", r'"HIDIdleTime" = (\d+)', 1e-9),
-        ("GNOME" in os.environ.get("XDG_CURRENT_DESKTOP", ""), _GNOME, r"uint64 (\d+)", 1e-3),
-        ("DISPLAY" in os.environ, "xprintidle", r"^(\d+)$", 1e-3),
-    )
-    for applies, command, pattern, unit_s in desktops:
-        if applies and (match := re.search(pattern, _output(command))):
-            ages.append(int(match[1]) * unit_s)
-            break
-    return min(ages, default=None)
-
-
-def _output(command: str) -> str:
-    try:
-        ran = subprocess.run(command.split(), stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_S)
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return ran.stdout.decode(errors="replace")

@@ -10,6 +10,7 @@ from dataclasses import asdict
 
 import psutil
 
+from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, ResourceError
@@ -18,6 +19,7 @@ from geo_diloco.node.control.conditions import PauseConditions
 from geo_diloco.node.control.deadline import LeaveDeadline
 from geo_diloco.node.control.limits import UsageLimits
 from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.system.desktop import WakeLock
 from geo_diloco.training.lifecycle.control import TrainingControl
 
 CHECK_S = 2.0
@@ -40,10 +42,12 @@ class PeerSupervisor:
         self._deadline: LeaveDeadline | None = None
         self._conditions: PauseConditions | None = None
         self._closed = threading.Event()
+        self._is_volunteer = False
 
     def start(self, run: str, run_dir: RunDir, config: PeerConfig, log: EventLog, *, cuda: bool = False) -> None:
         """Start the command socket and the monitors. Call it after the peer has locked its folder."""
         self._run, self._folder, self._log = run, str(run_dir.root.resolve()), log
+        self._is_volunteer = config.volunteer
         if config.leave_within:
             self._deadline = LeaveDeadline(config.leave_within, self.leave)
         if self.role == "learner":
@@ -68,7 +72,11 @@ class PeerSupervisor:
         """
         deadline = None if reason == "SIGINT" else self._deadline
         is_first = self.control.leave_reason is None
-        self.control.leave(reason, None if deadline is None else deadline.work_s)
+        within_s = None if deadline is None else deadline.work_s
+        if system.is_console_closing():
+            reason = "the console was closed"
+            within_s = 0.0  # the checkpoint comes first, and it keeps the unmerged work
+        self.control.leave(reason, within_s)
         if deadline is not None:
             deadline.start()
         self._on_leave()
@@ -110,12 +118,17 @@ class PeerSupervisor:
 
     def _monitor(self, limits: UsageLimits) -> None:
         reported_at = time.monotonic()
+        wake_lock = WakeLock()
         while not self._closed.wait(CHECK_S) and self.control.leave_reason is None:
             now = time.monotonic()
             try:
                 limits.check(now)
                 if self._conditions is not None and self.role == "learner":
                     self._conditions.check(time.time())
+                if self._is_volunteer or self.control.state == "paused":
+                    wake_lock.release()
+                else:
+                    wake_lock.hold()
             except ResourceError as exc:
                 self.failure = exc
                 self.leave("a resource limit was exceeded")
@@ -124,3 +137,4 @@ class PeerSupervisor:
             if now - reported_at >= REPORT_S and self.control.state == "training":
                 reported_at = now
                 self.report_contribution()
+        wake_lock.release()

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import sys
-from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -14,10 +11,8 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.node.host.memory import total_memory
 from geo_diloco.node.host.resources import disk_space
 from geo_diloco.runtime.cgroups import num_processors
+from geo_diloco.system.processes import lower_priority
 
-NICE = 19
-IO_LEVEL = 7
-"""The I/O priority: the lowest best-effort level, because the idle class could starve the last checkpoint."""
 LEAVE_WITHIN_S = 30.0
 
 
@@ -47,21 +42,3 @@ def _flag(name: str, value: float) -> str:
     if name.startswith("max_") and value:
         return f"--{flag} {round(value / 1e9, 3):g}GB"
     return f"--{flag} {value:g}{'s' if name == 'leave_within' else ''}"
-
-
-def lower_priority() -> bool:
-    """Lower the CPU and I/O priority of this process tree. Later threads and children inherit it."""
-    own, succeeded = psutil.Process(), True
-    for process in (own, *own.children(recursive=True)):
-        with suppress(psutil.Error):
-            # Linux keeps both priorities per thread.
-            for task in [each.id for each in process.threads()] if sys.platform == "linux" else [process.pid]:
-                try:
-                    os.setpriority(os.PRIO_PROCESS, task, NICE)
-                    if sys.platform == "linux":
-                        psutil.Process(task).ionice(psutil.IOPRIO_CLASS_BE, IO_LEVEL)
-                except (ProcessLookupError, psutil.NoSuchProcess):
-                    continue
-                except (OSError, psutil.Error):
-                    succeeded = False
-    return succeeded

@@ -104,7 +104,7 @@ async def _sample(session: Session, url: str, updates: list[BlobRef], limit: int
     with suppress(TimeoutError):
         async with asyncio.timeout(SAMPLE_S):
             await asyncio.gather(*(stream(paths) for _ in range(STREAMS)))
-    return size, time.monotonic() - began
+    return size, max(time.monotonic() - began, time.get_clock_info("monotonic").resolution)
 
 
 def _rate(bytes_per_s: float) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import ipaddress
-import os
 import socket
 import statistics
 import threading
@@ -25,6 +24,7 @@ from geo_diloco.runtime.net.connector import HandshakeStalledError
 from geo_diloco.runtime.net.relay import RelayDownError, RelayRefusedError
 from geo_diloco.runtime.net.signing import CredentialRefused
 from geo_diloco.runtime.wire.urls import url_from_host
+from geo_diloco.system import network
 
 T = TypeVar("T")
 SKEW_S = 60.0
@@ -174,10 +174,10 @@ def _classify(error: BaseException) -> ProbeFailure:
             return ProbeFailure("proxy", cause.problem, cause.remedy)
         if isinstance(cause, TimeoutError):
             return ProbeFailure("silent", "no answer")
-        if isinstance(cause, OSError) and cause.errno == errno.ECONNREFUSED:
+        if isinstance(cause, OSError) and network.error_number(cause) == errno.ECONNREFUSED:
             return ProbeFailure("refused", "connection refused")
-        if isinstance(cause, OSError) and cause.errno and cause.errno in _NO_ROUTE:
-            return ProbeFailure("silent", os.strerror(cause.errno).lower())
+        if isinstance(cause, OSError) and network.error_number(cause) in _NO_ROUTE:
+            return ProbeFailure("silent", network.error_text(cause).lower())
         cause = cause.__cause__
     if isinstance(error, RemoteProtocolError) and error.peer == "unknown":
         return ProbeFailure("unexpected", error.detail, error.remedy)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -39,6 +38,7 @@ from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.outer_state import audit_losses
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.status import AnswersInfo, SourceLoss
+from geo_diloco.system.processes import lower_thread_priority
 from geo_diloco.training.chat.batch import Batch
 from geo_diloco.training.data.local import source_name
 from geo_diloco.training.evaluate import Evaluator
@@ -90,7 +90,9 @@ class EvaluationHandler:
         self._evaluator = Evaluator(ctx.manifest, batches=lambda: heldout(self._sequences))
         self._mapped: MappedWeights | None = None
         self._foreground = ThreadPoolExecutor(1, thread_name_prefix="evaluator")
-        self._background = ThreadPoolExecutor(1, thread_name_prefix="evaluator", initializer=_lower_priority)
+        self._background = ThreadPoolExecutor(
+            1, thread_name_prefix="evaluator", initializer=lower_thread_priority, initargs=(NICENESS,)
+        )
         self._interrupt = threading.Event()
         self._idle = asyncio.Event()
         self._idle.set()
@@ -476,9 +478,3 @@ class EvaluationHandler:
             self._mapped.close()
         for pool in (self._foreground, self._background):
             pool.shutdown(wait=False, cancel_futures=True)
-
-
-def _lower_priority() -> None:
-    """Lower the calling thread's priority, if the operating system supports that."""
-    with suppress(OSError, AttributeError):
-        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 
+from geo_diloco import system
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
@@ -83,7 +83,7 @@ def finished_message(run: RunId, folders: Iterable[RunDir]) -> str:
 
 def model_text(status: RunStatus) -> str:
     """Return the command that exports the model."""
-    return f"the model: geo-diloco export {shlex.quote(status.from_folder)} --to my-model"
+    return f"the model: geo-diloco export {system.quote(status.from_folder)} --to my-model"
 
 
 def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:

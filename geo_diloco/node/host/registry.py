@@ -7,6 +7,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.config.peer import state_root
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunId
@@ -19,15 +20,16 @@ def register_folder(root: Path) -> None:
         if not target.is_relative_to((state_root() / "runs").resolve()):
             links.mkdir(parents=True, exist_ok=True)
             for link in links.iterdir():
-                if not link.exists():
+                if not system.linked_folder(link).exists():
                     link.unlink(missing_ok=True)
-            (links / hashlib.sha256(os.fsencode(target)).hexdigest()[:32]).symlink_to(target)
+            system.link_folder(links / hashlib.sha256(os.fsencode(target)).hexdigest()[:32], target)
 
 
 def known_folders() -> list[Path]:
     """Return every folder that may be a peer's. A learner's standby is inside the learner's folder."""
     runs = state_root() / "runs"
-    found = {each.resolve() for each in (*runs.glob("*"), *runs.glob("*/peer-*"), *state_root().glob("folders/*"))}
+    found = {each.resolve() for each in (*runs.glob("*"), *runs.glob("*/peer-*"))}
+    found.update(map(system.linked_folder, state_root().glob("folders/*")))
     return sorted(each for each in found if os.path.isfile(each / "manifest.json"))
 
 

@@ -8,18 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import json
 import os
-import socket
 import stat
-import struct
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.common.rotation import closed_segments
 from geo_diloco.config import default_root, manifest_from_bytes
 from geo_diloco.errors import ManifestError, RemoteProtocolError, RunDirError
@@ -28,80 +25,27 @@ from geo_diloco.protocol.messages import Snapshot
 from geo_diloco.runtime.storage.disk import remove_drafts
 from geo_diloco.runtime.storage.scratch import ScratchSpace
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
-
-_CONNECT_TIMEOUT_S = 1.0
-_CREDENTIALS = struct.Struct("3i")
-"""The layout of SO_PEERCRED: process, user and group id."""
-
-_identity_sockets: set[socket.socket] = set()
+from geo_diloco.system.name_lock import NameLock, NameTaken
 
 
-class IdentityLock:
+class IdentityLock(NameLock):
     """Prevents two processes on this machine from using one peer identity.
 
     The folder lock does not cover copies of the folder. Two processes with one key could vote twice, and a founder that
-    is the only elector would fork its run. The lock is an abstract socket named after the peer id, so it works only on
-    Linux and within one network namespace. Other duplicates are detected over the network, for example by
-    `PeerLocator`.
+    is the only elector would fork its run. Duplicates that this lock cannot see are detected over the network, for
+    example by `PeerLocator`.
     """
 
     def __init__(self, peer: PeerId, root: Path) -> None:
         """Raises RunDirError if another process of this user has the identity. `root` is this peer's folder."""
-        self._socket: socket.socket | None = None
-        if sys.platform != "linux":
-            return
-        name = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            name.bind(f"\0geo-diloco {peer}")
-            name.listen(1)
-        except OSError as exc:
-            name.close()
-            if exc.errno == errno.EADDRINUSE:
-                _refuse_duplicate(peer, root)
-            return
-        _identity_sockets.add(name)
-        self._socket = name
-
-    def end(self) -> None:
-        """Release the lock. Later calls do nothing."""
-        if self._socket is not None:
-            _identity_sockets.discard(self._socket)
-            self._socket.close()
-            self._socket = None
-
-
-def _refuse_duplicate(peer: PeerId, root: Path) -> None:
-    """Raise RunDirError unless the lock's holder is another user, since any user can bind any socket name."""
-    process, user = _holder_of(peer)
-    if user not in (-1, os.getuid()):
-        return
-    who = f"process {process}" if process > 0 else "another process"
-    raise RunDirError(
-        f"run directory {root} and the folder of {who} are copies of each other, and that process already uses their "
-        "identity; stop it first, or join as another peer with a new, empty --run-dir"
-    )
-
-
-def _holder_of(peer: PeerId) -> tuple[int, int]:
-    """Return the process and user id of the identity lock's holder, or -1 for both if they are unknown."""
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
-        probe.settimeout(_CONNECT_TIMEOUT_S)
-        probe.connect(f"\0geo-diloco {peer}")
-        process, user, _ = _CREDENTIALS.unpack(
-            probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        )
-        return process, user
-    return -1, -1
-
-
-def _close_locks_in_child() -> None:
-    """Close the identity locks in a forked child, such as a data loader's worker, which may outlive the peer."""
-    for name in _identity_sockets:
-        name.close()
-    _identity_sockets.clear()
-
-
-os.register_at_fork(after_in_child=_close_locks_in_child)
+            super().__init__(f"geo-diloco {peer}")
+        except NameTaken as holder:
+            who = f"process {holder.pid}" if holder.pid else "another process"
+            raise RunDirError(
+                f"run directory {root} and the folder of {who} are copies of each other, and that process already uses "
+                "their identity; stop it first, or join as another peer with a new, empty --run-dir"
+            ) from None
 
 
 SLOTS_MAX = 256
@@ -256,7 +200,7 @@ class RunDir:
         """Write the path of this process's command socket into the lock file."""
         with contextlib.suppress(OSError):
             os.ftruncate(self._lock_fd, 0)
-            os.pwrite(self._lock_fd, os.fsencode(path), 0)
+            system.pwrite(self._lock_fd, os.fsencode(path), 0)
 
     def release(self) -> None:
         if self._identity_lock is not None:
@@ -335,17 +279,17 @@ def hold(root: Path) -> RunDir:
     try:
         root.mkdir(parents=True, exist_ok=True)
         RunDir(root).check_kinds()
-        handle = os.open(root / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        handle = system.open_descriptor(root / "lock", os.O_RDWR | os.O_CREAT, 0o644)
     except OSError as exc:
         raise RunDirError(
             f"run directory {root}: {exc.strerror or exc}; give a folder you can write to with --run-dir "
             "(run_dir= in a script), or move the default folders by setting XDG_STATE_HOME"
         ) from exc
     try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        system.lock(handle)
     except OSError as exc:
         os.close(handle)
-        if exc.errno not in (errno.EWOULDBLOCK, errno.EACCES):
+        if not isinstance(exc, BlockingIOError | PermissionError):
             reason = exc.strerror or str(exc)
             raise RunDirError(f"run directory {root} can't be locked: {reason}; give a folder on another disk") from exc
         if any(each.root.resolve() == root.resolve() for each in list(_held.values())):
@@ -373,9 +317,9 @@ def wait_until_free(roots: Iterable[Path], limit_s: float, on_wait: Callable[[],
 def is_held(root: Path) -> bool:
     try:
         with (root / "lock").open("r+b") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            system.lock(lock.fileno())
     except OSError as exc:
-        return exc.errno == errno.EWOULDBLOCK
+        return isinstance(exc, BlockingIOError)
     return False
 
 

@@ -6,6 +6,7 @@ import inspect
 import math
 import mmap
 import os
+import sys
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -22,8 +23,8 @@ from torch.overrides import TorchFunctionMode
 
 from geo_diloco.errors import ModelError
 from geo_diloco.numerics.fragments import Layout, plain_buffers
-from geo_diloco.runtime.net.limits import raise_file_limit
 from geo_diloco.runtime.storage.scratch import ScratchFile
+from geo_diloco.system import raise_file_limit
 from geo_diloco.training.lifecycle.heap import release_free_memory
 from geo_diloco.training.models.builder import LARGE_TENSOR
 
@@ -69,7 +70,8 @@ class MappedWeights:
 
     def release(self) -> None:
         """Drop the resident pages. They are read back on the next use."""
-        self._pages.madvise(mmap.MADV_DONTNEED)
+        if sys.platform != "win32":
+            self._pages.madvise(mmap.MADV_DONTNEED)
 
     def close(self) -> None:
         self._file.close()

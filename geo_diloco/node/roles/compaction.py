@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import shutil
 import time
 
+from geo_diloco import system
 from geo_diloco.errors import BlobError, LocalProtocolError, RemoteProtocolError
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.rundir import RunDir
@@ -40,9 +40,8 @@ def archive_inherited_chain(run_dir: RunDir) -> None:
         return
     draft = draft_path(archive)
     try:
-        with shutil.copyfile(run_dir.chain, draft).open("rb") as file:
-            os.fsync(file.fileno())
-        draft.replace(archive)
+        system.sync_file(shutil.copyfile(run_dir.chain, draft))
+        system.replace(draft, archive)
     finally:
         draft.unlink(missing_ok=True)
 

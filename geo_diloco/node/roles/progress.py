@@ -6,11 +6,11 @@ These lines are for people. Programs should read the status instead.
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import text_of
 from geo_diloco.protocol.effects import TokensMerged
@@ -146,7 +146,7 @@ class ProgressLogger:
         connected = [each for each in status.learners if each.connected]
         if not connected:
             invite = self._folder / "invite-learner.txt"  # never suggest invite.txt, which lets its holder serve
-            where = f"the invite in {shlex.quote(str(invite))}" if invite.exists() else "an invite from the owner"
+            where = f"the invite in {system.quote(str(invite))}" if invite.exists() else "an invite from the owner"
             return f"no learners are connected: they can join with {where}"
         rate = sum(each.tokens_per_s or 0 for each in connected)
         return f"{_plural(len(connected), 'learner')}{f' at {rate} tokens/s' if rate else ''}"
@@ -195,7 +195,7 @@ class ProgressLogger:
                 *parts,
                 "the model: run `geo-diloco export` on the syncer's machine, or on the invite while it serves",
             ]
-        return [*parts, f"the model: geo-diloco export {shlex.quote(str(self._folder))} --to my-model"]
+        return [*parts, f"the model: geo-diloco export {system.quote(str(self._folder))} --to my-model"]
 
 
 def _wait_text(waiting: Waiting) -> str:

@@ -9,6 +9,7 @@ import asyncio
 import shutil
 from collections.abc import Sequence
 
+from geo_diloco import system
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import Seq
 from geo_diloco.node.host.rundir import RunDir
@@ -56,4 +57,4 @@ def _set_aside(run_dir: RunDir) -> None:
     folder.mkdir(exist_ok=True)
     for path in (run_dir.chain, base_path(run_dir.chain), run_dir.joined, run_dir.state, run_dir.checkpoint):
         if path.exists():
-            path.rename(folder / path.name)
+            system.rename(path, folder / path.name)

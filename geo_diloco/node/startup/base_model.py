@@ -7,6 +7,7 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.common.observability import EventLog, TaskProgress
 from geo_diloco.common.retry import Backoff
 from geo_diloco.manifest import Asset, RunManifest
@@ -36,7 +37,7 @@ async def fetch_base(manifest: RunManifest, folder: RunDir, shaper: Shaper, log:
             is_local = await asyncio.to_thread(_copy_local, manifest, asset, store)
             if uses_hub and not is_local and (url := pinned_url(manifest.model, asset.name.removeprefix(BASE_PREFIX))):
                 await _download(url, asset, draft, shaper, log)
-                draft.replace(store.root / asset.name)
+                system.replace(draft, store.root / asset.name)
                 if not await asyncio.to_thread(_accept, asset, store):
                     raise OSError("its digest does not match the manifest")
         except (OSError, ValueError) as error:

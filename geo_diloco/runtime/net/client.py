@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-import os
 import random
 import re
 import time
@@ -41,6 +40,7 @@ from geo_diloco.runtime.wire.releases import THIS_RELEASE
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, is_private
+from geo_diloco.system import network
 
 Session = aiohttp.ClientSession
 Response = aiohttp.ClientResponse
@@ -245,8 +245,8 @@ async def translate_http_errors(url: str) -> AsyncIterator[None]:
     except ConnectError as exc:
         raise _error_class(exc)(exc.problem, address=address, remedy=exc.remedy) from exc
     except (aiohttp.ClientError, HttpProcessingError, OSError) as exc:
-        is_refused = isinstance(exc, aiohttp.ClientConnectorError) and exc.os_error.errno == errno.ECONNREFUSED
-        kind = PortClosedError if is_refused else TransferError
+        number = network.error_number(exc.os_error) if isinstance(exc, aiohttp.ClientConnectorError) else 0
+        kind = PortClosedError if number == errno.ECONNREFUSED else TransferError
         raise kind(_describe_failure(address, exc), address=address) from exc
 
 
@@ -274,8 +274,8 @@ def _describe_failure(url: str, failure: Exception) -> str:
     """Describe a failure, preferring the operating system's message to aiohttp's less readable one."""
     if isinstance(failure, aiohttp.ClientConnectorError):
         error = failure.os_error
-        error_number = error.errno or 0
-        message = os.strerror(error_number) if error_number > 0 else error.strerror or str(error)
+        error_number = network.error_number(error)
+        message = network.error_text(error)
         is_dns = isinstance(failure, aiohttp.ClientConnectorDNSError)
         cause = "check the host name and this machine's DNS" if is_dns else _likely_cause(url, error_number)
         return f"can't connect: {message.lower()}" + (f" ({cause})" if cause else "")

@@ -12,13 +12,14 @@ import hashlib
 import hmac
 import ipaddress
 import math
-import resource
 import secrets
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, Generic, Protocol, TypeVar, cast
+
+from geo_diloco.system import raise_file_limit
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -46,20 +47,6 @@ class Handlers(Protocol):
     @property
     def connections(self) -> list[Any]: ...
     def __call__(self) -> asyncio.Protocol: ...
-
-
-def raise_file_limit(wanted: int) -> int:
-    """Raise the limit on open files to `wanted` if the system allows it, and return the resulting limit.
-
-    A shell's default limit is often only 1024.
-    """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    target = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    if soft != resource.RLIM_INFINITY and soft < target:
-        with suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
-            soft = target
-    return wanted if soft == resource.RLIM_INFINITY else soft
 
 
 def connections_max() -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TypeVar
@@ -22,6 +21,7 @@ from geo_diloco.runtime.wire.relay import (
     RelayRefusal,
     parse_line,
 )
+from geo_diloco.system import network
 
 ANSWER_S = ACCEPT_S + 1.5
 """How long to wait for a relay's answer. It is longer than the relay waits for a server."""
@@ -127,8 +127,7 @@ def translate_relay_errors() -> Iterator[None]:
 def _cause(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return "timed out"
-    number = getattr(error, "errno", None) or 0
-    return (os.strerror(number) if number > 0 else getattr(error, "strerror", None) or str(error)).lower()
+    return (network.error_text(error) if isinstance(error, OSError) else str(error)).lower()
 
 
 async def request_circuit(transport: asyncio.Transport, route: str, *, prefers_direct: bool) -> str | None:

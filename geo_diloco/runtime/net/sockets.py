@@ -6,23 +6,16 @@ Unsupported options are skipped. Client and server set the same ones, because th
 from __future__ import annotations
 
 import socket
-import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any
+
+from geo_diloco.system.network import sent_bytes
 
 UNSENT_BYTES_MAX = 32 << 10
 """Limit on a socket's unsent bytes. It is small so that accepted writes track what the network has carried."""
 READ_BYTES = 256 << 10
 """aiohttp's read buffer size when there is no download limit. aiohttp buffers up to twice this much."""
-_ACKED_AT, _ACKED_END = 120, 128
-"""The byte range of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
-
-
-class _TransportSocket(Protocol):
-    """The socket interface that an asyncio transport exposes."""
-
-    def getsockopt(self, level: int, option: int, size: int, /) -> bytes: ...
 
 
 def prepare(sock: socket.socket, *, congestion: Sequence[str], receive_bytes: int = 0) -> None:
@@ -77,11 +70,5 @@ def congestion_granted(congestion: Sequence[str]) -> str:
 
 def bytes_acked(transport: Any) -> int | None:
     """Return how many bytes the other end of an asyncio transport has acknowledged, or None if that is unavailable."""
-    sock: _TransportSocket | None = None if transport is None else transport.get_extra_info("socket")
-    if sock is None or not hasattr(socket, "TCP_INFO"):
-        return None
-    try:
-        tcp_info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ACKED_END)
-    except OSError:
-        return None
-    return int(struct.unpack_from("=Q", tcp_info, _ACKED_AT)[0]) if len(tcp_info) >= _ACKED_END else None
+    sock = None if transport is None else transport.get_extra_info("socket")
+    return None if sock is None else sent_bytes(sock)

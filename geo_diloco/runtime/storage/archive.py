@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
 
+from geo_diloco import system
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import Entry
-from geo_diloco.runtime.storage.disk import atomic_write, fsync_folder
+from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.rollbacks import Rollback, find_rollbacks, is_discarded
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ class SnapshotArchive:
                 atomic_write(folder / f"{p}.f32", theta.numpy().data.cast("B"))
             stored = _RECORD.dump_json(replace(record, digests=tuple(digests)), exclude={"is_discarded"})
             atomic_write(folder / RECORD_FILE, stored)
-            fsync_folder(self.root)
+            system.sync_folder(self.root)
         except BaseException:
             shutil.rmtree(folder, ignore_errors=True)
             raise

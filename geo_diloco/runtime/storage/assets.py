@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import Asset, Digest
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.storage.disk import fsync_folder
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES, blob_ref, digest_from_index, piece_digests
 from geo_diloco.runtime.storage.store import BlobStore
 
@@ -51,9 +50,8 @@ class AssetStore:
             _link(path, self.root / _BLOBS / ref.digest)
             assets.append(Asset(name=path.relative_to(self.root).as_posix(), digest=ref.digest, size=ref.size))
         for path in (self.root / _BLOBS).iterdir():
-            with path.open("rb") as file:
-                os.fsync(file.fileno())
-        fsync_folder(self.root / _BLOBS)
+            system.sync_file(path)
+        system.sync_folder(self.root / _BLOBS)
         return tuple(assets)
 
     def restore(self, assets: Iterable[Asset]) -> list[Asset]:

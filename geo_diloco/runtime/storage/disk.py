@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.errors import BlobError
 
 
@@ -57,19 +58,19 @@ def atomic_write(path: Path, data: bytes | memoryview, *, mode: int = 0o644, syn
     Without `syncs`, nothing waits for the disk, and the guarantee covers only a crash of the process.
     """
     draft = draft_path(path)
-    handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    handle = system.open_descriptor(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with os.fdopen(handle, "wb") as file:
             file.write(data)
             file.flush()
             if syncs:
-                os.fsync(file.fileno())
-        os.replace(draft, path)
+                system.sync(file.fileno())
+        system.replace(draft, path)
     except BaseException:
         draft.unlink(missing_ok=True)
         raise
     if syncs:
-        fsync_folder(path.parent)
+        system.sync_folder(path.parent)
 
 
 def draft_path(path: Path) -> Path:
@@ -82,31 +83,18 @@ def remove_drafts(folder: Path) -> None:
         leftover.unlink(missing_ok=True)
 
 
-def fsync_folder(folder: Path) -> None:
-    """Sync a folder, so that files created or renamed in it survive a crash."""
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
-
-
 def read_at(path: Path, offset: int, size: int) -> bytes:
     """Read `size` bytes at `offset`, or fewer at the end of the file."""
-    with path.open("rb") as file:
+    with system.open_file(path) as file:
         file.seek(offset)
         return file.read(size)
 
 
 def write_at(path: Path, offset: int, data: bytes | memoryview) -> None:
     """Write `data` at `offset`, creating the file if necessary. A gap before `offset` reads as zeros."""
-    handle = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
+    handle = system.open_descriptor(path, os.O_WRONLY | os.O_CREAT, 0o644)
     try:
-        view = memoryview(data)
-        while view:
-            written = os.pwrite(handle, view, offset)
-            offset += written
-            view = view[written:]
+        system.pwrite(handle, data, offset)
     finally:
         os.close(handle)
 

@@ -16,9 +16,10 @@ from pathlib import Path
 
 from blake3 import blake3
 
+from geo_diloco import system
 from geo_diloco.errors import BlobError
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.storage.disk import StoreFullError, atomic_write, disk_errors, fsync_folder, read_at, write_at
+from geo_diloco.runtime.storage.disk import StoreFullError, atomic_write, disk_errors, read_at, write_at
 from geo_diloco.runtime.storage.pieces import (
     PIECE_BYTES,
     PIECE_DIGEST_BYTES,
@@ -282,8 +283,8 @@ class PartialBlob:
         with self._lock:
             self.release()
             with disk_errors():
-                self._part.unlink(missing_ok=True)
-                self._index_path.unlink(missing_ok=True)
+                system.remove(self._part)
+                system.remove(self._index_path)
 
     def _verify_and_write(self, i: int, data: bytearray, held: set[int], *, syncs: bool) -> None:
         """Verify a full piece and write it to disk outside the lock, then mark it as stored."""
@@ -312,7 +313,7 @@ class PartialBlob:
         with self._lock:
             if self.is_over:
                 with disk_errors():
-                    self._part.unlink(missing_ok=True)
+                    system.remove(self._part)
             self._check_alive()
             self._index = index
             self._complete_if_all(held | {i}, syncs=syncs)
@@ -351,17 +352,17 @@ class PartialBlob:
         if self._index is None or len(held) < num_pieces(self.ref.size):
             return
         with disk_errors():
-            handle = os.open(self._part, os.O_RDWR | os.O_CREAT, 0o644)
+            handle = system.open_descriptor(self._part, os.O_RDWR | os.O_CREAT, 0o644)
             try:
                 os.ftruncate(handle, self.ref.size)
                 if syncs:
-                    os.fsync(handle)
+                    system.sync(handle)
             finally:
                 os.close(handle)
-            os.replace(self._part, self._path)
+            system.replace(self._part, self._path)
             if syncs:
-                fsync_folder(self._path.parent)
-            self._index_path.unlink(missing_ok=True)
+                system.sync_folder(self._path.parent)
+            system.remove(self._index_path)
         self.is_over = self._is_complete = True
 
     def _check_alive(self) -> None:

@@ -7,7 +7,6 @@ disk raises an error. Writing to a mapping instead would kill the process with S
 
 from __future__ import annotations
 
-import errno
 import mmap
 import os
 import tempfile
@@ -15,6 +14,7 @@ import weakref
 from collections.abc import Callable
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.runtime.storage.disk import disk_errors
 
 
@@ -26,19 +26,10 @@ class ScratchFile:
         with tempfile.TemporaryFile(dir=folder, prefix=".scratch-", suffix=".tmp") as file:
             self._handle = os.dup(file.fileno())
         weakref.finalize(self, os.close, self._handle)
-        os.ftruncate(self._handle, size)
-        try:
-            if hasattr(os, "posix_fallocate"):
-                os.posix_fallocate(self._handle, 0, size)
-        except OSError as exc:
-            if exc.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # the file system cannot allocate in advance
-                raise
+        system.allocate(self._handle, size)
 
     def write(self, data: bytes | memoryview) -> None:
-        offset, view = 0, memoryview(data).cast("B")
-        while view:
-            written = os.pwrite(self._handle, view, offset)
-            offset, view = offset + written, view[written:]
+        system.pwrite(self._handle, memoryview(data).cast("B"), 0)
 
     def map(self) -> mmap.mmap:
         """Return a new mapping. Pages that are read count as resident only for as long as the mapping exists."""

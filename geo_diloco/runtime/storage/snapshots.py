@@ -19,6 +19,7 @@ from pathlib import Path
 
 from torch import Tensor
 
+from geo_diloco import system
 from geo_diloco.errors import BlobError, DigestMismatch, LocalProtocolError, RemoteProtocolError
 from geo_diloco.manifest import BranchId, Digest, FragmentId, RunId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended
@@ -275,11 +276,11 @@ class SnapshotStore:
         seq = kept.snapshot.seq
         for path in self._files():
             if path > self._path(seq):
-                path.unlink(missing_ok=True)
+                system.remove(path)
         atomic_write(self._path(seq), kept.signed.to_line().encode())
         self._commits_written = sum(head.version for head in kept.snapshot.heads)
         for path in self._files()[:-KEPT_MIN]:
-            path.unlink(missing_ok=True)
+            system.remove(path)
         self.prune()
 
     def write_last(self, kept: StoredSnapshot) -> None:
@@ -293,7 +294,7 @@ class SnapshotStore:
         if previous is not None and len(files) >= KEPT_MIN and set(previous.blobs) & set(kept.blobs):
             atomic_write(self._path(kept.snapshot.seq), kept.signed.to_line().encode())
             if previous.snapshot.seq != kept.snapshot.seq:
-                files[-1].unlink(missing_ok=True)
+                system.remove(files[-1])
         self.write(kept)
 
     def _path(self, seq: Seq) -> Path:

@@ -16,6 +16,7 @@ from typing import BinaryIO, NamedTuple
 
 from blake3 import blake3
 
+from geo_diloco import system
 from geo_diloco.errors import BlobError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef
@@ -25,7 +26,6 @@ from geo_diloco.runtime.storage.disk import (
     atomic_write,
     disk_errors,
     draft_path,
-    fsync_folder,
     read_at,
     remove_drafts,
 )
@@ -103,18 +103,18 @@ class BlobStore:
                 with draft.open("wb") as file:
                     file.writelines(chunks)
                     file.flush()
-                    os.fsync(file.fileno())
-                draft.replace(self._path(ref))
+                    system.sync(file.fileno())
+                system.replace(draft, self._path(ref))
             finally:
                 draft.unlink(missing_ok=True)
-            fsync_folder(self._root)
+            system.sync_folder(self._root)
 
     def get(self, ref: BlobRef) -> bytes:
         """Read and verify a whole blob. A damaged one is deleted, so that it can be fetched again. Raises BlobError."""
         if not self.has(ref):
             raise BlobError(f"blob {ref.digest[:12]} of {ref.size} bytes is not held")
-        with disk_errors():
-            data = self._path(ref).read_bytes()
+        with disk_errors(), self.open(ref) as file:
+            data = file.read()
         if blob_ref(data) != ref:
             raise self._damaged(ref)
         return data
@@ -122,7 +122,7 @@ class BlobStore:
     def open(self, ref: BlobRef) -> BinaryIO:
         """Open a complete blob without verifying it. It stays readable if it is deleted meanwhile."""
         with disk_errors():
-            return self._path(ref).open("rb")
+            return system.open_file(self._path(ref))
 
     def has(self, ref: BlobRef) -> bool:
         """Return whether the store holds the complete blob."""
@@ -148,7 +148,7 @@ class BlobStore:
         if self.quota is not None and self.has(ref):
             self.quota.add(-ref.size)
         with disk_errors():
-            self._path(ref).unlink(missing_ok=True)
+            system.remove(self._path(ref))
 
     def release(self, ref: BlobRef) -> None:
         """Free a partial blob's buffers, but keep its files, which a blob of the same digest and another size uses."""
@@ -180,7 +180,7 @@ class BlobStore:
         with self._lock:
             known = self._indexes.get(ref.digest)
         if known is None:
-            with disk_errors(), self._path(ref).open("rb") as file:  # by piece: many peers may ask at once
+            with disk_errors(), system.open_file(self._path(ref)) as file:  # by piece: many peers may ask at once
                 known = b"".join(blake3(file.read(PIECE_BYTES)).digest() for _ in range(num_pieces(ref.size)))
             if digest_from_index(ref.size, known) != ref.digest:
                 raise self._damaged(ref)
@@ -351,12 +351,12 @@ class ChainStore:
             if not is_read_only:
                 path.parent.mkdir(parents=True, exist_ok=True)
             is_new = not path.exists()
-            self._file = path.open("rb" if is_read_only else "a+b", buffering=0)
+            self._file = system.open_file(path, "rb" if is_read_only else "a+b", buffering=0)
         except OSError as exc:
             raise RunDirError(f"chain {path}: {exc.strerror or exc}") from exc
         try:
             if is_new:
-                fsync_folder(path.parent)
+                system.sync_folder(path.parent)
             self._scan()
         except OSError as exc:
             self._file.close()
@@ -364,6 +364,8 @@ class ChainStore:
         except RunDirError:
             self._file.close()
             raise
+        if is_read_only:
+            self._file.close()  # on Windows, it would keep the owner from compacting the log
 
     def append(self, signed: Signed, *, sync: bool = True) -> LogLocation:
         """Append an entry, and sync it unless `sync` is false. On failure, raises RunDirError and changes nothing."""
@@ -372,7 +374,7 @@ class ChainStore:
             try:
                 _write_all(self._file.fileno(), line)
                 if sync:
-                    os.fsync(self._file.fileno())
+                    system.sync(self._file.fileno())
             except OSError as exc:
                 os.ftruncate(self._file.fileno(), self._end)
                 raise RunDirError(f"chain {self._path}: {exc.strerror or exc}; free some space") from exc
@@ -389,22 +391,31 @@ class ChainStore:
         """Replace the log atomically and return the entries' locations. Raises OSError."""
         draft, locations, end = draft_path(self._path), [], 0
         with self._lock:
-            file = draft.open("a+b", buffering=0)
+            file = system.open_file(draft, "a+b", buffering=0)
             try:
                 for signed in entries:
                     line = signed.to_line().encode() + b"\n"
                     _write_all(file.fileno(), line)
                     locations.append(LogLocation(end, len(line)))
                     end += len(line)
-                os.fsync(file.fileno())
-                draft.replace(self._path)
+                system.sync(file.fileno())
+                self._replace_with(draft)
                 self._file, file = file, self._file
                 self._end, self.num_entries = end, len(locations)
             finally:
                 file.close()
                 draft.unlink(missing_ok=True)
-            fsync_folder(self._path.parent)
+            system.sync_folder(self._path.parent)
         return locations
+
+    def _replace_with(self, draft: Path) -> None:
+        """Close the log and replace it, because Windows cannot replace an open file. Reopen it if that fails."""
+        self._file.close()
+        try:
+            system.replace(draft, self._path)
+        except BaseException:
+            self._file = system.open_file(self._path, "a+b", buffering=0)
+            raise
 
     def load(self) -> list[Signed]:
         """Return all entries, oldest first."""
@@ -448,7 +459,7 @@ class ChainStore:
                 self.num_entries += 1
         if self._end < size and not self._is_read_only:
             os.ftruncate(self._file.fileno(), self._end)
-            os.fsync(self._file.fileno())
+            system.sync(self._file.fileno())
 
 
 def _write_all(handle: int, data: bytes) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from time import monotonic
+from time import get_clock_info, monotonic
 
 from geo_diloco.errors import TransferError
 from geo_diloco.protocol.messages import BlobRef
@@ -33,6 +33,7 @@ QUEUED_HEADER = "X-Transfers-Waiting"
 """The length of the server's queue. It marks a response 429 as a request to wait for a turn."""
 ROUNDS_MAX = 5
 """Maximum passes over a blob. Another pass is needed if a piece was corrupt or was evicted from the buffers."""
+_SHORTEST_S = max(1e-6, get_clock_info("monotonic").resolution)
 
 
 @dataclass
@@ -86,7 +87,7 @@ class Transfer:
         self.on_sent()
 
     def bytes_per_s(self) -> int:
-        return int(self.num_moved / max(monotonic() - self.began_at, 1e-6))
+        return int(self.num_moved / max(monotonic() - self.began_at, _SHORTEST_S))
 
     def upload_bytes_per_s(self, route: Route) -> int:
         """Estimate from this upload the rate that the link would sustain over consecutive uploads.
@@ -96,7 +97,7 @@ class Transfer:
         """
         now = monotonic()
         took_s = now - max(self.began_at + route.round_trip_s, route.upload_ended_at)
-        took_s = max(took_s, self.sent_at - self.began_at, 1e-6)
+        took_s = max(took_s, self.sent_at - self.began_at, _SHORTEST_S)
         route.upload_ended_at = now
         return int(self.num_moved / took_s)
 

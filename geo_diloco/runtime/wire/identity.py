@@ -10,6 +10,7 @@ import re
 import secrets
 import ssl
 import stat
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,6 +22,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
+from geo_diloco import system
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import PeerId
 
@@ -93,9 +95,10 @@ def _temporary_path(content: bytes) -> Iterator[str]:
             memory.write(content)
             yield f"/proc/self/fd/{memory.fileno()}"
     else:
-        with tempfile.NamedTemporaryFile(buffering=0) as file:
-            file.write(content)
-            yield file.name
+        with tempfile.TemporaryDirectory() as folder:
+            path = Path(folder, "tls.pem")
+            path.write_bytes(content)
+            yield str(path)
 
 
 def peer_from_certificate(der: bytes) -> PeerId | None:
@@ -126,12 +129,12 @@ def is_peer_id(text: object) -> bool:
 def _create_key_file(path: Path, pem: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}.tmp")
-    handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    handle = system.open_descriptor(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(handle, "wb") as file:
             file.write(pem)
             file.flush()
-            os.fsync(file.fileno())
+            system.sync(file.fileno())
         try:
             os.link(draft, path)  # unlike rename it never replaces a key that appeared meanwhile
         except FileExistsError:
@@ -144,7 +147,9 @@ def _read_key_file(path: Path, repair: str) -> Ed25519PrivateKey:
     with path.open("rb") as file:
         mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
         pem = file.read(_KEY_FILE_BYTES_MAX)
-    if mode & 0o077:
+    if sys.platform == "win32":
+        system.make_private(path)  # a copied file gets the permissions of its new folder
+    elif mode & 0o077:
         raise RunDirError(f"identity key {path} can be read by others (mode {mode:04o}): run `chmod 600 {path}`")
     try:
         key = serialization.load_pem_private_key(pem, password=None)

@@ -7,7 +7,6 @@ are the same arm.
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import os
@@ -16,6 +15,7 @@ from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Any
 
+from geo_diloco import system
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import stored_form
 from geo_diloco.sim.train.arms import Arm
@@ -84,13 +84,14 @@ class ResultStore:
         line = json.dumps({"key": key} | result.to_json()).encode() + b"\n"
         try:
             with self._path.open("a+b") as file:
-                fcntl.flock(file, fcntl.LOCK_EX)
+                system.lock(file.fileno(), waits=True)
                 end = file.seek(0, os.SEEK_END)
-                if end and os.pread(file.fileno(), 1, end - 1) != b"\n":
+                file.seek(max(0, end - 1))
+                if end and file.read(1) != b"\n":
                     line = b"\n" + line
                 file.write(line)
                 file.flush()
-                os.fsync(file.fileno())
+                system.sync(file.fileno())
         except OSError as exc:
             raise ConfigError(
                 f"--out {self._path.parent}: {exc.strerror or exc}; free some space, and run it again"

@@ -7,23 +7,19 @@ looping or allocating without end.
 from __future__ import annotations
 
 import json
-import os
-import signal
-import subprocess
-import sys
 import weakref
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from geo_diloco.common.observability import printable
 from geo_diloco.errors import DataError
+from geo_diloco.system.limited import LimitedProcess, WorkerEnded
 from geo_diloco.training.chat import worker
 
 SECONDS = 5.0
 """Processor time for compiling a template, and for each conversation."""
+MEMORY_BYTES = 1 << 30
 _REMEDY = "the run's owner can choose another with data.chat.template"
-_INHERITED = ("PYTHONPATH", "PYTHONHOME", "PYTHONUSERBASE", "HOME", "LD_LIBRARY_PATH")
 
 
 class Renderer:
@@ -31,16 +27,12 @@ class Renderer:
 
     def __init__(self, templates: Mapping[str, str], variables: Mapping[str, str], revision: int = 0) -> None:
         """`templates` has the key "default", and may have "tool_use". `variables` are the special tokens."""
-        self._process = subprocess.Popen(
-            [sys.executable, "-P", worker.__file__],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            env={name: os.environ[name] for name in _INHERITED if name in os.environ} | {"PYTHONHASHSEED": "0"},
-            start_new_session=True,  # Ctrl-C is for the peer, which finishes its step first
-        )
-        self.close = weakref.finalize(self, _stop, self._process)
-        reply = self._ask({"templates": templates, "variables": variables, "seconds": SECONDS, "revision": revision})
+        try:
+            self._process = LimitedProcess(worker.__file__, memory_bytes=MEMORY_BYTES, task_s=SECONDS)
+        except WorkerEnded as ended:
+            raise _failure(ended) from None
+        self.close = weakref.finalize(self, self._process.close)
+        reply = self._ask({"templates": templates, "variables": variables, "revision": revision})
         if "error" in reply:
             self.close()
             raise DataError(printable(f"the chat template can't be used ({reply['error']}); {_REMEDY}"))
@@ -53,28 +45,19 @@ class Renderer:
         return results
 
     def _ask(self, request: object) -> Any:
-        assert self._process.stdin is not None and self._process.stdout is not None
-        with suppress(OSError, ValueError):
-            self._process.stdin.write(json.dumps(request).encode() + b"\n")
-            self._process.stdin.flush()
-            return json.loads(self._process.stdout.readline())
-        with suppress(subprocess.TimeoutExpired):
-            self._process.wait(5)
-        self.close()
-        if self._process.returncode == -signal.SIGPROF:
-            raise DataError(f"the chat template takes over {SECONDS:g} s for one conversation; {_REMEDY}")
-        if self._process.returncode == worker.TOO_LARGE:
-            raise DataError(f"the chat template produces too much text or needs over 1 GiB of memory; {_REMEDY}")
-        raise DataError(
-            f"the process that renders the chat template ended with status {self._process.returncode}; check that "
-            "this machine has free memory, and start again"
-        )
+        try:
+            return json.loads(self._process.ask(json.dumps(request).encode()))
+        except WorkerEnded as ended:
+            self.close()
+            raise _failure(ended) from None
 
 
-def _stop(process: subprocess.Popen[bytes]) -> None:
-    process.kill()
-    process.wait()
-    for pipe in (process.stdin, process.stdout):
-        with suppress(OSError):
-            assert pipe is not None
-            pipe.close()
+def _failure(ended: WorkerEnded) -> DataError:
+    if ended.exceeded == "time":
+        return DataError(f"the chat template takes over {SECONDS:g} s for one conversation; {_REMEDY}")
+    if ended.exceeded == "memory":
+        return DataError(f"the chat template produces too much text or needs over 1 GiB of memory; {_REMEDY}")
+    return DataError(
+        f"the process that renders the chat template ended with status {ended.status}; check that "
+        "this machine has free memory, and start again"
+    )

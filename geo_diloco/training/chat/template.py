@@ -30,7 +30,7 @@ def install_template(name: str | None, folder: Path, tokenizer: Any, note: Calla
         )
     text = _template_text(name, tokenizer)
     shutil.rmtree((folder / _FILES["tool_use"]).parent, ignore_errors=True)
-    (folder / _FILES["default"]).write_text(text, "utf-8")
+    (folder / _FILES["default"]).write_bytes(text.encode())
     return name
 
 

@@ -1,7 +1,7 @@
 """The process that renders a chat template and finds the assistant's turns in the result.
 
-`sandbox.Renderer` runs this file as a script, so it imports nothing from the package. Each line of input is JSON: first
-the settings, then lists of conversations. Each is answered by one line.
+`sandbox.Renderer` runs this file in a `LimitedProcess`, so it imports nothing from the package. Each line of input is
+JSON: first the settings, then lists of conversations. Each is answered by one line.
 
 Few templates mark the assistant's text. So every loop is instrumented to report where in the output it begins a
 message. That needs one rendering, and also works if a template treats earlier turns differently from the last.
@@ -12,13 +12,10 @@ from __future__ import annotations
 import contextlib
 import datetime
 import json
-import os
 import re
-import resource
-import signal
 import string
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
@@ -29,12 +26,9 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 TODAY = datetime.datetime(2024, 7, 26)
 """What templates get as the current date, so that tokens are the same on every day."""
-MEMORY_BYTES = 1 << 30
 OUTPUT_CHARACTERS = 1 << 20
 OUTPUT_FACTOR = 16
 """Limits a rendered conversation to this many times its input's length, plus `OUTPUT_CHARACTERS`."""
-TOO_LARGE = 3
-"""Exit status after exceeding a limit on size."""
 
 Message = dict[str, Any]
 Span = tuple[int, int]
@@ -44,6 +38,13 @@ _BUFFERED = (nodes.Macro, nodes.CallBlock, nodes.AssignBlock, nodes.FilterBlock)
 
 class _Skipped(Exception):
     """A conversation that can't be trained on. The arguments are a code and details."""
+
+
+def _strftime_now(format: str) -> str:
+    """Format `TODAY` alike on every system. Windows spells the unpadded `%-d` as `%#d`."""
+    if sys.platform == "win32":
+        format = "%%".join(part.replace("%-", "%#") for part in format.split("%%"))
+    return TODAY.strftime(format)
 
 
 def _report(event: str, *values: nodes.Expr) -> nodes.Node:
@@ -149,7 +150,7 @@ class ChatTemplate:
             trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, loopcontrols]
         )
         environment.filters["tojson"] = _to_json
-        environment.globals.update(raise_exception=_raise_exception, strftime_now=TODAY.strftime)
+        environment.globals.update(raise_exception=_raise_exception, strftime_now=_strftime_now)
         del environment.filters["random"], environment.globals["lipsum"]
         tree = environment.parse(source)
         _instrument(tree)
@@ -293,8 +294,8 @@ class ChatTemplate:
                 yield _common_length(before, text), _common_length(after, text)
 
 
-def _answer(templates: dict[str, ChatTemplate], line: str, seconds: float) -> dict[str, Any]:
-    signal.setitimer(signal.ITIMER_PROF, seconds)  # the signal's default action ends the process, even inside C code
+def _answer(templates: dict[str, ChatTemplate], line: str, begin_task: Callable[[], None]) -> dict[str, Any]:
+    begin_task()
     try:
         conversation = json.loads(line)
         tools = conversation.get("tools")
@@ -314,14 +315,9 @@ def _reply(value: Any) -> None:
     sys.stdout.flush()
 
 
-def main() -> None:
-    for limit, value in ((resource.RLIMIT_AS, MEMORY_BYTES), (resource.RLIMIT_FSIZE, 0), (resource.RLIMIT_CORE, 0)):
-        with contextlib.suppress(ValueError, OSError):  # already lower, or not supported
-            resource.setrlimit(limit, (value, value))
-    signal.signal(signal.SIGPROF, signal.SIG_DFL)
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a supervisor signals every process; this one ends with its input
+def main(begin_task: Callable[[], None]) -> None:
     settings = json.loads(sys.stdin.readline())
-    signal.setitimer(signal.ITIMER_PROF, settings["seconds"])
+    begin_task()
     try:
         templates = {
             name: ChatTemplate(text, settings["variables"], settings["revision"])
@@ -334,11 +330,4 @@ def main() -> None:
         return
     _reply({"ending": templates["default"].ending})
     for line in sys.stdin:
-        _reply([_answer(templates, each, settings["seconds"]) for each in json.loads(line)])
-
-
-if __name__ == "__main__":
-    try:
-        main()
-    except MemoryError:
-        os._exit(TOO_LARGE)
+        _reply([_answer(templates, each, begin_task) for each in json.loads(line)])

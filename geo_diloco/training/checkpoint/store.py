@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import shutil
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -25,6 +24,7 @@ from blake3 import blake3
 from safetensors import SafetensorError
 from torch import Tensor
 
+from geo_diloco import system
 from geo_diloco.errors import RunDirError
 from geo_diloco.training.checkpoint.shard_files import INDEX, ShardIndex
 from geo_diloco.training.models.export import export_model as export_model  # scripts import it from here too
@@ -148,12 +148,12 @@ def _publish(draft: Path, extra: Mapping[str, Any], accounts_json: str, shard_fi
         digests = {name: _digest_of(draft / name) for name in (_TENSORS, _EXTRA, _ACCOUNTS, *shard_files)}
         (draft / _DIGESTS).write_text(json.dumps(digests), "utf-8")
         for name in (*digests, _DIGESTS):
-            _sync_to_disk(draft / name)
-        _sync_to_disk(draft)
+            system.sync_file(draft / name)
+        system.sync_folder(draft)
         if final.exists():
             shutil.rmtree(final)
-        draft.rename(final)
-        _sync_to_disk(folder)
+        system.rename(draft, final)
+        system.sync_folder(folder)
     except OSError as error:
         shutil.rmtree(draft, ignore_errors=True)
         raise RunDirError(f"checkpoint {final}: {error}") from error
@@ -222,11 +222,3 @@ def _copy(tensor: Tensor) -> Tensor:
 
 def _saved(folder: Path) -> list[Path]:
     return sorted(folder.glob(f"{_PREFIX}*")) if folder.is_dir() else []
-
-
-def _sync_to_disk(path: Path) -> None:
-    handle = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)

@@ -91,7 +91,7 @@ def _add_tokens(used: Path, folder: Path) -> None:
 
 def _replace_template(template: str, folder: Path) -> None:
     """Write the template to both places in which tools look for it."""
-    (folder / _TEMPLATE).write_text(template, "utf-8")
+    (folder / _TEMPLATE).write_bytes(template.encode())
     (folder / "chat_template.json").unlink(missing_ok=True)
     _write(folder / _TOKENIZER_CONFIG, _read(folder / _TOKENIZER_CONFIG) | {"chat_template": template})
 

@@ -17,6 +17,7 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from geo_diloco import system
 from geo_diloco.errors import ConfigError, DataError, LayoutError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
@@ -63,10 +64,10 @@ def staged_folder(to_dir: Path) -> Iterator[Path]:
             yield draft
             if nearest == to_dir:  # a mount point or a working directory can't be replaced
                 for path in list(draft.iterdir()):
-                    path.rename(to_dir / path.name)
+                    system.rename(path, to_dir / path.name)
             else:
                 to_dir.parent.mkdir(parents=True, exist_ok=True)
-                draft.rename(to_dir)
+                system.rename(draft, to_dir)
     except (OSError, SafetensorError) as error:
         reason = getattr(error, "strerror", None) or error
         raise ConfigError(f"--to {to_dir}: {reason}; name a folder that can be written") from error
@@ -153,7 +154,7 @@ def _write_modelfile(manifest: RunManifest, assets: Path | None, folder: Path) -
     if manifest.data.chat is not None and assets is not None:
         with contextlib.suppress(DataError):  # the model is complete without it
             if text := modelfile_text(assets / "tokenizer"):
-                (folder / "Modelfile").write_text(text, "utf-8")
+                (folder / "Modelfile").write_bytes(text.encode())
 
 
 def _save_adapter(model: Any, spec: ModelSpec, folder: Path) -> None:

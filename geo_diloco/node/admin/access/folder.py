@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -12,6 +11,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
+from geo_diloco import system
 from geo_diloco.errors import InviteError, RunDirError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.admin.owner import load_owned_run
@@ -116,7 +116,7 @@ def owner_folder(path: Path, contacts: Sequence[str] = ()) -> Iterator[OwnerFold
     if not folder.key.is_file():
         raise RunDirError(f"{path} has no key.pem; give the owner's folder, which `geo-diloco start` printed")
     with disk_failures(path), (path / "access.lock").open("a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        system.lock(lock.fileno(), waits=True)
         yield OwnerFolder(folder, contacts)
 
 

@@ -20,7 +20,7 @@ from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.runtime.bootstrap.limits import RequestLimiter, RequestRate
 from geo_diloco.runtime.bootstrap.relay.bandwidth import FairBandwidth, RunTraffic
 from geo_diloco.runtime.bootstrap.relay.circuit import Circuit
-from geo_diloco.runtime.net.limits import address_of, network_of, raise_file_limit
+from geo_diloco.runtime.net.limits import address_of, network_of
 from geo_diloco.runtime.net.relay import RelayChannel
 from geo_diloco.runtime.net.sockets import prepare
 from geo_diloco.runtime.wire.relay import (
@@ -41,6 +41,7 @@ from geo_diloco.runtime.wire.relay import (
     Returning,
 )
 from geo_diloco.runtime.wire.urls import route_of
+from geo_diloco.system import raise_file_limit
 
 REGISTRATIONS_MAX = 256
 CIRCUITS_MAX = 4096

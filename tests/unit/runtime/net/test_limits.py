@@ -13,10 +13,11 @@ from geo_diloco.errors import TransferError
 from geo_diloco.protocol.messages import Goodbye
 from geo_diloco.runtime.net.client import fetch_entries, fetch_status
 from geo_diloco.runtime.net.control import connect_control
-from geo_diloco.runtime.net.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, RateLimit, connections_max, raise_file_limit
+from geo_diloco.runtime.net.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, RateLimit, connections_max
 from geo_diloco.runtime.server import app, responses
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.urls import address_from_url
+from geo_diloco.system import raise_file_limit
 from tests.support.runtime.samples import RUN, RememberingPort, Served, chain_of, hello
 from tests.support.runtime.servers import sealed, with_server
 

@@ -6,6 +6,7 @@ import os
 import stat
 import sysconfig
 from collections import deque
+from pathlib import PurePath
 from typing import IO
 
 from geo_diloco.training.data.sources.files import Notes
@@ -21,7 +22,7 @@ class LocalStore(Store):
         if self._stdlib:
             path, self._pattern = sysconfig.get_path("stdlib"), "**/*.py"
         elif not os.path.exists(path):
-            path, self._pattern = split_glob(path)
+            path, self._pattern = split_glob(path.replace(os.sep, "/"))
         elif not os.path.isdir(path):
             self.single = True
             path, self._pattern = os.path.split(path)
@@ -39,7 +40,7 @@ class LocalStore(Store):
         while folders:
             prefix = folders.popleft()
             path = os.path.realpath(os.path.join(self._folder, prefix))
-            if path in seen or (prefix and os.path.commonpath([path, self._folder]) == path):
+            if path in seen or (prefix and PurePath(self._folder).is_relative_to(path)):
                 notes.add(prefix, "left out: link to a parent folder or to one that is already listed")
                 continue
             seen.add(path)

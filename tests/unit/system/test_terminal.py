@@ -8,11 +8,12 @@ import sys
 
 import pytest
 
+from tests.support.systems import unix_only
 from tests.support.waiting import LIMIT_S
 
 SCRIPT = """
 import sys
-from geo_diloco.runtime.terminal import outlive_terminal
+from geo_diloco.system import outlive_terminal
 held = sys.stderr
 outlive_terminal(hung_up=sys.argv[1] == "True")
 print("now", flush=True)
@@ -21,17 +22,18 @@ print("at exit", end="")
 """
 
 
+@unix_only
 @pytest.mark.parametrize(
     ("opener", "unbuffered", "hung_up", "survives"),
     [
-        (os.openpty, "", False, True),
-        (os.openpty, "1", False, True),
-        (os.pipe, "", True, True),
-        (os.pipe, "", False, False),
+        ("openpty", "", False, True),
+        ("openpty", "1", False, True),
+        ("pipe", "", True, True),
+        ("pipe", "", False, False),
     ],
 )
 def test_writes_succeed_after_a_hangup_but_not_into_any_broken_pipe(opener, unbuffered, hung_up, survives) -> None:
-    reader, writer = opener()
+    reader, writer = getattr(os, opener)()
     os.close(reader)
     command, env = [sys.executable, "-c", SCRIPT, str(hung_up)], os.environ | {"PYTHONUNBUFFERED": unbuffered}
     with open(writer, "wb") as file:

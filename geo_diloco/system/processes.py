@@ -1,0 +1,76 @@
+"""Start helper processes, lower priorities and measure this process's memory."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import psutil
+
+NICE = 19
+IO_LEVEL = 7
+"""The I/O priority: the lowest best-effort level, because the idle class could starve the last checkpoint."""
+_QOS_CLASS_UTILITY = 0x11
+
+
+def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    """Start a child that neither Ctrl-C nor the closing of the terminal reaches. The options are those of `Popen`."""
+    if sys.platform == "win32":
+        flags = subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
+        return subprocess.Popen(command, creationflags=flags, **options)
+    return subprocess.Popen(command, start_new_session=True, **options)
+
+
+def after_fork(function: Callable[[], None]) -> None:
+    """Call `function` in each forked child. Windows does not fork."""
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=function)
+
+
+def lower_priority() -> bool:
+    """Lower the CPU and I/O priority of this process tree. Later threads and children inherit it."""
+    own = psutil.Process()
+    succeeded = True
+    for process in (own, *own.children(recursive=True)):
+        with suppress(psutil.Error):
+            # Linux keeps both priorities per thread.
+            for task in [each.id for each in process.threads()] if sys.platform == "linux" else [process.pid]:
+                try:
+                    _lower_task(task)
+                except (ProcessLookupError, psutil.NoSuchProcess):
+                    continue
+                except (OSError, psutil.Error):
+                    succeeded = False
+    return succeeded
+
+
+def _lower_task(task: int) -> None:
+    if sys.platform == "win32":
+        psutil.Process(task).nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
+        psutil.Process(task).ionice(psutil.IOPRIO_LOW)
+    else:
+        os.setpriority(os.PRIO_PROCESS, task, NICE)
+    if sys.platform == "linux":
+        psutil.Process(task).ionice(psutil.IOPRIO_CLASS_BE, IO_LEVEL)
+
+
+def lower_thread_priority(niceness: int) -> None:
+    """Lower the calling thread's priority on Linux and macOS, the systems that can host a server."""
+    with suppress(OSError):
+        if sys.platform == "linux":
+            os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), niceness)
+        elif sys.platform == "darwin":
+            ctypes.CDLL(None).pthread_set_qos_class_self_np(_QOS_CLASS_UTILITY, 0)
+
+
+def mapped_bytes(memory_info: Any) -> int:
+    """Return the part of psutil's `rss` that is known to be mapped files, which the system can reclaim."""
+    if sys.platform == "win32":
+        return max(0, int(memory_info.rss - memory_info.private))
+    return int(getattr(memory_info, "shared", 0))

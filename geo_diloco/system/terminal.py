@@ -1,0 +1,85 @@
+"""List the signals that stop a process, and keep it running and writing after its terminal is closed."""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import signal
+import stat
+import sys
+import threading
+from functools import partial
+from typing import Any
+
+if sys.platform == "win32":
+    from geo_diloco.system.windows import console
+
+    HANGUP = signal.SIGBREAK
+else:
+    HANGUP = signal.SIGHUP
+
+_ignores_broken_pipes = False
+
+
+def stop_signals() -> tuple[signal.Signals, ...]:
+    """Return SIGINT, SIGTERM and the signal of a closed terminal, unless that is ignored, as under `nohup`."""
+    hangup = () if signal.getsignal(HANGUP) is signal.SIG_IGN else (HANGUP,)
+    return signal.SIGINT, signal.SIGTERM, *hangup
+
+
+def forward_signals(pipe: int) -> bool:
+    """Have each signal's number written to a pipe on arrival, even during native code. Return whether that works."""
+    if sys.platform == "win32":  # where other processes cannot send SIGTERM anyway
+        return False
+    os.set_blocking(pipe, False)
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    previous = signal.set_wakeup_fd(pipe, warn_on_full_buffer=False)
+    if previous != -1:  # the script's event loop needs it
+        signal.set_wakeup_fd(previous)
+    return previous == -1
+
+
+def is_console_closing() -> bool:
+    """Return whether Windows will end this process within about five seconds, because its console was closed."""
+    if sys.platform == "win32":
+        return console.closing.is_set()
+    return False
+
+
+def use_utf8_output() -> None:
+    """Write UTF-8 to files and pipes on Windows, whose default code page lacks most characters."""
+    if sys.platform == "win32" and "PYTHONIOENCODING" not in os.environ:
+        for stream in (sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper):
+                stream.reconfigure(encoding="utf-8", errors="backslashreplace")
+
+
+def outlive_terminal(*, hung_up: bool = False) -> None:
+    """Ignore failed writes to stdout and stderr after the terminal is closed, for the rest of the process.
+
+    Writes start to fail before SIGHUP arrives, so a `print` in a training loop would otherwise raise before the
+    checkpoint is saved. Call this again with `hung_up=True` on SIGHUP to ignore broken pipes as well, because the
+    signal also kills a reader such as `tee`.
+    """
+    global _ignores_broken_pipes
+    _ignores_broken_pipes |= hung_up
+    if sys.platform == "win32":
+        console.watch()
+    for stream in (sys.__stdout__, sys.__stderr__):
+        buffer = getattr(stream, "buffer", None)
+        # The lowest layer also serves loggers that hold the stream, and the interpreter's last flush.
+        if isinstance(file := getattr(buffer, "raw", buffer), io.RawIOBase):
+            file.write = partial(_write, file)  # type: ignore[method-assign]
+
+
+def _write(file: io.RawIOBase, data: Any) -> int | None:
+    try:
+        return type(file).write(file, data)  # uses no global, because the interpreter clears those when it exits
+    except OSError as error:
+        is_closed_terminal = error.errno == errno.EIO and stat.S_ISCHR(os.fstat(file.fileno()).st_mode)
+        has_lost_reader = error.errno == errno.EPIPE and _ignores_broken_pipes
+        if is_closed_terminal or has_lost_reader or is_console_closing():
+            return memoryview(data).nbytes
+        raise

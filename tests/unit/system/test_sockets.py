@@ -1,0 +1,67 @@
+"""Local commands and connection errors on every system."""
+
+import asyncio
+import errno
+import os
+import socket
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+
+from geo_diloco.node.control.channel import CommandServer, PeerState, send_request, sockets_of
+from geo_diloco.system import local_socket, network
+from tests.support.systems import IS_WINE, is_private
+
+RUN = "ab" * 20
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    """A server at a path that is too long for a socket on macOS. Its state is the request that it got."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / ("x" * 60)))
+    if os.name == "posix":
+        monkeypatch.setattr(local_socket, "sys", SimpleNamespace(platform="darwin"))
+    with closing(CommandServer(RUN, lambda text: PeerState(run=RUN, run_dir="", pid=1, role="", state=text))) as made:
+        yield made
+
+
+def test_a_peer_without_a_unix_socket_obeys_only_its_user(server):
+    assert sockets_of(RUN) == [server.path]
+    assert is_private(server.path)
+    with socket.create_connection(server._listener.socket.getsockname()) as stranger:
+        stranger.sendall(b"leave")
+        assert stranger.recv(100) == b""
+    assert send_request(server.path, "pause").state == "pause"
+    server.close()
+    assert not sockets_of()
+
+
+def test_the_port_of_a_dead_peer_is_not_dialed(server):
+    dead = server.path.with_name(server.path.name + "0")
+    with socket.create_server(("127.0.0.1", 0)) as another_program:
+        dead.write_text(f"{another_program.getsockname()[1]} secret")
+        assert send_request(dead, "leave") is None
+        CommandServer(RUN, print).close()
+    assert sockets_of() == [server.path]
+
+
+def test_a_refused_connection_is_recognised():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+    with pytest.raises(OSError) as caught:
+        asyncio.run(asyncio.open_connection(*address))
+    assert network.error_number(caught.value) == errno.ECONNREFUSED
+    assert network.error_text(caught.value).lower() == "connection refused"
+
+
+def test_the_kernel_counts_a_connections_progress():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as client,
+        listener.accept()[0] as accepted,
+    ):
+        client.sendall(bytes(1000))
+        accepted.sendall(accepted.recv(1000))
+        client.recv(1000)
+        assert network.sent_bytes(client) == (None if IS_WINE else pytest.approx(1000, abs=200))
