@@ -73,6 +73,7 @@ nav:
   - Join a run:
       - guides/install.md
       - guides/volunteering.md
+      - guides/windows-and-macos.md
       - guides/gpus.md
       - guides/rented.md
       - guides/networks.md
@@ -107,6 +108,7 @@ nav:
       - design/compaction.md
       - design/numerics.md
       - design/transport.md
+      - design/systems.md
       - design/access.md
       - design/defences.md
       - design/simulators.md
