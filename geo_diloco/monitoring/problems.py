@@ -101,8 +101,15 @@ def is_election_overdue(status: RunStatus) -> bool:
 
     Before that, an elector that seems to be missing may only be reconnecting.
     """
+    if _has_relay_just_returned(status):
+        return False
     activity = status.activity  # earlier releases report only the idle time
     return (activity.idle_s if activity.no_syncer_s is None else activity.no_syncer_s) >= PATIENCE_S
+
+
+def _has_relay_just_returned(status: RunStatus) -> bool:
+    returned_s = status.relay.returned_s if status.relay else None
+    return returned_s is not None and returned_s < PATIENCE_S
 
 
 def find_problems(status: RunStatus) -> Iterator[Problem]:
@@ -262,6 +269,8 @@ def _learner_problem(status: RunStatus) -> Problem | None:
         return problem("learners_silent", "stalled" if idle_s > _patience_s(status) else "degraded", cause)
     if status.term > 1 and status.commits and not status.rounds and idle_s < PATIENCE_S:
         return problem("new_syncer", "degraded", f"The syncer has changed or restarted; learners: {counts}.")
+    if status.commits and _has_relay_just_returned(status):
+        return problem("new_syncer", "degraded", f"The syncer's relay is back; learners: {counts}.")
     if doing.total() == doing["leaving"]:
         return problem("no_learners", "starting" if is_new else "stalled", "No learner is connected.")
     return problem("below_quorum", "starting" if is_new else "stalled", f"Too few learners: {counts}.")

@@ -32,6 +32,7 @@ from geo_diloco.node.search import (
     urls_of,
     visited_directory,
 )
+from geo_diloco.runtime.bootstrap.http_directory import BootstrapReader
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.authorization import Principal
@@ -142,7 +143,7 @@ def _invite_of(folder: RunDir, run: RunId, known: Contacts) -> Invite:
 
 
 async def _fetch(target: StatusTarget) -> dict[str, Any]:
-    """Try the known addresses, then the local folders of a finished run, then the DHT."""
+    """Try the known addresses, the local folders of a finished run, the bootstraps' URLs, and then the DHT."""
     invite, known, folders, urls = target.invite, target.known, target.folders, target.urls()
     async with signed_session(target.principal(), urls) as session:
         finder, standbys = PeerFinder(session, invite, urls, timeout_s=LIMIT_S), list[dict[str, Any]]()
@@ -158,6 +159,8 @@ async def _fetch(target: StatusTarget) -> dict[str, Any]:
         ended = ended_status(invite.run, folders or folders_of(invite.run))
         if ended is not None and ended.end_is_durable:
             return ended.to_json()
+        if syncer := await _from_bootstrap_urls(finder):
+            return syncer
         try:
             return await (_keep_searching(finder, known) if can_look_up else _from_contacts(finder, []))
         except DirectoryError as exc:
@@ -180,6 +183,19 @@ def _explain(failure: str, finder: PeerFinder, folders: Sequence[RunDir]) -> str
     if role := stopped_role(folders[0]):
         return f"{stopped_text(role, last)} {resume_text(role, root)} {folder_note} ({failure})"
     return f"{failure}; {folder_note}"
+
+
+async def _from_bootstrap_urls(finder: PeerFinder) -> dict[str, Any] | None:
+    """Ask the peer with the highest term that the bootstraps list. That spares the DHT, whose import loads torch."""
+    reader = BootstrapReader(finder.invite.bootstrap_urls)
+    try:
+        async with asyncio.timeout(WITH_STANDBY_S):
+            urls = urls_of(directory_candidates(await reader.find(finder.invite.run)))
+            return await finder.ask(urls[0], partial(_if_syncer, [])) if urls else None
+    except (TimeoutError, DirectoryError):
+        return None
+    finally:
+        await reader.close()
 
 
 async def _from_contacts(finder: PeerFinder, standbys: list[dict[str, Any]]) -> dict[str, Any]:

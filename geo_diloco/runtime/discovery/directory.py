@@ -421,7 +421,7 @@ class DirectoryRules:
 def silence_text(since: float) -> str:
     """Describe a bootstrap outage for the log and for `status`."""
     at = time.strftime("%H:%M", time.localtime(since))
-    return f"no bootstrap answers since {at}; the run goes on, new peers need a contact (--contact HOST:PORT)"
+    return f"no bootstrap answers since {at}; direct links stay up, new peers need a contact (--contact HOST:PORT)"
 
 
 def valid_records(found: Sequence[LookupResult], *, run: RunId, now: float) -> list[PeerRecord]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -90,6 +91,7 @@ class Registration:
         self._make_socket = socket_factory(congestion=congestion, receive_bytes=receive_bytes)
         self._process = secrets.token_hex(16)
         self._reports: deque[RelayReport] = deque(maxlen=REPORTS_KEPT)
+        self._returned_at: float | None = None
         self._failure: ConnectError | None = None
         self._dials: set[asyncio.Task[None]] = set()
         self._channel: RelayChannel | None = None
@@ -150,6 +152,7 @@ class Registration:
                     channel.send(Returning())
                 channel.transport.abort()
                 raise
+        self._returned_at = time.monotonic() if self._reports else None
         self._reports.clear()
         self._reports.append(report)
         return channel
@@ -221,7 +224,8 @@ class Registration:
 
     def status(self, peers: Sequence[str]) -> RelayInfo:
         """Describe the relay. `peers` are those that reach this server through it."""
-        info = RelayInfo(address=self._relay.endpoint, peers=list(peers))
+        returned_s = None if self._returned_at is None else round(time.monotonic() - self._returned_at, 1)
+        info = RelayInfo(address=self._relay.endpoint, peers=list(peers), returned_s=returned_s)
         if self._failure is not None:
             return info.model_copy(update={"problem": self._failure.problem, "remedy": self._failure.remedy})
         if len(self._reports) < 2:

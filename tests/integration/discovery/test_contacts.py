@@ -113,7 +113,7 @@ def test_peers_rejoin_through_remembered_or_given_contacts_when_no_bootstrap_is_
     run.wait(lambda: asyncio.run(num_in_the_directory(run)) == 1, "the founder alone in the directory")
 
     run.wait(lambda: run.status()["bootstraps"]["silent_since"] is not None, "the founder to notice")
-    assert run.log_of("founder").count("the run goes on, new peers need a contact") == 1
+    assert run.log_of("founder").count("direct links stay up, new peers need a contact") == 1
     run.founder.kill()
     run.founder.wait()
     run.start_founder()

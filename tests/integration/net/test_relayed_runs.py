@@ -74,6 +74,7 @@ def test_a_run_behind_routers_survives_its_founder_and_a_restart_of_the_relay(ma
     run.wait_successor(run.root / "founder", term)
     syncer = run.wait_syncer()[0].name
     wait_all_merged(run, syncer)
+    assert f"syncer {run.peer_of(syncer)[:8]}" in run.tool("status").partition("behind a relay: ")[2]
     restart_relay(run)
     run.wait_learners()
     wait_all_merged(run, run.wait_syncer()[0].name)
@@ -147,6 +148,7 @@ def test_the_relay_is_named_while_it_is_down(make_run):
     restart_relay(run)
     wait_all_merged(run, "founder")
     assert not run.status()["relay"].get("problem")
+    assert run.status()["relay"]["returned_s"] >= 0
 
 
 def test_a_released_learner_is_told_to_upgrade(make_run):

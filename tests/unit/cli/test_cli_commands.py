@@ -365,7 +365,7 @@ def test_status_asks_contacts_and_says_if_new_peers_need_one(node: FakeNode) -> 
     assert node.calls == [("status", LOCAL, CONTACT)]
     at = time.mktime((2026, 11, 30, 14, 2, 0, 0, 0, -1))
     node.more_status = {"bootstraps": {"count": 1, "silent_since": at}}
-    said = "no bootstrap answers since 14:02; the run goes on, new peers need a contact (--contact HOST:PORT)"
+    said = "no bootstrap answers since 14:02; direct links stay up, new peers need a contact (--contact HOST:PORT)"
     assert said in run("status", LOCAL.to_string(), "--verbose").stdout.splitlines()
     node.more_status = {"bootstraps": {"count": 0, "silent_since": at}, "transfers": [{"with": ["http://a:1"]}]}
     said = run("status", LOCAL.to_string(), "--verbose").stdout

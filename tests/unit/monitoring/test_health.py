@@ -154,6 +154,18 @@ def test_reform_is_advised_only_after_an_election_had_time(role):
     assert "reform" not in text(2.0) and "reform" in text(90.0)
 
 
+@pytest.mark.parametrize(
+    ("changes", "advice"), [({"election": election(electors=ALONE)}, "reform"), ({"learners": []}, "Start a learner")]
+)
+def test_peers_get_time_to_reconnect_after_a_relays_outage(changes, advice):
+    def remedy(returned_s):
+        activity = {"idle_s": 180.0, "commit_age_s": 180.0, "no_syncer_s": 180.0}
+        return assess(status(changes | relayed(returned_s=returned_s) | {"activity": activity})).problems[0].remedy
+
+    assert remedy(2.0).startswith("Wait")
+    assert advice in remedy(90.0)
+
+
 def test_a_standby_that_lost_the_syncer_is_not_blamed():
     changes = {"role": "follower", "peer": C, "connected": False, "election": election(role="peer", follows=A)}
     (found,) = assess(status(changes)).problems
