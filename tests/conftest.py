@@ -144,7 +144,9 @@ def _left_behind() -> list[psutil.Process]:
     for process in psutil.process_iter():
         try:
             if process.pid != os.getpid() and process.environ().get(_SESSION_VARIABLE) == os.environ[_SESSION_VARIABLE]:
-                found.append(process)
+                is_wine_desktop = process.cmdline()[-1:] == ["/desktop"]
+                if not is_wine_desktop:
+                    found.append(process)
         except psutil.Error:
             continue
     return found

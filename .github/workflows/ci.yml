@@ -1,5 +1,5 @@
-# All checks live in .ci/run, so that they also run locally. The job is not root, so the script installs no system
-# packages, and the tests that need those packages or network namespaces skip.
+# All checks for Linux live in .ci/run, so that they also run locally. The job is not root, so the script installs no
+# system packages, and the tests that need those packages or network namespaces skip.
 name: CI
 
 on:
@@ -30,3 +30,25 @@ jobs:
       - name: Make room for two installs of torch with its CUDA libraries
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: .ci/run
+
+  portable:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows-2025, macos-15]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 60
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: python -m pip install -c constraints.txt -e '.[test]'
+      - run: python -m pytest @tests/portable.txt
+      - if: runner.os == 'macOS' # the demo needs the DHT
+        run: geo-diloco demo --minutes 0.5 --learners 2 --plain

@@ -52,10 +52,13 @@ class Run:
         """Return the command that wraps this peer's process, if any."""
         return ()
 
+    def program(self, name: str) -> tuple[str, ...]:
+        return *self.launcher(name), sys.executable, "-m", "geo_diloco"
+
     def _start(self, name: str, *arguments: str) -> subprocess.Popen[bytes]:
         with (self.root / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(
-                [*self.launcher(name), sys.executable, "-m", "geo_diloco", *arguments],
+                [*self.program(name), *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from geo_diloco import system
 from geo_diloco.errors import RemoteProtocolError, RunDirError
 from geo_diloco.manifest import BranchId, Seq
 from geo_diloco.protocol.chain.base import base_of
@@ -53,7 +53,7 @@ def test_a_base_needs_a_trusted_signer_and_must_match_the_proof() -> None:
 def test_a_failed_write_at_any_step_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, syncs: int) -> None:
     path, stored, left = tmp_path / "chain.jsonl", checked(base_at(2)), iter(range(syncs))
 
-    def fsync(handle: int) -> None:
+    def fsync(target: object) -> None:
         if next(left, None) is None:
             raise OSError("disk full")
 
@@ -61,7 +61,8 @@ def test_a_failed_write_at_any_step_loses_nothing(tmp_path: Path, monkeypatch: p
         for signed in ENTRIES[:-1]:
             await chain.append(signed, open_entry(signed))
         with monkeypatch.context() as patch, suppress(OSError):
-            patch.setattr(os, "fsync", fsync)
+            patch.setattr(system, "sync", fsync)
+            patch.setattr(system, "sync_folder", fsync)
             await chain.write_base(stored)
             await chain.drop_before(Seq(2))
         await chain.append(ENTRIES[-1], open_entry(ENTRIES[-1]))

@@ -13,6 +13,7 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from geo_diloco import system
 from geo_diloco.errors import BlobError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef
@@ -351,7 +352,7 @@ def test_a_full_disk_raises_before_and_during_a_write(store: BlobStore, monkeypa
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "pwrite", no_space)
+        patch.setattr(system, "pwrite", no_space)
         with pytest.raises(StoreFullError, match="disk full"):
             store.append_piece(SMALL_REF, 0, 0, SMALL)
     assert store.append_piece(SMALL_REF, 0, 0, SMALL)
@@ -548,7 +549,7 @@ def test_a_failed_append_leaves_the_chain_as_it_was(tmp_path: Path, monkeypatch:
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "fsync", no_space)
+        patch.setattr(system, "sync", no_space)
         with pytest.raises(RunDirError, match="No space"):
             chain.append(CHAIN[2])
     assert path.read_bytes() == before
@@ -566,7 +567,7 @@ def test_the_line_is_synced_before_append_returns(tmp_path: Path, monkeypatch: p
         sizes.append(os.fstat(handle).st_size)
         sync(handle)
 
-    monkeypatch.setattr(os, "fsync", watched)
+    monkeypatch.setattr(system, "sync", watched)
     chain.append(CHAIN[0])
     assert sizes == [len(CHAIN[0].to_line()) + 1]
     chain.close()
@@ -654,7 +655,7 @@ def test_a_read_only_chain_does_not_truncate_an_incomplete_last_line(tmp_path: P
     assert reader.load() == []
     reader.close()
     assert path.read_bytes() == b'{"torn'
-    with pytest.raises(RunDirError, match="No such file"):
+    with pytest.raises(RunDirError, match=r"none.chain\.jsonl: "):
         ChainStore(tmp_path / "none" / "chain.jsonl", is_read_only=True)
     assert not (tmp_path / "none").exists()
 
