@@ -80,6 +80,7 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     ),
     Why.AMENDMENT_AFTER_END: "the run is finished ({reason}) and can't be amended any more",
     Why.AMENDMENT_NUMBER_WRONG: "it is number {number}, and the next amendment of this run is number {expected}",
+    Why.SCRIPT_SETS_RATE: "the learners' script sets this run's learning rate; change it there, or amend eta",
     Why.INTERVAL_FIXED: "the interval cannot change in lockstep",
     Why.AMENDMENT_PENDING: "amendment {number} is already being appended",
     Why.AMENDMENT_REFUSED: "amendment {number} is refused: {reason}",
@@ -386,6 +387,7 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     # Why a run ended
     Why.TIME_LIMIT: "{minutes:g} minutes are over",
     Why.COMMIT_LIMIT: "{commits} commits made",
+    Why.SAMPLE_LIMIT: "budget of {samples} samples reached",
     Why.TOKEN_LIMIT: "token budget of {tokens} reached",
     # Several reasons
     Why.ALL: "{parts:; |}",

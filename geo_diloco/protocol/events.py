@@ -29,7 +29,8 @@ from geo_diloco.protocol.messages import ContributionChecked as ContributionChec
 from geo_diloco.protocol.messages import FailureCause as FailureCause
 from geo_diloco.protocol.messages import Merged as Merged
 from geo_diloco.protocol.messages import MergeFailed as MergeFailed
-from geo_diloco.protocol.plan import FleetPlan
+from geo_diloco.protocol.metrics import MetricValue
+from geo_diloco.protocol.plan import FleetPlan, Workload
 
 # ---- events: everyone --------------------------------------------------------------------------------------------
 
@@ -458,6 +459,20 @@ class StepDone:
 
 
 @dataclass(frozen=True, slots=True)
+class WorkloadDeclared:
+    """The learner's script stated the size of its data and of its steps."""
+
+    workload: Workload
+
+
+@dataclass(frozen=True, slots=True)
+class MetricsReported:
+    """The learner's script logged these metrics."""
+
+    metrics: tuple[MetricValue, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class SiteEvaluated:
     """The learner measured the run's model on its own held-out data."""
 
@@ -629,4 +644,6 @@ Event = (
     | LimitLifted
     | WorkDiscarded
     | SiteEvaluated
+    | WorkloadDeclared
+    | MetricsReported
 )

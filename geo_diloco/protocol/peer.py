@@ -51,6 +51,7 @@ from geo_diloco.protocol.events import (
     LimitReached,
     Merged,
     MergeFailed,
+    MetricsReported,
     Paused,
     Received,
     Resumed,
@@ -77,6 +78,7 @@ from geo_diloco.protocol.events import (
     UploadSent,
     VotePersisted,
     WorkDiscarded,
+    WorkloadDeclared,
 )
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer, election_of
 from geo_diloco.protocol.learner.machine import LearnerMachine
@@ -506,6 +508,7 @@ class PeerMachine:
             timeline=ledger.timeline,
             deadline_ms=None if self._syncer is None else self._syncer.deadline_ms(now),
             learners=() if self._syncer is None else self._syncer.learner_status(now),
+            metrics=() if self._syncer is None else self._syncer.scoreboard.medians(),
             standings=() if self._syncer is None else self._syncer.standing_status(),
             rounds=() if self._syncer is None else self._syncer.round_status(),
             waiting=() if self._syncer is None else self._syncer.waiting(now),
@@ -570,6 +573,10 @@ def _learner_event(learner: LearnerMachine, event: Event, now: MonoMs) -> list[E
             return learner.set_activity("paused" if isinstance(event, Paused) else "training")
         case LimitReached() | LimitLifted():
             return learner.set_waiting(isinstance(event, LimitReached))
+        case WorkloadDeclared():
+            return learner.workload_declared(event)
+        case MetricsReported():
+            return learner.metrics_reported(event)
         case SiteEvaluated():
             return learner.site_evaluated(event)
         case WorkDiscarded():

@@ -1,18 +1,33 @@
 """Define the plan by which a run fits its settings to its learners, and the rules that result from it.
 
 The syncer writes each new plan to the chain (`syncer/planner.py`). A plan sets only what the manifest's `[adaptive]`
-table allows, and an amendment overrides it.
+table allows and the length of a script run, and an amendment overrides it.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
-from geo_diloco.manifest import ADAPTIVE_SECTIONS, MergeRule, PeerId, RunRules
+from geo_diloco.manifest import ADAPTIVE_SECTIONS, OPTIONAL, MergeRule, PeerId, RunRules
 
 IntervalLimit = Literal["manifest", "budget", "uplinks", "downlinks", "merging", "latency", "overhead", "overload"]
 """What keeps the sync interval from being shorter."""
+SAMPLES_MAX = 1 << 48
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Workload:
+    """What a learner's script would train alone, in samples. A number that the script does not know is 0."""
+
+    rows: int
+    samples: int
+    step_samples: int
+
+    def budget(self, epochs: float) -> int:
+        """Return the samples of a run of so many epochs, or else of the script's own length."""
+        samples = max(1, round(epochs * self.rows)) if epochs and self.rows else self.samples
+        return min(samples, SAMPLES_MAX)
 
 
 class OwnBatch(NamedTuple):
@@ -36,6 +51,11 @@ class FleetPlan:
     interval_limit: IntervalLimit
     merge: MergeRule
     eta: float
+    mu: float | None = field(default=None, metadata=OPTIONAL, repr=False)
+    budget: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """A script run's `stop.tokens`; 0 if no learner has declared it, or if the manifest sets it."""
+    step_samples: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """The samples in a step of a script run's median learner; 0 if unknown."""
 
     def batch_size_of(self, peer: PeerId) -> int:
         return next((each.batch_size for each in self.own_batches if each.peer == peer), self.batch_size)
@@ -43,11 +63,15 @@ class FleetPlan:
 
 def rules_with_plan(rules: RunRules, plan: FleetPlan | None) -> RunRules:
     """Return the manifest's `rules` with the plan's value for each adaptive setting but the batch size."""
+    if rules.script is not None:
+        rules = replace(rules, tokens_per_step=0 if plan is None else plan.step_samples)
+        if plan is not None and plan.budget:
+            rules = replace(rules, stop=replace(rules.stop, tokens=plan.budget))
     if plan is None or rules.adaptive is None:
         return rules
     plan = replace(plan, interval_steps=max(rules.sync.overlap_steps + 1, plan.interval_steps))
     for name in rules.adaptive.names():
-        if name != "batch_size":
+        if name != "batch_size" and getattr(plan, name) is not None:
             section = ADAPTIVE_SECTIONS[name]
             rules = replace(rules, **{section: replace(getattr(rules, section), **{name: getattr(plan, name)})})
     return rules

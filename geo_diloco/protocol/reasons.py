@@ -82,6 +82,7 @@ class Why:
     AMENDMENT_BRANCH_WRONG = Code[str, str, str]("run", "branch", "current_branch")
     AMENDMENT_AFTER_END = Code[Text]("reason")
     AMENDMENT_NUMBER_WRONG = Code[int, int]("number", "expected")
+    SCRIPT_SETS_RATE = Code[()]()
     INTERVAL_FIXED = Code[()]()
     AMENDMENT_PENDING = Code[int]("number")
     AMENDMENT_REFUSED = Code[int, Text]("number", "reason")
@@ -358,6 +359,7 @@ class Why:
     # Why a run ended
     TIME_LIMIT = Code[float]("minutes")
     COMMIT_LIMIT = Code[int]("commits")
+    SAMPLE_LIMIT = Code[int]("samples")
     TOKEN_LIMIT = Code[int]("tokens")
 
     # Several reasons

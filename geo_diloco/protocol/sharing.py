@@ -45,3 +45,11 @@ def gain_factor(learners: float, *, is_mean: bool) -> float:
     The mean of several deltas is shorter than each of them, while RDA stretches their noise back to full length.
     """
     return float(min(learners, GAIN_LEARNERS_MAX) ** (MEAN_GAIN_POWER if is_mean else RDA_GAIN_POWER))
+
+
+def script_outer(learners: int) -> tuple[float, float]:
+    """Return the outer `eta` and `mu` for this many learners of a script run.
+
+    Over the following merges, the mean of their deltas moves Theta by eta / (1 - mu) times its length.
+    """
+    return 1.0, 1 - 1 / min(learners, 4)

@@ -10,6 +10,7 @@ from geo_diloco.protocol.amendments import Amended
 from geo_diloco.protocol.ballots import Elector, Head, Rank
 from geo_diloco.protocol.events import Contributor, Totals
 from geo_diloco.protocol.messages import Collector
+from geo_diloco.protocol.metrics import MetricValue
 from geo_diloco.protocol.plan import FleetPlan
 from geo_diloco.protocol.reasons import Reason, Text
 
@@ -242,6 +243,8 @@ class PeerStatus:
     deadline_ms: int | None = None
     """On the syncer: the time left until the stop rule's time limit, once its clock has started."""
     learners: tuple[LearnerStatus, ...] = ()
+    metrics: tuple[MetricValue, ...] = ()
+    """On the syncer: the medians of what the learners' scripts last reported."""
     standings: tuple[StandingStatus, ...] = ()
     rounds: tuple[RoundStatus, ...] = ()
     waiting: tuple[Waiting, ...] = ()

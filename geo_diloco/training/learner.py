@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import operator
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
@@ -26,12 +26,16 @@ from geo_diloco.numerics.fragments import BYTES_PER_ELEMENT, Layout
 from geo_diloco.protocol.events import (
     LimitLifted,
     LimitReached,
+    MetricsReported,
     Paused,
     SiteEvaluated,
     StopRequested,
     Unpaused,
     WorkDiscarded,
+    WorkloadDeclared,
 )
+from geo_diloco.protocol.metrics import selected_metric
+from geo_diloco.protocol.plan import SAMPLES_MAX, Workload
 from geo_diloco.protocol.schedule import lockstep_duties
 from geo_diloco.training.checkpoint.saving import Stateful
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
@@ -39,6 +43,7 @@ from geo_diloco.training.executor import OrderExecutor, StepCounts
 from geo_diloco.training.lifecycle.control import TrainingControl
 from geo_diloco.training.lifecycle.deadline import plan_leave
 from geo_diloco.training.lifecycle.divergence import DivergenceGuard
+from geo_diloco.training.lifecycle.metrics import MetricBuffer
 from geo_diloco.training.models.buffers import unsynchronised_warning
 from geo_diloco.training.port import (
     Accept,
@@ -156,8 +161,10 @@ class Learner:
         self.control = setup.control
         self.control.activity = "training"
         self._port = port
-        self._setup = replace(setup, theta=(), checkpoint=None)
-        self._noted_own_schedule = False
+        sets_learning_rate = setup.sets_learning_rate and setup.manifest.script is None
+        self._setup = replace(setup, theta=(), checkpoint=None, sets_learning_rate=sets_learning_rate)
+        self._metric_buffer = MetricBuffer(selected_metric(setup.manifest.script))
+        self._noted_own_schedule = setup.manifest.script is not None
         self._beta1 = setup.manifest.inner.betas[0]
         self._sizer: StepSizer | None = None
         self._loss: float | None = None
@@ -175,7 +182,7 @@ class Learner:
             self._warm_from: int | None = self.num_steps
         else:
             self._restore(setup.checkpoint)
-        if setup.sets_learning_rate:
+        if sets_learning_rate:
             self.state.start_schedule(self._rate_factor())
         self._step_started_at = setup.clock()
         self._orders_s = 0.0
@@ -237,6 +244,7 @@ class Learner:
         if not self._is_at_limit():
             return False
         self._executor.finish()
+        self._send_metrics(at_once=True)
         self._port.send(LimitReached())
         while True:
             token_limit = self._port.token_limit
@@ -325,6 +333,40 @@ class Learner:
         if self._setup.manifest.data.own is not None and math.isfinite(loss):
             self._port.send(SiteEvaluated(float(loss)))
 
+    def report_metrics(self, metrics: Mapping[str, object]) -> None:
+        """Report what the script measures, for the status and the dashboard. It is cheap enough for every step.
+
+        The run shows the median over its learners. A run from `init --script` is judged by the metric that
+        `--maximize` or `--minimize` names. With several ranks, only rank 0's call has an effect.
+
+        Args:
+            metrics: Values by name, such as `{"reward": 0.5}`. Those within one second are averaged. Values that are
+                not finite numbers are dropped, as are names of over 100 characters. At most 63 names are kept
+                besides the selected one.
+
+        Raises:
+            UserError: If `metrics` is not a mapping.
+        """
+        self._metric_buffer.add(metrics)
+        self._send_metrics(at_once=self.finished or self._port.is_over)
+
+    def _send_metrics(self, *, at_once: bool = False) -> None:
+        if metrics := self._metric_buffer.take(time.monotonic(), at_once=at_once):
+            self._port.send(MetricsReported(metrics))
+
+    def _declare_workload(self, *, rows: int, samples: int, step_samples: int) -> None:
+        """Tell a script run what this script would train alone, over all its ranks. 0 means unknown."""
+        if self._setup.manifest.script is not None:
+            rows, samples, step_samples = (
+                int(max(0, min(each, SAMPLES_MAX))) for each in (rows, samples, step_samples)
+            )
+            self._port.send(WorkloadDeclared(Workload(rows=rows, samples=samples, step_samples=step_samples)))
+
+    @property
+    def progress(self) -> float:
+        """The completed fraction of the run, from 0 to 1, as of the newest merge. It is 0 if the run has no limit."""
+        return self._port.progress
+
     def register_scheduler(self, scheduler: LRScheduler) -> None:
         """Save a scheduler with every checkpoint, and restore it now if this learner resumed from one.
 
@@ -385,6 +427,7 @@ class Learner:
         self.num_tokens += tokens
         step_time_us = round((entered - self._step_started_at + self._orders_s) * 1e6)
         self._executor.report_step(step_time_us, self._loss)
+        self._send_metrics()
         self._warn_of_changed_buffers()
         if diverged and not self._executor.finish():
             self._recover("the loss")
@@ -483,6 +526,7 @@ class Learner:
 
     def close(self) -> None:
         """Submit unmerged work and save the last checkpoint, within any deadline. The peer calls this to leave."""
+        self._send_metrics(at_once=True)
         self._executor.close()
         self.carry_out_orders()
         save_s = self._port.estimate_save_s(self._state_bytes())
@@ -518,6 +562,7 @@ class Learner:
     def _pause(self) -> None:
         control, port = self.control, self._port
         self._executor.finish()
+        self._send_metrics(at_once=True)
         port.send(Paused())
         self.save()
         self._saved_at = self._setup.clock()

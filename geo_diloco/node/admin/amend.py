@@ -34,6 +34,7 @@ from geo_diloco.node.host.finished import ended_status
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.amendments import AMENDABLE, CODECS, SECTIONS, AmendmentOrder, Changes, why_not_changes
+from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.signed import seal_amendment
 from geo_diloco.runtime.wire.status import RuleInfo, RunStatus
 
@@ -159,6 +160,8 @@ def _parse_setting(setting: str) -> tuple[str, str]:
 def parse_changes(settings: Sequence[str], rules: Mapping[str, RuleInfo], manifest: RunManifest) -> Changes:
     """Check `NAME=VALUE` settings as if the manifest had been written so. Raises ConfigError or ManifestError."""
     values = {name: _parse_value(name, text, rules) for name, text in _parse_settings(settings)}
+    if manifest.script is not None and "learning_rate" in values:
+        raise ConfigError(f"--set learning_rate: {text_of(Why.SCRIPT_SETS_RATE())}")
     if unknown := sorted(values.keys() - rules.keys()):
         raise ConfigError(
             f"--set {unknown[0]}: the run's syncer has a release that can't amend it",

@@ -97,7 +97,7 @@ def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> tup
             f"`geo-diloco amend {quoted} {given}`. If it finished without its founder, begin a new run with "
             "`geo-diloco init --from FOLDER --data FILE`, from the folder of a peer that saw the end"
         )
-    rules = rules_at(manifest.rules(), ledger.amended)
+    rules = rules_at(manifest.rules(), ledger.amended, ledger.plan if manifest.script else None)
     changes = parse_changes(settings, rule_infos(rules, ledger.amended), manifest)
     used = _amounts_used(ledger, rules.stop)
     example = f"geo-diloco extend {quoted} --set tokens={2 * max(1, ledger.tokens_total())}"
@@ -110,8 +110,9 @@ def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> tup
     if not limits:
         raise ConfigError(f"give a new limit of tokens, minutes or commits, such as `{example}`")
     changes = _without_reached_limits(changes, rules.stop, used)
-    # Setting the learning rate permanently marks the run as incompatible with releases that lack `extend`.
-    changes = replace(changes, learning_rate=changes.learning_rate or rules.inner.learning_rate)
+    if manifest.script is None:
+        # Setting the learning rate permanently marks the run as incompatible with releases that lack `extend`.
+        changes = replace(changes, learning_rate=changes.learning_rate or rules.inner.learning_rate)
     stop = rules_after(rules, changes).stop
     share = max((used[name] / limit for name in used if (limit := getattr(stop, name))), default=0.0)
     return Extension(newest_number(ledger.amended) + 1, changes, Stretch(progress=share, share=share)), stop

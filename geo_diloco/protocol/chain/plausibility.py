@@ -64,12 +64,12 @@ class Pace:
     step_time_us: int
 
 
-def tokens_per_second(pace: Pace, tokens_per_step: int) -> int | None:
-    """Return the learner's reported speed, capped to a plausible value, or None if it has reported none."""
+def tokens_per_second(pace: Pace, tokens_per_step: int, scale: int = 1) -> int | None:
+    """Return the learner's reported speed times `scale`, capped to a plausible value, or None if it has none."""
     if pace.step <= 0 or pace.step_time_us <= 0:
         return None
     tokens = min(pace.tokens // pace.step, BATCH_FACTOR * tokens_per_step)
-    return tokens * 1_000_000 // max(pace.step_time_us, STEP_TIME_US_MIN)
+    return scale * tokens * 1_000_000 // max(pace.step_time_us, STEP_TIME_US_MIN)
 
 
 def credit_max(median_trained: int, credited: int, *, tokens_per_step: int, sync: SyncSpec) -> int | None:

@@ -30,6 +30,7 @@ from geo_diloco.protocol.effects import (
 from geo_diloco.protocol.events import (
     Adopted,
     DeltaEncoded,
+    MetricsReported,
     Resumed,
     SampleTaken,
     Saved,
@@ -40,6 +41,7 @@ from geo_diloco.protocol.events import (
     UploadFailed,
     UploadSent,
     WorkDiscarded,
+    WorkloadDeclared,
 )
 from geo_diloco.protocol.learner.accounts import Account
 from geo_diloco.protocol.learner.adoption import Adoptions, ResumePoint
@@ -65,6 +67,8 @@ from geo_diloco.protocol.messages import (
     TrainingLimit,
     Welcome,
 )
+from geo_diloco.protocol.metrics import MetricValue, selected_metric, update_metrics
+from geo_diloco.protocol.plan import Workload
 from geo_diloco.protocol.reasons import Text, Why, all_of, code_of
 from geo_diloco.protocol.schedule import PROGRESS_MS, progress_due_ms
 from geo_diloco.protocol.shares.holder import ShareHolder
@@ -113,6 +117,8 @@ class LearnerMachine:
         self._step_time_us = 0
         self._loss: float | None = None
         self._heldout: tuple[float, float] | None = None
+        self._workload: Workload | None = None
+        self._unsent_metrics: dict[str, float] = {}
         self._progress_at: MonoMs | None = None
         self._progress_ms = PROGRESS_MS
         """The reporting interval that the syncer requests."""
@@ -203,7 +209,8 @@ class LearnerMachine:
         self._shares.welcomed()
         self._loader_is_stale = True
         effects += self.report_shares()
-        if self._activity != "training" or (self._rules.policies.reports_speed_on_welcome and self._step_time_us > 0):
+        reports_speed = self._rules.policies.reports_speed_on_welcome and self._step_time_us > 0
+        if self._activity != "training" or reports_speed or self._workload is not None:
             effects += self._send_if_connected(self._progress())
         for account in self.accounts:
             if account.undecided is not None and account.undecided.contribution is not None:
@@ -622,6 +629,24 @@ class LearnerMachine:
         self._heldout = (event.loss if self._heldout is None else self._heldout[0], event.loss)
         return self._send_if_connected(self._progress()) if self._syncer is not None and self._step_time_us > 0 else []
 
+    def workload_declared(self, event: WorkloadDeclared) -> list[Effect]:
+        self._workload = event.workload
+        return self._send_if_connected(self._progress())
+
+    def metrics_reported(self, event: MetricsReported) -> list[Effect]:
+        """Send the metrics now, or with the next report if the syncer of a large run has asked for fewer."""
+        update_metrics(self._unsent_metrics, event.metrics, selected_metric(self._rules.script))
+        can_wait = self._progress_ms > PROGRESS_MS and self._activity == "training" and not self.limit.is_waiting
+        return [] if can_wait or not self.limit.syncer_sets_limits else self._send_if_connected(self._progress())
+
+    def _take_metrics(self) -> tuple[MetricValue, ...]:
+        """Remove and return the unsent metrics, if a syncer that can read them is connected."""
+        if self._syncer is None or not self.limit.syncer_sets_limits:
+            return ()
+        metrics = tuple(map(MetricValue._make, self._unsent_metrics.items()))
+        self._unsent_metrics.clear()
+        return metrics
+
     def _rules_in_force(self) -> RunRules:
         return rules_at(self._rules, self._ledger.amended, self._ledger.plan)
 
@@ -642,6 +667,8 @@ class LearnerMachine:
             uplink=self.uplink(),
             activity=self._activity,
             heldout=self._heldout,
+            workload=self._workload,
+            metrics=self._take_metrics(),
             backlog=self._reported_backlog,
             download_bytes_per_s=self.downlink.latest_bytes_per_s if reports_downloads else 0,
         )

@@ -16,6 +16,7 @@ GROUP_MIN = 3
 COSINE_MIN = 0.1
 """The lowest typical cosine at which a delta's direction is used to judge it."""
 PARTNERS_MAX = 32
+PEAK_DECAY = 0.9
 RECENT_SCREENINGS = 8
 
 
@@ -41,6 +42,8 @@ class DeltaEvidence:
     """Whether the learner has paused or left since it delivered this delta."""
     is_first: bool = False
     """Whether this is the learner's first delta for the fragment since it joined or returned."""
+    peak_norm: float = 0.0
+    """The largest norm of this learner's deltas, which fades by `PEAK_DECAY` with each one that is not zero."""
 
     @property
     def peer(self) -> PeerId:
@@ -117,7 +120,9 @@ class FragmentEvidence:
 
     def add(self, claim: Contribution, event: ContributionChecked) -> None:
         new = DeltaEvidence(claim, event.norm, event.momentum_cosine, self._screenings, density=event.density)
+        new.peak_norm = new.norm
         if (old := self.get(new.peer)) is not None:
+            new.peak_norm = max(new.norm, PEAK_DECAY * old.peak_norm) if new.norm else old.peak_norm
             new.accepted_norm = old.accepted_norm
         new.is_first = old is None or old.has_left
         for prefix, cosine in event.cosines or ():

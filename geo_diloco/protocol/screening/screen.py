@@ -10,7 +10,7 @@ from typing import Protocol
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.protocol.chain.plausibility import LENGTHS_MIN
+from geo_diloco.protocol.chain.plausibility import LENGTH_FACTOR, LENGTHS_MIN
 from geo_diloco.protocol.effects import Audit
 from geo_diloco.protocol.events import ContributionChecked
 from geo_diloco.protocol.messages import Contribution, Grade
@@ -75,6 +75,7 @@ class Screen:
         norms.
         """
         self._has_unlike_data = rules.unlike_data
+        self._is_script_run = rules.script is not None
         self.set_interval(rules)
         self.fragments: defaultdict[FragmentId, FragmentEvidence] = defaultdict(FragmentEvidence)
         self.conduct: dict[PeerId, Conduct] = {}
@@ -116,6 +117,10 @@ class Screen:
             return grades, []
         known = self._advance(evidence, peers)
         reliable = [each for each in known if not standings.is_suspect(each.peer)]
+        if self._is_script_run:
+            self._clip_to_peaks(evidence, deltas, reliable)
+            grades.update((delta.peer, ("good", "")) for delta in deltas)
+            return grades, []
         trusted = reliable or deltas
         # Learners that have left still bound the norm, but reject nothing.
         history = self._comparison_group(evidence, trusted)
@@ -150,6 +155,24 @@ class Screen:
             grades[delta.peer], delta.is_graded = (grade, reason), True
         can_audit = len(known) > 1 and not self._has_unlike_data
         return grades, self.auditor.request(deltas, self.conduct, now) if can_audit else []
+
+    def _clip_to_peaks(
+        self, evidence: FragmentEvidence, deltas: Sequence[DeltaEvidence], reliable: Sequence[DeltaEvidence]
+    ) -> None:
+        """Scale down the deltas of a script run that dwarf the largest recent ones of the other learners.
+
+        Nothing else tells bad work from honest reinforcement learning, whose deltas are nearly orthogonal, and zero
+        while all rewards are equal.
+        """
+        ranked = sorted((each for each in reliable if each.peak_norm > 0), key=lambda each: each.peak_norm)
+        earlier = max(evidence.earlier_norms(), default=0.0)
+        evidence.typical_norm = median_low([each.peak_norm for each in ranked] or [earlier])
+        for delta in deltas:
+            others = [each.peak_norm for each in ranked if each is not delta]
+            limit = LENGTH_FACTOR * max(earlier, median_high(others or [0.0]))
+            delta.scale = limit / delta.norm if 0 < limit < delta.norm else 1.0
+            delta.is_graded = True
+            self.conduct[delta.peer].allowance = float("inf")
 
     def _advance(self, evidence: FragmentEvidence, peers: Sequence[PeerId]) -> list[DeltaEvidence]:
         """Record which learners have left, drop the evidence of those that left long ago, and return the rest."""

@@ -62,6 +62,11 @@ class Cadence:
         The caps on claimed tokens and weights are raised, within limits, so that they do not cut this learner's claims.
         """
 
+    def set_step_size(self, tokens_per_step: int) -> None:
+        """Follow a script run's planned step size, which limits the rates."""
+        self._batch_max = BATCH_FACTOR * tokens_per_step
+        self.total_rate = sum(map(self.rate, self._paces.values()))
+
     def rate(self, pace: Pace) -> int:
         """Return a learner's token rate in tokens per 1,000 seconds, at least 1."""
         batch = pace.tokens // max(1, pace.step)

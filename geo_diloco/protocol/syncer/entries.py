@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from geo_diloco.manifest import BootId, MonoMs, PeerId, RunId, RunRules, Seq, Term
-from geo_diloco.protocol.amendments import newest_number, rules_after, why_not_changes
+from geo_diloco.protocol.amendments import newest_number, rules_after, rules_at, stretch_of, why_not_changes
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Effect, Seal
 from geo_diloco.protocol.events import AmendmentAsked, Sealed
 from geo_diloco.protocol.messages import Amendment, Entry, EntryHeader, Finished
-from geo_diloco.protocol.plan import FleetPlan, rules_with_plan
+from geo_diloco.protocol.plan import FleetPlan
 from geo_diloco.protocol.reasons import Reason, Text, Why
 from geo_diloco.protocol.status import SeatStatus
 from geo_diloco.protocol.syncer.stop_rule import StopRule
@@ -146,6 +146,8 @@ class AmendmentQueue:
             return Why.AMENDMENT_NUMBER_WRONG(order.number, newest + 1)
         if order.changes.interval_steps is not None and self.rules.sync.lockstep:
             return Why.INTERVAL_FIXED()
+        if order.changes.learning_rate is not None and self.rules.script is not None:
+            return Why.SCRIPT_SETS_RATE()
         if self._pending is not None:
             return Why.AMENDMENT_PENDING(order.number)
         return why_not_changes(order.changes)
@@ -169,7 +171,10 @@ class AmendmentQueue:
 
     def planned(self, plan: FleetPlan) -> RunRules:
         """Apply a sealed plan and return the new rules."""
-        self.rules = rules_with_plan(self.rules, plan)
+        stop = self.rules.stop
+        self.rules = rules_at(self.rules, self._ledger.amended, plan)
+        if self.rules.stop != stop:
+            self._stop_rule.amend(self.rules.stop, stretch_of(self._ledger.amended))
         return self.rules
 
     def sealed(self, entry: Amendment) -> RunRules:

@@ -72,6 +72,7 @@ from geo_diloco.protocol.syncer.open_rounds import OpenRounds
 from geo_diloco.protocol.syncer.planner import Planner
 from geo_diloco.protocol.syncer.rollback import RollbackQueue
 from geo_diloco.protocol.syncer.rounds import Round, commit_of
+from geo_diloco.protocol.syncer.scoreboard import Scoreboard
 from geo_diloco.protocol.syncer.standings import REJECTED, describe
 from geo_diloco.protocol.syncer.stop_rule import StopRule
 from geo_diloco.protocol.syncer.weights import WeightPolicy
@@ -100,6 +101,7 @@ class SyncerMachine:
         )
         self._closing = Closing(ledger, self._membership, self._inbox, self._rounds)
         self._planner = Planner(ledger, self._membership, self._rounds.pacer)
+        self.scoreboard = Scoreboard(rules.script, ledger, self._membership)
         self._entry_queue = EntryQueue(term_info.run, term_info.term, ledger)
         self._rollback_queue = RollbackQueue(ledger)
         self._serving = False
@@ -348,7 +350,12 @@ class SyncerMachine:
         if isinstance(entry, Open):
             self._opened_seq = entry.header.seq
         if isinstance(entry, PlanChange):
+            stop = self._rules.stop
             self._rules = self.amendment_queue.planned(entry.plan)
+            if self._rules.stop != stop:
+                self._closing.stop_rule_changed()
+            if self._membership.cadence is not None:
+                self._membership.cadence.set_step_size(self._rules.tokens_per_step)
             self._planner.sealed()
             self._rounds.amend(self._rules)
             self._weight_policy.amend(self._rules)
@@ -367,6 +374,7 @@ class SyncerMachine:
             return [effect for peer in cleared for effect in self._standing_changed(peer, now)]
         if isinstance(entry, Commit) and entry.restores:
             self._rollback_queue.sealed()
+            self.scoreboard.rolled_back()
             held = sorted(self._inbox.of_fragment(entry.fragment).items())
             return [each for _, item in held for each in self._inbox.refuse(item, Why.ROLLED_BACK())]
         return self._committed(entry, now) if isinstance(entry, Commit) else []
@@ -385,6 +393,10 @@ class SyncerMachine:
         match message:
             case Progress():
                 self._membership.progress(sender, message, now)
+                self.scoreboard.report(member, message.metrics)
+                if member.trains and message.workload not in (None, member.workload):
+                    member.workload = message.workload
+                    self._planner.greeted(now)
                 if member.activity != "training":
                     self._allocator.left(sender, now)
                     self._rounds.handed_in(sender)
@@ -543,9 +555,20 @@ class SyncerMachine:
 
     def _evaluate(self, now: MonoMs) -> list[Effect]:
         last = self._stop_rule.reason is not None and self.idle()
+        if self._rules.script is not None:
+            self._record_metric(now, is_last=last)
+            return []
         if not self._evaluation_schedule.due(self._ledger.num_commits, now, last=last):
             return []
         return [Evaluate(self._ledger.seq)]
+
+    def _record_metric(self, now: MonoMs, *, is_last: bool) -> None:
+        if self.is_ending and not is_last:
+            return
+        seq = self._ledger.seq
+        cost = self.scoreboard.take_cost(now, is_last=is_last)
+        if cost is not None:
+            self._draft(lambda header: Record(header=header, measured_seq=seq, heldout_loss=cost))
 
     def _evaluated(self, event: Evaluated) -> list[Effect]:
         self._evaluation_schedule.done()
@@ -557,7 +580,8 @@ class SyncerMachine:
     def _finish_if_done(self) -> None:
         """Finish the run once the stop rule holds and all merges and evaluations are done. Cancel any open rounds."""
         reason = self._stop_rule.reason
-        if reason is None or not self.idle() or not self._evaluation_schedule.up_to_date(self._ledger.num_commits):
+        is_measured = self._rules.script is not None or self._evaluation_schedule.up_to_date(self._ledger.num_commits)
+        if reason is None or not self.idle() or not is_measured:
             return
         self._rounds.cancel_all()
         tokens_total = self._ledger.tokens_total()

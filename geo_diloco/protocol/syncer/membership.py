@@ -19,6 +19,7 @@ from typing import NamedTuple
 from geo_diloco.manifest import BootId, FragmentId, MonoMs, PeerId, Seq
 from geo_diloco.protocol.chain.plausibility import Pace
 from geo_diloco.protocol.messages import Activity, Allotment, Backlog, Commit, Hello, Progress, TrainingLimit
+from geo_diloco.protocol.plan import Workload
 from geo_diloco.protocol.reasons import Reason, Text
 from geo_diloco.protocol.schedule import MICRO, live_for_ms, moving_average
 from geo_diloco.protocol.status import LearnerStatus
@@ -36,6 +37,7 @@ PASSES_MAX = 2**20
 NEVER = MonoMs(2**62)
 RATE_WINDOW_MS = 15_000
 """The tokens per second in `status` are averaged over one to two of these windows."""
+SCORES_MAX = 256
 MERGES_MAX = 256
 """How many of a learner's merges since its last report are remembered."""
 
@@ -97,6 +99,13 @@ class Member:
     """The learner's merged work that `backlog` may still include."""
     missed_closing: bool = False
     """Whether a closing round waited for the learner in vain. Its backlog is then ignored until it delivers."""
+    workload: Workload | None = None
+    metrics: dict[str, float] = field(default_factory=dict)
+    """The latest value of each metric that the learner's script reports."""
+    new_scores: deque[float] = field(default_factory=lambda: deque(maxlen=SCORES_MAX))
+    """The learner's values of the selected metric since the chain last recorded it."""
+    score: float | None = None
+    """The mean of the values that were last taken from `new_scores`."""
 
     @property
     def is_waiting(self) -> bool:

@@ -11,17 +11,18 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil
-from statistics import fmean, median_low
+from statistics import fmean, median_high, median_low
 
 from geo_diloco.manifest import AdaptiveSpec, MonoMs, PeerId, RunRules
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.protocol.plan import FleetPlan, IntervalLimit, OwnBatch
+from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, IntervalLimit, OwnBatch, rules_with_plan
 from geo_diloco.protocol.sharing import (
     INTERVAL_MIN,
     MERGES_ENOUGH,
     first_beta,
     gain_factor,
     is_short,
+    script_outer,
     step_share,
     total_steps,
 )
@@ -83,13 +84,16 @@ class Planner:
 
     def review(self, rules: RunRules, now: MonoMs) -> FleetPlan | None:
         """Return a plan to append to the chain, if one is due. `rules` are those in force."""
-        if rules.adaptive is None or self._is_pending or now < self._review_at:
+        if (rules.adaptive is None and rules.script is None) or self._is_pending or now < self._review_at:
             return None
         self._review_at = MonoMs(now + REVIEW_MS)
         learners = [each for each in self._membership.connected() if self._counts(each, rules, now)]
-        if not learners:
+        current = self._ledger.plan or _alone(rules, rules.adaptive or AdaptiveSpec())
+        if (sized := self._with_workload(current, rules)) != current:
+            self._is_pending = True
+            return self._with_first_interval(sized, rules_with_plan(rules, sized), len(learners))
+        if not learners or rules.adaptive is None:
             return None
-        current = self._ledger.plan or _alone(rules, rules.adaptive)
         speeds = self._measure_speeds(learners)
         self._step_tokens.append(median_low(each.batch or rules.tokens_per_step for each in learners))
         is_same_fleet = speeds.keys() == self._planned_for
@@ -103,8 +107,34 @@ class Planner:
         self._is_pending = plan != current
         return plan if self._is_pending else None
 
+    def _with_workload(self, plan: FleetPlan, rules: RunRules) -> FleetPlan:
+        """Give a script run's plan the median budget and step size of the learners.
+
+        Once training has begun the budget never shrinks, and after the first commit only a majority can raise it.
+        """
+        if rules.script is None:
+            return plan
+        standings = self._membership.standings
+        learners = [
+            each for each in self._membership.connected() if each.trains and not standings.is_suspect(each.peer)
+        ]
+        sizes = [size for each in learners if (size := (each.workload and each.workload.step_samples) or each.batch)]
+        if sizes and not plan.step_samples / TOLERANCE <= median_low(sizes) <= plan.step_samples * TOLERANCE:
+            plan = replace(plan, step_samples=min(median_low(sizes), SAMPLES_MAX))
+        declared = (each.workload.budget(rules.script.epochs) for each in learners if each.workload is not None)
+        budgets = [budget for budget in declared if budget]
+        is_set_by_owner = rules.stop.tokens != plan.budget
+        if not budgets or is_set_by_owner:
+            return plan
+        if self._ledger.num_commits and plan.budget:
+            return replace(plan, budget=max(plan.budget, median_low(budgets)))
+        has_begun = any(each.step for each in self._membership.all())
+        return replace(plan, budget=max(plan.budget if has_begun else 0, median_high(budgets)))
+
     def _counts(self, member: Member, rules: RunRules, now: MonoMs) -> bool:
         """Return whether a learner's work can be expected. One that only claims to train stops counting."""
+        if rules.script is not None and not (member.step_time_us and self._membership.is_awaited(member.peer)):
+            return False  # it has hardly any weight, so its momentum would only amplify the others' work
         is_loading = member.is_active and member.step_time_us == 0 and now - member.last_seen_at < AWAY_MS
         delivers = member.missed_rounds <= GIVE_UP_INTERVALS * rules.sync.num_fragments
         is_trusted = not self._membership.standings.is_suspect(member.peer)
@@ -218,6 +248,7 @@ def _alone(rules: RunRules, adaptive: AdaptiveSpec) -> FleetPlan:
         interval_limit="manifest",
         merge=adaptive.merge or rules.sync.merge,
         eta=adaptive.eta or rules.outer.eta,
+        mu=adaptive.mu,
     )
 
 
@@ -225,6 +256,9 @@ def _fitted(
     rules: RunRules, adaptive: AdaptiveSpec, speeds: Mapping[PeerId, float], current: FleetPlan, *, is_sticky: bool
 ) -> FleetPlan:
     """Return the plan for learners of these relative speeds, with the current interval."""
+    if rules.script is not None:
+        eta, mu = script_outer(len(speeds))
+        return replace(current, eta=_rounded(eta), mu=_rounded(mu))
     plan = replace(
         _alone(rules, adaptive), interval_steps=current.interval_steps, interval_limit=current.interval_limit
     )

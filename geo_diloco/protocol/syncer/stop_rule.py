@@ -20,6 +20,7 @@ class StopRule:
 
     def __init__(self, rules: RunRules, stretch: Stretch = UNSTRETCHED) -> None:
         self._spec = rules.stop
+        self._budget_reached = Why.TOKEN_LIMIT if rules.script is None else Why.SAMPLE_LIMIT
         self._stretch = stretch
         self._began_at: int | None = None
         self._checked_seq: Seq | None = None
@@ -58,7 +59,7 @@ class StopRule:
         if self._spec.commits and ledger.num_commits >= self._spec.commits:
             return Why.COMMIT_LIMIT(ledger.num_commits)
         if self._spec.tokens and ledger.tokens_total() >= self._spec.tokens:
-            return Why.TOKEN_LIMIT(self._spec.tokens)
+            return self._budget_reached(self._spec.tokens)
         return None
 
     def progress(self, tokens_total: int, num_commits: int, now: MonoMs) -> float:

@@ -101,6 +101,8 @@ def portion(present: Sequence[float], absent: Sequence[float | None], reference:
 
 NEWCOMER_RATIO = 0.5
 """Learners without a record together weigh at most this many times as much as those with one."""
+SAMPLE_RATE_SCALE = 1_000_000
+"""The factor on a script run's rates, which are integers although a sample may take many seconds."""
 TRACKED_PEERS_MAX = 4096
 """If more peers than this are tracked, the token limits of those that are no longer members are forgotten."""
 
@@ -111,6 +113,7 @@ class WeightPolicy:
     def __init__(self, rules: RunRules, ledger: Ledger, membership: Membership) -> None:
         self._rules, self._ledger, self._membership = rules, ledger, membership
         self._away_ms = 0
+        self._rate_scale = 1 if rules.script is None else SAMPLE_RATE_SCALE
         self._earlier_peers: frozenset[PeerId] = frozenset()
         self._at: MonoMs | None = None
         self._rate = 0
@@ -226,6 +229,8 @@ class WeightPolicy:
 
     def _typical_norms(self, fragment: FragmentId) -> Sequence[float]:
         recorded, own = self._ledger.lengths.get(fragment, ()), self._norms.get(fragment, ())
+        if self._rules.script is not None:  # most of its norms may be near zero, so their median says nothing
+            return () if self.screen.conduct else [max(recorded, default=0.0)] * len(recorded)
         if len(own) >= LENGTHS_MIN:
             return own
         if recorded and not all(map(self._membership.is_awaited, self._membership.live_peers())):
@@ -292,7 +297,8 @@ class WeightPolicy:
         if peer in self._earlier_peers:
             trained += self._rate_max * self._away_ms
         credited = self._credited.get((peer, fragment), 0)
-        return credit_max(trained // 1000, credited, tokens_per_step=self._rules.tokens_per_step, sync=self._rules.sync)
+        trained //= 1000 * self._rate_scale
+        return credit_max(trained, credited, tokens_per_step=self._rules.tokens_per_step, sync=self._rules.sync)
 
     def _advance(self, now: MonoMs) -> None:
         """Add the median learner's tokens up to `now` to the total from which token limits are computed.
@@ -301,7 +307,7 @@ class WeightPolicy:
         """
         rate = self._median_rate(now)
         if (reference := self._reference()) is not None:
-            claimed = tokens_per_second(reference, self._rules.tokens_per_step) or 0
+            claimed = tokens_per_second(reference, self._rules.tokens_per_step, self._rate_scale) or 0
             rate = max(rate, min(claimed // WEIGHT_FACTOR, RATE_FACTOR * max(1, rate)))
         rate = rate or self._rate
         if self._at is not None:
@@ -316,7 +322,7 @@ class WeightPolicy:
             if counted is not None:
                 del self._sorted_rates[bisect_left(self._sorted_rates, counted)]
             pace = Pace(0, 0, 0) if member is None else member.pace
-            rate = tokens_per_second(pace, self._rules.tokens_per_step)
+            rate = tokens_per_second(pace, self._rules.tokens_per_step, self._rate_scale)
             if rate is not None:
                 insort(self._sorted_rates, rate)
                 self._rates[peer] = rate

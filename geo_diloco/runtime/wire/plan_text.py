@@ -41,6 +41,9 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
         if is_at_floor:
             step += f" (the learners' devices or scripts take {_range_text(taken)})"
     step += f" at a peak learning rate of {rules.inner.learning_rate:g}"
+    if rules.script is not None:
+        step = f"the script's steps, with an outer rate of {rules.outer.eta:g} and momentum {rules.outer.mu:g}"
+        is_split_fully = False
     text = f"{step}, merged every {rules.sync.interval_steps} steps{_LIMITS[limit]}"
     is_saturated = is_split_fully and is_short(rules, len(learners))
     if is_saturated:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from torch import Tensor
@@ -26,7 +26,7 @@ class LeaderCall(Protocol):
 
 
 class DistributedLearner(Learner):
-    """Passes calls to rank 0's `Learner`. Every rank must make the same calls, except for `warn`.
+    """Passes calls to rank 0's `Learner`. Every rank must make the same calls, but for `warn` and `report_metrics`.
 
     Attributes have the same value on all ranks, as of the last call.
     """
@@ -62,6 +62,18 @@ class DistributedLearner(Learner):
 
     def report_heldout(self, loss: float) -> None:
         self._call("learner.report_heldout", lambda inner, _: inner.report_heldout(loss))
+
+    def report_metrics(self, metrics: Mapping[str, object]) -> None:
+        if self._inner is not None:
+            self._inner.report_metrics(metrics)
+
+    def _declare_workload(self, *, rows: int, samples: int, step_samples: int) -> None:
+        if self._inner is not None:
+            self._inner._declare_workload(rows=rows, samples=samples, step_samples=step_samples)
+
+    @property
+    def progress(self) -> float:
+        return self._progress
 
     def should_stop(self) -> bool:
         return self.finished or self._call("learner.should_stop", lambda inner, _: inner.should_stop())
@@ -105,16 +117,16 @@ class DistributedLearner(Learner):
     def _call(
         self, name: str, method: Callable[[Learner, list[Any]], T], argument: Callable[[], object] = lambda: None
     ) -> T:
-        def lead(arguments: list[Any]) -> tuple[T, tuple[int, int, int], tuple[bool, str, float]]:
+        def lead(arguments: list[Any]) -> tuple[T, tuple[int, int, int], tuple[bool, str, float, float]]:
             inner = self._inner
             assert inner is not None
             result = method(inner, arguments)
             counts = inner.num_steps, inner.num_tokens, inner.cursor
-            return result, counts, (inner.finished, inner.finish_reason, inner.seconds_waited)
+            return result, counts, (inner.finished, inner.finish_reason, inner.seconds_waited, inner.progress)
 
         result, counts, progress = self._leader_call(name, lead, argument)
         self.num_steps, self.num_tokens, self._cursor = counts
-        self.finished, self.finish_reason, self.seconds_waited = progress
+        self.finished, self.finish_reason, self.seconds_waited, self._progress = progress
         return result
 
     def _loss_value(self, loss: Tensor | float | None) -> float | None:
