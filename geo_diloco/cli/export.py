@@ -34,7 +34,7 @@ def export(
         bool, typer.Option("--merge", help="LoRA runs: write a full model instead of the adapter.")
     ] = False,
 ) -> None:
-    """Write the merged model and its tokenizer as a folder for AutoModelForCausalLM.from_pretrained."""
+    """Write the merged model and its tokenizer as a folder for transformers' from_pretrained."""
     from geo_diloco.node import export as export_run
 
     flags: dict[str, Any] = {"dtype": dtype, "contacts": contacts, "snapshot": snapshot, "merge": merge or None}

@@ -74,6 +74,12 @@ PrivateFlag = Annotated[bool, typer.Option("--private", help="Only peers with an
 OwnDataFlag = Annotated[
     bool, typer.Option("--own-data", help="Each learner trains on its own files. --data is then only a sample.")
 ]
+ScriptFlag = Annotated[
+    bool, typer.Option("--script", help="Your Trainer, TRL or Lightning script brings the data and the objective.")
+]
+MaximizeFlag = Annotated[str | None, typer.Option(metavar="NAME", help="Logged metric that should rise, e.g. reward.")]
+MinimizeFlag = Annotated[str | None, typer.Option(metavar="NAME", help="Logged metric that should fall.")]
+LabelsFlag = Annotated[str | None, typer.Option(metavar="A,B", help="Make --model a classifier with these classes.")]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,7 +113,7 @@ def init(
     uplink: UplinkFlag = None,
     step_seconds: StepSecondsFlag = None,
     weight: WeightFlag = None,
-    epochs: Annotated[float | None, typer.Option(help="Passes over --data, by all learners together.")] = None,
+    epochs: Annotated[float | None, typer.Option(help="Passes over the data, by all learners together.")] = None,
     learning_rate: Annotated[float | None, typer.Option(help="Peak learning rate. [default: from the model]")] = None,
     sequence_length: Annotated[int | None, typer.Option(help="Tokens per sequence. [default: from the data]")] = None,
     messages_field: Annotated[str | None, typer.Option(help="Column that holds a list of messages.")] = None,
@@ -121,6 +127,10 @@ def init(
     keep_rows: KeepRowsFlag = None,
     ignore_field: IgnoreFieldFlag = None,
     private: PrivateFlag = False,
+    script: ScriptFlag = False,
+    maximize: MaximizeFlag = None,
+    minimize: MinimizeFlag = None,
+    labels: LabelsFlag = None,
 ) -> None:
     """Write a run manifest: the model, data and settings of a run.
 
@@ -132,10 +142,31 @@ def init(
     _check_path(path, force=force)
     if sum(map(bool, (model, from_run, factory))) > 1:
         raise ConfigError("--model, --from and --factory each name the model; give one of them")
+    _given("--script", script=script or None, maximize=maximize, minimize=minimize, labels=labels)
+    if script:
+        _check_script_flags(
+            maximize,
+            minimize,
+            data=data or None,
+            own_data=own_data or None,
+            from_scratch=from_scratch or None,
+            device=device,
+            learning_rate=learning_rate,
+            sequence_length=sequence_length,
+            learners=learners,
+            syncer_link=syncer_link,
+            uplink=uplink,
+            step_seconds=step_seconds,
+        )
     if from_run:
         model = str(_model_of_run(from_run, path))
     model_keys = _given(
-        "--model", pretrained=model, from_scratch=from_scratch or None, revision=revision, lora={} if lora else None
+        "--model",
+        pretrained=model,
+        from_scratch=from_scratch or None,
+        revision=revision,
+        lora={} if lora else None,
+        labels=None if labels is None else [label.strip() for label in labels.split(",")],
     )
     columns = {"messages_field": messages_field, "prompt_field": prompt_field, "answer_field": answer_field}
     formats: dict[str, Any] = {"text_field": text_field, "encoding": encoding, "token_dtype": token_dtype, **columns}
@@ -145,10 +176,15 @@ def init(
     data_keys = _data_keys([data] if isinstance(data, str) else data, weight, formats, chat_template, train_on)
     wishes = _checked_overrides(epochs=epochs, learning_rate=learning_rate, sequence_length=sequence_length)
     text, summary, fleet = manifest_template(), "", _fleet_flags(learners, syncer_link, uplink, step_seconds)
-    is_fitted = not factory and (model_keys or data_keys or device or fleet.is_given or wishes or own_data)
+    is_fitted = not (factory or script) and (model_keys or data_keys or device or fleet.is_given or wishes or own_data)
     on_gpu = bool(is_fitted) and (device == "cuda" if device else _ask_for_gpus())
     with keep_talking("reading the model and the data"):
-        if factory:
+        if script:
+            from geo_diloco.cli.init_script import script_manifest
+
+            goal = {"maximize": maximize or "", "minimize": minimize or "", **wishes}
+            text, summary = script_manifest({"factory": factory} if factory else model_keys, goal)
+        elif factory:
             if data or own_data or fleet.is_given or device or wishes.keys() - {"learning_rate"}:
                 raise ConfigError(
                     "--factory: your script has the data and device; of the other flags, only --learning-rate applies"
@@ -158,7 +194,18 @@ def init(
             wishes |= {"has_weights": bool(weight), "own_data": own_data, "learners": learners or 1}
             text, summary = _fitted_manifest(model_keys, data_keys, wishes, on_gpu, fleet, private=private)
     _write_manifest(path, text, private=private)
-    answer(f"{summary}wrote {path}; edit it, then start the run: geo-diloco start {system.quote(str(path))}")
+    advice = "start the run" if script else "edit it, then start the run"
+    answer(f"{summary}wrote {path}; {advice}: geo-diloco start {system.quote(str(path))}")
+
+
+def _check_script_flags(maximize: str | None, minimize: str | None, **unused: object) -> None:
+    if maximize is not None and minimize is not None:
+        raise ConfigError("--maximize and --minimize each name the run's metric; give one of them")
+    if "" in (maximize, minimize):
+        raise ConfigError("the metric's name is empty; give one that the script logs, such as reward")
+    for key, value in unused.items():
+        if value is not None:
+            raise ConfigError(f"{_flag(key)} does not apply with --script, which leaves training to you; leave it out")
 
 
 def _write_manifest(path: Path, text: str, *, private: bool) -> None:

@@ -37,6 +37,8 @@ def preview(
         say(f"note: {text}", err=True)
 
     loaded = load_manifest(manifest)
+    if loaded.data.own == "script":
+        raise DataError(f"{manifest}: has no data to show, as the learners' script loads it; print a batch there")
     if loaded.data.source == "stdlib" and not loaded.data.mix:
         raise DataError(f"{manifest}: trains on the built-in corpus, Python's own source; set data.source to yours")
     budget = 0 if as_json else SAMPLE_BYTES  # the sample sets the chunks, so --json takes the same one as `start`

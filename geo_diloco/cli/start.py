@@ -227,6 +227,7 @@ def _print_text(info: FounderInfo) -> None:
     invite = info.learner_invite or info.invite
     if info.own_data == "script":
         say(f"  GEO_DILOCO_INVITE={shlex.quote(invite)} python YOUR_SCRIPT.py\n")
+        say("examples/10_grpo.py is such a script, and docs/guides/post-training.md shows how to adapt yours\n")
     else:
         say(f"  geo-diloco join {invite}{' --data-dir YOUR_DATA' if info.own_data else ''}\n")
     if info.learner_invite:

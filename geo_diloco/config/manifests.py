@@ -41,6 +41,7 @@ from geo_diloco.manifest import (
     OuterSpec,
     PeerId,
     RunManifest,
+    ScriptSpec,
     SourceSpec,
     StopSpec,
     SyncSpec,
@@ -58,6 +59,8 @@ _NOT_EMPTY = {"min_length": 1, "max_length": 4096}
 _STORES_ANY_NAME = sys.platform not in ("win32", "darwin")
 _WINDOWS_DEVICE = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
 SOURCES_MAX = 32
+LABELS_MAX = 4096
+_METRIC = {"max_length": 40, "description": 'a name of up to 40 characters that the script logs, such as "reward"'}
 _SOURCE_LIMITS: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("source", "text_field", "messages_field", "prompt_field", "answer_field"), _NOT_EMPTY),
     "encoding": {"min_length": 1, "max_length": 40},
@@ -70,6 +73,8 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "factory": {"pattern": r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*$", "description": 'text of the form "module:function"'},
         "pretrained": _NOT_EMPTY,
         "revision": _NOT_EMPTY,
+        "architecture": {"pattern": r"^[A-Za-z]\w{0,99}$", "description": "the name of a class in transformers"},
+        "labels": {"strict": False, "max_length": LABELS_MAX, "description": f"a list of up to {LABELS_MAX} names"},
         "stored_vocab_size": {"ge": 1, "le": _COUNT_MAX},
         "seed": _SEED,
     },
@@ -125,6 +130,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "carry_cap": {"gt": 0.0, "le": 1e6},
         "rounds_in_flight_max": {"ge": 1, "le": 1024},
     },
+    ScriptSpec: {"maximize": _METRIC, "minimize": _METRIC, "epochs": {"ge": 0.0, "le": 10_000}},
     OuterSpec: {"gain_max": {"ge": 0.0, "le": 1e6}},
     CodecSpec: {"block": {"ge": 16, "le": 4096}, "density": {"ge": DENSITY_MIN, "le": DENSITY_MAX}},
     ElectionSpec: {"lease_seconds": {"ge": 1.0, "le": 300.0}, "electors": {"ge": 1, "le": 7}},
@@ -198,6 +204,7 @@ def _file_model() -> type[BaseModel]:
         model = _section(spec)
         fields[key] = (model, Field(default_factory=model))
     fields["adaptive"] = (_section(AdaptiveSpec) | None, None)
+    fields["script"] = (_section(ScriptSpec), None)
     fields["codec"] = (legs, Field(default_factory=legs))
     return create_model("Manifest", __config__=_STRICT, **fields)
 
@@ -367,6 +374,7 @@ def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> Ru
         codec_up_choices=tuple(_spec_from(each, CodecSpec) for each in parsed.codec.up_choices),
         codec_down=_spec_from(parsed.codec.down, CodecSpec),
         adaptive=parsed.adaptive and _spec_from(parsed.adaptive, AdaptiveSpec),
+        script=parsed.script and _spec_from(parsed.script, ScriptSpec),
         **sections,
     )
     for key, value, allowed in _conflicts(manifest, founded=founded):
@@ -383,6 +391,10 @@ def _adapt_defaults(parsed: Any) -> None:
 
     data, sync = parsed.data, parsed.sync
     default(data, "tokenizer", parsed.model.pretrained or data.tokenizer)
+    if parsed.script is not None:
+        default(data, "own", "script")
+        default(parsed.inner, "schedule", "constant")
+        default(parsed.inner, "warmup_steps", 0)
     positions = (parsed.model.config or {}).get("max_position_embeddings")
     if isinstance(positions, int) and positions >= 2:
         default(data, "sequence_length", min(data.sequence_length, positions))
@@ -408,6 +420,7 @@ def _conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[str, A
         yield "name", manifest.name, "one line of 1 to 80 printable characters"
     yield from _model_conflicts(manifest, founded=founded)
     yield from _data_conflicts(manifest, founded=founded)
+    yield from _script_conflicts(manifest)
     for i, beta in enumerate(manifest.inner.betas):
         if not 0 <= beta < 1:
             yield f"inner.betas[{i}]", beta, "a number that is at least 0 and below 1"
@@ -442,6 +455,34 @@ def _conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[str, A
             yield f"codec.{leg}.block", codec.block, "a power of two from 16 to 4096"
         if codec.name != "sparse" and codec.density != CodecSpec.density:
             yield f"codec.{leg}.density", codec.density, 'nothing without name = "sparse"'
+
+
+def _script_conflicts(manifest: RunManifest) -> Iterator[tuple[str, Any, str]]:
+    model = manifest.model
+    script = manifest.script
+    for key in ("architecture", "labels"):
+        if getattr(model, key) and (script is None or model.pretrained is None):
+            yield f"model.{key}", getattr(model, key), "nothing without [script] and model.pretrained"
+    are_names = all(0 < len(label) <= 200 and label.isprintable() for label in model.labels)
+    if not are_names or len(set(model.labels)) < len(model.labels):
+        yield "model.labels", list(model.labels), "a list of different names, each of 1 to 200 printable characters"
+    if script is None:
+        return
+    if script.maximize and script.minimize:
+        yield "script.minimize", script.minimize, "nothing beside script.maximize"
+    for key, name in (("maximize", script.maximize), ("minimize", script.minimize)):
+        if not name.isprintable() or name != name.strip():
+            yield f"script.{key}", name, 'the name of a metric that the script logs, such as "reward"'
+    if manifest.data.own != "script":
+        yield "data.own", manifest.data.own, '"script" in a run with [script]'
+    unused = {
+        "data.chat": manifest.data.chat,
+        "evaluation.prompts": manifest.evaluation.prompts,
+        "model.from_scratch": model.from_scratch,
+    }
+    for key, value in unused.items():
+        if value:
+            yield key, stored_form(value), "nothing in a run with [script]"
 
 
 def _data_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[str, Any, str]]:
@@ -503,6 +544,8 @@ def _model_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[
         for part in key.split("."):  # a name may itself contain a dot
             value = value.get(part, "...") if isinstance(value, Mapping) else "..."
         yield f"model.config.{key}", value, "nothing: code that comes with a model is never run or fetched"
+    if manifest.script is not None:
+        return
     vocabulary, positions = config.get("vocab_size"), config.get("max_position_embeddings")
     if manifest.data.tokenizer == "bytes" and isinstance(vocabulary, int) and vocabulary < 256:
         yield "model.config.vocab_size", vocabulary, 'at least 256 with data.tokenizer = "bytes"'

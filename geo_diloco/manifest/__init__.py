@@ -127,6 +127,10 @@ class ModelSpec:
     """
     stored_vocab_size: int | None = field(default=None, metadata=OPTIONAL)
     """The vocabulary size of the pretrained weights, written by `start` if it has added rows for the tokenizer."""
+    architecture: str | None = field(default=None, metadata=OPTIONAL)
+    """The transformers class of a script run's pretrained model. If unset, `start` takes it from the config."""
+    labels: tuple[str, ...] = field(default=(), metadata=OPTIONAL)
+    """The names of the classes, which make a script run's pretrained model a classifier."""
     seed: int = 0
     """The random seed for the initial weights."""
 
@@ -370,6 +374,21 @@ class ElectionSpec:
     """Allow several electors on one host. They then protect against a process failure, but not a machine failure."""
 
 
+SCRIPT_SHARES = 256
+"""The shares into which the rows of a script's data set are divided."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScriptSpec:
+    """A run whose learners' script brings the data and the objective. Its work is counted in samples, not tokens."""
+
+    maximize: str = ""
+    minimize: str = ""
+    """The reported metric by which the run is judged, such as `reward`. At most one of the two is set."""
+    epochs: float = 0.0
+    """The passes of all learners together over the script's data set. With 0, they share the script's own length."""
+
+
 def _adaptive(section: str) -> Any:
     return field(default=None, metadata=OPTIONAL | {"section": section})
 
@@ -388,6 +407,7 @@ class AdaptiveSpec:
     interval_steps: int | None = _adaptive("sync")
     merge: MergeRule | None = _adaptive("sync")  # noqa: RUF009
     eta: float | None = _adaptive("outer")
+    mu: float | None = _adaptive("outer")
 
     def names(self) -> tuple[str, ...]:
         """Return the settings that have a value."""
@@ -453,6 +473,8 @@ class RunManifest:
     """The Ed25519 public key derived from the run's first admission token. Written by `start`."""
     adaptive: AdaptiveSpec | None = field(default=None, metadata=OPTIONAL)
     """The settings that follow the number and speed of the learners. Written by `init`."""
+    script: ScriptSpec | None = field(default=None, metadata=OPTIONAL)
+    """The metric and the length of a run from `init --script`."""
 
     def canonical_bytes(self) -> bytes:
         """Serialise the manifest in the only form that is hashed or sent.
@@ -492,6 +514,7 @@ class RunManifest:
             codec_up_choices=self.codec_up_choices,
             codec_down=self.codec_down,
             adaptive=self._still_adaptive(),
+            script=self.script,
         )
 
     def _still_adaptive(self) -> AdaptiveSpec | None:
@@ -527,6 +550,7 @@ class RunRules:
     """The inner optimizer's settings. The core only forwards amendments of them to the learners."""
     adaptive: AdaptiveSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
     """The settings that the syncer plans, with the manifest's values. None if all are fixed."""
+    script: ScriptSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
     revision: int = CORE_REVISION
     """The revision of the core's policies.
 

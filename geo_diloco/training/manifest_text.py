@@ -12,12 +12,11 @@ MUON_RATE_FACTOR = 3
 
 
 def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str:
-    name = "".join(filter(str.isprintable, os.path.basename(manifest.model.pretrained or ""))).strip()[:80]
     passes = "of all learners together" if manifest.data.own else epochs_text(manifest.stop.tokens / epoch_tokens)
     lines = [
         f"# {heading}",
         "# `geo-diloco init` without options writes a manifest with the other settings.",
-        _line("name", name or "run"),
+        _line("name", _run_name(manifest.model)),
         *_model_lines(manifest.model),
         *_data_lines(manifest.data, manifest.model.pretrained),
         "\n[inner]",
@@ -96,6 +95,38 @@ def script_manifest_text(manifest: RunManifest) -> str:
     return "\n".join(lines) + "\n"
 
 
+def script_run_text(manifest: RunManifest) -> str:
+    """Return the manifest of a run with `[script]`. It has no setting that the script decides."""
+    script = manifest.script
+    assert script is not None
+    tokenizer = manifest.data.tokenizer
+    lines = [
+        "# The learners' script sets the data, the objective, the batch size and the optimizer.",
+        _line("name", _run_name(manifest.model)),
+        *_model_lines(manifest.model),
+        *(() if tokenizer in ("bytes", manifest.model.pretrained) else ("\n[data]", _line("tokenizer", tokenizer))),
+        "\n[script]",
+        _line("maximize", script.maximize or None, "the logged metric by which the run is judged"),
+        _line("minimize", script.minimize or None, "the logged metric by which the run is judged"),
+        _line("epochs", script.epochs, "of all learners together; with 0 they share the script's own length"),
+        "\n[sync]",
+        _line("interval_steps", manifest.sync.interval_steps, "steps between merges of a fragment"),
+        _line("num_fragments", manifest.sync.num_fragments),
+        _line("merge", manifest.sync.merge),
+        "\n[outer]",
+        _line("eta", manifest.outer.eta, "outer learning rate"),
+        _line("mu", manifest.outer.mu, "outer momentum"),
+        *_codec_lines(manifest),
+        *(_adaptive_lines(manifest.adaptive) if manifest.adaptive else ()),
+    ]
+    return "\n".join(filter(None, lines)) + "\n"
+
+
+def _run_name(model: ModelSpec) -> str:
+    name = model.factory.partition(":")[2] if model.factory else os.path.basename(model.pretrained or "")
+    return "".join(filter(str.isprintable, name)).strip()[:80] or "run"
+
+
 def _data_lines(data: DataSpec, model: str | None) -> list[str]:
     lines = [
         "\n[data]",
@@ -164,12 +195,16 @@ def _codec_lines(manifest: RunManifest) -> list[str]:
 
 
 def _model_lines(model: ModelSpec) -> list[str]:
+    if model.factory is not None:
+        return ["\n[model]", _line("factory", model.factory, "importable, or in the current folder, on every peer")]
     if model.pretrained is None:
         return ["\n[model.config]", *(_line(key, value) for key, value in (model.config or {}).items())]
     return [
         "\n[model]",
         _line("pretrained", model.pretrained),
         _line("revision", model.revision),
+        _line("architecture", model.architecture, "its class in transformers"),
+        _line("labels", model.labels or None),
         _line("from_scratch", model.from_scratch or None, "random weights"),
         *(_lora_lines(model.lora) if model.lora else ()),
     ]

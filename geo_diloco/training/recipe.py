@@ -39,7 +39,7 @@ from geo_diloco.training.data.sources.formats.fields import NoTextError
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
 from geo_diloco.training.inspection import Inspection, SampledSource, Segments, epoch_tokens, inspect
 from geo_diloco.training.manifest_text import MUON_RATE_FACTOR, manifest_text
-from geo_diloco.training.models.builder import base_layout, build_model, run_layout
+from geo_diloco.training.models.builder import base_layout, build_model, build_skeleton, run_layout
 from geo_diloco.training.models.hub import is_hub_name
 from geo_diloco.training.models.pretrained import context_length, resolve_manifest
 from geo_diloco.training.schedule import MERGES_MIN, STEPS_MIN
@@ -68,6 +68,9 @@ CHAT_LENGTH_MAX = {True: 4096, False: 1024}
 """The longest sequence length that is chosen for chats: on GPUs, and on CPUs."""
 SCRIPT_SAMPLES = 256
 """The assumed number of samples in one step of a user's script. The syncer also accepts much larger steps."""
+SCRIPT_INTERVAL = 32
+SCRIPT_OUTER = OuterSpec(eta=1.0, mu=0.0)
+"""The settings with which a run from `init --script` begins."""
 LORA_OUTER = OuterSpec(eta=1.0, mu=0.5)
 """The outer optimizer's settings for LoRA, chosen by `benchmarks/chat_tuning.py`."""
 
@@ -109,6 +112,7 @@ class Recipe:
         if manifest.model.pretrained is None or manifest.model.from_scratch:
             return manifest
         values = {name: getattr(getattr(manifest, section), name) for name, section in ADAPTIVE_SECTIONS.items()}
+        del values["mu"]
         if self.has_own_rate:
             del values["learning_rate"]
         if manifest.codec_up.name == "sparse":  # learners send different positions, so a mean is too short
@@ -240,6 +244,25 @@ def factory_recipe(factory: str, learning_rate: float | None) -> tuple[RunManife
     )
     measures = any(callable(getattr(model, name, None)) for name in ("heldout_loss", "heldout_metrics"))
     return manifest, sum(each.numel() for each in trained.values()), measures
+
+
+def script_recipe(asked: RunManifest, note: Callable[[str], None]) -> tuple[RunManifest, int]:
+    """Return the resolved manifest of a run with `[script]`, and the number of its trained parameters."""
+    if (name := asked.model.pretrained) is not None:
+        name = name if is_hub_name(name) else _absolute(name)
+        asked = replace(asked, model=replace(asked.model, pretrained=name), data=replace(asked.data, tokenizer=name))
+    manifest = resolve_manifest(asked, note)
+    trained = named_trainable(build_skeleton(manifest.model))
+    parameters = sum(each.numel() for each in trained.values())
+    fragments = min(len(trained), SyncSpec.num_fragments, max(4, math.ceil(parameters / FRAGMENT_PARAMETERS)))
+    manifest = replace(
+        manifest,
+        sync=SyncSpec(interval_steps=SCRIPT_INTERVAL, num_fragments=fragments, merge="mean", overlap_steps=0),
+        outer=SCRIPT_OUTER,
+        codec_up_choices=fallbacks(manifest.codec_up),
+        adaptive=AdaptiveSpec(interval_steps=SCRIPT_INTERVAL, eta=SCRIPT_OUTER.eta, mu=SCRIPT_OUTER.mu),
+    )
+    return manifest, parameters
 
 
 def _with_absolute_paths(data: DataSpec) -> DataSpec:

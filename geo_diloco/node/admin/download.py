@@ -36,6 +36,7 @@ from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 from geo_diloco.training.models.base_files import ORIGINALS
 from geo_diloco.training.models.base_weights import base_assets
+from geo_diloco.training.models.heads import is_always_merged
 from geo_diloco.training.models.initial_adapter import INITIAL_ADAPTER
 
 SEARCH_S = 45.0
@@ -54,13 +55,17 @@ class _Syncer:
     authority: Authority
 
 
+def needs_base(manifest: RunManifest, *, merge: bool) -> bool:
+    return manifest.model.lora is not None and (merge or is_always_merged(manifest.model))
+
+
 def model_assets(manifest: RunManifest, *, with_base: bool = False) -> list[Asset]:
     own = [
         asset
         for asset in manifest.assets
         if asset.name.startswith(("model/", "tokenizer/", ORIGINALS, INITIAL_ADAPTER))
     ]
-    return own + base_assets(manifest) if with_base else own
+    return own + base_assets(manifest) if needs_base(manifest, merge=with_base) else own
 
 
 async def download(

@@ -17,8 +17,9 @@ from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.protocol.syncer.inbox import blob_size_max
 from geo_diloco.training.models.base_weights import BASE_PREFIX
 from geo_diloco.training.models.bounds import MemoryShortageError, bounded_skeleton
-from geo_diloco.training.models.builder import FIXED_TENSORS, fixed_tensors, run_layout
+from geo_diloco.training.models.builder import FIXED_TENSORS, build_skeleton, fixed_tensors, run_layout
 from geo_diloco.training.models.initial_adapter import INITIAL_ADAPTER
+from geo_diloco.training.models.lora import check_adapters
 
 ASSET_BYTES_MAX = {"tokenizer/": 128 << 20, "model/": 16 << 20, "": 512 << 20}
 """The limit on the total size of assets, by name prefix. Model weights are limited by memory instead."""
@@ -67,6 +68,9 @@ def learner_layout(model: nn.Module, manifest: RunManifest, known: Layout | None
 
     Unless the run's layout is `known`, it is derived from the model where possible. Joining verifies its digest.
     """
+    if manifest.model.lora is not None and manifest.script is not None:
+        known = known or checked_layout(manifest)
+        check_adapters(model, manifest.model.lora, build_skeleton(manifest.model))
     has_wrappers = any(name != plain_name(name) for name, _ in unwrap(model).named_modules())
     has_frozen = not all(parameter.requires_grad for parameter in model.parameters())
     if known is None and (has_frozen or (has_wrappers and manifest.model.factory is not None)):
@@ -88,7 +92,7 @@ def check_assets(manifest: RunManifest, config: PeerConfig | None = None, *, in_
     if config is not None and not config.resource_check:
         return
     limits = {FIXED_TENSORS: _memory_bytes(config)}
-    if manifest.model.lora:  # 16-bit files may be loaded in 4 bits
+    if manifest.model.lora or manifest.model.architecture:  # 16-bit files may be loaded in 4 bits
         limits[BASE_PREFIX] = 4 * _memory_bytes(config)
         limits[INITIAL_ADAPTER] = _memory_bytes(config)
     weights = tuple(limits)

@@ -40,7 +40,7 @@ class Workload:
 
 
 class ModelMemory:
-    """The sizes of one run's model. Activations of a factory's model are unknown, and count as 0."""
+    """The sizes of one run's model. Activations of a factory's or a script's model are unknown, and count as 0."""
 
     def __init__(self, manifest: RunManifest, layout: Layout) -> None:
         self._manifest, self._spec, self._trained = manifest, manifest.model, list(layout.parameters.values())
@@ -48,7 +48,8 @@ class ModelMemory:
         self._tensors = list(base_layout(self._spec).parameters.values()) if self._spec.lora else self._trained
         self._matrices = [each for each in self._tensors if not each.embedding and len(each.shape) >= 2]
         tables = [each.shape for each in self._tensors if each.embedding and len(each.shape) == 2]
-        self._vocabulary, self._width = max(tables) if tables and self._spec.config is not None else (0, 0)
+        knows_batches = self._spec.config is not None and manifest.script is None
+        self._vocabulary, self._width = max(tables) if tables and knows_batches else (0, 0)
         self._is_tied = tables.count((self._vocabulary, self._width)) == 1
 
     def training_bytes(self, work: Workload) -> int:

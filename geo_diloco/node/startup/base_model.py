@@ -1,4 +1,4 @@
-"""Get a LoRA run's base weights from this machine or the hub, so that peers need not send them."""
+"""Get the base weights of a LoRA or script run from this machine or the hub, so that peers need not send them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
 from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.training.data.sources.stores.client import Client
-from geo_diloco.training.models.base_weights import BASE_PREFIX, base_assets, link_or_copy
+from geo_diloco.training.models.base_weights import BASE_PREFIX, NEW_WEIGHTS, base_assets, link_or_copy
 from geo_diloco.training.models.hub import cached_file, one_line, pinned_url
 
 RETRIES = 2
@@ -35,7 +35,8 @@ async def fetch_base(manifest: RunManifest, folder: RunDir, shaper: Shaper, log:
         draft = store.root / f".{asset.digest}.part"
         try:
             is_local = await asyncio.to_thread(_copy_local, manifest, asset, store)
-            if uses_hub and not is_local and (url := pinned_url(manifest.model, asset.name.removeprefix(BASE_PREFIX))):
+            is_wanted = uses_hub and not is_local and asset.name != NEW_WEIGHTS
+            if is_wanted and (url := pinned_url(manifest.model, asset.name.removeprefix(BASE_PREFIX))):
                 await _download(url, asset, draft, shaper, log)
                 system.replace(draft, store.root / asset.name)
                 if not await asyncio.to_thread(_accept, asset, store):

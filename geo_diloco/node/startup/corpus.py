@@ -13,7 +13,7 @@ from torch import nn
 
 from geo_diloco.common.observability import EventLog, TaskProgress, printable, size_text
 from geo_diloco.errors import DataError, ModelError
-from geo_diloco.manifest import DataSpec, Digest, RunManifest
+from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
 from geo_diloco.node.host.corpus_summary import CorpusSummary, has_summary, write_summary
 from geo_diloco.node.host.memory import available_memory
 from geo_diloco.protocol.messages import BlobRef
@@ -105,7 +105,7 @@ def prepare_corpus(
         manifest = prepare_chat(manifest, store.root, note, model)
     if spec.own is not None:
         write_summary(store.root, CorpusSummary())
-        shares = shares if spec.own == "files" else 0
+        shares = shares if spec.own == "files" else SCRIPT_SHARES if manifest.script else 0
     elif spec.source != "stdlib" or spec.mix:
         is_local = [not is_remote(part.source) for part in spec.parts()]
         own = own_sources(spec, data_dir if any(is_local) else None)

@@ -48,6 +48,7 @@ FEATURES = (
         "0.6.0",
         lambda manifest, rules: any(each.keep_rows or each.ignored_fields for each in manifest.data.parts()),
     ),
+    RunFeature("a script's objective", "0.6.0", lambda manifest, rules: manifest.script),
 )
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
 

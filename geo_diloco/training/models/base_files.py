@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest, names_code
 from geo_diloco.training.chat.template import CHATML_TOKENS
-from geo_diloco.training.models.builder import vocabulary_of
+from geo_diloco.training.models.heads import label_settings
 from geo_diloco.training.models.hub import find_file, one_line, tokenizer_source
-from geo_diloco.training.models.vocabulary import with_text_setting
+from geo_diloco.training.models.vocabulary import vocabulary_of, with_text_setting
 
 ORIGINALS = "original/"
 CONFIG = "config.json"
@@ -27,7 +27,7 @@ _MODEL_FILES = (CONFIG, "preprocessor_config.json", "processor_config.json", "vi
 _TOKENIZER_FILES = (
     *(_TOKENIZER_CONFIG, "tokenizer.json", "special_tokens_map.json", "added_tokens.json", "vocab.json", "merges.txt"),
     *("vocab.txt", "tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "tekken.json"),
-    *(_TEMPLATE, "chat_template.json"),
+    *(_TEMPLATE, "chat_template.json", "normalizer.json"),
 )
 _SAVED_SUFFIXES = (".json", ".jinja", ".txt", ".model", ".spm", ".codes", ".tiktoken")
 _NOT_TOKENIZER_PREFIXES = ("model.", "pytorch_model", "adapter_")
@@ -51,23 +51,28 @@ def has_original_config(assets: Path | None) -> bool:
     return assets is not None and (assets / ORIGINALS / CONFIG).exists()
 
 
-def write_tokenizer_files(manifest: RunManifest, assets: Path, folder: Path) -> None:
+def copy_tokenizer_files(asset_names: Iterable[str], assets: Path, folder: Path) -> None:
     """Copy data files only: the founder chose the names, and must not be able to add code or other weights."""
     originals = [name for name in (*_TOKENIZER_FILES, *_MODEL_FILES[1:]) if (assets / ORIGINALS / name).exists()]
     has_own_tokenizer = _TOKENIZER_CONFIG in originals and bool({"tokenizer.json", "vocab.json"} & {*originals})
     for name in originals:
         shutil.copyfile(assets / ORIGINALS / name, folder / name)
-    for asset in manifest.assets:
-        kind, _, name = asset.name.partition("/")
+    for asset in asset_names:
+        kind, _, name = asset.partition("/")
         is_data = name.endswith(_SAVED_SUFFIXES) and not name.startswith(_NOT_TOKENIZER_PREFIXES)
         is_replaced = name in originals or (has_own_tokenizer and name == _TEMPLATE)
         if kind == "tokenizer" and is_data and not is_replaced:
             (folder / name).parent.mkdir(exist_ok=True)
-            shutil.copyfile(assets / asset.name, folder / name)
+            shutil.copyfile(assets / asset, folder / name)
     if _TOKENIZER_CONFIG not in originals and (folder / _TOKENIZER_CONFIG).exists():
         _write(folder / _TOKENIZER_CONFIG, _tokenizer_config_for_version_4(_read(folder / _TOKENIZER_CONFIG)))
+
+
+def write_tokenizer_files(manifest: RunManifest, assets: Path, folder: Path) -> None:
+    """Write the tokenizer and the processor, with the run's chat template."""
+    copy_tokenizer_files((asset.name for asset in manifest.assets), assets, folder)
     chat = manifest.data.chat
-    if _TOKENIZER_CONFIG in originals and chat is not None and chat.template is not None:
+    if (assets / ORIGINALS / _TOKENIZER_CONFIG).exists() and chat is not None and chat.template is not None:
         _add_tokens(assets / "tokenizer" / "tokenizer.json", folder)
         _replace_template((assets / "tokenizer" / _TEMPLATE).read_text("utf-8"), folder)
 
@@ -115,21 +120,24 @@ def write_config(spec: ModelSpec, assets: Path | None, folder: Path, *, dtype: s
     if not original or not (is_whole or original.get("model_type") == saved.get("model_type")):
         _write(folder / CONFIG, _config_for_version_4(saved))
         return False
-    config = _with_dtype(_without_code(original), dtype)
+    config = _with_dtype(without_code(original), dtype)
     if vocabulary_of(ModelSpec(config=config)) != vocabulary_of(spec) and (spec.stored_vocab_size or spec.from_scratch):
         config = with_text_setting(config, "vocab_size", vocabulary_of(spec))
     if (spec.config or {}).get("tie_word_embeddings") is False:
         config = with_text_setting(config | {"tie_word_embeddings": False}, "tie_word_embeddings", False)
-    if not is_whole:
+    if spec.labels:
+        config |= label_settings(spec.labels)
+        config.pop("num_labels", None)
+    if not is_whole or spec.architecture is not None:
         config["architectures"] = saved.get("architectures")
     config.pop("quantization_config", None)
     _write(folder / CONFIG, config)
     return True
 
 
-def _without_code(config: Mapping[str, Any]) -> dict[str, Any]:
+def without_code(config: Mapping[str, Any]) -> dict[str, Any]:
     kept = {key: value for key, value in config.items() if not names_code(key) or key == "__float__"}
-    return {key: _without_code(value) if isinstance(value, Mapping) else value for key, value in kept.items()}
+    return {key: without_code(value) if isinstance(value, Mapping) else value for key, value in kept.items()}
 
 
 def _with_dtype(config: Mapping[str, Any], dtype: str) -> dict[str, Any]:

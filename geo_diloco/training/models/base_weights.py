@@ -1,4 +1,4 @@
-"""Store and read the frozen weights of a LoRA run.
+"""Store and read the frozen weights of a LoRA run, or the initial weights of a script run.
 
 They are the pretrained model's safetensors files, unchanged, so one digest verifies a copy from the hub or from a peer.
 """
@@ -24,10 +24,13 @@ from geo_diloco.training.models.hub import no_progress_bar, weight_files
 from geo_diloco.training.models.vocabulary import padded
 
 BASE_PREFIX = "base/"
+NEW_WEIGHTS = "base/new.safetensors"
+"""The weights that the pretrained files lack, such as a new head. It sorts after those files, and overrides them."""
 
 
 def base_assets(manifest: RunManifest) -> list[Asset]:
-    return [asset for asset in manifest.assets if manifest.model.lora and asset.name.startswith(BASE_PREFIX)]
+    has_base = manifest.model.lora or manifest.model.architecture
+    return [asset for asset in manifest.assets if has_base and asset.name.startswith(BASE_PREFIX)]
 
 
 def write_base(spec: ModelSpec, assets: Path) -> None:
@@ -106,9 +109,7 @@ def _convert(
         with safe_open(path, "pt") as file:
             stored |= {key: pad(file.get_tensor(key)) for key in file.offset_keys()}
     config = copy.deepcopy(skeleton.config)
-    for part in (config, config.get_text_config(decoder=True)):
-        for key in ("quantization_config", "fusion_config", "transformers_weights"):  # these select code or files
-            vars(part).pop(key, None)
+    drop_loader_options(config)
     with no_progress_bar(), torch.random.fork_rng(devices=[]):
         model = type(skeleton).from_pretrained(
             None,
@@ -125,6 +126,12 @@ def _convert(
         if (exact := precise.get(_within_layers(name))) is not None and torch.equal(exact.to(tensor.dtype), tensor):
             state[name] = exact
     return state
+
+
+def drop_loader_options(config: Any) -> None:
+    for part in (config, config.get_text_config(decoder=True)):
+        for key in ("quantization_config", "fusion_config", "transformers_weights"):  # these select code or files
+            vars(part).pop(key, None)
 
 
 def _within_layers(name: str) -> str:

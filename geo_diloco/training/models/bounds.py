@@ -22,6 +22,7 @@ from geo_diloco.common.observability import compared_sizes
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import ModelSpec
 from geo_diloco.training.models.builder import LARGE_TENSOR, build_skeleton
+from geo_diloco.training.models.heads import model_class
 
 LAYERS_MAX = 4096
 LIST_ITEMS_MAX = 8192
@@ -61,6 +62,8 @@ def bounded_skeleton(spec: ModelSpec, memory_bytes: int, *, compact: bool = Fals
                 return build_skeleton(spec)
         _check_values(spec.config, "model.config")
         _import_classes(spec.config)
+        if spec.architecture is not None:
+            model_class(spec.config["model_type"], spec.architecture)
         if spec.lora is not None:
             importlib.import_module("peft")
         with _TensorBudget(memory_bytes) as budget, _python_budget():

@@ -39,20 +39,23 @@ from geo_diloco.numerics.fragments import (
 )
 from geo_diloco.numerics.parameters import plain_modules
 from geo_diloco.training.lifecycle.memory import is_out_of_memory
-from geo_diloco.training.models.base_weights import read_base
+from geo_diloco.training.models.base_weights import BASE_PREFIX, read_base
 from geo_diloco.training.models.factories import from_factory
 from geo_diloco.training.models.factories import model_factory as model_factory
 from geo_diloco.training.models.families import auto_class, freeze
 from geo_diloco.training.models.families import set_balancing_loss as set_balancing_loss
 from geo_diloco.training.models.frozen import Placement, expand_on_use, place_
+from geo_diloco.training.models.heads import model_class
 from geo_diloco.training.models.hub import load_pretrained, one_line
 from geo_diloco.training.models.hub import with_config as with_config
 from geo_diloco.training.models.initial_adapter import load_initial_adapter
+from geo_diloco.training.models.initial_folder import GENERATION_CONFIG as GENERATION_CONFIG
+from geo_diloco.training.models.initial_folder import initial_folder, load_initial
 from geo_diloco.training.models.kernels import use_reference_kernels_on_cpu
 from geo_diloco.training.models.lora import add_adapters, base_name, check_adapters, is_adapter
+from geo_diloco.training.models.vocabulary import vocabulary_of as vocabulary_of
 
 FIXED_TENSORS = "model/fixed.safetensors"
-GENERATION_CONFIG = "model/generation_config.json"
 LARGE_TENSOR = 1 << 18
 _RANDOM_FILLS = frozenset({"normal_", "uniform_", "kaiming_uniform_", "trunc_normal_"})
 
@@ -76,9 +79,17 @@ def build_model(
 
     `shard` is applied to the finished module tree, before the assets are loaded into it. With `placement`, a LoRA
     run's base goes from the assets straight to that device, one tensor at a time and without becoming float32.
+
+    In a script run, `name_or_path` is a folder with the initial model, and `initialize` loads its weights.
     """
+    folder = None
+    if spec.architecture is not None and assets is not None and (assets / BASE_PREFIX).is_dir():
+        folder = initial_folder(make_config(spec.config or {}), assets)
     if spec.lora is not None and assets is not None:  # the assets and the seed determine all initial weights
         model = build_skeleton(spec, allocate=True)
+    elif folder is not None and (with_weights or initialize):
+        kind = model_class((spec.config or {})["model_type"], str(spec.architecture))
+        model = _for_training(_with_adapters(load_initial(kind, folder), spec), spec)
     elif assets is None or with_weights or (initialize and spec.config is not None):
         model = _build_initialized(spec, with_weights=with_weights)
     else:
@@ -98,7 +109,19 @@ def build_model(
         load_assets(model, assets, with_parameters=spec.lora is None)
         if spec.lora is not None:
             setattr(model, _HAS_BASE, assets)
+    if folder is not None:
+        _set_origin(model, spec, folder)
     return model
+
+
+def _set_origin(model: Any, spec: ModelSpec, folder: Path) -> None:
+    """Make the model look as if it were loaded from `folder`."""
+    base = model if spec.lora is None else model.get_base_model()
+    base.name_or_path = base.config.name_or_path = str(folder)
+    if spec.lora is not None:
+        model.active_peft_config.base_model_name_or_path = str(folder)
+        if base.can_generate():
+            base.generation_config = model.generation_config
 
 
 def initial_trainable(spec: ModelSpec, *, with_weights: bool = True, assets: Path | None = None) -> nn.Module:
@@ -108,7 +131,7 @@ def initial_trainable(spec: ModelSpec, *, with_weights: bool = True, assets: Pat
         if assets is not None:
             load_initial_adapter(model, assets)
         return model
-    return build_model(spec, with_weights=with_weights)
+    return build_model(spec, with_weights=with_weights, assets=assets if spec.architecture else None)
 
 
 def has_base(model: nn.Module) -> bool:
@@ -134,7 +157,7 @@ def build_skeleton(spec: ModelSpec, *, allocate: bool = False) -> nn.Module:
     if spec.config is None:
         raise ModelError("the run's manifest has neither model.config nor model.factory; found the run again")
     with _seeded(spec.seed):
-        model = _from_config(spec.config, _SkipRandomFill() if allocate else torch.device("meta"))
+        model = _from_config(spec, _SkipRandomFill() if allocate else torch.device("meta"))
     with contextlib.nullcontext() if allocate else torch.device("meta"):
         model = _with_adapters(model, spec)
     for parameter in model.parameters():
@@ -151,12 +174,13 @@ def run_layout(manifest: RunManifest, assets: Path | None = None) -> Layout:
 
 def base_layout(spec: ModelSpec) -> Layout:
     """Return the shapes of a LoRA run's frozen model, for resource estimates."""
-    return _config_layout(json.dumps(spec.config, sort_keys=True))
+    return _config_layout(json.dumps(spec.config, sort_keys=True), spec.architecture)
 
 
 @lru_cache(maxsize=2)
-def _config_layout(config: str) -> Layout:
-    return layout_from_module(build_skeleton(ModelSpec(config=json.loads(config))), num_fragments=1)
+def _config_layout(config: str, architecture: str | None) -> Layout:
+    spec = ModelSpec(config=json.loads(config), architecture=architecture)
+    return layout_from_module(build_skeleton(spec), num_fragments=1)
 
 
 def fixed_tensors(model: nn.Module) -> dict[str, Tensor]:
@@ -189,7 +213,7 @@ def load_lora_base(model: nn.Module, spec: ModelSpec, assets: Path, placement: P
                 continue
             loaded.add(id(target))
             if placement is None or name not in frozen or tensor.shape != target.shape:
-                _load_tensor(name, target, tensor)
+                load_tensor(name, target, tensor)
             else:
                 owner = owners[name.rpartition(".")[0]]
                 place_(owner, name, target, tensor, replace(placement, quantize=False) if owner is head else placement)
@@ -227,7 +251,7 @@ def _read_fixed(assets: Path) -> Iterator[tuple[str, Tensor]]:
                 yield name, file.get_tensor(name)
 
 
-def _load_tensor(name: str, target: Tensor, tensor: Tensor) -> None:
+def load_tensor(name: str, target: Tensor, tensor: Tensor) -> None:
     if tensor.shape != target.shape:
         raise ValueError(f"{name} has shape {tuple(tensor.shape)}")
     if hasattr(target, "to_local"):
@@ -244,7 +268,7 @@ def load_assets(model: Any, assets: Path, *, with_parameters: bool = True) -> No
     try:
         for name, tensor in _read_fixed(assets):
             if with_parameters or not isinstance(targets[name], nn.Parameter):
-                _load_tensor(name, targets[name], tensor)
+                load_tensor(name, targets[name], tensor)
         if (assets / GENERATION_CONFIG).exists():
             from transformers import GenerationConfig
 
@@ -254,14 +278,6 @@ def load_assets(model: Any, assets: Path, *, with_parameters: bool = True) -> No
             f"{assets / 'model'} does not fit the model built here ({one_line(error)}); install the founder's version "
             "of transformers, or of the factory"
         ) from error
-
-
-def vocabulary_of(spec: ModelSpec) -> int | None:
-    """Return the vocabulary size that the spec's config states, or None."""
-    config = spec.config or {}
-    text = config.get("text_config")
-    size = (text if isinstance(text, Mapping) else config).get("vocab_size")
-    return size if isinstance(size, int) else None
 
 
 def make_config(config: Mapping[str, Any]) -> Any:
@@ -311,7 +327,7 @@ def _build_initialized(spec: ModelSpec, *, with_weights: bool) -> nn.Module:
         elif loads_weights:
             model = load_pretrained(spec)
         elif spec.config is not None:
-            model = _from_config(spec.config, contextlib.nullcontext())
+            model = _from_config(spec, contextlib.nullcontext())
         else:
             raise ModelError("the manifest names no model: set one of model.config, model.factory, model.pretrained")
     _check_trainable(model)
@@ -320,6 +336,9 @@ def _build_initialized(spec: ModelSpec, *, with_weights: bool) -> nn.Module:
 
 def _with_adapters(model: nn.Module, spec: ModelSpec) -> nn.Module:
     """Freeze what the run does not train, and add its adapters."""
+    if spec.architecture is not None:  # as `from_pretrained` does, also where the constructor freezes a table
+        for parameter in model.parameters():
+            parameter.requires_grad_(parameter.is_floating_point())
     try:
         freeze(model, spec.frozen or ())
     except AttributeError as error:
@@ -329,12 +348,13 @@ def _with_adapters(model: nn.Module, spec: ModelSpec) -> nn.Module:
     if spec.lora is None:
         return model
     with _seeded(spec.seed):
-        return add_adapters(model, spec.lora, spec.frozen or ())
+        return add_adapters(model, spec.lora, spec.frozen or (), any_head=spec.architecture is not None)
 
 
 def _for_training(model: nn.Module, spec: ModelSpec) -> nn.Module:
     # Published configs switch the balancing loss off, for inference. A user's own config may decide for itself.
-    if spec.pretrained is not None or "output_router_logits" not in (spec.config or {}):
+    is_undecided = spec.pretrained is not None or "output_router_logits" not in (spec.config or {})
+    if is_undecided and spec.architecture is None:
         set_balancing_loss(model, enabled=True)
     use_reference_kernels_on_cpu(model)
     return model.to(dtype=torch.float32).train()
@@ -350,11 +370,25 @@ def _check_trainable(model: nn.Module) -> None:
             raise ModelError(f"parameter {name!r} begins with values that are NaN or infinite")
 
 
-def _from_config(config: Mapping[str, Any], mode: contextlib.AbstractContextManager[Any]) -> nn.Module:
-    built = make_config(config)
+def _from_config(spec: ModelSpec, mode: contextlib.AbstractContextManager[Any]) -> nn.Module:
+    built = make_config(spec.config or {})
+    if spec.architecture is not None:
+        kind = model_class(built.model_type, spec.architecture)
+        with _config_errors(built.model_type), mode:
+            return _untie_if_stated(kind._from_config(built, dtype=torch.float32), spec)
     with _config_errors(built.model_type), mode:
         model: nn.Module = auto_class(built).from_config(built, dtype=torch.float32, trust_remote_code=False)
     return model
+
+
+def _untie_if_stated(model: Any, spec: ModelSpec) -> nn.Module:
+    """T5 ties its output layer whatever the config says, and unties it only when it loads two different matrices."""
+    head = model.get_output_embeddings()
+    is_untied = head is not None and (spec.config or {}).get("tie_word_embeddings") is False
+    if is_untied and head.weight is model.get_input_embeddings().weight:
+        head.weight = nn.Parameter(torch.zeros_like(head.weight))
+    result: nn.Module = model
+    return result
 
 
 @contextlib.contextmanager

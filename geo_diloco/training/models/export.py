@@ -7,6 +7,7 @@ import json
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -24,9 +25,10 @@ from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
 from geo_diloco.numerics.parameters import plain_buffers, plain_name
 from geo_diloco.training.chat.modelfile import modelfile_text
 from geo_diloco.training.models.base_files import CONFIG, write_config, write_tokenizer_files
-from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, has_base
+from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, has_base, load_lora_base
 from geo_diloco.training.models.card import BUFFERS_FILE, GENERATION_FILE, model_card
 from geo_diloco.training.models.families import set_balancing_loss
+from geo_diloco.training.models.heads import is_always_merged
 from geo_diloco.training.models.hub import no_progress_bar
 from geo_diloco.training.models.merging import write_merged
 
@@ -90,6 +92,10 @@ def write_model(
     """
     spec = manifest.model
     folder.mkdir(exist_ok=True)
+    if is_always_merged(spec) and not merge and assets is not None:
+        load_lora_base(model, spec, assets)
+        model = model.merge_and_unload()
+        spec = replace(spec, lora=None)
     is_adapter = spec.lora is not None and not merge
     merges_files = spec.lora is not None and merge and assets is not None and not has_base(model)
     if spec.lora is not None and merge and not merges_files:

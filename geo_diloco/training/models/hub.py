@@ -20,6 +20,7 @@ from torch import nn
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest, names_code
 from geo_diloco.training.models.families import auto_class
+from geo_diloco.training.models.heads import label_settings, model_class
 from geo_diloco.training.models.vocabulary import mean_row
 
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -30,11 +31,11 @@ def is_hub_name(name: str) -> bool:
     return _HUB_NAME.fullmatch(name) is not None and not os.path.exists(name)
 
 
-def with_config(spec: ModelSpec) -> ModelSpec:
+def with_config(spec: ModelSpec, *, any_head: bool = False) -> ModelSpec:
     """Copy a pretrained model's config into the spec, and pin a hub model to a commit. Downloads no weights."""
     if spec.pretrained is None or spec.config is not None:
         return spec
-    config, revision = _load_config(spec)
+    config, revision = _load_config(spec, any_head=any_head)
     values = _without_code(json.loads(config.to_json_string()))
     if values.pop("quantization_config", None) and not spec.from_scratch:
         raise ModelError(
@@ -45,6 +46,8 @@ def with_config(spec: ModelSpec) -> ModelSpec:
 
 def load_pretrained(spec: ModelSpec, dtype: torch.dtype = torch.float32) -> nn.Module:
     """Load the model with its stored weights."""
+    if spec.architecture is not None:
+        return load_with_head(spec, dtype)[0]
     config, revision = _load_config(spec)
     try:
         with no_progress_bar():
@@ -64,6 +67,35 @@ def load_pretrained(spec: ModelSpec, dtype: torch.dtype = torch.float32) -> nn.M
     if spec.stored_vocab_size is not None:
         _add_rows(model, spec.stored_vocab_size, spec.config or {})
     return model
+
+
+def load_with_head(spec: ModelSpec, dtype: torch.dtype) -> tuple[nn.Module, list[str]]:
+    """Load a script run's model. Also return the names of the weights that the seed gives, as the files lack them."""
+    config, revision = _load_config(spec, any_head=True)
+    kind = model_class(config.model_type, str(spec.architecture))
+    try:
+        with no_progress_bar(quiet=True), torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(spec.seed)
+            model, report = kind.from_pretrained(
+                os.path.expanduser(str(spec.pretrained)),
+                config=config,
+                revision=revision,
+                use_safetensors=True,
+                dtype=dtype,
+                ignore_mismatched_sizes=bool(spec.labels),
+                output_loading_info=True,
+            )
+            for name in sorted(report["missing_keys"]):
+                if name.endswith("masked_spec_embed"):  # transformers leaves this one as uninitialised memory
+                    model.get_parameter(name).detach().uniform_()
+    except Exception as error:  # a damaged folder can raise anything
+        raise ModelError(
+            f"model.pretrained = {spec.pretrained!r} can't be loaded as a {spec.architecture}: {one_line(error)}; it "
+            "must have safetensors weights, as `save_pretrained` writes them"
+        ) from error
+    if spec.stored_vocab_size is not None:
+        _add_rows(model, spec.stored_vocab_size, spec.config or {})
+    return model, sorted({*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])})
 
 
 def _add_rows(model: Any, stored_size: int, config: Mapping[str, Any]) -> None:
@@ -89,7 +121,7 @@ def weight_files(spec: ModelSpec) -> list[Path]:
         files = [find_file(spec, name) for name in sorted(names)]
     if None in files:
         raise ModelError(
-            f"model.pretrained = {spec.pretrained!r} lacks model.safetensors or its shards, which model.lora needs; "
+            f"model.pretrained = {spec.pretrained!r} lacks model.safetensors or its shards, which this run needs; "
             "write them with `save_pretrained`"
         )
     return [path for path in files if path is not None]
@@ -119,15 +151,23 @@ def _is_pinned(spec: ModelSpec) -> bool:
 
 
 @contextlib.contextmanager
-def no_progress_bar() -> Iterator[None]:
-    """Hide the bars that transformers shows while it loads or saves weights. Those of downloads stay."""
+def no_progress_bar(*, quiet: bool = False) -> Iterator[None]:
+    """Hide the bars that transformers shows while it loads or saves weights. Those of downloads stay.
+
+    `quiet` also hides its report on missing and unused weights.
+    """
     from transformers.utils import logging
 
+    verbosity = logging.get_verbosity()
+    if quiet:
+        logging.set_verbosity(logging.ERROR)
     previous = logging.set_tqdm_hook(lambda make, args, kwargs: make(*args, **kwargs | {"disable": True}))
     try:
         yield
     finally:
         logging.set_tqdm_hook(previous)
+        if quiet:
+            logging.set_verbosity(verbosity)
 
 
 def one_line(error: BaseException) -> str:
@@ -163,7 +203,7 @@ def find_file(spec: ModelSpec, file: str) -> Path | None:
         ) from error
 
 
-def _load_config(spec: ModelSpec) -> tuple[Any, str | None]:
+def _load_config(spec: ModelSpec, *, any_head: bool = False) -> tuple[Any, str | None]:
     """Return the config and, for a hub model, its commit."""
     label, on_hub = f"model.pretrained = {spec.pretrained!r}", is_hub_name(str(spec.pretrained))
     path = find_file(spec, "config.json")
@@ -184,11 +224,14 @@ def _load_config(spec: ModelSpec) -> tuple[Any, str | None]:
             f"{label}: transformers has no model_type {model_type!r}, and a model's own code is never run; upgrade "
             "transformers, or use model.factory"
         )
-    if config.is_encoder_decoder and type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
+    if config.is_encoder_decoder and type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING and not any_head:
         raise ModelError(
-            f"{label} is an encoder-decoder model, not a causal language model; build it in a function of your own, "
-            "and name that with `geo-diloco init --factory module:function`"
+            f"{label} is an encoder-decoder model, not a causal language model; train it from your own script with "
+            "`geo-diloco init --script`, or build it in a function for `geo-diloco init --factory module:function`"
         )
+    if spec.labels:
+        config.id2label = dict(enumerate(spec.labels))
+        config.label2id = label_settings(spec.labels)["label2id"]
     config._attn_implementation = config._experts_implementation = None  # these can name a kernel to download
     return config, path.parent.name if on_hub else None  # the cache names a snapshot's folder after its commit
 

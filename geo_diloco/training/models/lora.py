@@ -12,11 +12,12 @@ from torch import nn
 
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import LoraSpec
-from geo_diloco.numerics.fragments import plain_modules
+from geo_diloco.numerics.fragments import named_trainable, plain_modules
+from geo_diloco.training.models.heads import head_names, peft_task
 from geo_diloco.training.models.hub import one_line
 
 
-def add_adapters(base: nn.Module, lora: LoraSpec, skipped: Sequence[str] = ()) -> nn.Module:
+def add_adapters(base: nn.Module, lora: LoraSpec, skipped: Sequence[str] = (), *, any_head: bool = False) -> nn.Module:
     """Freeze `base` and adapt it outside the `skipped` modules. Raises ModelError if the targets do not fit it."""
     from peft import LoraConfig, get_peft_model
     from transformers.pytorch_utils import Conv1D
@@ -24,7 +25,8 @@ def add_adapters(base: nn.Module, lora: LoraSpec, skipped: Sequence[str] = ()) -
     linear = linear_names(base, skipped)
     # Other options of LoraConfig import modules or are regular expressions, as is a target that is not in a list.
     config = LoraConfig(
-        task_type="CAUSAL_LM",
+        task_type=peft_task(base) if any_head else "CAUSAL_LM",
+        modules_to_save=head_names(base) or None,
         r=lora.rank,
         lora_alpha=lora.alpha,
         lora_dropout=lora.dropout,
@@ -72,15 +74,41 @@ def linear_names(base: nn.Module, skipped: Sequence[str] = ()) -> list[str]:
 
 def base_name(name: str) -> str:
     """Return the name that a frozen tensor had before peft wrapped the model."""
-    return name.removeprefix("base_model.model.").replace(".token_adapter", "").replace(".base_layer", "")
+    return re.sub(r"\.(token_adapter|base_layer|original_module)", "", name.removeprefix("base_model.model."))
 
 
 def is_adapter(name: str) -> bool:
-    return ".lora_" in name or ".trainable_tokens_" in name
+    return ".lora_" in name or ".trainable_tokens_" in name or ".modules_to_save." in name
 
 
-def check_adapters(model: nn.Module, lora: LoraSpec) -> None:
-    """Raise ModelError if the same adapter weights would compute something else in this model than in the run's."""
+def lora_config_text(lora: LoraSpec, expected: Any = None) -> str:
+    """Return the Python code of the run's LoraConfig. `expected` is the run's model, which decides the head."""
+    text = f"r={lora.rank}, lora_alpha={lora.alpha:g}, target_modules={list(lora.target_modules) or 'all-linear'!r}"
+    if expected is not None:
+        base = expected.get_base_model()
+        options = {"task_type": peft_task(base), "modules_to_save": head_names(base)}
+        text += "".join(f", {key}={value!r}" for key, value in options.items() if value)
+    return f"LoraConfig({text})"
+
+
+def _trained_difference(model: nn.Module, expected: nn.Module) -> str:
+    own = named_trainable(model)
+    wanted = named_trainable(expected)
+    for name in sorted(own.keys() | wanted.keys()):
+        if name not in own:
+            return f"it does not train {name}"
+        if name not in wanted:
+            return f"the run does not train {name}"
+        if own[name].shape != wanted[name].shape:
+            return f"{name} has shape {tuple(own[name].shape)}, and {tuple(wanted[name].shape)} in the run"
+    return ""
+
+
+def check_adapters(model: nn.Module, lora: LoraSpec, expected: nn.Module | None = None) -> None:
+    """Raise ModelError if the same adapter weights would compute something else in this model than in the run's.
+
+    Given the run's model as `expected`, also compare the trained parameters.
+    """
     from peft.tuners.lora import LoraLayer
 
     layers: dict[str, Any] = {name: each for name, each in plain_modules(model) if isinstance(each, LoraLayer)}
@@ -96,10 +124,11 @@ def check_adapters(model: nn.Module, lora: LoraSpec) -> None:
             f"this model is not the run's, which trains the embeddings of {len(lora.token_ids)} tokens; use "
             "peer.build_model()"
         )
+    if expected is not None:
+        problem = problem or _trained_difference(model, expected)
     if problem:
         raise ModelError(
-            f"this model is not the run's: {problem}; use peer.build_model(), or LoraConfig(r={lora.rank}, "
-            f"lora_alpha={lora.alpha:g}, target_modules={list(lora.target_modules) or 'all-linear'!r})"
+            f"this model is not the run's: {problem}; use peer.build_model(), or {lora_config_text(lora, expected)}"
         )
 
 

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.parameters import plain_buffers
-from geo_diloco.training.models.base_weights import stored_tensors
+from geo_diloco.training.models.base_weights import NEW_WEIGHTS, stored_tensors
 from geo_diloco.training.models.builder import FIXED_TENSORS, build_skeleton, vocabulary_of
 from geo_diloco.training.models.lora import base_name
 
@@ -37,6 +37,8 @@ def plan_merge(model: Any, manifest: RunManifest, assets: Path) -> dict[str, Cha
     from peft.tuners.lora import Linear, LoraLayer
     from peft.tuners.trainable_tokens import TrainableTokensLayer
 
+    if model.active_peft_config.modules_to_save or (assets / NEW_WEIGHTS).exists():
+        return None
     base: Any = build_skeleton(replace(manifest.model, lora=None))
     state = base.state_dict(keep_vars=True)
     changes: dict[int, Change] = {}

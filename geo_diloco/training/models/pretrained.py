@@ -27,7 +27,7 @@ from geo_diloco.training.chat.template import add_template_tokens
 from geo_diloco.training.chat.template_tokens import untrained_template_tokens
 from geo_diloco.training.evaluate import evaluation_mode
 from geo_diloco.training.models.base_files import store_originals
-from geo_diloco.training.models.base_weights import read_base, stored_dtype, write_base
+from geo_diloco.training.models.base_weights import NEW_WEIGHTS, read_base, stored_dtype, write_base
 from geo_diloco.training.models.buffers import with_buffers
 from geo_diloco.training.models.builder import (
     FIXED_TENSORS,
@@ -41,10 +41,13 @@ from geo_diloco.training.models.builder import (
 )
 from geo_diloco.training.models.families import other_modalities, other_task
 from geo_diloco.training.models.frozen import Placement, expand_on_use
+from geo_diloco.training.models.heads import choose_architecture, head_names
 from geo_diloco.training.models.hub import (
+    find_file,
     generation_config_file,
     is_hub_name,
     load_pretrained,
+    load_with_head,
     one_line,
     tokenizer_source,
     with_config,
@@ -73,7 +76,11 @@ Note = Callable[[str], None]
 
 BYTE_VOCABULARY_MAX = 512
 """A vocabulary up to this size is taken to be bytes, special tokens and padding."""
-_USE_FACTORY = "build it in a function of your own, and name that with `geo-diloco init --factory module:function`"
+_USE_FACTORY = (
+    "train it from your own script with `geo-diloco init --script`, or build it in a function for "
+    "`geo-diloco init --factory module:function`"
+)
+_VOCABULARY_FILES = ("tokenizer_config.json", "tokenizer.json", "vocab.txt", "vocab.json", "spiece.model")
 _UNDECLARED_KEYS = frozenset({"head_dim", "partial_rotary_factor", "tie_word_embeddings", "use_cache"})
 """Config keys that are never reported as unknown, because models read them even if their class omits them."""
 
@@ -88,7 +95,9 @@ def prepare_model(manifest: RunManifest, assets: Path, note: Note) -> tuple[RunM
     manifest = write_tokenizer(manifest, assets, note)
     store_originals(manifest, assets)
     spec = manifest.model
-    if spec.lora is not None:
+    if spec.architecture is not None:
+        spec, model = _prepare_for_script(spec, assets, note)
+    elif spec.lora is not None:
         spec, model = _prepare_lora(spec, manifest.data, assets, note)
     else:
         model = build_model(spec, with_weights=True)
@@ -103,6 +112,8 @@ def prepare_model(manifest: RunManifest, assets: Path, note: Note) -> tuple[RunM
 def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> RunManifest:
     """Pin the model, copy its config and fit the defaults to it, without loading weights. May be applied twice."""
     manifest = with_adapter_base(manifest, note)
+    if manifest.script is not None and manifest.model.pretrained is not None:
+        return _resolve_for_script(manifest)
     spec = with_config(manifest.model)
     if spec.config is None:
         return manifest
@@ -118,6 +129,49 @@ def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> R
     return _fit_fragments(manifest, build_skeleton(spec))
 
 
+def _resolve_for_script(manifest: RunManifest) -> RunManifest:
+    """Choose the model's class. Nothing is frozen, so that the script's own `from_pretrained` gives the same layout."""
+    spec = with_config(manifest.model, any_head=True)
+    config = spec.config or {}
+    architecture = spec.architecture or choose_architecture(config, classifies=bool(spec.labels))
+    spec = replace(spec, architecture=architecture, config={**config, "architectures": [architecture]})
+    if spec.lora is not None and not spec.lora.target_modules:
+        base = build_skeleton(replace(spec, lora=None))
+        if head := head_names(base):  # peft's "all-linear" would also adapt parts of the head
+            spec = replace(spec, lora=replace(spec.lora, target_modules=tuple(linear_names(base, head))))
+    spec = _fit_targets(with_rows_of_adapter(spec, vocabulary_of(spec) or 0))
+    data = manifest.data
+    if data.tokenizer == spec.pretrained and not any(find_file(spec, name) for name in _VOCABULARY_FILES):
+        data = replace(data, tokenizer="bytes")
+    return _fit_fragments(replace(manifest, model=spec, data=data), build_skeleton(spec))
+
+
+def _prepare_for_script(spec: ModelSpec, assets: Path, note: Note) -> tuple[ModelSpec, nn.Module]:
+    """Store all initial weights as assets, and build the model from them as a learner does."""
+    write_base(spec, assets)
+    loaded, new = load_with_head(spec, _base_dtype(assets))
+    if new:
+        note(f"{spec.pretrained} lacks {len(new)} tensor(s), such as {new[0]}; they begin with random values")
+    _save_fixed({name: loaded.state_dict()[name].clone() for name in new}, assets / NEW_WEIGHTS)
+    spec = _with_actual_tying(spec, loaded)
+    _write_generation_config(spec, loaded, assets / GENERATION_CONFIG)
+    del loaded
+    gc.collect()
+    model = build_model(_as_received(spec), assets=assets, initialize=True, placement=Placement())
+    if spec.lora is None:
+        _write_and_verify(spec, model, assets)
+    else:
+        _write_initial_adapter(spec, model, assets)
+    return spec, model
+
+
+def _base_dtype(assets: Path) -> torch.dtype:
+    try:
+        return stored_dtype(assets)
+    except (SafetensorError, ValueError):  # loading the model explains it
+        return torch.float32
+
+
 def _fit_family(spec: ModelSpec, note: Note) -> ModelSpec:
     """Freeze the non-text parts of a multimodal model, and drop default LoRA targets that peft rejects."""
     config = spec.config or {}
@@ -128,6 +182,10 @@ def _fit_family(spec: ModelSpec, note: Note) -> ModelSpec:
         elif spec.frozen is None and (towers := other_modalities(base)):
             note(f"text does not train {', '.join(towers)}: they are frozen, and exported unchanged")
             spec = replace(spec, frozen=towers)
+    return _fit_targets(spec)
+
+
+def _fit_targets(spec: ModelSpec) -> ModelSpec:
     if spec.lora is not None and not spec.lora.target_modules:
         try:
             build_skeleton(spec)
@@ -206,6 +264,9 @@ def write_tokenizer(manifest: RunManifest, assets: Path, note: Note) -> RunManif
             raise ModelError(no_bos)
         return replace(manifest, data=replace(manifest.data, bos=None))
     tokenizer = open_tokenizer(name, tokenizer_source(manifest).revision)
+    if spec.architecture is not None:  # only the script encodes text
+        tokenizer.save_pretrained(str(assets / "tokenizer"))
+        return manifest
     added = add_template_tokens(manifest.data.chat.template if manifest.data.chat else None, tokenizer)
     config = None if spec.config is None else make_config(spec.config).get_text_config()
     size, needed = getattr(config, "vocab_size", None), max(tokenizer.get_vocab().values()) + 1
@@ -250,11 +311,7 @@ def _as_received(spec: ModelSpec) -> ModelSpec:
 def _prepare_lora(spec: ModelSpec, data: DataSpec, assets: Path, note: Note) -> tuple[ModelSpec, nn.Module]:
     """Write the base model's assets, then rebuild the model as a learner does and compare it with the original."""
     write_base(spec, assets)
-    try:
-        dtype = stored_dtype(assets)
-    except (SafetensorError, ValueError):  # `load_pretrained` explains it
-        dtype = torch.float32
-    reference = load_pretrained(spec, dtype).requires_grad_(False)
+    reference = load_pretrained(spec, _base_dtype(assets)).requires_grad_(False)
     spec = _with_actual_tying(spec, reference)
     _write_generation_config(spec, reference, assets / GENERATION_CONFIG)
     for layer in _embeddings(reference) if spec.stored_vocab_size else ():
@@ -303,6 +360,9 @@ def _write_initial_adapter(spec: ModelSpec, model: nn.Module, assets: Path) -> N
             is_new = torch.tensor(ids) >= (spec.stored_vocab_size or len(layer.weight))
             rows[is_new if spec.lora.adapter else is_blank(layer.weight, ids)] = mean_row(layer.weight)
             weights[name] = parameter.data = rows
+        elif ".modules_to_save." in name:
+            original = model.get_parameter(name.replace("modules_to_save.default", "original_module"))
+            weights[name] = original.detach().to(torch.float32, copy=True)
     _save_fixed(weights | adapter_weights(spec.lora, model), assets / INITIAL_ADAPTER)
     load_initial_adapter(model, assets)
 
@@ -343,7 +403,8 @@ def _write_and_verify(spec: ModelSpec, model: nn.Module, assets: Path) -> None:
         if name not in ours or name not in theirs or ours[name].shape != theirs[name].shape:
             raise ModelError(f"learners can't rebuild this model from its config: {name!r} differs; use model.factory")
         theirs[name].data = ours[name].data
-    _compare_logits(_probe(model), rebuilt)
+    if spec.architecture is None:
+        _compare_logits(_probe(model), rebuilt)
 
 
 def _write_fixed_tensors(model: nn.Module, rebuilt: nn.Module, path: Path, always: Container[str]) -> None:

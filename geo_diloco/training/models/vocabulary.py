@@ -21,6 +21,14 @@ _SAMPLED_ROWS = 4096
 _PLACEHOLDER = re.compile("image|audio|video|vision", re.IGNORECASE)
 
 
+def vocabulary_of(spec: ModelSpec) -> int | None:
+    """Return the vocabulary size that the spec's config states, or None."""
+    config = spec.config or {}
+    text = config.get("text_config")
+    size = (text if isinstance(text, Mapping) else config).get("vocab_size")
+    return size if isinstance(size, int) else None
+
+
 def needs_more_rows(tokenizer: Any, size: int) -> bool:
     """Return whether text can have added tokens beyond `size`. Padding, masks and media are not in text."""
     beyond = {token for token, index in tokenizer.get_added_vocab().items() if index >= size}

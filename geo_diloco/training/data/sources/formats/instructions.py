@@ -152,8 +152,8 @@ def _refuse_preferences(names: list[str], rows: list[dict[str, Any]]) -> None:
         elif not any(key_of(name) in messages.PROMPT_NAMES for name in names):
             remedy += f" and data.prompt_field = {next(name for name in names if key_of(name) in MESSAGES_NAMES)!r}"
         raise FormatError(
-            f"holds preference pairs, and preference training is not supported; to train on the preferred answers "
-            f"alone, set {remedy}"
+            "holds preference pairs, which need `init --script` (see docs/guides/post-training.md); "
+            f"to train on the preferred answers alone, set {remedy}"
         )
 
 
@@ -161,8 +161,8 @@ def _refuse_bad_labels(rows: list[dict[str, Any]]) -> None:
     keyed = [messages.by_key(row) for row in rows]
     if any("completion" in row and str(row.get("label")).casefold() == "false" for row in keyed):
         raise FormatError(
-            "holds answers that are labelled as bad, and preference training is not supported; remove the rows whose "
-            "label is false"
+            "holds answers that are labelled as bad, which need `init --script` (see docs/guides/post-training.md); "
+            "to train on the good answers alone, remove the rows whose label is false"
         )
 
 
