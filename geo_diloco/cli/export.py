@@ -51,10 +51,12 @@ def snapshots(
     from geo_diloco.node import list_snapshots
 
     found = list_snapshots(Path(locate(run_dir, SERVERS, takes_invite=False)))
-    lines = ["snapshot  saved             held-out loss" if found else "no snapshots; founders and standbys keep them"]
+    measure = "reported by learners" if found and "reported" in found[0] else "held-out loss"
+    lines = [f"snapshot  saved             {measure}" if found else "no snapshots; founders and standbys keep them"]
     for each in found:
         saved = time.strftime("%Y-%m-%d %H:%M", time.localtime(each["saved_at"]))
         loss = "not measured" if each["heldout_loss"] is None else f"{each['heldout_loss']:.4f}"
+        loss = ", ".join(f"{name} {value:.4f}" for name, value in each.get("reported", {}).items()) or loss
         lines.append(f"{each['snapshot']:>8}  {saved}  {loss}{' (best)' if each['best'] else ''}")
     options.answer(json.dumps(found) if as_json else "\n".join(lines))
 

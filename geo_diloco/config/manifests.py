@@ -60,7 +60,7 @@ _STORES_ANY_NAME = sys.platform not in ("win32", "darwin")
 _WINDOWS_DEVICE = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
 SOURCES_MAX = 32
 LABELS_MAX = 4096
-_METRIC = {"max_length": 40, "description": 'a name of up to 40 characters that the script logs, such as "reward"'}
+_METRIC = {"max_length": 100, "description": 'a logged name of up to 100 characters, such as "reward"'}
 _SOURCE_LIMITS: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("source", "text_field", "messages_field", "prompt_field", "answer_field"), _NOT_EMPTY),
     "encoding": {"min_length": 1, "max_length": 40},

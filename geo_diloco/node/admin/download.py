@@ -86,7 +86,7 @@ async def download(
             assets = {each.name: BlobRef(Digest(each.digest), each.size) for each in model_assets(syncer.manifest)}
             await asyncio.to_thread(_check_fits, syncer, folder, merge=merge)
             try:
-                if merge:
+                if needs_base(syncer.manifest, merge=merge):
                     await _download_base(transfers, syncer, folder, log)
                 snapshot, tail = await _newest_state(transfers.session, syncer, log)
                 status = await fetch_status(transfers.session, syncer.url)
@@ -156,7 +156,7 @@ def _check_fits(syncer: _Syncer, folder: RunDir, *, merge: bool) -> None:
     found = syncer.authority.found
     size = 4 * sum(found.num_elements) + sum(asset.size for asset in model_assets(syncer.manifest))
     memory, copies = size, 2
-    if merge:  # usually stored in 16 bits, and merged in 32, one shard at a time
+    if needs_base(syncer.manifest, merge=merge):  # usually stored in 16 bits, and merged in 32, one shard at a time
         size += 2 * sum(asset.size for asset in base_assets(syncer.manifest))
     disk = shutil.disk_usage(folder.root).free + folder.num_bytes()
     in_files = can_map(syncer.manifest) and not is_on_ram_disk(folder.root)

@@ -95,7 +95,9 @@ def _check_resources(
         if "learner" in processes:
             plan = fit_learner(manifest, layout, processes["learner"])
             memory += plan.needed_bytes * uses_main_memory(pick_device(processes["learner"].device))
-            choices += f"; training {plan}"
+            choices += (
+                "; the script's batches and reference model are extra" if manifest.script else f"; training {plan}"
+            )
     except (ConfigError, ResourceError) as exc:
         results = {"memory": finding_from("memory-low", exc), **results}
     else:
