@@ -71,7 +71,9 @@ def runs(as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list
         rows.append((*facts, f"{each['progress']:.0%}", size_text(each["bytes"])))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
-    answer(json.dumps(found) if as_json else table if found else "no runs yet; begin one with `geo-diloco init`")
+    answer(
+        json.dumps(found) if as_json else table if found else "no runs yet; see `geo-diloco join` or `geo-diloco init`"
+    )
 
 
 def remove(

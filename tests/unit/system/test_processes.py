@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
+import torch
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
@@ -21,6 +22,7 @@ from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.system import desktop, limited, name_lock, shell
 from geo_diloco.system.limited import LimitedProcess, WorkerEnded
 from geo_diloco.system.name_lock import NameLock, NameTaken
+from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers
 from tests.support.systems import CTRL_C_EVENT, CTRL_CLOSE_EVENT, IS_WINE, unix_only, windows_only
 from tests.support.waiting import LIMIT_S
 
@@ -127,6 +129,19 @@ with StopSignals(names.append):
     print(*names, system.is_console_closing())
 """)
     assert (ran.returncode, ran.stdout.strip()) == (0, expected), ran.stderr
+
+
+def test_leaving_can_interrupt_a_backward_pass():
+    def check():
+        if not torch.is_grad_enabled():
+            raise StepInterrupted
+
+    model = torch.nn.Linear(1, 1)
+    with checks_between_layers(model, check):
+        for _ in range(100):
+            loss = model(torch.ones(1))
+            with pytest.raises(StepInterrupted):
+                loss.backward()
 
 
 @windows_only
