@@ -1,4 +1,4 @@
-"""Commands that manage a running run: `amend`, `handover` and `reform`."""
+"""Commands that manage a running run: `amend`, `finish`, `handover` and `reform`."""
 
 from __future__ import annotations
 
@@ -52,6 +52,24 @@ def amend(
         answer(f"amendment {done['number']} is being appended: see `geo-diloco status`")
     else:
         answer("\n".join([f"amendment {done['number']} is in force:", *amended_lines(done["rules"])]))
+
+
+def finish(
+    run: RunArgument = None,
+    *,
+    key: OwnerKey = None,
+    contacts: options.Contacts = None,
+    wait: Annotated[bool, typer.Option("--wait", help="Return only once the run is finished.")] = False,
+) -> None:
+    """End a run now, after merging the learners' last work (owner only).
+
+    `extend` can reopen it.
+    """
+    from geo_diloco.node.admin.finish import finish as order
+
+    with keep_talking("finishing the run"):
+        outcome = order(locate(run, SERVERS if key else OWNER), key=key, contacts=contacts or (), wait=wait)
+    answer(outcome)
 
 
 def handover(

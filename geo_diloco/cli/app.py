@@ -34,6 +34,7 @@ _COMMANDS = {
     "doctor": "doctor:doctor",
     "handover": "admin:handover",
     "amend": "admin:amend",
+    "finish": "admin:finish",
     "extend": "start:extend",
     "runs": "runs:runs",
     "remove": "runs:remove",

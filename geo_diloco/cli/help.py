@@ -19,7 +19,7 @@ SECTIONS = {
     "": {
         "Everyday commands": "demo init preview start join status dashboard doctor export runs",
         "Control a peer on this machine": "pause resume leave",
-        "Manage a run": "amend extend remove handover snapshots rollback reform restore bootstrap tensorboard",
+        "Manage a run": "amend finish extend remove handover snapshots rollback reform restore bootstrap tensorboard",
         "Decide who takes part": "invite revoke pardon rotate-token access",
         "Simulate, measure and verify": "simulate bench replay",
     },
@@ -75,6 +75,7 @@ EXAMPLES = {
     "doctor": "invite.txt",
     "export": "my-run --to my-model",
     "amend": "my-run --set learning_rate=1e-4 --set interval_steps=48",
+    "finish": "my-run --wait",
     "extend": "my-run --set tokens=20000000",
     "remove": "my-run",
 }

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from geo_diloco.common.observability import printable
-from geo_diloco.monitoring.outlook import Failover, Trend, duration_text, failover, loss_trend, time_left
+from geo_diloco.monitoring.outlook import Failover, Trend, duration_text, failover, loss_trend, rate_text, time_left
 from geo_diloco.monitoring.problems import REMEDIES, Problem, Severity, StoppedRole, find_problems, problem, resume_text
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.status import RunStatus
@@ -126,7 +126,7 @@ def _normal_state(status: RunStatus) -> tuple[HealthState, str]:
     if status.role != "syncer":
         facts = [f"Peer {printable(status.peer[:8])} follows the syncer"]
     if status.activity.tokens_per_s:
-        facts.append(f"{status.activity.tokens_per_s:,.0f} tokens/s merged")
+        facts.append(f"{rate_text(status.activity.tokens_per_s)} {status.unit}/s merged")
     if status.activity.commit_age_s is not None:
         facts.append(f"last commit {duration_text(status.activity.commit_age_s)} ago")
     return "healthy", f"{', '.join(facts)}."

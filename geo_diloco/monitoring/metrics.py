@@ -11,6 +11,7 @@ from prometheus_client.registry import Collector
 
 from geo_diloco.common.observability import printable
 from geo_diloco.monitoring.health import CODES, STATES, assess
+from geo_diloco.protocol.metrics import NAME_CHARACTERS_MAX
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.version import __version__
 
@@ -38,7 +39,7 @@ class StatusCollector(Collector):
     def collect(self) -> Iterable[Metric]:
         return self._families.values()
 
-    def _add(self, metric: str, value: float | None, description: str, **labels: str) -> None:
+    def _add(self, metric: str, value: float | None, description: str, /, **labels: str) -> None:
         """Add a sample. A name that ends in `_total` is a counter; any other is a gauge."""
         if value is None:
             return
@@ -46,7 +47,8 @@ class StatusCollector(Collector):
         if name not in self._families:
             kind = "counter" if name.endswith("_total") else "gauge"
             self._families[name] = Metric(name.removesuffix("_total"), description, kind)
-        labels = {key: printable(text[:LABEL_MAX]) for key, text in labels.items()}
+        length_max = NAME_CHARACTERS_MAX if "metric" in labels else LABEL_MAX  # cut names could collide
+        labels = {key: printable(text[:length_max]) for key, text in labels.items()}
         with suppress(OverflowError):  # another peer may report any integer
             self._families[name].add_sample(name, {"run": self._status.run[:8], **labels}, float(value))
 
@@ -74,6 +76,8 @@ class StatusCollector(Collector):
         add("merged_tokens", status.tokens_total, "Tokens merged in the run.")
         add("progress_ratio", status.progress, "Completed fraction of the run.")
         add("heldout_loss", status.current_loss, "Last held-out loss in nats per token.")
+        for name, value in status.reported_values.items():
+            add("reported_metric", value, "Median of a metric that the learners report.", metric=name)
         add("merged_tokens_per_second", status.activity.tokens_per_s, "Recent rate of merged tokens.")
         add("idle_seconds", status.activity.idle_s, "Time since the last commit, or since this peer started.")
 

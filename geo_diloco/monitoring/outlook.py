@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Literal
 
+from geo_diloco.common.observability import printable
 from geo_diloco.common.wording import text_of
+from geo_diloco.protocol.metrics import NAME_CHARACTERS_MAX, cost_trend
 from geo_diloco.protocol.reasons import Why
-from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
+from geo_diloco.runtime.wire.status import ElectionInfo, ReportedInfo, RunStatus
 
 IMPROVING = 0.001
 RISING = 0.02
@@ -45,6 +47,10 @@ def duration_text(seconds: float) -> str:
     return f"{seconds / 3600:.1f} h" if seconds < 48 * 3600 else f"{seconds / 86400:.1f} days"
 
 
+def rate_text(per_s: float) -> str:
+    return f"{per_s:.2g}" if per_s < 10 else f"{per_s:,.0f}"
+
+
 def sequences_amended_at(status: RunStatus) -> int:
     """Return the entry that last changed the held-out sequences, or 0. Earlier losses are not comparable."""
     rule = status.rules.get("sequences")
@@ -57,6 +63,8 @@ def loss_trend(status: RunStatus) -> Trend:
     Only losses since the last rollback and the last amendment of the held-out sequences count.
     For a live run, this compares the median of the newest evaluations with the median of those just before them.
     """
+    if status.is_script_run:
+        return _metric_trend(status, status.reported or ReportedInfo())
     if status.loss_warning:
         return Trend("rising", f"{(status.loss_problem or status.loss_warning)[:200].capitalize()}.")
     rows = [(seq, commits, loss) for seq, commits, _, loss in status.curve]
@@ -85,6 +93,25 @@ def loss_trend(status: RunStatus) -> Trend:
     return Trend("flat", f"Held-out loss is level at {losses[-1]:.4f}; it began at {losses[0]:.4f}.")
 
 
+def _metric_trend(status: RunStatus, reported: ReportedInfo) -> Trend:
+    """Classify a script run's selected metric. As for a loss, `rising` means that it got worse."""
+    name = printable(reported.selected[:NAME_CHARACTERS_MAX])
+    if not name:
+        return Trend("unknown", "No metric judges this run; `init --maximize` or `--minimize` selects one.")
+    values = [value for seq, _, _, value in reported.curve if seq >= status.rollback and math.isfinite(value)]
+    if not values:
+        since = "since the rollback" if reported.curve else "yet"
+        others = f" Learners report {printable(', '.join(status.reported_values))}." if reported.latest else ""
+        return Trend("unknown", f"No {name} has been recorded {since}.{others}")
+    sign = -1 if reported.maximize else 1
+    trend = cost_trend([sign * value for value in values])
+    if trend is None:
+        return Trend("unknown", f"Learners report {name} {values[-1]:.4g}; a trend needs more reports.")
+    verb = {"improving": "improved", "flat": "hardly changed", "rising": "got worse"}[trend.state]
+    change = f"from {sign * trend.before:.4g} to {sign * trend.after:.4g}"
+    return Trend(trend.state, f"The {name} that learners report {verb}, {change}.")
+
+
 def time_left(status: RunStatus, *, is_stalled: bool) -> tuple[float | None, str]:
     """Estimate the seconds until the run reaches a limit of its stop rule, at the current rates.
 
@@ -96,6 +123,8 @@ def time_left(status: RunStatus, *, is_stalled: bool) -> tuple[float | None, str
     if rule is None:
         return None, "This peer does not report the stop rule."
     if not (rule.stop_tokens or rule.stop_commits or rule.stop_minutes):
+        if status.is_script_run:
+            return None, "No learner's script has set the run's length; `geo-diloco finish` ends it."
         return None, "The run has no stop rule; `geo-diloco amend` can set one."
     if rule.deadline_s == 0:
         return 0.0, "The run has reached its limit and is finishing."
@@ -105,7 +134,7 @@ def time_left(status: RunStatus, *, is_stalled: bool) -> tuple[float | None, str
     elif rule.stop_minutes and status.progress and not is_stalled:
         limits.append((rule.stop_minutes * 60 * (1 - status.progress), f"{rule.stop_minutes:g} min"))
     for limit, done, rate, unit in (
-        (rule.stop_tokens, status.tokens_total, rates.tokens_per_s, "tokens"),
+        (rule.stop_tokens, status.tokens_total, rates.tokens_per_s, status.unit),
         (rule.stop_commits, status.commits or 0, rates.commits_per_s, "commits"),
     ):
         if limit and rate and not is_stalled:

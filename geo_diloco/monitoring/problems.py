@@ -25,6 +25,9 @@ PENDING_S = 15.0
 """How long an entry may take to become durable before the delay is reported as a problem."""
 UPLOAD_S = 3600.0
 """How long uploads may hold up a round before the run counts as stalled."""
+METRIC_SWEEPS = 2
+"""After this many merges of each fragment, the selected metric should be among the reported ones."""
+_EVALUATION_PREFIXES = ("eval", "val", "test")
 _REFORM = "`geo-diloco reform RUN_DIR --electors all-live --force`"
 _CONNECTION_CODES = frozenset(
     {
@@ -65,6 +68,8 @@ REMEDIES = {
     "rollback_interrupted": "Repeat `geo-diloco rollback RUN_DIR`. Without a snapshot, continue from the current "
     "weights with `geo-diloco rollback RUN_DIR --cancel`.",
     "loss_rising": "If it does not recover, `geo-diloco rollback RUN_DIR` restores the best weights.",
+    "metric_missing": "Log that name in the script, or pass it to `learner.report_metrics`. Training goes on without "
+    "it, but no snapshot is the best.",
     "standby_unreachable": "Check the standby's firewall and its --announce address, or its relay.",
     "relay_down": "Check the bootstrap that relays; this peer registers again by itself.",
     "relay_slow": "Raise the bootstrap's --max-up, or lengthen the interval.",
@@ -136,6 +141,8 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
     ):
         names = ", ".join(each.peer[:8] for each in election.unreachable[:4]) or status.peer[:8]
         yield problem("standby_unreachable", "degraded", f"The syncer cannot reach standby {names}.")
+    if missing := _metric_problem(status):
+        yield missing
     if names := ", ".join(each.peer[:8] for each in status.slow_standbys if each.fragments_max == 0):
         yield problem("standby_slow", "degraded", f"Standby {names} is too slow to share the merge.")
     if status.bootstraps.count and 0 < (status.bootstraps.silent_since or 0) < 1e11:
@@ -145,6 +152,20 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
     if names := ", ".join(peer[:8] for peer in peers_too_old(status)[:4]):
         cause = f"Peers {names} are too old to use a relay, so they could not follow a failover to a relayed standby."
         yield problem("relay_unsupported", "degraded", cause)
+
+
+def _metric_problem(status: RunStatus) -> Problem | None:
+    """Report a selected metric that nobody sends. One from an evaluation is missed only once others like it came."""
+    reported = status.reported
+    if reported is None or not reported.selected or reported.curve or reported.selected in reported.latest:
+        return None
+    names = list(status.reported_values)
+    if reported.selected.startswith(_EVALUATION_PREFIXES):
+        names = [name for name in names if name.startswith(_EVALUATION_PREFIXES)]
+    if not names or min(status.versions, default=0) < METRIC_SWEEPS:
+        return None
+    cause = f"No learner reports {reported.selected[:100]}, by which the run is judged. They report "
+    return problem("metric_missing", "degraded", f"{cause}{', '.join(sorted(names, key=len))}.")
 
 
 def damage_problem(status: RunStatus) -> Problem | None:

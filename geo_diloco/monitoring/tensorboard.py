@@ -44,6 +44,9 @@ class TensorBoardLog:
                 self._path = folder / f"events.out.tfevents.{time.time_ns()}"
             for _, _, tokens, loss in status.curve:
                 self._append(self._path, tokens, {"loss/heldout": loss})
+            if (reported := status.reported) is not None:
+                for _, _, tokens, value in reported.curve:
+                    self._append(self._path, tokens, {f"reported/{reported.selected}": value})
             self._append(self._path, status.tokens_total, _scalars(status))
             if status.finished:  # `amend` can end a run at a step that is already logged
                 self._append(self._path, status.tokens_total + 1, {"run/progress": 1.0})
@@ -89,6 +92,8 @@ def _scalars(status: RunStatus) -> dict[str, float]:
         "run/tokens_per_second": status.activity.tokens_per_s,
         "run/learners": len(learners) if status.role == "syncer" and not status.finished else None,
     }
+    selected = status.reported.selected if status.reported else ""
+    scalars |= {f"reported/{name}": value for name, value in status.reported_values.items() if name != selected}
     for last in status.rounds[-1:]:
         scalars["round/participants"] = last.participants
         scalars["round/quorum_wait_seconds"] = last.quorum_wait_ms / 1000

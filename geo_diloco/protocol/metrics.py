@@ -18,10 +18,11 @@ NAME_CHARACTERS_MAX = 100
 VALUE_MAX = 1e30
 WINDOW_MIN = 3
 WINDOW_MAX = 8
-"""A trend compares the medians of windows of this many costs. They grow with the history."""
-COLLAPSE_ERRORS = 6.0
+"""A trend compares the means of windows of this many costs. They grow with the history."""
+COLLAPSE_ERRORS = 8.0
 COLLAPSE_SHARE = 0.2
 """A collapse exceeds this many standard errors, and this share of both the best level and the gain up to it."""
+FEW_CHANGES = 9
 IMPROVEMENT_ERRORS = 2.0
 
 
@@ -64,13 +65,15 @@ def cost_trend(costs: Sequence[float]) -> CostTrend | None:
     if len(costs) < 2 * WINDOW_MIN:
         return None
     size = min(WINDOW_MAX, max(WINDOW_MIN, len(costs) // 6))
-    levels = [median(costs[start : start + size]) for start in range(len(costs) - size + 1)]
+    levels = [fmean(costs[start : start + size]) for start in range(len(costs) - size + 1)]
     first = levels[0]
     best = min(levels)
     last = levels[-1]
-    changes = sorted(abs(after - before) for before, after in pairwise(costs))[:-1]  # the largest may be the collapse
+    changes = sorted(abs(after - before) for before, after in pairwise(costs))
+    changes[-1] /= 2  # the largest may be the collapse
     error = sqrt(fmean(each * each for each in changes) / (2 * size))
-    caution = 1 + 2 * WINDOW_MIN / len(changes)  # a few differences can underestimate the noise
-    if last - best > max(COLLAPSE_ERRORS * caution * error, COLLAPSE_SHARE * max(abs(best), first - best)):
+    caution = 1 + (FEW_CHANGES / len(changes)) ** 2  # a few differences can underestimate the noise
+    lasting = min(last, median(costs[-size:]))  # one bad record is no collapse
+    if lasting - best > max(COLLAPSE_ERRORS * caution * error, COLLAPSE_SHARE * max(abs(best), first - best)):
         return CostTrend("rising", best, last)
     return CostTrend("improving" if first - last > IMPROVEMENT_ERRORS * error else "flat", first, last)

@@ -173,9 +173,10 @@ class Learner:
         self._num_saves = self._extensions = 0
         self._buffer_watch = FixedBufferWatch(model, setup.layout)
         self._guard = DivergenceGuard(self.state.find_nonfinite, setup.manifest)
-        self._executor = OrderExecutor(
-            self.replica, port, setup.manifest.sync, self._counts, self._recover, setup.background
-        )
+        self._sync = setup.manifest.sync
+        if setup.manifest.script is not None:  # a merge of zero deltas must not erase the work that follows them
+            self._sync = replace(self._sync, carry_cap=math.inf)
+        self._executor = OrderExecutor(self.replica, port, self._sync, self._counts, self._recover, setup.background)
         if setup.checkpoint is None:
             for fragment, theta in enumerate(setup.theta):
                 self.replica.reset(fragment, theta)
@@ -620,7 +621,7 @@ class Learner:
         self._port.note("rollback", "the owner rolled the model back; unmerged work is discarded")
 
     def _carry_out(self, order: Order) -> None:
-        sync = self._setup.manifest.sync
+        sync = self._sync
         self._executor.finish()
         if isinstance(order, SampleOrder | CatchUpOrder):
             self._executor.run(order)

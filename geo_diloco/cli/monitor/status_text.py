@@ -56,7 +56,7 @@ def verdict_lines(health: Health) -> list[str]:
 
 def _plain_lines(status: RunStatus) -> list[str]:
     """Return the default, non-verbose details: progress, loss, amendments and learners."""
-    unit = "tokens" if status.is_language_model else "tokens or samples"
+    unit = status.unit if status.is_language_model or status.is_script_run else "tokens or samples"
     commits = "" if status.commits is None else f" in {status.commits:,} commits"
     lines = [*_title_lines(status), f"{status.tokens_total:,} {unit} merged{commits}", *_loss_lines(status)]
     lines += [
@@ -111,6 +111,9 @@ def _loss_lines(status: RunStatus, *, verbose: bool = False) -> list[str]:
     for each in status.heldout_sources[:32]:
         measured = "no held-out data" if each.loss is None else f"{each.loss:.4f}"
         lines.append(f"  {plain_text(each.name)} (weight {each.weight:.0%}): {measured}")
+    if reported := status.reported_values:
+        lines.append("reported by the learners (median):")
+        lines += [f"  {plain_text(name)}: {value:.4g}" for name, value in reported.items()]
     return lines + ([f"warning: {status.loss_warning[:400]}"] if status.loss_warning else [])
 
 
@@ -135,7 +138,7 @@ def _refused_lines(status: RunStatus) -> list[str]:
 
 def _lines(status: RunStatus) -> list[str]:
     lines = _title_lines(status)
-    counts = f"{status.tokens_total} tokens merged (average over fragments)"
+    counts = f"{status.tokens_total} {status.unit} merged (average over fragments)"
     counts = counts if status.commits is None else f"{status.commits} commits, {counts}"
     lines.append(f"term {status.term}, log entry {status.seq}: {counts}")
     if status.lineage:
@@ -322,7 +325,8 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
     for learner in status.learners:
         loss = "-" if learner.loss is None else f"{learner.loss:.4f}"
         loss += "" if learner.heldout is None else f", held-out {learner.heldout:.4f}"
-        pace = f"{learner.tokens_per_s:.0f} tokens/s, loss {loss}, {plain_text(learner.doing)}"
+        decimals = 2 if status.is_script_run else 0
+        pace = f"{learner.tokens_per_s:.{decimals}f} {status.unit}/s, loss {loss}, {plain_text(learner.doing)}"
         if status.relay is not None:
             pace += ", relayed" if learner.peer in status.relay.peers else ", direct"
         lines.append(

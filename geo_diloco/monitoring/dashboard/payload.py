@@ -11,7 +11,7 @@ SHOWN_FIELDS = {
     *("run", "name", "term", "served_by", "election", "finished", "progress", "commits", "tokens_total"),
     *("heldout", "curve", "rollback", "activity", "throughput", "schedule", "timeline", "rounds", "waiting"),
     *("epoch", "training", "learning_rate", "metrics", "is_language_model", "prompts", "answers"),
-    *("learners", "contributors", "standings", "collectors", "versions"),
+    *("learners", "contributors", "standings", "collectors", "versions", "reported", "is_script_run"),
 }
 """The page has no login, so fields are opt-in. Credentials and local paths are left out."""
 

@@ -80,18 +80,18 @@ def amend(
     """
     run = load_owned_run(where, key, contacts)
     try:
-        return asyncio.run(_amend(run, settings, wait=wait, limit_s=limit_s, may_eject=False))
+        return asyncio.run(amend_owned(run, settings, wait=wait, limit_s=limit_s, may_eject=False))
     except _WouldEject as warning:
         if not confirm(str(warning)):
             raise declined_error() from None
-    return asyncio.run(_amend(run, settings, wait=wait, limit_s=limit_s, may_eject=True))
+    return asyncio.run(amend_owned(run, settings, wait=wait, limit_s=limit_s, may_eject=True))
 
 
 class _WouldEject(Exception):
     """Ends the first attempt, because the syncer and the amendment's number may change while the owner decides."""
 
 
-async def _amend(
+async def amend_owned(
     run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s: float | None, may_eject: bool
 ) -> dict[str, Any]:
     _parse_settings(settings)

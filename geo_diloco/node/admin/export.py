@@ -38,6 +38,7 @@ from geo_diloco.node.host.registry import known_folders, record_export
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.node.host.weights import parameters_in_files
 from geo_diloco.node.startup.consent import is_trusted
+from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.storage.assets import file_ref
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
@@ -125,9 +126,15 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     """Return the tokens, losses and metrics of this model, as far as the folder knows them."""
     last = last_status(weights.folder)
     status = ended_status(manifest.run_id(), [weights.folder]) or stopped_status(weights.folder) or last
-    rows = [row for row in status.curve if row[1] <= weights.commit]
+    curve = status.curve or (status.reported.curve if status.reported else [])
+    rows = [row for row in curve if row[1] <= weights.commit]
     tokens = {row[1]: row[2] for row in rows} | {status.commits: status.tokens_total}
     found = _token_facts(weights.tokens or tokens.get(weights.commit), weights.tokens_discarded)
+    if manifest.script is not None:
+        reported = status.reported_values if status.commits == weights.commit else {}
+        if weights.heldout_loss is not None:
+            reported[selected_metric(manifest.script)] = signed(manifest.script, weights.heldout_loss)
+        return found | {"reported_metrics": reported}
     losses = [(commit, loss) for seq, commit, _, loss in rows if seq >= weights.rollback]
     if weights.heldout_loss is not None:
         losses.append((weights.commit, weights.heldout_loss))

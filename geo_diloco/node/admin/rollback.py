@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
-from geo_diloco.manifest import PeerId
+from geo_diloco.manifest import PeerId, ScriptSpec
 from geo_diloco.node.admin.locate import LocatedPeer
 from geo_diloco.node.admin.owner import (
     OwnedRun,
@@ -22,6 +22,7 @@ from geo_diloco.node.admin.owner import (
 )
 from geo_diloco.node.admin.stopped import folder_archive, last_known
 from geo_diloco.node.host.rundir import RunDir, is_held, read_manifest
+from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, best_snapshot
 from geo_diloco.runtime.wire.identity import Identity
@@ -43,19 +44,26 @@ def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
     Returns:
         One dict for each snapshot, oldest first, with its commit number (`snapshot`), its `heldout_loss` (None if not
         measured), the time `saved_at`, and whether it is the `best`. Weights that a rollback has discarded are never
-        the best, nor are those measured on other sequences than the newest snapshot.
+        the best, nor are those measured on other sequences than the newest snapshot. In a script run, `reported` maps
+        the selected metric to the value that the learners reported.
 
     Raises:
         RunDirError: The folder has no readable manifest.
     """
     folder = RunDir(Path(run_dir))
-    read_manifest(folder)
+    script = read_manifest(folder).script
     records = folder_archive(folder).records()
     best = best_snapshot(records)
     return [
-        {"snapshot": each.commit, "heldout_loss": each.loss, "saved_at": each.saved_at, "best": each is best}
+        {"snapshot": each.commit, **_measures(each.loss, script), "saved_at": each.saved_at, "best": each is best}
         for each in records
     ]
+
+
+def _measures(cost: float | None, script: ScriptSpec | None) -> dict[str, Any]:
+    if script is None:
+        return {"heldout_loss": cost}
+    return {"heldout_loss": None, "reported": {} if cost is None else {selected_metric(script): signed(script, cost)}}
 
 
 def rollback(
@@ -106,7 +114,9 @@ def rollback(
         asyncio.run(_cancel(run))
         return "the rollback is cancelled, and the run continues from its current weights"
     peer = Identity.load_or_create(folder.key if folder.key.exists() else folder.identity_key).peer_id
-    name = f"snapshot {record.commit}" + ("" if record.loss is None else f" (held-out loss {record.loss:.4f})")
+    name = f"snapshot {record.commit}"
+    if record.loss is not None:
+        name += f" ({selected_metric(manifest.script) or 'held-out loss'} {signed(manifest.script, record.loss):.4f})"
     pause = "Merging pauses while the standbys and learners download that model."
     if not confirm(f"{_position(folder)}The model goes back to {name}. All training since then is discarded. {pause}"):
         return "nothing is rolled back"

@@ -25,6 +25,7 @@ from geo_diloco.runtime.wire.status import (
     rule_infos,
     schedule_info,
     top_contributors,
+    with_reported,
 )
 
 
@@ -71,7 +72,7 @@ def stopped_status(folder: RunDir) -> RunStatus | None:
     opening = opened or (snapshot.opened if snapshot and snapshot.term == head.term else None)
     ages = {each.seq: each.age_s for each in current.timeline}
     tokens = whole.tokens_total() if whole else commit.tokens_total if commit else current.tokens_total
-    return RunStatus(
+    status = RunStatus(
         run=run,
         name=manifest.name,
         term=head.term,
@@ -95,3 +96,4 @@ def stopped_status(folder: RunDir) -> RunStatus | None:
         if whole
         else summary.rules,
     )
+    return with_reported(status, manifest.script, summary.reported_values)

@@ -31,6 +31,7 @@ from geo_diloco.node.host.hardware import pick_device
 from geo_diloco.node.host.weights import MappedWeights
 from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.effects import Audit, Evaluate
 from geo_diloco.protocol.events import Audited, Evaluated
 from geo_diloco.protocol.messages import completed_rollback, is_partly_restored
@@ -119,11 +120,12 @@ class EvaluationHandler:
 
     @property
     def _can_measure(self) -> bool:
-        return self._evaluator.can_measure(self._model)
+        return self._ctx.manifest.script is None and self._evaluator.can_measure(self._model)
 
     async def prepare(self) -> None:
         """Build the model, before merging needs the memory. Raises ModelError or ConfigError."""
-        await asyncio.get_running_loop().run_in_executor(self._foreground, self._build)
+        if self._ctx.manifest.script is None:  # only the learners can measure a script run
+            await asyncio.get_running_loop().run_in_executor(self._foreground, self._build)
 
     def _build(self) -> None:
         ctx = self._ctx
@@ -297,6 +299,9 @@ class EvaluationHandler:
     async def finish(self, driver: Driver, late: list[tuple[Seq, float]]) -> None:
         """Once the run has finished, add the first and final held-out losses to `late` if the chain lacks them."""
         ctx, ledger = self._ctx, driver.core.ledger
+        if ctx.manifest.script is not None:
+            await self._archive_by_metric(driver)
+            return
         if ledger.opened is None or ledger.opened.syncer != ctx.identity.peer_id:
             return
 
@@ -342,6 +347,8 @@ class EvaluationHandler:
     async def archive_periodically(self, driver: Driver) -> None:
         """Archive snapshots on a peer that gets no `Evaluate` effects. A standby measures its own weights."""
         core, run = driver.core, asyncio.get_running_loop().run_in_executor
+        if self._ctx.manifest.script is not None:
+            await self._follow_metric(driver)
         seen = -1
         while True:
             await asyncio.sleep(ARCHIVE_POLL_S)
@@ -361,6 +368,38 @@ class EvaluationHandler:
                 async with self._model_lock:
                     await run(self._background, self._archiver.offer, seen, None, map(thetas.pop, [0] * len(thetas)))
             thetas.clear()
+
+    async def _follow_metric(self, driver: Driver) -> None:
+        """Offer a script run's weights to the archive periodically, and whenever the chain records its metric."""
+        seen = driver.core.ledger.heldout[-1:]
+
+        def has_new_record() -> bool:
+            return driver.core.ledger.heldout[-1:] != seen
+
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ARCHIVE_POLL_S):
+                    await driver.wait_until(has_new_record)
+            seen = driver.core.ledger.heldout[-1:]
+            await self._archive_by_metric(driver)
+
+    async def _archive_by_metric(self, driver: Driver) -> None:
+        """Offer Theta to the archive, with the newest recorded cost unless that is more than a sweep old."""
+        async with self._model_lock:
+            await driver.wait_until(lambda: driver.core.state_ledger() is not None)
+            ledger = driver.core.state_ledger() or driver.core.ledger
+            cost = None
+            for seq, commits, _, recorded in loss_curve(ledger.heldout[-1:], ledger.totals):
+                if seq >= completed_rollback(ledger.heads) and ledger.num_commits - commits <= len(ledger.heads):
+                    cost = recorded
+            is_final = driver.core.ledger.finished is not None
+            if is_partly_restored(ledger.heads) or not self._archiver.wants(
+                ledger.num_commits, cost, is_final=is_final
+            ):
+                return
+            commit, thetas = await self._ctx.worker.call(self._thetas)
+            offer = partial(self._archiver.offer, commit, cost, map(thetas.pop, [0] * len(thetas)), is_final=is_final)
+            await asyncio.get_running_loop().run_in_executor(self._background, offer)
 
     def _thetas(self) -> Weights:
         outer, fragments = self._ctx.outer, [FragmentId(p) for p in range(self._ctx.layout.num_fragments)]

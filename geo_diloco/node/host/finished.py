@@ -28,6 +28,7 @@ from geo_diloco.runtime.wire.status import (
     rule_infos,
     schedule_info,
     top_contributors,
+    with_reported,
 )
 
 LATE_FILE = "heldout.json"
@@ -101,7 +102,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
     heldout = [*ledger.heldout, *sorted(row for row in late.items() if row[0] > measured)]
     ages = {each.seq: each.age_s for each in last.timeline}
     sites = {each.peer for each in last.learners if each.heldout is not None}
-    return RunStatus(
+    status = RunStatus(
         run=run,
         name=manifest.name,
         role="",
@@ -134,6 +135,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
         end_is_durable=last.finished,
         holds_model=folder.key.exists() or folder.state.is_dir(),
     )
+    return with_reported(status, manifest.script, last.reported_values)
 
 
 def whole_ledger(run: RunId, folder: RunDir, chain: Sequence[tuple[Digest, Entry]]) -> Ledger | None:

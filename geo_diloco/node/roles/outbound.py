@@ -35,12 +35,13 @@ from geo_diloco.node.startup.join import (
     reusable_blobs,
 )
 from geo_diloco.numerics.fragments import Layout, bytes_from_vector
+from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.effects import PersistAccounts, ReadyToLeave, TokensMerged
 from geo_diloco.protocol.events import Resumed, SnapshotLoaded, StartRequested, StopRequested
 from geo_diloco.protocol.messages import Snapshot, completed_rollback
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import snapshot_loaded_event, snapshots_in
-from geo_diloco.runtime.wire.status import RunStatus, schedule_info, with_code
+from geo_diloco.runtime.wire.status import RunStatus, schedule_info, with_code, with_reported
 from geo_diloco.tape import from_json, tokens_lost_after
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint, load_learner, remove_checkpoint_drafts
 from geo_diloco.training.lifecycle.control import TrainingControl, WorkDone
@@ -257,7 +258,9 @@ class OutboundNode(Node):
             fields |= {"step": training.step, "tokens": training.tokens, "loss": training.loss}
             fields |= {"state": self.control.state, "pause_reasons": list(self.control.pause_reasons)}
             fields |= {"tokens_merged": self.control.work.tokens_merged, "share": self.control.work.share}
-        return RunStatus(
+        if status.rules.script is not None:
+            fields["curve"] = loss_curve(status.heldout[-1:], status.totals)
+        run_status = RunStatus(
             role=status.role,
             term=status.term,
             seq=status.seq,
@@ -275,7 +278,8 @@ class OutboundNode(Node):
             schedule=schedule_info(status.rules),
             disk_full=self.ctx.store.why_full(),
             **fields,
-        ).to_json()
+        )
+        return with_reported(run_status, status.rules.script, {}).to_json()
 
 
 def _sweep(ctx: NodeContext, accounts: PersistAccounts | None, kept: Sequence[Snapshot]) -> None:

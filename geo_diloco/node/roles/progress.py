@@ -14,6 +14,7 @@ from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import text_of
 from geo_diloco.protocol.effects import TokensMerged
+from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.protocol.reasons import Reason, Why
 from geo_diloco.protocol.status import LearnerStatus, PeerStatus, Waiting
 from geo_diloco.runtime.driver import Driver
@@ -130,6 +131,8 @@ class ProgressLogger:
             return "; ".join(filter(None, parts))
         if status.training is not None:
             rounds = f"took part in {_plural(self.num_rounds, 'round')}"
+            if status.rules.script is not None and (reported := self._loss_text(status)):
+                run += f"; {reported}"
             return f"{self._training_text(status)}, {rounds}; {run}; {self._syncer_text(status)}"
         if not self._may_serve:
             return f"following; {run}; {self._syncer_text(status)}"
@@ -149,12 +152,14 @@ class ProgressLogger:
             where = f"the invite in {system.quote(str(invite))}" if invite.exists() else "an invite from the owner"
             return f"no learners are connected: they can join with {where}"
         rate = sum(each.tokens_per_s or 0 for each in connected)
-        return f"{_plural(len(connected), 'learner')}{f' at {rate} tokens/s' if rate else ''}"
+        return f"{_plural(len(connected), 'learner')}{f' at {rate} {_unit(status)}/s' if rate else ''}"
 
     def _loss_text(self, status: PeerStatus) -> str:
         """Describe the newest held-out loss, unless a rollback has discarded the weights that it measured."""
         rollback = max((head.rollback for head in self._driver.core.ledger.heads), default=0)
         is_current = status.heldout and status.heldout[-1][0] >= rollback
+        if is_current and (script := status.rules.script) is not None:
+            return f"learners report {selected_metric(script)} {signed(script, status.heldout[-1][1]):.4g}"
         return f"held-out loss {status.heldout[-1][1]:.4f}" if is_current else ""
 
     def _stall_text(self, status: PeerStatus) -> str:
@@ -169,7 +174,7 @@ class ProgressLogger:
         training = status.training
         assert training is not None
         loss = "" if training.loss is None else f", loss {training.loss:.4f}"
-        return f"step {training.step}{loss}, {training.tokens} tokens"
+        return f"step {training.step}{loss}, {training.tokens} {_unit(status)}"
 
     def _syncer_text(self, status: PeerStatus) -> str:
         opened = self._driver.core.election.opened
@@ -182,9 +187,11 @@ class ProgressLogger:
     def end_lines(self) -> list[str]:
         """Return a summary of the finished run, with the command that exports its model."""
         status = self._driver.core.status(self._driver.now())
-        merged = f"{_plural(status.num_commits, 'commit')}, {status.tokens_total:,} tokens merged"
+        merged = f"{_plural(status.num_commits, 'commit')}, {status.tokens_total:,} {_unit(status)} merged"
         parts = [f"the run is finished ({text_of(status.finished or '')}): {merged}"]
-        if status.heldout and (not status.totals or status.heldout[-1][0] >= status.totals[-1].seq):
+        if status.rules.script is not None:
+            parts += filter(None, [self._loss_text(status)])
+        elif status.heldout and (not status.totals or status.heldout[-1][0] >= status.totals[-1].seq):
             parts.append(f"final {self._loss_text(status)}")
         elif status.heldout:
             parts.append("the syncer is measuring the final held-out loss, which `geo-diloco status` will show")
@@ -196,6 +203,10 @@ class ProgressLogger:
                 "the model: run `geo-diloco export` on the syncer's machine, or on the invite while it serves",
             ]
         return [*parts, f"the model: geo-diloco export {system.quote(str(self._folder))} --to my-model"]
+
+
+def _unit(status: PeerStatus) -> str:
+    return "tokens" if status.rules.script is None else "samples"
 
 
 def _wait_text(waiting: Waiting) -> str:

@@ -20,8 +20,10 @@ from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.fragments import fragment_digest
 from geo_diloco.protocol.amendments import amended_at
+from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.events import RollbackAsked
 from geo_diloco.protocol.messages import BlobRef, completed_rollback, is_partly_restored
+from geo_diloco.protocol.metrics import cost_trend, selected_metric, signed
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, ArchivedSnapshot, SnapshotArchive
 from geo_diloco.runtime.storage.disk import StoreFullError
@@ -67,6 +69,12 @@ class RollbackHandler:
         """
         core = self._driver.core
         since = max(self.completed, amended_at(core.ledger.amended).get("sequences", 0))
+        if (script := self._ctx.manifest.script) is not None:
+            trend = cost_trend([cost for seq, *_, cost in loss_curve(core.ledger.heldout, ()) if seq >= self.completed])
+            if trend is None or trend.state != "rising":
+                return ""
+            change = f"from {signed(script, trend.before):.4g} to {signed(script, trend.after):.4g}"
+            return f"the {selected_metric(script)} that learners report got worse, {change}"
         if core.serves and self._has_diverged():
             return "the held-out loss is not finite"
         return describe_jump([loss for seq, loss in core.ledger.heldout if seq >= since])

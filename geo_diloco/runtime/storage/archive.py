@@ -38,7 +38,7 @@ class ArchivedSnapshot:
 
     commit: int
     loss: float | None
-    """Held-out loss of exactly these weights; None if they were not measured."""
+    """Held-out loss of exactly these weights, or the cost of a script run's metric; None if they were not measured."""
     saved_at: float
     """Unix time."""
     periodic: bool

@@ -19,12 +19,13 @@ from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, Strict, Vali
 from geo_diloco.common.observability import Counters
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import RemoteProtocolError
-from geo_diloco.manifest import RunRules
+from geo_diloco.manifest import RunRules, ScriptSpec
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.amendments import AMENDABLE, SECTIONS, Amended, amended_at
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.events import Contributor
 from geo_diloco.protocol.learner.uplink import codec_text
+from geo_diloco.protocol.metrics import METRICS_MAX, NAME_CHARACTERS_MAX, selected_metric, signed
 from geo_diloco.protocol.reasons import Text, Why, code_of
 from geo_diloco.protocol.status import (
     Damage,
@@ -41,6 +42,8 @@ from geo_diloco.runtime.wire.plan_text import plan_fields
 
 ROUNDS_SHOWN = 12
 CONTRIBUTORS_SHOWN = 1024
+COARSE_RATE = 10
+"""Below this many tokens per second, the core's integer average is too coarse to show."""
 _AS_LIST = PlainSerializer(list, return_type=list)
 RankRow = Annotated[tuple[int, int, int], Strict(False), _AS_LIST]
 """Lineage, term, seq."""
@@ -375,6 +378,15 @@ class AnswersInfo(_StatusModel):
     texts: list[str] = []
 
 
+class ReportedInfo(_StatusModel):
+    """The metrics that the learners' scripts report, as medians over the learners. Nobody verifies them."""
+
+    selected: str = ""  # the metric by which the run is judged
+    maximize: bool = False
+    curve: list[CurveRow] = []  # with the selected metric in place of the loss
+    latest: dict[str, float] = {}  # known only to the syncer
+
+
 def epoch_of(tokens_total: int, epoch_tokens: int) -> float | None:
     return round(tokens_total / epoch_tokens, 4) if epoch_tokens else None
 
@@ -397,6 +409,8 @@ class RunStatus(_StatusModel):
     heldout_sources: list[SourceLoss] = []  # measured by this peer
     metrics: dict[str, float] = {}  # the model's own named measures, as this peer last took them
     is_language_model: bool = True  # otherwise "tokens" are samples, and losses are not per token
+    is_script_run: bool = False
+    reported: ReportedInfo | None = None
     prompts: list[str] = []
     answers: list[AnswersInfo] = []  # this peer's first and newest few
     training: list[TrainingRow] = []  # while this peer was the syncer
@@ -471,6 +485,20 @@ class RunStatus(_StatusModel):
         """The newest held-out loss, or None if there is none or a rollback has discarded the weights it measured."""
         return self.heldout[-1][1] if self.heldout and self.heldout[-1][0] >= self.rollback else None
 
+    @property
+    def unit(self) -> str:
+        """What the run's token counts count."""
+        return "samples" if self.is_script_run else "tokens"
+
+    @property
+    def reported_values(self) -> dict[str, float]:
+        """A bounded table of the reported metrics. The selected one is first, and as the chain last recorded it."""
+        reported = self.reported or ReportedInfo()
+        is_current = reported.curve and reported.curve[-1][0] >= self.rollback
+        recorded = {reported.selected: reported.curve[-1][3]} if is_current else {}
+        rows = list((recorded | reported.latest | recorded).items())[:METRICS_MAX]
+        return {name[:NAME_CHARACTERS_MAX]: value for name, value in rows}
+
     @classmethod
     def parse(cls, data: Mapping[str, Any], required: Collection[str] = ()) -> RunStatus:
         """Read a peer's status. Raises RemoteProtocolError if a key in `required` is missing or malformed.
@@ -496,6 +524,20 @@ class RunStatus(_StatusModel):
         return data
 
 
+def with_reported(status: RunStatus, script: ScriptSpec | None, latest: Mapping[str, float]) -> RunStatus:
+    """Add the learners' metrics. In a script run, the chain's records are the selected metric, not held-out losses."""
+    if script is None:
+        return status.model_copy(update={"reported": ReportedInfo(latest=dict(latest))}) if latest else status
+    reported = ReportedInfo(
+        selected=selected_metric(script),
+        maximize=bool(script.maximize),
+        curve=[(seq, commits, tokens, signed(script, cost)) for seq, commits, tokens, cost in status.curve],
+        latest=dict(latest),
+    )
+    cleared: dict[str, Any] = {"heldout": [], "curve": [], "learning_rate": None, "is_language_model": False}
+    return status.model_copy(update=cleared | {"is_script_run": True, "reported": reported})
+
+
 def build_status(
     core: PeerStatus,
     counters: Counters,
@@ -512,7 +554,7 @@ def build_status(
     assert fields.keys() <= RunStatus.model_fields.keys(), "declare new fields in RunStatus"
     merged, present = {each.peer: each for each in core.contributors}, {each.peer for each in core.learners}
     exact, ages = {each.seq: each for each in core.rounds}, commit_ages or {}
-    return RunStatus(
+    status = RunStatus(
         role=core.role,
         branch=core.branch,
         lineage=core.lineage,
@@ -553,6 +595,7 @@ def build_status(
         damage=None if core.damage is None else _damage(core.damage),
         **fields,
     )
+    return with_reported(status, core.rules.script, dict(core.metrics))
 
 
 def _bottleneck(core: PeerStatus, limits: Mapping[str, int]) -> BottleneckInfo | None:
@@ -636,10 +679,16 @@ def _served_by(election: ElectionStatus) -> SyncerInfo | None:
     return SyncerInfo(peer=election.syncer[0], address=election.syncer[1])
 
 
+def _is_stepping(learner: LearnerStatus) -> bool:
+    return learner.doing.code in (Why.TRAINING.name, Why.UPLOADING.name)
+
+
 def _learner(learner: LearnerStatus, merged: Contributor | None) -> LearnerInfo:
     rate = float(learner.tokens_per_s or 0)
     if learner.tokens_per_s is None and learner.step and learner.step_time_us:  # no average yet: use the last step
         rate = round(learner.tokens / learner.step * 1e6 / learner.step_time_us, 1)
+    elif rate < COARSE_RATE and learner.step_tokens and learner.step_time_us and _is_stepping(learner):
+        rate = min(rate + 1, round(learner.step_tokens * 1e6 / learner.step_time_us, 3))
     copied = ("peer", "host", "connected", "step", "tokens", "loss", "upload_bytes_per_s")
     return LearnerInfo(
         tokens_merged=merged.tokens if merged else 0,

@@ -24,7 +24,7 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
     header = ModelCardData(
         base_model=base,
         library_name="peft" if is_adapter else "transformers" if has_config else None,
-        pipeline_tag="text-generation" if spec.factory is None else None,
+        pipeline_tag="text-generation" if _is_built_causal(manifest, model) else None,
         tags=["geo_diloco", *["lora"] * is_adapter],
     )
     unit = "samples" if manifest.data.own == "script" else "tokens"
@@ -32,6 +32,7 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
     summary = "This model was trained with geo_diloco."
     if not is_trained:
         summary = "These are the initial weights of a geo_diloco run. They hold none of its training."
+    reported = facts.get("reported_metrics", {})
     rows = {
         "Base model": base and f"{_text(base)}, revision {_text(spec.revision)}",
         "Method": f"LoRA of rank {spec.lora.rank}" if spec.lora else "All weights",
@@ -39,6 +40,7 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         "Untrained": _unmerged_text(facts) if is_trained else None,
         "Held-out loss": _loss_text(facts),
         **{_text(name): f"{value:.4g}" for name, value in facts.get("metrics", {}).items()},
+        **{f"{_text(name)}, as learners reported it": f"{value:.4g}" for name, value in reported.items()},
         "Needs": _version_text(facts),
         "Run": f"`{manifest.run_id()}`" + (f", commit {facts['commit']}" if "commit" in facts else ""),
     }
@@ -48,6 +50,13 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         f"---\n{header.to_yaml()}\n---\n\n# {_text(manifest.name)}\n\n{summary}\n\n"
         f"| Training | |\n|---|---|\n{table}\n\n## Use\n\n```python\n{code}\n```\n"
     )
+
+
+def _is_built_causal(manifest: RunManifest, model: Any) -> bool:
+    """Return whether the manifest describes a causal language model. A script run's may have any head."""
+    if manifest.script is None:
+        return manifest.model.factory is None
+    return type(model).__name__.endswith(("ForCausalLM", "LMHeadModel"))
 
 
 def _text(value: object) -> str:
@@ -102,7 +111,7 @@ def _factory_code(manifest: RunManifest) -> list[str]:
 
 def _loading_code(manifest: RunManifest, folder: Path, model: Any) -> list[str]:
     spec, imports, lines = manifest.model, {"transformers"}, []
-    is_language = spec.factory is None or type(model).__name__.endswith(("ForCausalLM", "LMHeadModel"))
+    is_language = _is_built_causal(manifest, model) or type(model).__name__.endswith(("ForCausalLM", "LMHeadModel"))
     loader = auto_class(model.config).__name__ if is_language else type(model).__name__
     if (folder / "adapter_config.json").exists():
         imports.add("peft")

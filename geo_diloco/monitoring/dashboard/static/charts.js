@@ -1,6 +1,6 @@
 // Draw the charts. Plotly interprets markup in labels, so it is given numbers but never a string from a peer.
 
-import { byId, compact, decimal, fill, integer } from "./text.js";
+import { byId, compact, decimal, fill, integer, significant, unitOf } from "./text.js";
 
 const CONFIG = { displayModeBar: false, showSendToCloud: false, showTips: false, responsive: true };
 const ROUNDS_SHOWN = 32;
@@ -9,8 +9,9 @@ const color = (name) => getComputedStyle(document.documentElement).getPropertyVa
 
 export function showCharts(status, isStale, isStalled) {
   const origin = status.finished || isStale ? "before the last status" : "ago";
-  showLoss(status);
-  showTraining(status);
+  if (status.is_script_run && status.reported) showSelected(status.reported);
+  else showLoss(status);
+  showTraining(status, unitOf(status));
   showThroughput(status, origin, isStale, isStalled);
   showRounds(status, origin);
 }
@@ -72,9 +73,21 @@ function showLoss({ curve, heldout, rollback, learners, tokens_total: total, is_
   });
 }
 
-function showTraining({ training }) {
+function showSelected({ selected, maximize, curve }) {
+  fill("loss-title", selected || "Selected metric");
+  if (!curve.length) return plot("loss", selected ? "No learner has reported it." : "The run has none.");
+  const points = curve.map((row) => row.slice(2));
+  const start = byId("recent").checked ? points.at(-1)[0] / 2 : 0;
+  const range = `first ${significant(points[0][1])}, latest ${significant(points.at(-1)[1])}`;
+  const description = `Median of what the learners report: ${range}. ${maximize ? "Higher" : "Lower"} is better.`;
+  plot("loss", description, [line(points.filter(([x]) => x >= start), "%{y:.4~g}")], {
+    xaxis: { ...title("Samples"), rangemode: "nonnegative" },
+  });
+}
+
+function showTraining({ training }, unit) {
   const missing = "This peer has recorded none as the syncer.";
-  const xaxis = { ...title("Tokens"), rangemode: "nonnegative" };
+  const xaxis = { ...title(unit), rangemode: "nonnegative" };
   const [losses, rates] = [1, 2].map((column) => training.length && [line(training.map((row) => [row[0], row[column]]), "%{y:.4~g}")]);
   plot("training", losses ? `Mean over the learners: latest ${decimal(training.at(-1)[1])}.` : missing, losses, { xaxis });
   plot("schedule", rates ? "The run's schedule, without each learner's warm-up." : missing, rates, {
@@ -83,15 +96,17 @@ function showTraining({ training }) {
   });
 }
 
-function showThroughput({ throughput, finished, activity }, origin, isStale, isStalled) {
+function showThroughput(status, origin, isStale, isStalled) {
+  const { throughput, finished, activity } = status;
+  const work = unitOf(status).toLowerCase();
   if (!throughput.length) {
     return plot("throughput", finished || isStale ? "This peer did not record the throughput." : "No measurement yet.");
   }
   const [unit, xaxis] = timeAxis(throughput[0][0], origin);
   const rows = isStalled ? [...throughput, [0, 0]] : throughput; // the verdict is ahead of the averages
-  const trace = line(rows.map(([age, rate]) => [age / unit, rate]), "%{y:,.0f} tokens/s");
+  const trace = line(rows.map(([age, rate]) => [age / unit, rate]), `%{y:,.4~r} ${work}/s`);
   const peak = Math.max(...trace.y, finished || isStale ? 0 : (activity?.tokens_per_s ?? 0));
-  const description = `Merged tokens per second in each interval. The peak is ${compact(peak)}.`;
+  const description = `Merged ${work} per second in each interval. The peak is ${compact(peak)}.`;
   trace.line.shape = "vh"; // each rate is the average since the previous point
   trace.mode = rows.length > 1 ? "lines" : "markers";
   plot("throughput", description, [{ ...trace, fill: "tozeroy", fillcolor: `${color("accent")}22` }], {

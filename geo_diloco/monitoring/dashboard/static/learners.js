@@ -1,6 +1,6 @@
 // The table of learners. It holds one page of rows, however large the run is.
 
-import { bitRate, byId, compact, decimal, element, fill, integer, note, percent, shortId } from "./text.js";
+import { bitRate, byId, compact, decimal, element, fill, integer, note, percent, shortId, unitOf } from "./text.js";
 
 const PAGE_SIZE = 10;
 const CONTRIBUTORS_MAX = 1024; // a status omits former learners beyond this number
@@ -13,7 +13,7 @@ const COLUMNS = [
   ["share", "Contribution", (row) => [
     element("progress", { value: row.share, "aria-hidden": true }),
     percent(row.share),
-    note(`${compact(row.tokens_merged)} tokens`),
+    note(`${compact(row.tokens_merged)} ${view.unit.toLowerCase()}`),
   ]],
   ["state", "State", (row) => [element("p", { class: "detail", "data-tone": row.tone }, row.state), detail(row.reason)]],
   ["rounds", "Rounds", (row) => [integer(row.rounds)]],
@@ -23,7 +23,7 @@ const COLUMNS = [
   ["upload_bytes_per_s", "Uplink", (row) => [bitRate(row.upload_bytes_per_s), detail(row.uplink)]],
 ];
 const collator = new Intl.Collator(undefined, { numeric: true });
-const view = { rows: [], empty: "", key: "share", descending: true, page: 0 };
+const view = { rows: [], empty: "", unit: "Tokens", key: "share", descending: true, page: 0 };
 
 export function showLearners(status, isStale) {
   const peers = [...status.learners, ...status.contributors];
@@ -36,6 +36,9 @@ export function showLearners(status, isStale) {
     name: each.host || shortId(each.peer),
     share: each.tokens_merged / total,
   }));
+  view.unit = unitOf(status);
+  const rateColumn = COLUMNS.findIndex(([key]) => key === "tokens_per_s");
+  byId("columns").children[rateColumn].querySelector("button").textContent = `${view.unit}/s`;
   view.empty = status.tokens_total ? "This peer has no list of learners." : "No learner has joined.";
   draw();
 }

@@ -3,7 +3,8 @@
 import { showCharts } from "./charts.js";
 import { showLearners } from "./learners.js";
 import {
-  NONE, byId, compact, decimal, duration, element, fill, integer, note, percent, plain, sentence, shortId, withCode,
+  NONE, byId, compact, decimal, duration, element, fill, integer, note, percent, plain, sentence, shortId, significant,
+  unitOf, withCode,
 } from "./text.js";
 
 const POLL_MS = 2000;
@@ -11,6 +12,7 @@ const RETRY_MS = 500;
 const TIMEOUT_MS = 15000;
 const PEERS_SHOWN = 12;
 const MEASURES_SHOWN = 16;
+const REPORTED_SHOWN = 64;
 const STATES = {
   connecting: ["Connecting", ""],
   starting: ["Starting", "info", "Training has not begun."],
@@ -28,6 +30,12 @@ const TRENDS = {
   flat: ["Loss is flat", "warn", "Loss levelled off"],
   rising: ["Loss is rising", "bad", "Loss rose"],
   unknown: ["Not known yet", "", "Unknown"],
+};
+const METRIC_TRENDS = {
+  ...TRENDS,
+  improving: ["Improving", "good", "Improved"],
+  flat: ["No clear change", "", "No clear change"],
+  rising: ["Getting worse", "bad", "Got worse"],
 };
 const EXPORT_HINT = "Save the model with `geo-diloco export RUN_DIR --to my-model`.";
 const OFFLINE = {
@@ -64,7 +72,7 @@ function showHealth({ state, summary, problems }) {
 }
 
 function showProgress(status, { state, learning, eta_s: eta, eta_text: etaText }, isStale) {
-  const [present, tone, past] = TRENDS[learning.state];
+  const [present, tone, past] = (status.is_script_run ? METRIC_TRENDS : TRENDS)[learning.state];
   const isHalted = isStale || state === "stalled"; // an earlier fall is no good news now
   answer("trend", status.finished || isHalted ? past : present, isHalted && tone === "good" ? "" : tone);
   fill("trend-text", sentence(learning.text));
@@ -76,6 +84,9 @@ function showProgress(status, { state, learning, eta_s: eta, eta_text: etaText }
   byId("progress").hidden = !status.progress;
   byId("progress").value = status.progress ?? 0;
   const isLive = !status.finished && !isStale;
+  fill("tokens-title", `${unitOf(status)} merged`);
+  fill("rate-title", `Average ${unitOf(status).toLowerCase()}/s`);
+  byId("learning-rate-card").hidden = byId("schedule-card").hidden = status.is_script_run;
   fill("tokens", compact(status.tokens_total));
   fill("epoch", status.epoch?.toFixed(2) ?? NONE);
   byId("epoch-card").hidden = status.epoch == null;
@@ -85,6 +96,12 @@ function showProgress(status, { state, learning, eta_s: eta, eta_text: etaText }
   fill("commits", integer(status.commits));
   fill("rate", isLive ? compact(state === "stalled" ? 0 : status.activity?.tokens_per_s) : NONE);
   fill("connected", isLive ? integer(status.learners.filter((each) => each.connected).length) : NONE);
+}
+
+function showReported({ reported }) {
+  const rows = Object.entries(reported?.latest ?? {}).slice(0, REPORTED_SHOWN);
+  fill("reported", ...rows.map(([name, value]) => element("tr", {}, element("td", {}, name), element("td", {}, significant(value)))));
+  byId("reported-card").hidden = !rows.length;
 }
 
 function showMeasures({ metrics, prompts, answers }) {
@@ -169,6 +186,7 @@ function show() {
   showElection(status, latest.health.failover, isStale);
   showLearners(status, isStale);
   showMeasures(status);
+  showReported(status);
   fill("waiting", ...status.waiting.map((each) => element("li", {}, `Fragment ${each.fragment}: ${each.reason}`)));
   byId("waits").hidden = status.finished || !status.waiting.length;
   showCharts(status, isStale, latest.health.state === "stalled");

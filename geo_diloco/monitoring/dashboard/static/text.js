@@ -10,6 +10,8 @@ const formatter = (options) => {
 export const integer = formatter({ maximumFractionDigits: 0 });
 export const compact = formatter({ notation: "compact", maximumSignificantDigits: 3 });
 export const decimal = formatter({ minimumFractionDigits: 3, maximumFractionDigits: 3 });
+export const significant = formatter({ maximumSignificantDigits: 4 });
+export const unitOf = (status) => (status.is_script_run ? "Samples" : "Tokens");
 export const percent = formatter({ style: "percent", maximumFractionDigits: 1 });
 export const shortId = (id) => id.slice(0, 8);
 export const sentence = (text) => text && text[0].toUpperCase() + text.slice(1).replace(/\.?$/, ".");
