@@ -30,7 +30,7 @@ from geo_diloco.protocol.messages import FailureCause as FailureCause
 from geo_diloco.protocol.messages import Merged as Merged
 from geo_diloco.protocol.messages import MergeFailed as MergeFailed
 from geo_diloco.protocol.metrics import MetricValue
-from geo_diloco.protocol.plan import FleetPlan, Workload
+from geo_diloco.protocol.plan import DeclaredWork, FleetPlan
 
 # ---- events: everyone --------------------------------------------------------------------------------------------
 
@@ -462,7 +462,7 @@ class StepDone:
 class WorkloadDeclared:
     """The learner's script stated the size of its data and of its steps."""
 
-    workload: Workload
+    workload: DeclaredWork
 
 
 @dataclass(frozen=True, slots=True)

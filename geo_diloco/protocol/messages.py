@@ -29,7 +29,7 @@ from geo_diloco.manifest import (
 from geo_diloco.protocol.amendments import Amended, Changes, Stretch
 from geo_diloco.protocol.ballots import Ballot, Elector, Opened, SignedVote
 from geo_diloco.protocol.metrics import MetricValue
-from geo_diloco.protocol.plan import FleetPlan, Workload
+from geo_diloco.protocol.plan import DeclaredWork, FleetPlan
 from geo_diloco.protocol.reasons import Text
 
 
@@ -433,7 +433,7 @@ class Progress:
     """Set if the sender's `Hello` said that it obeys limits."""
     download_bytes_per_s: int = field(default=0, metadata=OPTIONAL, repr=False)
     """The rate of the latest update's download; 0 if unknown, or if the syncer is older than version 0.6.0."""
-    workload: Workload | None = field(default=None, metadata=OPTIONAL, repr=False)
+    workload: DeclaredWork | None = field(default=None, metadata=OPTIONAL, repr=False)
     """Set in a script run, once the script has declared it."""
     metrics: tuple[MetricValue, ...] = field(default=(), metadata=OPTIONAL, repr=False)
     """What the script has logged since the last report. Empty if the syncer is older than version 0.6.0."""

@@ -17,7 +17,7 @@ SAMPLES_MAX = 1 << 48
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Workload:
+class DeclaredWork:
     """What a learner's script would train alone, in samples. A number that the script does not know is 0."""
 
     rows: int

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from geo_diloco.errors import ModelError, UserError
-from geo_diloco.manifest import FragmentId, RunManifest
+from geo_diloco.manifest import FragmentId, RunManifest, SyncSpec
 from geo_diloco.numerics.fragments import BYTES_PER_ELEMENT, Layout
 from geo_diloco.protocol.events import (
     LimitLifted,
@@ -35,7 +35,7 @@ from geo_diloco.protocol.events import (
     WorkloadDeclared,
 )
 from geo_diloco.protocol.metrics import selected_metric
-from geo_diloco.protocol.plan import SAMPLES_MAX, Workload
+from geo_diloco.protocol.plan import SAMPLES_MAX, DeclaredWork
 from geo_diloco.protocol.schedule import lockstep_duties
 from geo_diloco.training.checkpoint.saving import Stateful
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
@@ -173,16 +173,10 @@ class Learner:
         self._num_saves = self._extensions = 0
         self._buffer_watch = FixedBufferWatch(model, setup.layout)
         self._guard = DivergenceGuard(self.state.find_nonfinite, setup.manifest)
-        self._sync = setup.manifest.sync
-        if setup.manifest.script is not None:  # a merge of zero deltas must not erase the work that follows them
-            self._sync = replace(self._sync, carry_cap=math.inf)
+        self._sync = _adoption_settings(setup.manifest)
         self._executor = OrderExecutor(self.replica, port, self._sync, self._counts, self._recover, setup.background)
-        if setup.checkpoint is None:
-            for fragment, theta in enumerate(setup.theta):
-                self.replica.reset(fragment, theta)
-            self._warm_from: int | None = self.num_steps
-        else:
-            self._restore(setup.checkpoint)
+        self._warm_from: int | None = self.num_steps
+        self._load(setup)
         if sets_learning_rate:
             self.state.start_schedule(self._rate_factor())
         self._step_started_at = setup.clock()
@@ -361,7 +355,7 @@ class Learner:
             rows, samples, step_samples = (
                 int(max(0, min(each, SAMPLES_MAX))) for each in (rows, samples, step_samples)
             )
-            self._port.send(WorkloadDeclared(Workload(rows=rows, samples=samples, step_samples=step_samples)))
+            self._port.send(WorkloadDeclared(DeclaredWork(rows=rows, samples=samples, step_samples=step_samples)))
 
     @property
     def progress(self) -> float:
@@ -545,6 +539,13 @@ class Learner:
     def _state_bytes(self) -> int:
         return self.state.checkpoint_bytes() + BYTES_PER_ELEMENT * sum(self.replica.layout.num_elements)
 
+    def _load(self, setup: LearnerSetup) -> None:
+        if setup.checkpoint is None:
+            for fragment, theta in enumerate(setup.theta):
+                self.replica.reset(fragment, theta)
+        else:
+            self._restore(setup.checkpoint)
+
     def _restore(self, checkpoint: LearnerCheckpoint) -> None:
         layout, extra = self.replica.layout, checkpoint.extra
         if extra.get("layout") != layout.digest:
@@ -714,6 +715,11 @@ class Learner:
         if self._first_step:
             text += "; a scheduler resumes only if it is passed to learner.register_scheduler"
         self._port.note("schedule", text)
+
+
+def _adoption_settings(manifest: RunManifest) -> SyncSpec:
+    """Lift a script run's carry cap, under which a merge of zero deltas would erase the work that follows them."""
+    return manifest.sync if manifest.script is None else replace(manifest.sync, carry_cap=math.inf)
 
 
 def save_interval_s(pause_s: float) -> float:

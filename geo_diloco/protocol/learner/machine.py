@@ -68,7 +68,7 @@ from geo_diloco.protocol.messages import (
     Welcome,
 )
 from geo_diloco.protocol.metrics import MetricValue, selected_metric, update_metrics
-from geo_diloco.protocol.plan import Workload
+from geo_diloco.protocol.plan import DeclaredWork
 from geo_diloco.protocol.reasons import Text, Why, all_of, code_of
 from geo_diloco.protocol.schedule import PROGRESS_MS, progress_due_ms
 from geo_diloco.protocol.shares.holder import ShareHolder
@@ -117,7 +117,7 @@ class LearnerMachine:
         self._step_time_us = 0
         self._loss: float | None = None
         self._heldout: tuple[float, float] | None = None
-        self._workload: Workload | None = None
+        self._workload: DeclaredWork | None = None
         self._unsent_metrics: dict[str, float] = {}
         self._progress_at: MonoMs | None = None
         self._progress_ms = PROGRESS_MS

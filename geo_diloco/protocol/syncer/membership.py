@@ -19,7 +19,7 @@ from typing import NamedTuple
 from geo_diloco.manifest import BootId, FragmentId, MonoMs, PeerId, Seq
 from geo_diloco.protocol.chain.plausibility import Pace
 from geo_diloco.protocol.messages import Activity, Allotment, Backlog, Commit, Hello, Progress, TrainingLimit
-from geo_diloco.protocol.plan import Workload
+from geo_diloco.protocol.plan import DeclaredWork
 from geo_diloco.protocol.reasons import Reason, Text
 from geo_diloco.protocol.schedule import MICRO, live_for_ms, moving_average
 from geo_diloco.protocol.status import LearnerStatus
@@ -99,7 +99,7 @@ class Member:
     """The learner's merged work that `backlog` may still include."""
     missed_closing: bool = False
     """Whether a closing round waited for the learner in vain. Its backlog is then ignored until it delivers."""
-    workload: Workload | None = None
+    workload: DeclaredWork | None = None
     metrics: dict[str, float] = field(default_factory=dict)
     """The latest value of each metric that the learner's script reports."""
     new_scores: deque[float] = field(default_factory=lambda: deque(maxlen=SCORES_MAX))

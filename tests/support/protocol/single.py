@@ -14,6 +14,7 @@ from geo_diloco.manifest import (
     OuterSpec,
     PeerId,
     RunRules,
+    ScriptSpec,
     Seq,
     StopSpec,
     SyncSpec,
@@ -191,8 +192,10 @@ class Syncing(Single):
         record: VoteRecord | None = None,
         tokens_per_step: int = 0,
         outer: OuterSpec | None = None,
+        script: ScriptSpec | None = None,
     ) -> None:
         rules = RunRules(
+            script=script,
             sync=sync,
             outer=outer or OuterSpec(),
             stop=stop or StopSpec(),
@@ -228,9 +231,10 @@ class Syncing(Single):
         *,
         tokens_per_step: int = 0,
         outer: OuterSpec | None = None,
+        script: ScriptSpec | None = None,
     ) -> Syncing:
         """Found a run, and keep the resulting effects in `effects`."""
-        syncing = cls(sync, stop, tokens_per_step=tokens_per_step, outer=outer)
+        syncing = cls(sync, stop, tokens_per_step=tokens_per_step, outer=outer, script=script)
         theta = tuple(fake_digest("theta", p, 0) for p in range(2))
         momentum = tuple(fake_digest("momentum", p, 0) for p in range(2))
         syncing.effects = syncing.give(FoundRun(theta, momentum, (100, 300), LAYOUT))

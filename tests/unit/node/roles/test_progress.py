@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from geo_diloco.common.observability import EventLog
-from geo_diloco.manifest import FragmentId, PeerId, Version
+from geo_diloco.manifest import FragmentId, PeerId, RunRules, Version
 from geo_diloco.node.roles.progress import EVERY_S, FIRST_S, NAMED_MAX, ProgressLogger
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.reasons import Why
@@ -39,6 +39,7 @@ class Peer:
             "progress": 0.25,
             "num_commits": 0,
             "tokens_total": 4096,
+            "rules": RunRules(),
             "finished": None,
             "heldout": ((7, 2.5),),
             "totals": (),
