@@ -137,37 +137,16 @@ def init(
     With --model, --data, --learners or a link's rate, choose settings to suit them and print what each role needs.
     Otherwise write a commented template that trains 0.2 million parameters on Python's source code for ten minutes.
     """
-    from geo_diloco.config import manifest_template
-
     _check_path(path, force=force)
     if sum(map(bool, (model, from_run, factory))) > 1:
         raise ConfigError("--model, --from and --factory each name the model; give one of them")
-    _given("--script", script=script or None, maximize=maximize, minimize=minimize, labels=labels)
+    goal = _script_keys(script, maximize, minimize, labels)
     if script:
-        _check_script_flags(
-            maximize,
-            minimize,
-            data=data or None,
-            own_data=own_data or None,
-            from_scratch=from_scratch or None,
-            device=device,
-            learning_rate=learning_rate,
-            sequence_length=sequence_length,
-            learners=learners,
-            syncer_link=syncer_link,
-            uplink=uplink,
-            step_seconds=step_seconds,
-        )
-    if from_run:
-        model = str(_model_of_run(from_run, path))
-    model_keys = _given(
-        "--model",
-        pretrained=model,
-        from_scratch=from_scratch or None,
-        revision=revision,
-        lora={} if lora else None,
-        labels=None if labels is None else [label.strip() for label in labels.split(",")],
-    )
+        _refuse_with_script(data=data, own_data=own_data, from_scratch=from_scratch, learning_rate=learning_rate)
+        _refuse_with_script(device=device, sequence_length=sequence_length)
+        _refuse_with_script(learners=learners, syncer_link=syncer_link, uplink=uplink, step_seconds=step_seconds)
+    model = str(_model_of_run(from_run, path)) if from_run else model
+    model_keys = _model_keys(model, revision, labels, from_scratch=from_scratch, lora=lora)
     columns = {"messages_field": messages_field, "prompt_field": prompt_field, "answer_field": answer_field}
     formats: dict[str, Any] = {"text_field": text_field, "encoding": encoding, "token_dtype": token_dtype, **columns}
     choices = {"weight": weight or None, "keep_rows": keep_rows or None, "ignore_field": ignore_field or None}
@@ -175,37 +154,71 @@ def init(
     formats |= {"keep_rows": keep_rows or None, "ignored_fields": ignore_field or None}
     data_keys = _data_keys([data] if isinstance(data, str) else data, weight, formats, chat_template, train_on)
     wishes = _checked_overrides(epochs=epochs, learning_rate=learning_rate, sequence_length=sequence_length)
-    text, summary, fleet = manifest_template(), "", _fleet_flags(learners, syncer_link, uplink, step_seconds)
-    is_fitted = not (factory or script) and (model_keys or data_keys or device or fleet.is_given or wishes or own_data)
-    on_gpu = bool(is_fitted) and (device == "cuda" if device else _ask_for_gpus())
-    with keep_talking("reading the model and the data"):
-        if script:
-            from geo_diloco.cli.init_script import script_manifest
-
-            goal = {"maximize": maximize or "", "minimize": minimize or "", **wishes}
-            text, summary = script_manifest({"factory": factory} if factory else model_keys, goal)
-        elif factory:
-            if data or own_data or fleet.is_given or device or wishes.keys() - {"learning_rate"}:
-                raise ConfigError(
-                    "--factory: your script has the data and device; of the other flags, only --learning-rate applies"
-                )
-            text, summary = _factory_manifest(factory, learning_rate)
-        elif is_fitted:
-            wishes |= {"has_weights": bool(weight), "own_data": own_data, "learners": learners or 1}
-            text, summary = _fitted_manifest(model_keys, data_keys, wishes, on_gpu, fleet, private=private)
+    fleet = _fleet_flags(learners, syncer_link, uplink, step_seconds)
+    if script:
+        text, summary = _script_manifest({"factory": factory} if factory else model_keys, goal | wishes)
+    elif factory:
+        text, summary = _factory_manifest(factory, wishes, others=bool(data or own_data or fleet.is_given or device))
+    else:
+        wishes |= {key: True for key, value in (("has_weights", weight), ("own_data", own_data)) if value}
+        text, summary = _corpus_manifest(model_keys, data_keys, wishes, device, fleet, private=private)
     _write_manifest(path, text, private=private)
     advice = "start the run" if script else "edit it, then start the run"
     answer(f"{summary}wrote {path}; {advice}: geo-diloco start {system.quote(str(path))}")
 
 
-def _check_script_flags(maximize: str | None, minimize: str | None, **unused: object) -> None:
+def _script_keys(script: bool, maximize: str | None, minimize: str | None, labels: str | None) -> dict[str, object]:
+    _given("--script", script=script or None, maximize=maximize, minimize=minimize, labels=labels)
     if maximize is not None and minimize is not None:
         raise ConfigError("--maximize and --minimize each name the run's metric; give one of them")
     if "" in (maximize, minimize):
         raise ConfigError("the metric's name is empty; give one that the script logs, such as reward")
-    for key, value in unused.items():
-        if value is not None:
+    return {"maximize": maximize or "", "minimize": minimize or ""}
+
+
+def _refuse_with_script(**flags: object) -> None:
+    for key, value in flags.items():
+        if value:
             raise ConfigError(f"{_flag(key)} does not apply with --script, which leaves training to you; leave it out")
+
+
+def _model_keys(
+    model: str | None, revision: str | None, labels: str | None, *, from_scratch: bool, lora: bool
+) -> dict[str, object]:
+    return _given(
+        "--model",
+        pretrained=model,
+        from_scratch=from_scratch or None,
+        revision=revision,
+        lora={} if lora else None,
+        labels=None if labels is None else [label.strip() for label in labels.split(",")],
+    )
+
+
+def _script_manifest(model: dict[str, object], script: dict[str, object]) -> tuple[str, str]:
+    from geo_diloco.cli.init_script import script_manifest
+
+    with keep_talking("reading the model"):
+        return script_manifest(model, script)
+
+
+def _corpus_manifest(
+    model: dict[str, object],
+    data: dict[str, object],
+    wishes: dict[str, Any],
+    device: str | None,
+    fleet: _FleetFlags,
+    *,
+    private: bool,
+) -> tuple[str, str]:
+    """Return a fitted manifest and its summary, or the template if there is nothing to fit it to."""
+    from geo_diloco.config import manifest_template
+
+    if not (model or data or wishes or device or fleet.is_given):
+        return manifest_template(), ""
+    on_gpu = device == "cuda" if device else _ask_for_gpus()
+    with keep_talking("reading the model and the data"):
+        return _fitted_manifest(model, data, wishes | {"learners": fleet.learners or 1}, on_gpu, fleet, private=private)
 
 
 def _write_manifest(path: Path, text: str, *, private: bool) -> None:
@@ -395,11 +408,17 @@ def _model_of_run(run: str, manifest: Path) -> Path:
         return export(folder, to, merge=earlier.model.lora is not None)
 
 
-def _factory_manifest(factory: str, learning_rate: float | None) -> tuple[str, str]:
+def _factory_manifest(factory: str, wishes: dict[str, Any], *, others: bool) -> tuple[str, str]:
+    """`others` says that flags for the data, the device or the fleet were given."""
+    if others or wishes.keys() - {"learning_rate"}:
+        raise ConfigError(
+            "--factory: your script has the data and device; of the other flags, only --learning-rate applies"
+        )
     from geo_diloco.training.manifest_text import script_manifest_text
     from geo_diloco.training.recipe import factory_recipe
 
-    manifest, parameters, measures = factory_recipe(factory, learning_rate)
+    with keep_talking("building the model"):
+        manifest, parameters, measures = factory_recipe(factory, wishes.get("learning_rate"))
     hint = (
         "" if measures else "give the model a method heldout_metrics() or heldout_loss(), and the run will report it\n"
     )

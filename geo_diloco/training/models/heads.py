@@ -71,8 +71,11 @@ def label_settings(labels: Sequence[str]) -> dict[str, Any]:
 
 
 def is_always_merged(spec: ModelSpec) -> bool:
-    """Return whether a LoRA run is exported as a full model, because an adapter can't hold its label names."""
-    return spec.lora is not None and bool(spec.labels)
+    """Return whether a LoRA run is exported as a full model.
+
+    An adapter can't hold label names. transformers can't load one for wav2vec2, whose `load_adapter` is for languages.
+    """
+    return spec.lora is not None and (bool(spec.labels) or (spec.config or {}).get("model_type") == "wav2vec2")
 
 
 def peft_task(model: Any) -> str | None:
