@@ -25,6 +25,7 @@ SECTIONS = {
     },
     "init": {
         "Other beginnings": "--from --factory --own-data",
+        "Your own trainer": "--script --maximize --minimize --labels",
         "Training": "--epochs --learning-rate --sequence-length",
         "Instruction data": "--messages-field --prompt-field --answer-field --chat-template --train-on",
         "Fleet and links": "--learners --syncer-link --uplink --step-seconds",

@@ -16,6 +16,8 @@ MEAN_GAIN_POWER = 0.4
 RDA_GAIN_POWER = -0.25
 GAIN_LEARNERS_MAX = 8
 """The learning rate and the momentum follow the number of learners up to this many."""
+SCRIPT_GAIN_MAX = 4
+"""The same limit for a script run."""
 
 
 def total_steps(rules: RunRules) -> float:
@@ -52,4 +54,9 @@ def script_outer(learners: int) -> tuple[float, float]:
 
     Over the following merges, the mean of their deltas moves Theta by eta / (1 - mu) times its length.
     """
-    return 1.0, 1 - 1 / min(learners, 4)
+    return 1.0, 1 - 1 / min(learners, SCRIPT_GAIN_MAX)
+
+
+def script_first_beta(beta: float, learners: int) -> float:
+    """Return Adam's first beta in a script run. The outer momentum takes its place, since both together overshoot."""
+    return beta if learners == 1 else min(beta, max(0.0, 1 - learners / SCRIPT_GAIN_MAX))

@@ -120,6 +120,9 @@ class Learner:
         ```
     """
 
+    _counts_all_ranks = False
+    """Whether each rank passes the work of all ranks to `step`. They may share a single prompt."""
+
     def __init__(
         self,
         model: nn.Module,

@@ -260,7 +260,9 @@ def script_recipe(asked: RunManifest, note: Callable[[str], None]) -> tuple[RunM
         sync=SyncSpec(interval_steps=SCRIPT_INTERVAL, num_fragments=fragments, merge="mean", overlap_steps=0),
         outer=SCRIPT_OUTER,
         codec_up_choices=fallbacks(manifest.codec_up),
-        adaptive=AdaptiveSpec(interval_steps=SCRIPT_INTERVAL, eta=SCRIPT_OUTER.eta, mu=SCRIPT_OUTER.mu),
+        adaptive=AdaptiveSpec(
+            betas=manifest.inner.betas, interval_steps=SCRIPT_INTERVAL, eta=SCRIPT_OUTER.eta, mu=SCRIPT_OUTER.mu
+        ),
     )
     return manifest, parameters
 

@@ -7,17 +7,20 @@ a learner exists, the signal raises SystemExit.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import random
+from collections.abc import Callable, Iterator, Sized
+from functools import wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Sampler, SequentialSampler
 
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import UserError
-from geo_diloco.manifest import RunManifest
+from geo_diloco.manifest import RunManifest, ScriptSpec
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, Sidecar, learner_settings, split_limits
 from geo_diloco.node.api.signals import StopSignals
@@ -49,7 +52,9 @@ from geo_diloco.training.data.streaming import DataSource
 from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.integrations.dataset import PeerDataset
 from geo_diloco.training.integrations.hooks import LossGetter, StepHooks, TrainingFinished, unwrap_optimizers
+from geo_diloco.training.integrations.lightning import lightning_callback_class
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount
+from geo_diloco.training.integrations.rows import LeasedSampler, RowSource
 from geo_diloco.training.learner import Learner, LearnerSetup
 from geo_diloco.training.lifecycle.heap import keep_free_memory
 from geo_diloco.training.models.builder import build_model, load_lora_base
@@ -115,6 +120,7 @@ class Peer:
         self._stream_allotment: StartTraining | None = None
         self._source: DataSource | None = None
         self._batches: LeasedBatches | None = None
+        self._rows: RowSource | None = None
         self._is_checked = self._is_fitted = False
         self._node: OutboundNode | None = None
         self._open()
@@ -144,6 +150,7 @@ class Peer:
                 join = self._thread.wait(enter(invite, self._run_dir, own, self._log, serves=False), check=self._check)
                 self._node = self._thread.call(lambda: OutboundNode(join, own, self.control))
                 record_learner(self._run_dir)
+                self._supervisor.unit = "samples" if join.manifest.script else "tokens"
                 self._downloader = join.downloader()
                 self._downloads = BlobStore(self._run_dir.cache / "downloads")
                 self._downloads.sweep(())
@@ -250,6 +257,8 @@ class Peer:
         if fit:
             self._fit()
         self._check_resources(self.layout)
+        if self.manifest.script is not None:
+            return
         if self.manifest.data.leased_shares:
             self._open_source()
         else:
@@ -274,7 +283,8 @@ class Peer:
         """Build the run's model. The run's trained weights are loaded later, by `learner` or `attach`.
 
         Args:
-            initialize: Fill the weights with random values. False is faster, and `learner` overwrites them anyway.
+            initialize: Fill the weights with random values, or in a script run with its initial ones, which TRL needs
+                for its reference. False is faster, and `learner` overwrites them anyway.
             shard: A function that applies `fully_shard` to the model. It is called before the frozen weights are
                 loaded.
             on_device: Return the model on `device`. A LoRA base is then loaded directly there: in 4 bits with
@@ -428,7 +438,8 @@ class Peer:
         """
         if loss is not None and not callable(loss):
             raise UserError("peer.attach(loss=...) takes a function that returns the loss, such as `lambda: loss`")
-        optimizers, meter = unwrap_optimizers(optimizer), StepMeter(tokens)
+        optimizers = unwrap_optimizers(optimizer)
+        meter = StepMeter(tokens, counts_rows=self.manifest.script is not None)
         learner = self.learner(model, optimizers, sets_learning_rate=sets_learning_rate)
         self._hooks = StepHooks(learner, optimizers, meter, loss)
         return learner
@@ -438,7 +449,7 @@ class Peer:
 
         Args:
             tokens: This rank's tokens per step, or a function that returns them. By default, the model's inputs are
-                counted.
+                counted. A run from `init --script` counts samples instead.
 
         Returns:
             A `TrainerCallback` that reports each step and stops the trainer when the run ends. Its `learner` attribute
@@ -449,9 +460,113 @@ class Peer:
             Trainer(model, arguments, train_dataset=peer.dataset(), callbacks=[peer.trainer_callback()]).train()
             ```
         """
-        from geo_diloco.training.integrations.trainer import LearnerCallback  # transformers is slow to import
+        from geo_diloco.training.integrations import trainer  # transformers is slow to import
 
-        return LearnerCallback(self.learner, tokens)
+        if self.manifest.script is None:
+            return trainer.LearnerCallback(self.learner, tokens)
+        return trainer.ScriptRunCallback(self.learner, self.manifest.script, self._take_rows)
+
+    def attach_trainer(self, trainer: Any) -> None:
+        """Make a trainer of transformers, TRL or Lightning this peer's learner, in a run from `init --script`.
+
+        The trainer then reads this learner's part of its data set, reports what it logs, and trains until the run ends.
+        Outside a `with` block, the peer leaves when `train` or `fit` returns.
+
+        Args:
+            trainer: A `transformers.Trainer`, a subclass such as `GRPOTrainer`, or a `lightning.Trainer`.
+
+        Raises:
+            UserError: If the run is not a script run, or `trainer` is none of these.
+
+        Example:
+            ```python
+            geo_diloco.join(invite).attach_trainer(trainer)
+            trainer.train()
+            ```
+        """
+        script = self._script_spec("attach_trainer")
+        if (callback_class := lightning_callback_class(trainer)) is not None:
+            trainer.callbacks.append(callback_class(self.learner, self.layout, script, self._take_rows))
+            trainer.fit = self._leaving_after(trainer.fit)
+        elif hasattr(trainer, "add_callback"):
+            from geo_diloco.training.integrations.trainer import lift_epoch_limit
+            from geo_diloco.training.models.reference import align_reference
+
+            if hasattr(trainer, "ref_model"):
+                align_reference(trainer.model, trainer.ref_model, self.manifest.model, self._assets)
+            trainer.add_callback(self.trainer_callback())
+            lift_epoch_limit(trainer)
+            trainer.train = self._leaving_after(trainer.train)
+        else:
+            raise UserError(
+                f"attach_trainer takes a trainer of transformers, TRL or Lightning, not a {type(trainer).__name__}; "
+                "for your own loop, call peer.attach(model, optimizer)"
+            )
+
+    def sampler(self, dataset: Sized) -> Sampler[int]:
+        """Return a sampler of this learner's rows, for your own loop in a run from `init --script`.
+
+        Call `learner` or `attach` first. Every learner must have the same data set. With `init --epochs`, its size
+        determines the length of the run.
+
+        Args:
+            dataset: Any data set with a length, such as a `datasets.Dataset`.
+
+        Returns:
+            A sampler for a `DataLoader`. Each pass yields this rank's next `len(dataset)` rows, so loop over it until
+            training ends.
+
+        Raises:
+            UserError: If the run is not a script run, the peer has no learner, or the data set has no rows.
+
+        Example:
+            ```python
+            loader = DataLoader(dataset, batch_size=32, sampler=peer.sampler(dataset))
+            ```
+        """
+        self._script_spec("sampler")
+        if self._learner is None:
+            raise UserError("call peer.learner or peer.attach before peer.sampler: only learners get data")
+        if not isinstance(dataset, Sized) or not len(dataset):
+            raise UserError("peer.sampler needs a data set with a length and at least one row")
+        self._learner._declare_workload(rows=len(dataset), samples=0, step_samples=0)
+
+        def take_own(num_rows: int, count: int) -> list[int]:
+            return self._take_rows(num_rows, count * self.world_size)[self.rank :: self.world_size]
+
+        return LeasedSampler(SequentialSampler(dataset), take_own)
+
+    def _script_spec(self, call: str) -> ScriptSpec:
+        if self.manifest.script is None:
+            raise UserError(
+                f"peer.{call} needs a run from `geo-diloco init --script`; in this run, use peer.trainer_callback() or "
+                "peer.attach"
+            )
+        return self.manifest.script
+
+    def _leaving_after(self, train: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(train)
+        def train_and_leave(*arguments: Any, **options: Any) -> Any:
+            with self:
+                return train(*arguments, **options)
+
+        return train if self._is_entered else train_and_leave
+
+    def _take_rows(self, num_rows: int, count: int) -> list[int]:
+        """Implements `TakeRows`."""
+        if self._rows is None or self._batches is None:
+            spec = self.manifest.data
+            self._rows = RowSource(num_rows, spec)
+            self._batches = self._thread.wait(LeasedBatches.open(self._joined.driver, self._rows, spec, self._log))
+        if num_rows != self._rows.num_rows:
+            raise UserError(
+                f"the run divides one data set, of {self._rows.num_rows:,} rows, but this one has {num_rows:,}; "
+                "concatenate them before training"
+            )
+        try:
+            return self._batches.next_batch(self._check, count).flatten().tolist()
+        except SystemExit:  # the peer is leaving, and the loader must still complete its batch
+            return random.choices(range(num_rows), k=count)
 
     def dataset(self) -> PeerDataset:
         """Return this learner's training data as a dataset, for Accelerate or `transformers.Trainer`.
@@ -660,8 +775,9 @@ class Peer:
     def _close_data(self) -> None:
         if self._source is not None:
             self._data.cancel()
-            if self._batches is not None:
-                self._batches.close()
+        if self._batches is not None:
+            self._batches.close()
+        if self._source is not None:
             self._source.close()
 
     # ---- following without training

@@ -76,6 +76,7 @@ class DistributedPeer(Peer):
             raise
 
     def __enter__(self) -> Peer:
+        self._is_entered = True
         return self  # a signal must not raise on one rank alone
 
     def __exit__(
@@ -156,6 +157,9 @@ class DistributedPeer(Peer):
                 share = loss_weight(as_batch(own, spec)) / loss_weight(as_batch(whole, spec))
                 self._masked_scale = share * self.world_size
             yield own
+
+    def _take_rows(self, num_rows: int, count: int) -> list[int]:
+        return self._call("peer.sampler", lambda _: Peer._take_rows(self, num_rows, count))
 
     def follow(self) -> None:
         self._call("peer.follow", lambda _: Peer.follow(self))

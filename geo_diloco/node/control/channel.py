@@ -42,10 +42,11 @@ class PeerState:
     tokens_trained: int = 0
     tokens_merged: int = 0
     share: float = 0.0
+    unit: str = "tokens"
 
     def contribution_text(self) -> str:
         return (
-            f"{self.tokens_merged:,} tokens merged ({self.share:.1%} of all that was merged), "
+            f"{self.tokens_merged:,} {self.unit} merged ({self.share:.1%} of all that was merged), "
             f"{self.tokens_trained:,} trained, at step {self.steps:,}"
         )
 

@@ -32,6 +32,7 @@ class PeerSupervisor:
 
     def __init__(self, role: str, on_leave: Callable[[], None] = lambda: None) -> None:
         self.role = role
+        self.unit = "tokens"
         self.control = TrainingControl()
         self.failure: ResourceError | None = None
         """The exceeded limit that made the peer leave."""
@@ -111,6 +112,7 @@ class PeerSupervisor:
             run_dir=self._folder,
             pid=os.getpid(),
             role=self.role,
+            unit=self.unit,
             state=control.state,
             pause_reasons=control.pause_reasons,
             **asdict(control.work),

@@ -22,6 +22,7 @@ from geo_diloco.protocol.sharing import (
     first_beta,
     gain_factor,
     is_short,
+    script_first_beta,
     script_outer,
     step_share,
     total_steps,
@@ -258,7 +259,9 @@ def _fitted(
     """Return the plan for learners of these relative speeds, with the current interval."""
     if rules.script is not None:
         eta, mu = script_outer(len(speeds))
-        return replace(current, eta=_rounded(eta), mu=_rounded(mu))
+        beta1, beta2 = adaptive.betas or rules.inner.betas
+        betas = (script_first_beta(beta1, len(speeds)), beta2)
+        return replace(current, eta=_rounded(eta), mu=_rounded(mu), betas=betas)
     plan = replace(
         _alone(rules, adaptive), interval_steps=current.interval_steps, interval_limit=current.interval_limit
     )

@@ -50,7 +50,8 @@ class DistributedLearner(Learner):
 
         def step(inner: Learner, reports: list[_Report]) -> tuple[bool, float]:
             started, inside = time.perf_counter(), inner.seconds_inside
-            should_stop = inner.step(sum(count for count, _ in reports), _mean_loss(reports))
+            total = tokens if self._counts_all_ranks else sum(count for count, _ in reports)
+            should_stop = inner.step(total, _mean_loss(reports))
             return should_stop, time.perf_counter() - started - (inner.seconds_inside - inside)
 
         should_stop, idle_s = self._call("learner.step", step, lambda: (checked_tokens(tokens), self._loss_value(loss)))

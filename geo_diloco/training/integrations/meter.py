@@ -18,10 +18,11 @@ TokenCount = int | Callable[[], int] | None
 class StepMeter:
     """Accumulates over the forward passes that have gradients enabled. Never waits for the device."""
 
-    def __init__(self, tokens: TokenCount) -> None:
+    def __init__(self, tokens: TokenCount, *, counts_rows: bool = False) -> None:
         if not (tokens is None or callable(tokens) or (isinstance(tokens, int) and tokens > 0)):
             raise UserError(f"tokens= takes a positive integer or a function that returns one, not {tokens!r:.60}")
         self._given = tokens
+        self._counts_rows = counts_rows
         self._tokens = 0
         self._loss_sum: Tensor | float = 0.0
         self._loss_tokens = 0
@@ -48,7 +49,7 @@ class StepMeter:
     def _after_forward(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
         if not torch.is_grad_enabled():
             return
-        tokens = count_tokens(args, kwargs)
+        tokens = count_tokens(args, kwargs, counts_rows=self._counts_rows)
         self._tokens += tokens
         loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
         is_mean = kwargs.get("num_items_in_batch") is None  # otherwise transformers divides by that number
@@ -57,13 +58,14 @@ class StepMeter:
             self._loss_tokens += tokens
 
 
-def count_tokens(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> int:
+def count_tokens(args: tuple[Any, ...], kwargs: Mapping[str, Any], *, counts_rows: bool = False) -> int:
     """Count `input_ids`, or else the first tensor: its elements if it holds token ids, otherwise its rows."""
     if isinstance(embeddings := kwargs.get("inputs_embeds"), Tensor):
-        return embeddings.shape[:-1].numel()
+        return len(embeddings) if counts_rows else embeddings.shape[:-1].numel()
     for value in (kwargs.get("input_ids"), *args, *kwargs.values()):
         if isinstance(value, Tensor) and value.dim() > 0:
-            return value.numel() if value.dtype in (torch.int32, torch.int64) else len(value)
-        if isinstance(value, Mapping) and (tokens := count_tokens((), value)):
+            has_ids = value.dtype in (torch.int32, torch.int64)
+            return value.numel() if has_ids and not counts_rows else len(value)
+        if isinstance(value, Mapping) and (tokens := count_tokens((), value, counts_rows=counts_rows)):
             return tokens
     return 0

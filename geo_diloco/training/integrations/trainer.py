@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+import sys
+from collections.abc import Callable, Sized
+from fractions import Fraction
 from typing import Any
 
 from torch.optim import Optimizer
@@ -10,10 +13,16 @@ from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from geo_diloco.errors import UserError
+from geo_diloco.manifest import ScriptSpec
 from geo_diloco.training.integrations.dataset import PeerDataset
 from geo_diloco.training.integrations.hooks import TrainingFinished, unwrap_optimizers, was_skipped
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount
+from geo_diloco.training.integrations.rows import TakeRows, divide_loader
+from geo_diloco.training.integrations.workload import UNDIVIDED, SharedWorkload
 from geo_diloco.training.learner import Learner
+
+_NOT_METRICS = ("epoch", "num_tokens", "total_flos", "_runtime", "_per_second")
+"""Endings of the logged names that describe one process, not the model."""
 
 
 class LearnerCallback(TrainerCallback):  # type: ignore[misc]
@@ -26,6 +35,10 @@ class LearnerCallback(TrainerCallback):  # type: ignore[misc]
         self._learner: Learner | None = None
         self._loss: float | None = None
         self._was_skipped = False
+        self._micro_batches = 0
+        self._steps_per_report = 1
+        self._tokens = 0
+        self._has_updated = False
 
     @property
     def learner(self) -> Learner:
@@ -35,6 +48,7 @@ class LearnerCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         _check_arguments(args)
+        self._steps_per_report = _steps_per_sampling(args)
         if self._learner is not None:
             raise UserError("trainer.train() can run only once for a peer; join again to resume from its checkpoint")
         if isinstance(dataset := getattr(kw["train_dataloader"], "dataset", None), PeerDataset):
@@ -44,29 +58,50 @@ class LearnerCallback(TrainerCallback):  # type: ignore[misc]
         self._learner.register_scheduler(kw["lr_scheduler"])
         if self._should_stop(state):
             raise TrainingFinished  # Trainer checks `should_training_stop` only after a step
-        self._handles = self._meter.watch(kw["model"])
+        self._begin_counting(args, state, kw)
         self._handles.append(self._learner.optimizers[-1].register_step_post_hook(self._after_step))
 
     def on_substep_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
+        self._micro_batches += 1
         if self._should_stop(state):
             control.should_training_stop = True
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
+        self._micro_batches += 1
         # Accelerate notices only the skipped steps of optimizers that are not fused.
         if not (self._was_skipped or getattr(kw["optimizer"], "step_was_skipped", False)):
-            tokens, _ = self._meter.take()
-            loss, self._loss = self._loss, None
-            self.learner.step(tokens, loss)
+            self._count_update()
+            self._has_updated = True
+        # `step` may adopt a merge, after which the remaining completions would come from another policy.
+        has_completions_left = self._micro_batches % _micro_batches_per_sampling(args) != 0
+        if self._has_updated and (not has_completions_left or control.should_training_stop or self._should_stop(state)):
+            self.learner.step(self._take_work(), self._loss)
+            self._loss = None
+            self._has_updated = False
         if self._should_stop(state):
             control.should_training_stop = True
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         # Only Trainer knows how the model's loss was scaled for accumulation and ranks.
         self._loss = kw["logs"].get("loss", self._loss)
+        if self._handles:  # while it trains
+            logs = kw["logs"].items()
+            self.learner.report_metrics({name: value for name, value in logs if not name.endswith(_NOT_METRICS)})
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         while self._handles:
             self._handles.pop().remove()
+
+    def _begin_counting(self, args: TrainingArguments, state: TrainerState, parts: dict[str, Any]) -> None:
+        self._handles = self._meter.watch(parts["model"])
+
+    def _count_update(self) -> None:
+        self._tokens += self._meter.take()[0]
+
+    def _take_work(self) -> int:
+        tokens = self._tokens
+        self._tokens = 0
+        return tokens
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._was_skipped = was_skipped(optimizer, kwargs)
@@ -76,7 +111,88 @@ class LearnerCallback(TrainerCallback):  # type: ignore[misc]
 
         Like the restored scheduler, this counts steps across restarts, whereas Trainer's `global_step` restarts at 0.
         """
-        return self.learner.should_stop() or self.learner.num_steps >= state.max_steps
+        return self.learner.should_stop() or self.learner.num_steps * self._steps_per_report >= state.max_steps
+
+
+class ScriptRunCallback(LearnerCallback):
+    """Also divides the trainer's data, counts samples, and lets the run decide the schedule's position and the end."""
+
+    _workload: SharedWorkload
+    _script_steps: int
+
+    def __init__(self, make_learner: Callable[..., Learner], script: ScriptSpec, take: TakeRows) -> None:
+        super().__init__(make_learner)
+        self._script = script
+        self._take = take
+
+    def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
+        wants_best = args.load_best_model_at_end
+        args.load_best_model_at_end = False
+        args.ignore_data_skip = True
+        super().on_train_begin(args, state, control, **kw)
+        if wants_best:
+            self.learner.warn("trainer", "load_best_model_at_end is ignored; use `geo-diloco export --snapshot best`")
+
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
+        state.max_steps = max(state.max_steps, state.global_step + 2)  # so this is never the last step
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
+        super().on_step_end(args, state, control, **kw)
+        self._workload.advance(kw["lr_scheduler"], self._script_steps)
+        if self.learner.control.leave_reason is not None and args.world_size == 1:
+            args.eval_strategy = type(args.eval_strategy)("no")  # the last checkpoint must not wait for an evaluation
+        elif self._workload.passed_milestone() and not control.should_training_stop:
+            control.should_log = True
+            control.should_evaluate |= args.eval_strategy != "no"
+
+    def _begin_counting(self, args: TrainingArguments, state: TrainerState, parts: dict[str, Any]) -> None:
+        loader = parts["train_dataloader"]
+        rows = divide_loader(loader, self._take)
+        if rows is None:
+            self.learner.warn("data", UNDIVIDED)
+            rows = len(loader.dataset) if isinstance(loader.dataset, Sized) else 0
+        accumulated = args.gradient_accumulation_steps
+        if rows:
+            step_samples = Fraction(rows, math.ceil(len(loader) / accumulated))
+        else:
+            uses = (getattr(args, "num_generations", None) or 1) * getattr(args, "num_iterations", 1)
+            step_samples = Fraction(args.train_batch_size * accumulated * args.world_size, uses)
+        self._script_steps = state.max_steps
+        self._workload = SharedWorkload(
+            self.learner, self._script, rows=rows, step_samples=step_samples, steps=state.max_steps
+        )
+        self._workload.declare(self._steps_per_report)
+
+    def _count_update(self) -> None:
+        self._workload.count_step()
+
+    def _take_work(self) -> int:
+        return self._workload.take_samples()
+
+    def _should_stop(self, state: TrainerState) -> bool:
+        return self.learner.should_stop()
+
+
+def lift_epoch_limit(trainer: Any) -> None:
+    """Let a trainer go on past its last epoch. A run needs that after lost work, or if it has more epochs."""
+    plan_training = trainer.set_initial_training_values
+
+    def without_limit(*arguments: Any, **options: Any) -> tuple[Any, ...]:
+        _, *others = plan_training(*arguments, **options)
+        return sys.maxsize, *others
+
+    trainer.set_initial_training_values = without_limit
+
+
+def _micro_batches_per_sampling(args: TrainingArguments) -> int:
+    """Return for how many micro-batches TRL's GRPO and RLOO use one set of completions. It is 1 for other trainers."""
+    return int((getattr(args, "steps_per_generation", None) or 1) * getattr(args, "num_iterations", 1))
+
+
+def _steps_per_sampling(args: TrainingArguments) -> int:
+    """Return the optimizer steps between two updates that are followed by new sampling."""
+    accumulated = int(args.gradient_accumulation_steps)
+    return math.lcm(_micro_batches_per_sampling(args), accumulated) // accumulated
 
 
 def _check_arguments(args: TrainingArguments) -> None:

@@ -59,7 +59,8 @@ def as_peer_sends(changes: dict[str, Any]) -> bytes:
 
 
 def test_a_user_without_a_home_gets_no_folder_of_that_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geo_diloco.config.peer.user_state_path", lambda name: Path("~/.local/state") / name)
+    monkeypatch.delenv("XDG_STATE_HOME")
+    monkeypatch.setattr("geo_diloco.config.peer.user_state_path", lambda name, **_: Path("~/.local/state") / name)
     with pytest.raises(ConfigError, match="HOME is not set and this user has no home folder"):
         state_root()
 

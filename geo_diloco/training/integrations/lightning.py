@@ -1,0 +1,144 @@
+"""The callback that makes a Lightning trainer a learner of a script run."""
+
+from __future__ import annotations
+
+import math
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from fractions import Fraction
+from typing import Any
+
+from torch import nn
+
+from geo_diloco.errors import LayoutError, UserError
+from geo_diloco.manifest import ScriptSpec
+from geo_diloco.numerics.fragments import Layout
+from geo_diloco.training.integrations.rows import TakeRows, divide_loader
+from geo_diloco.training.integrations.workload import UNDIVIDED, SharedWorkload
+from geo_diloco.training.learner import Learner
+
+
+def lightning_callback_class(trainer: object) -> type[LightningHooks] | None:
+    """Return the callback's class for a Lightning trainer, whose package has two names, and None for anything else."""
+    for name in ("lightning.pytorch", "pytorch_lightning"):
+        package = sys.modules.get(name)
+        if package is not None and isinstance(trainer, package.Trainer):
+            return type("LightningLearnerCallback", (LightningHooks, package.Callback), {})
+    return None
+
+
+class LightningHooks:
+    """Creates the learner, reports its steps and metrics, and stops the trainer when the run ends."""
+
+    learner: Learner
+    _workload: SharedWorkload
+
+    def __init__(
+        self, make_learner: Callable[..., Learner], layout: Layout, script: ScriptSpec, take: TakeRows
+    ) -> None:
+        self._make_learner = make_learner
+        self._layout = layout
+        self._script = script
+        self._take = take
+        self._rows: int | None = None
+        self._lengths: dict[str, int] = {}
+        """The script's own length, by the interval of a scheduler."""
+        self._global_step = 0
+        self._on_sigterm = signal.getsignal(signal.SIGTERM)
+
+    def on_fit_start(self, trainer: Any, module: nn.Module) -> None:
+        if trainer.world_size > 1:
+            raise UserError("a Lightning learner trains on one device; pass devices=1, and start one for each GPU")
+        self.learner = self._make_learner(
+            _run_model(module, self._layout), trainer.optimizers, sets_learning_rate=False
+        )
+        for config in trainer.lr_scheduler_configs:
+            self.learner.register_scheduler(config.scheduler)
+        self._stop_if_over(trainer)
+
+    def on_train_start(self, trainer: Any, module: nn.Module) -> None:
+        if threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would skip the last checkpoint
+        loader = trainer.train_dataloader
+        rows = divide_loader(loader, self._take)
+        accumulated = trainer.accumulate_grad_batches
+        if rows is None:
+            self.learner.warn("data", UNDIVIDED)
+            step_samples = Fraction((getattr(loader, "batch_size", None) or 1) * accumulated)
+        else:
+            step_samples = Fraction(rows, math.ceil(len(loader) / accumulated))
+            _restart_loader(trainer)
+        steps = trainer.estimated_stepping_batches
+        self._lengths = {"step": max(0, steps) if math.isfinite(steps) else 0, "epoch": trainer.max_epochs}
+        self._workload = SharedWorkload(
+            self.learner, self._script, rows=rows or 0, step_samples=step_samples, steps=self._lengths["step"]
+        )
+        self._workload.declare()
+        self._global_step = trainer.global_step
+
+    def on_train_epoch_start(self, trainer: Any, module: nn.Module) -> None:
+        if trainer.reload_dataloaders_every_n_epochs:
+            divide_loader(trainer.train_dataloader, self._take)
+
+    def on_train_batch_end(self, trainer: Any, module: nn.Module, outputs: Any, batch: Any, index: int) -> None:
+        if trainer.global_step != self._global_step:
+            self._global_step = trainer.global_step
+            self._step(trainer, outputs)
+        self._stop_if_over(trainer)
+
+    def on_validation_end(self, trainer: Any, module: nn.Module) -> None:
+        if not trainer.sanity_checking:
+            self._report(trainer)
+
+    def _step(self, trainer: Any, outputs: Any) -> None:
+        self._workload.count_step()
+        if self._workload.passed_milestone() or trainer.global_step % max(1, trainer.log_every_n_steps) == 0:
+            self._report(trainer)
+        loss = outputs.get("loss") if isinstance(outputs, dict) else None
+        unscaled = None if loss is None else loss * trainer.accumulate_grad_batches
+        is_over = self.learner.step(self._workload.take_samples(), unscaled)
+        for config in trainer.lr_scheduler_configs:
+            self._workload.advance(config.scheduler, self._lengths[config.interval] // config.frequency)
+        if not is_over:
+            _postpone_end(trainer)
+
+    def _report(self, trainer: Any) -> None:
+        self.learner.report_metrics({name: float(value) for name, value in trainer.callback_metrics.items()})
+
+    def _stop_if_over(self, trainer: Any) -> None:
+        if self.learner.should_stop():
+            trainer.should_stop = True
+            trainer.fit_loop.min_epochs = 0
+            trainer.fit_loop.epoch_loop.min_steps = None
+
+
+def _postpone_end(trainer: Any) -> None:
+    """Raise the limit that the trainer has just reached, since the run needs more work."""
+    if 0 <= trainer.max_steps <= trainer.global_step:
+        trainer.fit_loop.epoch_loop.max_steps = trainer.global_step + 1
+    is_last_batch = trainer.fit_loop.epoch_loop.batch_idx + 1 == trainer.num_training_batches or trainer.is_last_batch
+    if is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs:
+        trainer.fit_loop.max_epochs += 1
+
+
+def _restart_loader(trainer: Any) -> None:
+    """Discard the rows that loader workers began to read before any callback could see the loader."""
+    if trainer.train_dataloader.num_workers:
+        fetcher = getattr(trainer.fit_loop, "_data_fetcher", None)
+        if fetcher is None:
+            raise UserError("the run cannot divide the data for this Lightning's loader workers; pass num_workers=0")
+        iter(fetcher)
+
+
+def _run_model(module: nn.Module, layout: Layout) -> nn.Module:
+    """Return the module, or the part of it that has all its trained parameters under the run's names."""
+    trained = {each for each in module.parameters() if each.requires_grad}
+    candidates = [each for each in module.modules() if trained <= set(each.parameters())]
+    for candidate in candidates:
+        with suppress(LayoutError):
+            layout.bind(candidate)
+            return candidate
+    return module  # the learner's error names the difference

@@ -1,0 +1,225 @@
+"""Trainers of transformers, TRL and Lightning in runs from `init --script`."""
+
+import json
+import runpy
+import signal
+from contextlib import contextmanager
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+from transformers import (
+    AutoModelForCausalLM,
+    DistilBertConfig,
+    DistilBertForMaskedLM,
+    Trainer,
+    TrainingArguments,
+    pipeline,
+)
+from typer.testing import CliRunner
+
+import geo_diloco
+from geo_diloco.cli.app import app
+from geo_diloco.errors import UserError
+from geo_diloco.training.learner import Learner
+from tests.support.chats import chat_tokenizer, save_chat_model
+from tests.support.examples import example
+from tests.support.torchrun import run_ranks
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
+
+ROWS = [{"input_ids": [row, 5, 6], "labels": [row, 5, 6]} for row in range(78)]
+"""A row's first token is its number."""
+
+
+def command(*arguments):
+    result = CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+@contextmanager
+def script_run(root, *flags):
+    if not (root / "base").exists():
+        save_chat_model(root / "base")
+    command("init", root / "run.toml", "--model", root / "base", "--script", *flags)
+    with geo_diloco.found(geo_diloco.load_manifest(root / "run.toml"), run_dir=root / "founder", port=0) as founder:
+        yield str(founder.invite)
+
+
+def record_rows(model, on_batch=lambda seen: None):
+    seen = []
+
+    def record(module, args, kwargs):
+        seen.extend(kwargs["input_ids"][:, 0].tolist())
+        on_batch(seen)
+
+    model.register_forward_pre_hook(record, with_kwargs=True)
+    return seen
+
+
+def plain_trainer(root, **options):
+    settings = {"num_train_epochs": 1, "per_device_train_batch_size": 4, "logging_steps": 1, "learning_rate": 1e-3}
+    arguments = TrainingArguments(
+        f"{root}/out", use_cpu=True, save_strategy="no", disable_tqdm=True, **settings | options
+    )
+    return Trainer(AutoModelForCausalLM.from_pretrained(f"{root}/base"), arguments, train_dataset=ROWS)
+
+
+def rates(trainer):
+    return [each["learning_rate"] for each in trainer.state.log_history if "learning_rate" in each]
+
+
+@pytest.mark.parametrize(("flags", "epochs"), [((), 1), (("--epochs", 2), 2)])
+def test_one_learner_trains_each_row_at_the_scripts_own_rates(tmp_path, flags, epochs):
+    with script_run(tmp_path, *flags) as invite:
+        trainer = plain_trainer(tmp_path)
+        seen = record_rows(trainer.model)
+        geo_diloco.join(invite).attach_trainer(trainer)
+        trainer.train()
+        assert geo_diloco.fetch_status(invite)["finished"]
+    assert sorted(seen) == sorted([*range(len(ROWS))] * epochs)
+    assert rates(trainer) == pytest.approx([1e-3 * (1 - step // epochs / 20) for step in range(20 * epochs)])
+
+
+def test_a_second_learner_continues_the_rows_and_the_schedule_of_one_that_left(tmp_path):
+    with script_run(tmp_path) as invite:
+        first = plain_trainer(tmp_path)
+        peer = geo_diloco.join(invite, run_dir=tmp_path / "first")
+        before = record_rows(first.model, lambda seen: len(seen) == 40 and peer.request_stop("test"))
+        peer.attach_trainer(first)
+        first.train()
+        second = plain_trainer(tmp_path)
+        after = record_rows(second.model)
+        geo_diloco.join(invite, run_dir=tmp_path / "second").attach_trainer(second)
+        second.train()
+        assert geo_diloco.fetch_status(invite)["finished"]
+    read_ahead = 4
+    epoch = (before + after)[: len(ROWS) - read_ahead]
+    assert len(set(epoch)) == len(ROWS) - read_ahead
+    assert rates(second)[1] < 0.6e-3
+
+
+def train_rank(root, invite):
+    trainer = plain_trainer(root, per_device_train_batch_size=3)
+    seen = record_rows(trainer.model)
+    geo_diloco.join(invite).attach_trainer(trainer)
+    trainer.train()
+    with open(f"{root}/rows-{trainer.args.process_index}", "w") as file:
+        json.dump(seen, file)
+
+
+def test_the_ranks_of_a_learner_divide_its_rows(tmp_path):
+    with script_run(tmp_path) as invite:
+        run_ranks(train_rank, tmp_path, invite)
+    seen = [row for path in tmp_path.glob("rows-*") for row in json.loads(path.read_text())]
+    assert sorted(seen) == list(range(len(ROWS)))
+
+
+def test_an_own_loop_reads_its_rows_until_the_run_ends(tmp_path):
+    with script_run(tmp_path, "--epochs", 1) as invite, geo_diloco.join(invite) as peer:
+        model = peer.build_model()
+        optimizer = torch.optim.AdamW(model.parameters())
+        with pytest.raises(UserError, match="only learners get data"):
+            peer.sampler(ROWS)
+        peer.attach(model, optimizer)
+        seen = record_rows(model)
+        rows = torch.tensor([row["input_ids"] for row in ROWS])
+        loader = DataLoader(rows, batch_size=6, sampler=peer.sampler(rows))
+        while True:
+            for batch in loader:
+                model(input_ids=batch, labels=batch).loss.backward()
+                optimizer.step()
+    assert sorted(seen) == list(range(len(ROWS)))
+
+
+def test_a_merge_is_adopted_only_before_new_completions_are_sampled(tmp_path, repository, monkeypatch):
+    events = []
+    step = Learner.step
+    monkeypatch.setattr(Learner, "step", lambda self, work, loss: events.append(work) or step(self, work, loss))
+    make_trainer = runpy.run_path(str(repository / "examples/10_grpo.py"))["make_trainer"]
+    with script_run(tmp_path, "--lora") as invite, geo_diloco.join(invite) as peer:
+        reuse = {"steps_per_generation": 2, "num_iterations": 2, "per_device_train_batch_size": 8, "beta": 0.1}
+        trainer = make_trainer(peer.build_model(), output_dir=str(tmp_path), use_cpu=True, max_steps=12, **reuse)
+        trainer.train_dataset = trainer.train_dataset.select(range(100))
+        trainer.reward_funcs[0] = lambda completions, **_: (
+            events.append("sample") or [float(len(c)) for c in completions]
+        )
+        peer.attach_trainer(trainer)
+        trainer.train()
+    prompts = 2
+    assert events == ["sample", prompts] * 3
+
+
+@pytest.mark.filterwarnings("ignore")  # Lightning's advice on workers and loggers
+@pytest.mark.parametrize("workers", [0, 1])
+def test_lightning_stops_properly_resumes_and_ends_with_the_run(tmp_path, workers):
+    import lightning
+
+    class Module(lightning.LightningModule):
+        has_ended = False
+
+        def __init__(self):
+            super().__init__()
+            self.net = AutoModelForCausalLM.from_pretrained(tmp_path / "base").train()
+
+        def training_step(self, batch):
+            loss = self.net(input_ids=batch, labels=batch).loss
+            self.log("surprise", loss)
+            return loss
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW(self.parameters())
+            scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-3, self.trainer.estimated_stepping_batches)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+        def on_train_end(self):
+            self.has_ended = True
+
+    def fit(on_batch):
+        module = Module()
+        seen = record_rows(module.net, on_batch)
+        trainer = lightning.Trainer(
+            accelerator="cpu", min_epochs=1, max_epochs=1, logger=False, enable_checkpointing=False
+        )
+        geo_diloco.join(invite).attach_trainer(trainer)
+        trainer.fit(module, DataLoader(torch.tensor([row["input_ids"] for row in ROWS]), 6, num_workers=workers))
+        assert module.has_ended
+        return seen
+
+    with script_run(tmp_path, "--epochs", 2, "--minimize", "surprise") as invite:
+        before = fit(lambda seen: len(seen) == 24 and signal.raise_signal(signal.SIGTERM))
+        after = fit(lambda seen: None)
+        assert geo_diloco.fetch_status(invite)["finished"]
+        assert "surprise" in command("status", invite)
+    assert len(before) == 24
+    assert len(set(before + after[:36])) == 60
+    assert len(before + after) == 2 * len(ROWS)
+
+
+@pytest.mark.parametrize(
+    ("name", "metric", "epochs"), [("10_grpo.py", "reward", 0.01), ("11_dpo.py", "rewards/accuracies", 0.05)]
+)
+def test_trls_examples_finish_their_runs(tmp_path, repository, name, metric, epochs):
+    with script_run(tmp_path, "--lora", "--maximize", metric, "--epochs", epochs) as invite:
+        example(repository, name, invite)
+        assert geo_diloco.fetch_status(invite)["finished"]
+        command("export", invite, "--to", tmp_path / "model")
+    assert metric in (tmp_path / "model" / "README.md").read_text()
+
+
+def test_the_classifier_example_exports_a_model_for_pipeline(tmp_path, repository):
+    torch.manual_seed(0)
+    config = DistilBertConfig(vocab_size=600, dim=128, hidden_dim=32, n_layers=1, n_heads=2)
+    DistilBertForMaskedLM(config).save_pretrained(tmp_path / "base")
+    tokenizer = chat_tokenizer()
+    tokenizer.pad_token = "<s>"
+    tokenizer.save_pretrained(tmp_path / "base")
+    rows = [{"text": "tide", "label": "wet"}, {"text": "pier", "label": "dry"}]
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows * 400)))
+    with script_run(tmp_path, "--labels", "dry,wet", "--maximize", "eval_accuracy") as invite:
+        example(repository, "12_classifier.py", invite, str(tmp_path / "rows.jsonl"))
+        command("export", invite, "--to", tmp_path / "model")
+    classify = pipeline("text-classification", str(tmp_path / "model"))
+    assert [each["label"] for each in classify(["tide", "pier"])] == ["wet", "dry"]
+    assert "eval_accuracy" in (tmp_path / "model" / "README.md").read_text()
