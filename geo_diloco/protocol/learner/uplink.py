@@ -30,6 +30,8 @@ UPGRADE_STREAK = 4
 RATE_UPLOADS_MIN = 5
 RELIEF_FACTOR = 4
 """Two uploads in a row that are this many times as fast as the average show that congestion has passed."""
+EMPTY_FACTOR = 8
+"""A delta that is this many times smaller than is typical holds zeros, as in RL while all rewards are equal."""
 
 STEPS_AHEAD = 2
 """How many inner steps before the uploads finish the next sample is requested.
@@ -196,6 +198,9 @@ class Uplink:
         self._to_syncer = _PooledRate()
         self._fast_upload: UploadDone | None = None
         """The last upload, if it was much faster than the average."""
+        self._expects_empty = False
+        self._empty: dict[FragmentId, BlobRef] = {}
+        """Each fragment's last empty delta. Its upload measures the latency, not the rate."""
         self._slow_size = 0
         """The size of the last upload that was not."""
         self.bytes_per_s = 0
@@ -214,6 +219,9 @@ class Uplink:
         self._encode_delay_ms = moving_average(self._encode_delay_ms or None, max(1, now - requested_at))
         elements = self._ledger.num_elements[contribution.id.fragment]
         millibits = -(-8000 * contribution.blob.size // max(1, elements))
+        if self._expects_empty and EMPTY_FACTOR * millibits < typical_millibits(codec, self._revision):
+            self._empty[contribution.id.fragment] = contribution.blob
+            return
         self._millibits[codec] = moving_average(self._millibits.get(codec), millibits)
 
     def upload_started(self) -> None:
@@ -225,7 +233,7 @@ class Uplink:
         The uplink is at least as fast as the uploads to the syncer. If those to a collector are slower, its link is the
         cause, and the syncer will give it fewer fragments.
         """
-        if event.bytes_per_s <= 0:
+        if event.bytes_per_s <= 0 or event.blob in self._empty.values():
             return
         if not policies_of(self._revision).pools_upload_rates:
             self.bytes_per_s = moving_average(self.bytes_per_s or None, event.bytes_per_s)
@@ -256,6 +264,7 @@ class Uplink:
         deterministic.
         """
         self._sync = rules.sync
+        self._expects_empty = rules.script is not None
         choices = () if self._sync.lockstep else rules.codec_up_choices
         self._choice = choose_codec(self._choice, rules.codec_up, choices, self._link())
         return self._choice.codec

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from geo_diloco.manifest import CodecSpec, Digest, FragmentId, MonoMs, RunRules, SyncSpec
+from geo_diloco.manifest import CodecSpec, Digest, FragmentId, MonoMs, RunRules, ScriptSpec, SyncSpec
 from geo_diloco.protocol.events import UploadDone
 from geo_diloco.protocol.learner.uplink import (
     UPGRADE_STREAK,
@@ -300,3 +300,13 @@ def test_the_density_falls_with_the_rate_and_recovers() -> None:
         assert estimate.upload_ms(choice.codec) <= 1000
         taken.append(1 / choice.codec.density)
     assert taken == [16, 32, *[64] * UPGRADE_STREAK, 16]
+
+
+def test_a_delta_of_zeros_does_not_make_the_link_look_slow():
+    rules = RunRules(founder=FOUNDER, codec_up=NONE, script=ScriptSpec())
+    it = Uplink(rules, ChainBuilder.opened().ledger())
+    for size, expected in ((20, 0), (1200, 120_000), (20, 120_000)):
+        delta = sized(300, size)
+        it.encoded(it.take_codec(rules), delta, MonoMs(0))
+        it.done(UploadDone(delta.blob, 100 * size))  # each takes 10 ms
+        assert it.bytes_per_s == expected
