@@ -7,6 +7,7 @@ from geo_diloco.errors import ConfigError, RefusedError
 from geo_diloco.node import amend, extend, hand_over, list_snapshots, reform, rollback
 from geo_diloco.node.admin.access.invites import rotate_token
 from geo_diloco.node.admin.access.revocation import pardon, revoke
+from geo_diloco.node.admin.finish import finish
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.version import __version__
 from tests.support.releases import RELEASE_050, WIRE_5, WIRE_6, Peers, released_code
@@ -89,6 +90,8 @@ def test_the_owner_commands_work_on_released_servers(peers, tmp_path, commit):
     assert reform(str(folder), ["all-live"], force=True, confirm=lambda plan: True).startswith("reformed")
     peers.wait_commits(2)
     assert peers.syncer()[1]["lineage"] == 1
+    finish(str(folder))
+    assert peers.ended("learner") == 0
 
 
 @each_compatible_release

@@ -45,7 +45,7 @@ def choose_architecture(config: Mapping[str, Any], *, classifies: bool) -> str:
             f"transformers has no {'classifier' if classifies else 'model'} of the type {model_type!r}",
             remedy="name another model, or build yours in a function for `init --script --factory module:function`",
         )
-    return choices[0]
+    return str(choices[0])
 
 
 def model_class(model_type: str, architecture: str) -> Any:

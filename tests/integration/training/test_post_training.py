@@ -1,6 +1,7 @@
 """Trainers of transformers, TRL and Lightning in runs from `init --script`."""
 
 import json
+import random
 import runpy
 import signal
 from contextlib import contextmanager
@@ -21,6 +22,9 @@ from typer.testing import CliRunner
 import geo_diloco
 from geo_diloco.cli.app import app
 from geo_diloco.errors import UserError
+from geo_diloco.monitoring.health import assess
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.learner import Learner
 from tests.support.chats import chat_tokenizer, save_chat_model
 from tests.support.examples import example
@@ -149,6 +153,30 @@ def test_a_merge_is_adopted_only_before_new_completions_are_sampled(tmp_path, re
         trainer.train()
     prompts = 2
     assert events == ["sample", prompts] * 3
+
+
+def test_a_collapsed_reward_is_reported_and_its_remedy_works(tmp_path):
+    chance = random.Random(0)
+    with script_run(tmp_path, "--maximize", "reward") as invite, geo_diloco.join(invite, pace_ms=20) as peer:
+        model = peer.build_model()
+        learner = peer.learner(model, torch.optim.AdamW(model.parameters()))
+
+        def train(reward, records):
+            """Report noisy rewards until the run has recorded so many more. Return its problems."""
+            seen = set()
+            while len(seen) <= records:
+                for _ in range(8):
+                    learner.report_metrics({"reward": sum(chance.random() < reward for _ in range(32)) / 32})
+                    learner.step(8)
+                chain = read_entries(tmp_path / "founder" / "chain.jsonl")
+                seen.add(sum(entry.kind == "record" for entry in chain))
+            return [each.code for each in assess(RunStatus.parse(geo_diloco.fetch_status(invite))).problems]
+
+        assert "loss_rising" not in train(0.8, 14)
+        assert "loss_rising" in train(0.05, 6)
+        assert "reward" in command("snapshots", tmp_path / "founder")
+        command("rollback", tmp_path / "founder", "--yes")
+        assert "loss_rising" not in train(0.8, 2)
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning's advice on workers and loggers
