@@ -80,6 +80,7 @@ nav:
       - guides/doctor.md
   - Write a script:
       - guides/own-model.md
+      - guides/post-training.md
       - guides/training-scripts.md
       - guides/clusters.md
   - Reference:
