@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import math
 import sys
+import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -393,7 +395,7 @@ def _model_of_run(run: str, manifest: Path) -> Path:
     from geo_diloco.node import export
     from geo_diloco.node.host.rundir import RunDir, read_manifest
 
-    folder = Path(locate(run, takes_invite=False))
+    folder = Path(locate(run, takes_invite=False, newest=True))
     earlier = read_manifest(RunDir(folder))
     if earlier.model.factory is not None:
         raise ConfigError(
@@ -401,11 +403,22 @@ def _model_of_run(run: str, manifest: Path) -> Path:
             "model, and load its weights in a new factory"
         )
     to = manifest.with_name(f"{manifest.stem}-from-{earlier.run_id()[:8]}")
-    if (to / "geo_diloco.json").is_file():  # left by an earlier `init`, so possibly out of date
-        say(f"note: using the export in {to}; remove that folder for a new one", err=True)
-        return to
+    merge = earlier.model.lora is not None
     with keep_talking("exporting the earlier run's model"):
-        return export(folder, to, merge=earlier.model.lora is not None)
+        if not (to / "geo_diloco.json").is_file():
+            return export(folder, to, merge=merge)
+        # An earlier `init` left that export. It may be out of date, but another manifest may still name it.
+        with tempfile.TemporaryDirectory(prefix=".export-", dir=to.parent) as scratch:
+            fresh = export(folder, Path(scratch, "model"), merge=merge)
+            if _exported_commit(fresh) != _exported_commit(to):
+                to = to.with_name(f"{to.name}-{_exported_commit(fresh)}")
+            if not to.exists():
+                system.rename(fresh, to)
+    return to
+
+
+def _exported_commit(export: Path) -> object:
+    return json.loads((export / "geo_diloco.json").read_bytes()).get("commit")
 
 
 def _factory_manifest(factory: str, wishes: dict[str, Any], *, others: bool) -> tuple[str, str]:
