@@ -31,7 +31,7 @@ def script_manifest(model: dict[str, object], script: dict[str, object]) -> tupl
         f"{manifest.sync.interval_steps} steps",
         "\nAdd these lines to the script, before it trains (see docs/guides/post-training.md):",
         "  import geo_diloco",
-        "  geo_diloco.join(invite).attach_trainer(trainer)",
+        "  geo_diloco.join().attach_trainer(trainer)",
     ]
     return text, "\n".join(lines) + "\n\n"
 

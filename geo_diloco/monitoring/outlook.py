@@ -99,6 +99,8 @@ def _metric_trend(status: RunStatus, reported: ReportedInfo) -> Trend:
     if not name:
         return Trend("unknown", "No metric judges this run; `init --maximize` or `--minimize` selects one.")
     values = [value for seq, _, _, value in reported.curve if seq >= status.rollback and math.isfinite(value)]
+    if not reported.curve and reported.selected in reported.latest:
+        values = [reported.latest[reported.selected]]
     if not values:
         since = "since the rollback" if reported.curve else "yet"
         others = f" Learners report {printable(', '.join(status.reported_values))}." if reported.latest else ""

@@ -27,8 +27,12 @@ def total_steps(rules: RunRules) -> float:
 
 
 def is_short(rules: RunRules, learners: float) -> bool:
-    """Return whether several learners share a budget that gives each of them too few full steps."""
-    return learners > 1 and total_steps(rules) < STEPS_ENOUGH * learners
+    """Return whether several learners share a budget that gives each of them too few full steps.
+
+    One learner of a script run counts too, because only merges show that run's progress and metric.
+    """
+    is_shared = learners > 1 or rules.script is not None
+    return is_shared and total_steps(rules) < STEPS_ENOUGH * learners
 
 
 def step_share(rules: RunRules, speed_share: float) -> float:

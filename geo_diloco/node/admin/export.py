@@ -131,7 +131,10 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     tokens = {row[1]: row[2] for row in rows} | {status.commits: status.tokens_total}
     found = _token_facts(weights.tokens or tokens.get(weights.commit), weights.tokens_discarded)
     if manifest.script is not None:
-        reported = status.reported_values if status.commits == weights.commit else {}
+        reported = {selected_metric(manifest.script): value for seq, _, _, value in rows if seq >= weights.rollback}
+        for each in (last, status):
+            if each.commits == weights.commit:
+                reported |= each.reported_values
         if weights.heldout_loss is not None:
             reported[selected_metric(manifest.script)] = signed(manifest.script, weights.heldout_loss)
         return found | {"reported_metrics": reported}

@@ -92,7 +92,7 @@ class Planner:
         current = self._ledger.plan or _alone(rules, rules.adaptive or AdaptiveSpec())
         if (sized := self._with_workload(current, rules)) != current:
             self._is_pending = True
-            return self._with_first_interval(sized, rules_with_plan(rules, sized), len(learners))
+            return self._with_first_interval(sized, rules_with_plan(rules, sized), max(1, len(learners)))
         if not learners or rules.adaptive is None:
             return None
         speeds = self._measure_speeds(learners)

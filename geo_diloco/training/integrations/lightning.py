@@ -43,7 +43,6 @@ class LightningHooks:
         self._layout = layout
         self._script = script
         self._take = take
-        self._rows: int | None = None
         self._lengths: dict[str, int] = {}
         """The script's own length, by the interval of a scheduler."""
         self._global_step = 0
@@ -77,6 +76,8 @@ class LightningHooks:
             self.learner, self._script, rows=rows or 0, step_samples=step_samples, steps=self._lengths["step"]
         )
         self._workload.declare()
+        self.learner.carry_out_orders()
+        self._advance_schedules(trainer)
         self._global_step = trainer.global_step
 
     def on_train_epoch_start(self, trainer: Any, module: nn.Module) -> None:
@@ -100,10 +101,13 @@ class LightningHooks:
         loss = outputs.get("loss") if isinstance(outputs, dict) else None
         unscaled = None if loss is None else loss * trainer.accumulate_grad_batches
         is_over = self.learner.step(self._workload.take_samples(), unscaled)
-        for config in trainer.lr_scheduler_configs:
-            self._workload.advance(config.scheduler, self._lengths[config.interval] // config.frequency)
+        self._advance_schedules(trainer)
         if not is_over:
             _postpone_end(trainer)
+
+    def _advance_schedules(self, trainer: Any) -> None:
+        for config in trainer.lr_scheduler_configs:
+            self._workload.advance(config.scheduler, self._lengths[config.interval] // config.frequency)
 
     def _report(self, trainer: Any) -> None:
         self.learner.report_metrics({name: float(value) for name, value in trainer.callback_metrics.items()})

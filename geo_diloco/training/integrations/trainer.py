@@ -135,6 +135,9 @@ class ScriptRunCallback(LearnerCallback):
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         state.max_steps = max(state.max_steps, state.global_step + 2)  # so this is never the last step
+        if not self._micro_batches:  # the run may be far ahead of a learner that joins or resumes
+            self.learner.carry_out_orders()
+            self._workload.advance(kw["lr_scheduler"], self._script_steps)
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         super().on_step_end(args, state, control, **kw)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from fractions import Fraction
 from typing import Any
 
@@ -29,15 +30,15 @@ class SharedWorkload:
         learner._counts_all_ranks = True
         self._step_samples = step_samples
         self._pending = Fraction(0)
-        own_samples = math.ceil(steps * step_samples)
-        self._budget = script.epochs * rows or own_samples
+        own_samples = _nearest(steps * step_samples)
+        self._budget = script.epochs * rows or float(steps * step_samples)
         self._milestones = max(MILESTONES_MIN, self._budget // rows if rows else 0)
         self._milestone = int(self.progress * self._milestones)
         self._declared = {"rows": rows, "samples": own_samples}
         torch.seed()  # with the script's seed, all learners would sample and drop out alike
 
     def declare(self, steps_per_report: int = 1) -> None:
-        self._learner._declare_workload(**self._declared, step_samples=math.ceil(steps_per_report * self._step_samples))
+        self._learner._declare_workload(**self._declared, step_samples=_nearest(steps_per_report * self._step_samples))
 
     @property
     def progress(self) -> float:
@@ -50,8 +51,8 @@ class SharedWorkload:
         self._pending += self._step_samples
 
     def take_samples(self) -> int:
-        """Return the samples since the last call. A fraction is rounded up, and taken from the next."""
-        samples = max(1, math.ceil(self._pending))
+        """Return the samples since the last call. A fraction is carried to the next."""
+        samples = max(1, _nearest(self._pending))
         self._pending -= samples
         return samples
 
@@ -69,6 +70,13 @@ class SharedWorkload:
         position = min(int(self.progress * length + 1e-6), length - 1)
         if isinstance(scheduler, LambdaLR):  # the others compute each rate from the one before
             scheduler.last_epoch = position - 1
-        for _ in range(position - scheduler.last_epoch):
-            scheduler.step()
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", category=UserWarning)  # about moving before the optimizer's first step
+            for _ in range(position - scheduler.last_epoch):
+                scheduler.step()
         scheduler.last_epoch = min(scheduler.last_epoch, length - 1)
+
+
+def _nearest(value: Fraction) -> int:
+    """Round halves up, so that the rounded steps add up to the rounded total."""
+    return math.floor(value + Fraction(1, 2))

@@ -70,6 +70,11 @@ def plain_trainer(root, **options):
     return Trainer(AutoModelForCausalLM.from_pretrained(f"{root}/base"), arguments, train_dataset=ROWS)
 
 
+def initial_model_after(root):
+    command("init", root / "next.toml", "--force", "--script", "--from", root / "founder")
+    return geo_diloco.load_manifest(root / "next.toml").model.pretrained
+
+
 def rates(trainer):
     return [each["learning_rate"] for each in trainer.state.log_history if "learning_rate" in each]
 
@@ -93,15 +98,17 @@ def test_a_second_learner_continues_the_rows_and_the_schedule_of_one_that_left(t
         before = record_rows(first.model, lambda seen: len(seen) == 40 and peer.request_stop("test"))
         peer.attach_trainer(first)
         first.train()
+        halfway = initial_model_after(tmp_path)
         second = plain_trainer(tmp_path)
         after = record_rows(second.model)
         geo_diloco.join(invite, run_dir=tmp_path / "second").attach_trainer(second)
         second.train()
         assert geo_diloco.fetch_status(invite)["finished"]
+    assert halfway != initial_model_after(tmp_path) == initial_model_after(tmp_path)
     read_ahead = 4
     epoch = (before + after)[: len(ROWS) - read_ahead]
     assert len(set(epoch)) == len(ROWS) - read_ahead
-    assert rates(second)[1] < 0.6e-3
+    assert rates(second)[0] < 0.6e-3
 
 
 def train_rank(root, invite):
