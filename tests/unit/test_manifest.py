@@ -16,6 +16,7 @@ from geo_diloco.manifest import (
     OuterSpec,
     PeerId,
     RunManifest,
+    ScriptSpec,
     SyncSpec,
     run_id_from_bytes,
 )
@@ -51,6 +52,7 @@ def test_every_field_is_part_of_the_run_id(field: str) -> None:
         "model": ModelSpec(config={"model_type": "mixtral"}),
         "data": dataclasses.replace(FOUNDED.data, seed=1),
         "inner": dataclasses.replace(FOUNDED.inner, warmup_steps=1),
+        "script": ScriptSpec(),
         "adaptive": AdaptiveSpec(batch_size=8),
         "tls": True,
         "token_key": "ef" * 32,
@@ -94,6 +96,7 @@ def test_the_core_is_told_the_rules_and_nothing_about_models() -> None:
         "codec_down",
         "inner",
         "adaptive",
+        "script",
     }
     assert told == copied | {"unlike_data", "num_shares", "leased_shares", "tokens_per_step", "revision"}
     assert rules.num_shares == FOUNDED.data.num_shares

@@ -23,7 +23,7 @@ def test_help_says_of_each_command_the_whole_first_sentence(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for group, last in (
-        ((), "AutoModelForCausalLM.from_pretrained."),
+        ((), "transformers' from_pretrained."),
         (("simulate",), "or for your own machines."),
     ):
         commands = " ".join(help_of(capsys, monkeypatch, *group).partition("Options:")[2].split())
