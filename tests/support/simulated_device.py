@@ -5,8 +5,11 @@
 
 Its tensors live in host memory and CPU kernels compute them. As on a GPU, mixing devices raises, memory is limited
 (SIMULATED_DEVICE_BYTES), autocast applies, attention is fused, and a copy on a side stream is complete only once the
-host has waited for it. It has no NCCL, pinned memory, fragmentation or order between streams, and one device per
-process (SIMULATED_DEVICE_COUNT lets several ranks each claim it).
+host has waited for it. It has no NCCL, pinned memory, fragmentation or order between streams.
+
+SIMULATED_DEVICE_COUNT=2 adds a card, SIMULATED_DEVICE_BYTES=1e9,8e9 sizes each, and SIMULATED_DEVICE_BFLOAT16=0 makes
+them emulate bfloat16. The backend numbers every tensor's device 0, so a tensor belongs to the card that was current when
+it was made. `tests.support.devices` has stand-ins for what CUDA and ROCm say about real cards.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import contextlib
 import os
 import threading
 import warnings
+from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 
@@ -80,39 +84,83 @@ def _returning(value):
     return staticmethod(lambda *args, **kwargs: value)
 
 
+@dataclass(eq=False)
+class Card:
+    capacity: int
+    has_bfloat16: bool = True
+    used: int = 0
+    peak: int = 0
+
+
+def _cards_from_environment():
+    sizes = os.environ.get("SIMULATED_DEVICE_BYTES", "8e9").split(",")
+    count = int(os.environ.get("SIMULATED_DEVICE_COUNT", len(sizes)))
+    has_bfloat16 = os.environ.get("SIMULATED_DEVICE_BFLOAT16") != "0"
+    return [Card(int(float(size)), has_bfloat16) for size in (sizes * count)[:count]]
+
+
+def _of_current_card(name):
+    return property(lambda self: getattr(self.card(), name), lambda self, value: setattr(self.card(), name, value))
+
+
 class DeviceModule:
-    """Stands where `torch.cuda` does. Tests may set `capacity` and `has_bfloat16`."""
+    """Stands where `torch.cuda` does. Tests may set `cards`, or the current card's `capacity` and `has_bfloat16`."""
 
     Stream, Event, device = Stream, Event, contextlib.nullcontext
-    is_available = is_initialized = _returning(True)
+    is_available = _returning(True)
     _is_in_bad_fork = _returning(False)
-    device_count, current_device = _returning(int(os.environ.get("SIMULATED_DEVICE_COUNT", 1))), _returning(0)
-    set_device = synchronize = empty_cache = manual_seed_all = _returning(None)
+    synchronize = empty_cache = manual_seed_all = _returning(None)
     get_amp_supported_dtype = _returning(list(HALF))
-    get_device_properties = _returning(SimpleNamespace(name="Simulated GPU", uuid="simulated-0"))
+    capacity = _of_current_card("capacity")
+    has_bfloat16 = _of_current_card("has_bfloat16")
+    used = _of_current_card("used")
+    peak = _of_current_card("peak")
 
     def __init__(self):
-        self.capacity = int(float(os.environ.get("SIMULATED_DEVICE_BYTES", 8e9)))
-        self.has_bfloat16 = True
-        self.used = self.peak = 0
+        self.cards = _cards_from_environment()
+        self.selected = None
         self.main_stream, self._local = Stream(), threading.local()
+
+    def _index(self, device):
+        index = torch.device(device).index if isinstance(device, str | torch.device) else device
+        return (self.selected or 0) if index is None else index
+
+    def card(self, device=None):
+        return self.cards[self._index(device)]
+
+    def device_count(self):
+        return len(self.cards)
+
+    def is_initialized(self):
+        return self.selected is not None or self.peak > 0
+
+    def set_device(self, device):
+        self.selected = self._index(device)
+
+    def current_device(self):
+        return 0 if "LOCAL_RANK" in os.environ else self._index(None)  # FSDP compares it with its tensors' index
+
+    def get_device_properties(self, device=None):
+        uuid = f"simulated-{self._index(device)}"
+        return SimpleNamespace(name="Simulated GPU", uuid=uuid, total_memory=self.card(device).capacity)
 
     def is_bf16_supported(self, including_emulation=True):
         return self.has_bfloat16 or including_emulation
 
     def mem_get_info(self, device=None):
-        return self.capacity - self.used, self.capacity
+        card = self.card(device)
+        return card.capacity - card.used, card.capacity
 
     def memory_allocated(self, device=None):
-        return self.used
+        return self.card(device).used
 
     memory_reserved = memory_allocated
 
     def max_memory_allocated(self, device=None):
-        return self.peak
+        return self.card(device).peak
 
     def reset_peak_memory_stats(self, device=None):
-        self.peak = self.used
+        self.card(device).peak = self.card(device).used
 
     def get_rng_state(self, device=None):
         return torch.get_rng_state()
@@ -143,15 +191,16 @@ class _Allocation:
     size = 0
 
     def __init__(self, host):
-        if gpu.used + host.nbytes() > gpu.capacity:
-            raise torch.OutOfMemoryError(f"{NAME} out of memory: {host.nbytes()} wanted, {gpu.used} in use")
-        self.host, self.size, self._gpu = host, host.nbytes(), gpu
-        gpu.used += self.size
-        gpu.peak = max(gpu.peak, gpu.used)
+        card = self.card = gpu.card()
+        if card.used + host.nbytes() > card.capacity:
+            raise torch.OutOfMemoryError(f"{NAME} out of memory: {host.nbytes()} wanted, {card.used} in use")
+        self.host = host
+        self.size = host.nbytes()
+        card.used += self.size
+        card.peak = max(card.peak, card.used)
 
     def __del__(self):
-        if self.size:
-            self._gpu.used -= self.size
+        self.card.used -= self.size
 
 
 def _is_here(value):
@@ -187,6 +236,10 @@ def _check_devices(op, args, tensors):
             raise RuntimeError(
                 f"Expected all tensors to be on the same device, but {op} got {each.device} and {DEVICE}"
             )
+    if len(gpu.cards) > 1:
+        cards = {each.untyped_storage().allocation.card for each in tensors if _is_here(each) and each.numel()}
+        if len(cards) > 1:
+            raise RuntimeError(f"Expected all tensors to be on the same device, but {op} got tensors of two cards")
 
 
 def _compute(op, *args, **kwargs):
