@@ -29,7 +29,7 @@ from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.handlers.batches import LeasedBatches
 from geo_diloco.node.host.disk import keeps_history
-from geo_diloco.node.host.fitting import fit_learner
+from geo_diloco.node.host.fitting import TrainingPlan, fit_learner, quantized_plan
 from geo_diloco.node.host.hardware import claim_device, device_text, device_warning, pick_dtype, set_threads
 from geo_diloco.node.host.preflight import checked_layout, learner_layout
 from geo_diloco.node.host.resources import check_limits, check_resources, check_script, fit_data_cache, pause_warning
@@ -100,6 +100,7 @@ class Peer:
     """Where this process serves Prometheus metrics, if the `metrics` setting is given."""
     _hooks: StepHooks | None = None
     _is_entered = False
+    _config_before_fit: PeerConfig | None = None
 
     def __init__(self, invite: Invite, config: PeerConfig) -> None:
         invite.check_role(serves=config.can_serve)
@@ -265,7 +266,19 @@ class Peer:
             self._data.check()
 
     def _fit(self) -> None:
-        plan = fit_learner(self.manifest, self.layout, self._own_config())
+        self._config_before_fit = self._config_before_fit or self._own_config()
+        self._adopt_plan(fit_learner(self.manifest, self.layout, self._own_config()))
+
+    def _refit(self) -> bool:
+        """Change the settings to those for a 4-bit base. Return False if they have one already, or cannot."""
+        if self._config.quantize_base:
+            return False
+        plan = quantized_plan(self.manifest, self.layout, self._config_before_fit or self._own_config())
+        if plan is not None:
+            self._adopt_plan(plan)
+        return plan is not None
+
+    def _adopt_plan(self, plan: TrainingPlan) -> None:
         self._use_plan(plan.settings())
         if plan.work.on_cpu:
             keep_free_memory()
