@@ -5,6 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+from torch.backends import cuda
+
+_AMD_WITHOUT_BFLOAT16 = ("gfx8", "gfx900", "gfx902", "gfx906", "gfx909", "gfx90c", "gfx10")
+"""Polaris, Vega, and RDNA 1 and 2. torch claims bfloat16 for every AMD card."""
+_PROBE_SHAPE = (1, 2, 128, 64)
 
 
 def accelerator_type() -> str | None:
@@ -29,23 +34,77 @@ def has_native_bfloat16(device: torch.device) -> bool:
         return bool(torch.backends.mps.is_macos_or_newer(14, 0))
     if device.type == "cpu" or not hasattr(module := device_module(device), "is_bf16_supported"):
         return False
+    if amd_architecture(device).startswith(_AMD_WITHOUT_BFLOAT16):
+        return False
     with module.device(device):
         return bool(module.is_bf16_supported(including_emulation=False))
 
 
+def amd_architecture(device: torch.device) -> str:
+    """Return a name such as "gfx1100", or an empty string if the device is not an AMD GPU."""
+    if device.type != "cuda" or torch.version.hip is None:
+        return ""
+    return str(torch.cuda.get_device_properties(device.index).gcnArchName).partition(":")[0]
+
+
+def has_fused_attention(device: torch.device, dtype: torch.dtype) -> bool:
+    """Whether training gets an attention kernel whose memory is linear in the length.
+
+    A kind of GPU that this machine lacks is assumed to have one.
+    """
+    if device.type == "mps" or device.type != accelerator_type():
+        return device.type != "mps"
+    if device.type != "cuda":
+        return not _saves_scores(device, dtype)
+    return cuda.can_use_efficient_attention(_attention_call(device, dtype)) or has_flash_attention(device, dtype)
+
+
+def has_flash_attention(device: torch.device, dtype: torch.dtype) -> bool:
+    """Whether training gets the FlashAttention kernel of CUDA or ROCm."""
+    return device.type == accelerator_type() == "cuda" and cuda.can_use_flash_attention(_attention_call(device, dtype))
+
+
+def _attention_call(device: torch.device, dtype: torch.dtype) -> Any:
+    """Describe a causal call without a mask, dropout or grouped heads."""
+    states = torch.empty(_PROBE_SHAPE, device=device, dtype=dtype, requires_grad=True)
+    return cuda.SDPAParams(states, states, states, None, 0.0, True, False)
+
+
+def _saves_scores(device: torch.device, dtype: torch.dtype) -> bool:
+    """Run attention once, and return whether it keeps the square of scores for the backward pass."""
+    shapes: list[tuple[int, ...]] = []
+    hooks = torch.autograd.graph.saved_tensors_hooks(lambda each: shapes.append(each.shape[-2:]), lambda each: each)
+    with hooks, torch.inference_mode(False), torch.enable_grad():
+        states = torch.zeros(_PROBE_SHAPE, device=device, dtype=dtype, requires_grad=True)
+        torch.nn.functional.scaled_dot_product_attention(states, states, states, is_causal=True)
+    return (states.shape[2], states.shape[2]) in shapes
+
+
+def is_integrated(device: torch.device) -> bool:
+    """Whether a CUDA or ROCm GPU is part of the processor."""
+    if not device.type == accelerator_type() == "cuda":
+        return False
+    return bool(getattr(torch.cuda.get_device_properties(device.index), "is_integrated", False))
+
+
 def uses_main_memory(device: torch.device) -> bool:
-    """Return whether tensors on the device take main memory, as with the unified memory of Apple silicon."""
-    return device.type in ("cpu", "mps")
+    """Return whether tensors on the device take main memory, as on Apple silicon, DGX Spark and Jetson.
+
+    AMD's integrated GPUs can have memory set aside for them, so their driver's figure counts.
+    """
+    return device.type in ("cpu", "mps") or (is_integrated(device) and torch.version.hip is None)
 
 
 def free_memory(device: torch.device) -> int:
     """Return the bytes that this process can still allocate on an accelerator, including those in its own cache.
 
-    For MPS this is only Metal's limit for one process, and less main memory may be free.
+    If the device uses main memory, this is only its limit for one process, and less main memory may be free.
     """
     module = device_module(device)
     if device.type == "mps":
         return int(module.recommended_max_memory() - module.current_allocated_memory())
+    if uses_main_memory(device):  # the driver's free memory leaves out the page cache
+        return int(module.mem_get_info(device)[1] - module.memory_allocated(device))
     return int(module.mem_get_info(device)[0] + module.memory_reserved(device) - module.memory_allocated(device))
 
 

@@ -16,7 +16,7 @@ from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.doctor.report import CheckResult, finding, finding_from, passed, skipped
 from geo_diloco.node.host.fitting import fit_learner
 from geo_diloco.node.host.gpus import gpu_problem
-from geo_diloco.node.host.hardware import device_text, pick_device, pick_dtype
+from geo_diloco.node.host.hardware import device_text, likely_device, pick_dtype
 from geo_diloco.node.host.preflight import check_assets, checked_layout
 from geo_diloco.node.host.resources import (
     LIBRARY_BYTES,
@@ -56,7 +56,7 @@ def check_capacity(config: PeerConfig, manifest_text: str, folder: Path, *, trai
 
 def _check_accelerator(config: PeerConfig) -> CheckResult:
     try:
-        device = pick_device(config.device)
+        device = likely_device(config.device)
         dtype = pick_dtype(config.dtype if "dtype" in config.model_fields_set else "auto", device)
         name = str(dtype).removeprefix("torch.")
         matrix = torch.ones(8, 8, device=device, dtype=dtype)
@@ -93,8 +93,9 @@ def _check_resources(
     results = {"disk": _compare("disk", disk, disk_space(folder))}
     try:
         if "learner" in processes:
-            plan = fit_learner(manifest, layout, processes["learner"])
-            memory += plan.needed_bytes * uses_main_memory(pick_device(processes["learner"].device))
+            device = likely_device(processes["learner"].device)
+            plan = fit_learner(manifest, layout, processes["learner"].model_copy(update={"device": str(device)}))
+            memory += plan.needed_bytes * uses_main_memory(device)
             choices += (
                 "; the script's batches and reference model are extra" if manifest.script else f"; training {plan}"
             )

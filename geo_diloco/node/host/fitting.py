@@ -17,11 +17,13 @@ from geo_diloco.node.host.hardware import pick_device, pick_dtype
 from geo_diloco.node.host.memory import memory_remedy
 from geo_diloco.node.host.training_memory import ModelMemory, Workload
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.training.devices import free_memory, uses_main_memory
+from geo_diloco.training.devices import free_memory, has_fused_attention, uses_main_memory
 from geo_diloco.training.models.frozen import has_quantizer
 
 USABLE_SHARE = 0.9
 """The fraction of free memory that a plan may use, if any fits. The rest is for fragmentation and kernel workspaces."""
+RESERVE_BYTES = 500_000_000
+"""What no plan may take of a GPU: the driver loads kernels and workspaces only after free memory has been read."""
 CPU_TOKENS_MAX = 1024
 """The most tokens per pass on a CPU. Larger passes are no faster, and take memory from other programs."""
 CHOICES = ("dtype", "micro_batch", "activation_checkpointing", "quantize_base")
@@ -76,6 +78,19 @@ def fit_learner(manifest: RunManifest, layout: Layout, config: PeerConfig) -> Tr
     )
 
 
+def quantized_plan(manifest: RunManifest, layout: Layout, config: PeerConfig) -> TrainingPlan | None:
+    """Return the plan to try after an allocation failure, or None if the user's `config` or the run rules out 4 bits.
+
+    The plan need not fit, because the base that it replaces may still be on the device.
+    """
+    is_open = manifest.model.lora is not None and "quantize_base" not in config.model_fields_set
+    if not is_open or not has_quantizer() or resources.workload(manifest, config).is_sharded:
+        return None
+    device = pick_device(config.device)
+    free = _budget(manifest, layout, config, device)
+    return choose_plan(manifest, layout, config.model_copy(update={"quantize_base": True}), device, free)
+
+
 def choose_plan(
     manifest: RunManifest, layout: Layout, config: PeerConfig, device: torch.device, free_bytes: int
 ) -> TrainingPlan:
@@ -84,6 +99,7 @@ def choose_plan(
     dtype = pick_dtype(config.dtype if "dtype" in given else "auto", device, manifest.model)
     name = str(dtype).removeprefix("torch.")
     base = resources.workload(manifest, config.model_copy(update={"dtype": name}), on_cpu=device.type == "cpu")
+    base = replace(base, fused_attention=has_fused_attention(device, dtype))
     can_quantize = manifest.model.lora is not None and not base.is_sharded
     if config.quantize_base and not can_quantize:
         why = "--parallel fsdp shards the base instead" if manifest.model.lora else "this run trains all weights"
@@ -116,9 +132,9 @@ def _workloads(base: Workload, config: PeerConfig, sequence_length: int) -> Iter
 def _budget(manifest: RunManifest, layout: Layout, config: PeerConfig, device: torch.device) -> int:
     """Return the memory that one rank's training may take on the device."""
     if not uses_main_memory(device):
-        return free_memory(device)
+        return free_memory(device) - RESERVE_BYTES
     host = _host_budget(manifest, layout, config)
-    return host if device.type == "cpu" else min(host, free_memory(device))
+    return host if device.type == "cpu" else min(host, free_memory(device)) - RESERVE_BYTES
 
 
 def _host_budget(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:
@@ -133,15 +149,15 @@ def _remedy(manifest: RunManifest, layout: Layout, config: PeerConfig, device: t
     if (unrestricted := choose_plan(manifest, layout, open_config, device, plan.free_bytes)).fits:
         return f"it fits with {unrestricted.flags()}"
     memory, work = ModelMemory(manifest, layout), unrestricted.work
-    if uses_main_memory(device) and (device.type == "cpu" or plan.needed_bytes <= free_memory(device)):
-        unlimited = _host_budget(manifest, layout, config.model_copy(update={"max_memory": 0}))
+    if uses_main_memory(device) and (device.type == "cpu" or plan.needed_bytes + RESERVE_BYTES <= free_memory(device)):
+        unlimited = _budget(manifest, layout, config.model_copy(update={"max_memory": 0}), device)
         total = plan.needed_bytes + config.max_memory - plan.free_bytes
         remedies = [
             f"pass a --max-memory above {size_text(total)}" if plan.needed_bytes <= unlimited else memory_remedy()
         ]
         counts = [work.ranks] if work.ranks > 1 else []
     else:
-        remedies = [f"use a device with over {size_text(unrestricted.needed_bytes)} free"]
+        remedies = [f"use a device with over {size_text(unrestricted.needed_bytes + RESERVE_BYTES)} free"]
         counts = [count for count in (2, 4, 8, 16, 32, 64) if count >= work.ranks]
     if device.type == "mps":  # it has no collectives
         counts = []

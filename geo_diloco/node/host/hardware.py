@@ -15,7 +15,7 @@ import torch
 from geo_diloco.config import default_root
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ModelSpec, RunId
-from geo_diloco.node.host.gpus import gpu_problem, reserve_gpu, usable_gpus
+from geo_diloco.node.host.gpus import by_free_memory, gpu_problem, preferred_gpus, reserve_gpu, usable_gpus
 from geo_diloco.protocol.identity import HelloInfo
 from geo_diloco.runtime.cgroups import cpu_quota
 from geo_diloco.training.devices import accelerator_type, device_module, has_native_bfloat16
@@ -80,8 +80,8 @@ def pick_device(wanted: str) -> torch.device:
 def claim_device(wanted: str) -> torch.device:
     """Pick a learner's device and make it the current one.
 
-    If the choice of GPU is open, take the one with the fewest of this user's learners. A script that has used a GPU
-    already keeps its current device.
+    If the choice of GPU is open, take the one with the fewest of this user's learners, then the most free memory. A
+    script that has used a GPU already keeps its current device.
     """
     kind = accelerator_type()
     if kind is None or kind == "mps" or wanted == "cpu":
@@ -93,10 +93,18 @@ def claim_device(wanted: str) -> torch.device:
         return device
     index = module.current_device() if device == torch.device(kind) else device.index
     if index not in _reserved:
-        index, _ = reserve_gpu(usable_gpus() if is_open else [index], default_root(RunId(".gpus")))
+        index, _ = reserve_gpu(preferred_gpus() if is_open else [index], default_root(RunId(".gpus")))
         _reserved.add(index)
     module.set_device(index)
     return torch.device(kind, index)
+
+
+def likely_device(wanted: str) -> torch.device:
+    """Return the device that a new learner would probably claim, without reserving it."""
+    device = pick_device(wanted)
+    if device.type in ("cpu", "mps") or ":" in wanted or _local_rank() is not None:
+        return device
+    return torch.device(device.type, by_free_memory(preferred_gpus())[0])
 
 
 def device_warning(wanted: str, picked: torch.device, used: torch.device | None = None) -> str | None:

@@ -23,7 +23,7 @@ from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.chain.plausibility import CREDIT_FACTOR
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 from geo_diloco.runtime.cgroups import num_processors
-from geo_diloco.training.devices import free_memory, uses_main_memory
+from geo_diloco.training.devices import accelerator_type, free_memory, uses_main_memory
 from geo_diloco.training.distributed.group import launched_ranks
 from geo_diloco.training.lifecycle.memory import local_part
 from geo_diloco.training.models.bounds import MemoryShortageError
@@ -91,7 +91,7 @@ def host_bytes(manifest: RunManifest, layout: Layout, role: Role, config: PeerCo
     count, largest = sum(layout.num_elements), max(layout.num_elements)
     total = _working_bytes(manifest, layout) + (_state_bytes(manifest, count) if role == "syncer" else 4 * count)
     if role == "learner":
-        total += 12 * largest  # fragments being sampled and adopted
+        total += 3 * _buffer_bytes(4 * largest, config)  # fragments being sampled and adopted
         total += 16 * manifest.data.batch_size * manifest.data.sequence_length  # token ids, whatever the micro-batch
         total += (num_local_ranks(config) - 1) * 4 * largest // (1 if config.parallel == "ddp" else _num_ranks(config))
     elif role == "syncer":
@@ -99,6 +99,12 @@ def host_bytes(manifest: RunManifest, layout: Layout, role: Role, config: PeerCo
         total += max(8 * largest * merge_threads(layout), model.evaluation_bytes())
         total += model.frozen_bytes(Workload(rows=1, micro_batch=1))
     return total
+
+
+def _buffer_bytes(size: int, config: PeerConfig) -> int:
+    """Return the memory of a buffer for transfers with the device. torch rounds a pinned one up to a power of two."""
+    is_pinned = config.device != "cpu" and accelerator_type() in ("cuda", "xpu")
+    return 1 << (size - 1).bit_length() if is_pinned else size
 
 
 def _working_bytes(manifest: RunManifest, layout: Layout) -> int:

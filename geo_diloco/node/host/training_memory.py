@@ -37,6 +37,7 @@ class Workload:
     ranks: int = 1
     is_sharded: bool = False
     on_cpu: bool = True
+    fused_attention: bool = True
 
 
 class ModelMemory:
@@ -139,9 +140,8 @@ class ModelMemory:
         if guess.saved < COUNTED_BYTES_MIN:
             return guess
         has_mask = data.chat is not None or 1 < self._setting("sliding_window") <= data.sequence_length
-        return (
-            count_activations(self._spec, PassKind(data.sequence_length, work.is_half, has_mask, work.on_cpu)) or guess
-        )
+        kind = PassKind(data.sequence_length, work.is_half, has_mask, work.on_cpu, work.fused_attention)
+        return count_activations(self._spec, kind) or guess
 
     def _guess_activations(self, work: Workload) -> Activations:
         """Per token, autograd saves about 1.2 times the inputs and outputs of each matrix that the token passes."""
@@ -149,9 +149,10 @@ class ModelMemory:
         widths = [sum(each.shape[-2:]) * (experts if len(each.shape) == 3 else 1) for each in self._matrices]
         saved = int(1.2 * sum(widths) * length * (3 if work.is_half else 4))
         layers = self._setting("num_hidden_layers", "n_layer", "n_layers", "num_layers")
-        return Activations(
-            saved, 4 * length * layers * self._width, saved // layers, 4 * length * max(widths, default=0)
-        )
+        scores = 0 if work.fused_attention else 4 * self._setting("num_attention_heads", "n_head") * length**2
+        saved += layers * scores
+        largest = max(scores, 4 * length * max(widths, default=0))
+        return Activations(saved, 4 * length * layers * self._width, saved // layers, largest)
 
     def _setting(self, *keys: str) -> int:
         config = self._spec.config or {}

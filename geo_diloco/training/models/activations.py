@@ -6,13 +6,14 @@ import json
 import logging
 import warnings
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
 
 from geo_diloco.manifest import LoraSpec, ModelSpec
@@ -47,6 +48,7 @@ class PassKind:
     is_half: bool
     has_mask: bool
     on_cpu: bool
+    fused_attention: bool = True
 
 
 def count_activations(spec: ModelSpec, kind: PassKind) -> Activations | None:
@@ -59,15 +61,30 @@ def count_activations(spec: ModelSpec, kind: PassKind) -> Activations | None:
 
 @lru_cache(maxsize=8)
 def _count(config: str, lora: LoraSpec | None, frozen: tuple[str, ...] | None, kind: PassKind) -> Activations | None:
-    from torch._subclasses.fake_tensor import FakeTensorMode
-
+    fake_tensors = _fake_tensor_mode()
+    if fake_tensors is None:
+        return None
     try:
         with _quiet():
             model = build_skeleton(ModelSpec(config=json.loads(config), lora=lora, frozen=frozen))
-            with FakeTensorMode(allow_non_fake_inputs=True), torch.enable_grad():
+            with fake_tensors, torch.enable_grad():
                 _use_fake_tensors(model, is_half=kind.is_half, has_base=lora is not None)
                 return _trace(model, kind)
     except Exception:  # the model's code can raise anything
+        return None
+
+
+def _fake_tensor_mode() -> AbstractContextManager[object] | None:
+    """Return torch's private mode for fake tensors, or None, with a warning, if it has changed."""
+    try:
+        from torch._subclasses.fake_tensor import FakeTensorMode
+
+        return FakeTensorMode(allow_non_fake_inputs=True)
+    except (ImportError, TypeError):
+        warnings.warn(
+            "memory estimates are rough with this version of torch; install the version in constraints.txt",
+            stacklevel=1,
+        )
         return None
 
 
@@ -88,9 +105,9 @@ def _use_fake_tensors(model: nn.Module, *, is_half: bool, has_base: bool) -> Non
             is_matrix = each.dim() > 1 and not isinstance(module, nn.Embedding)
             is_cast = is_half and (is_matrix or (has_base and not each.requires_grad))
             fake = torch.empty(each.shape, dtype=torch.bfloat16 if is_cast else each.dtype)
-            module._parameters[name] = nn.Parameter(fake, each.requires_grad)
+            module.register_parameter(name, nn.Parameter(fake, each.requires_grad))
         for name, buffer in list(module.named_buffers(recurse=False)):
-            module._buffers[name] = torch.empty(buffer.shape, dtype=buffer.dtype)
+            setattr(module, name, torch.empty(buffer.shape, dtype=buffer.dtype))
 
 
 def _trace(model: Any, kind: PassKind) -> Activations:
@@ -117,6 +134,7 @@ def _trace(model: Any, kind: PassKind) -> Activations:
         replaced_forward(model.get_output_embeddings(), lambda states: states[:, :1]),
         torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor),
         torch.autocast("cpu", torch.bfloat16, enabled=kind.is_half),
+        nullcontext() if kind.fused_attention else sdpa_kernel(SDPBackend.MATH),
         _RealKernels(kind),
     ):
         model(input_ids=torch.zeros((1, kind.length), dtype=torch.int64), use_cache=False)
@@ -139,8 +157,8 @@ class _RealKernels(TorchFunctionMode):
         if func is nn.functional.scaled_dot_product_attention:
             if not self._kind.has_mask and len(args) == 3:  # transformers builds a mask whenever it can't see values
                 kwargs |= {"attn_mask": None, "is_causal": True}
-            if not self._kind.on_cpu and "dropout_p" in kwargs:  # only the CPU's fused kernel lacks dropout
-                kwargs["dropout_p"] = 0.0
+            if self._kind.fused_attention and not self._kind.on_cpu and "dropout_p" in kwargs:
+                kwargs["dropout_p"] = 0.0  # only the CPU's fused kernel lacks dropout
         elif func in _FLOAT32_ON_GPUS and not self._kind.on_cpu:
             args = [each.float() if isinstance(each, Tensor) and each.is_floating_point() else each for each in args]
             kwargs = {key: each.float() if isinstance(each, Tensor) else each for key, each in kwargs.items()}

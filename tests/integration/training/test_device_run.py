@@ -9,13 +9,16 @@ from dataclasses import replace
 
 import pytest
 from peft import AutoPeftModelForCausalLM
+from typer.testing import CliRunner
 
 import geo_diloco
+from geo_diloco.cli.app import app
 from geo_diloco.manifest import DataSpec, EvalSpec, InnerSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.node import amend
 from geo_diloco.training.checkpoint.store import load_learner
 from geo_diloco.training.data.tokens import heldout_batches
 from geo_diloco.training.evaluate import heldout_loss
+from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.model_folders import tiny_model
 from tests.support.torchrun import REPOSITORY, Torchrun
 from tests.support.waiting import wait_until
@@ -23,6 +26,13 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
 CLI = [sys.executable, "-m", "geo_diloco"]
 ON_DEVICE = ["-m", "tests.support.simulated_device"]
+WITHOUT_RESERVE = """
+import tests.support.simulated_device
+from geo_diloco.__main__ import main
+from geo_diloco.node.host import fitting
+fitting.RESERVE_BYTES = 0  # it exceeds a toy card
+main()
+"""
 
 
 def lora_run(folder, layers=1, **changes):
@@ -41,7 +51,7 @@ def lora_run(folder, layers=1, **changes):
 
 @contextmanager
 def learner(founder, folder, *flags, capacity=8e9):
-    line = [sys.executable, *ON_DEVICE, "join", founder.invite, "--run-dir", folder / "learner", *flags]
+    line = [sys.executable, "-c", WITHOUT_RESERVE, "join", founder.invite, "--run-dir", folder / "learner", *flags]
     environment = os.environ | {"SIMULATED_DEVICE_BYTES": str(capacity)}
     with ExitStack() as stack:
         log = stack.enter_context((folder / "learner.log").open("ab"))
@@ -96,6 +106,21 @@ def test_two_gpus_take_two_batches_in_half_precision(tmp_path, parallel, dtype):
     saved = load_learner(tmp_path / "learner" / "checkpoint")
     assert saved.tokens == saved.step * 2 * 32 > 0
     check_export(tmp_path, base, manifest)
+
+
+def test_one_command_trains_the_default_lora_chat_run_on_all_gpus(tmp_path):
+    base = save_chat_model(tmp_path / "base", published_template("smollm2"), initializer_range=0.3)
+    chats = write_chats(tmp_path / "chats.jsonl", numbered_chats(600))
+    init = ("init", tmp_path / "run.toml", "--model", base, "--lora", "--data", chats, "--device", "cuda", "--private")
+    CliRunner().invoke(app, list(map(str, init)), catch_exceptions=False)
+    manifest = geo_diloco.load_manifest(tmp_path / "run.toml")
+    manifest = replace(manifest, stop=replace(manifest.stop, commits=4))
+    with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder:
+        flags = ("--run-dir", tmp_path / "learner", "--parallel", "ddp")
+        with Torchrun(*ON_DEVICE, "join", founder.invite, *flags, env={"SIMULATED_DEVICE_COUNT": "2"}) as job:
+            assert job.wait() == 0, job.output
+            assert "on 2 x Simulated GPU: bfloat16" in job.output
+        assert founder.status()["commits"] >= 4
 
 
 def test_bench_device_checks_the_accelerator():

@@ -26,6 +26,7 @@ from geo_diloco.training.devices import device_module
 from geo_diloco.training.models import activations
 from geo_diloco.training.models.builder import base_layout, build_model, build_skeleton, run_layout
 from geo_diloco.training.models.frozen import Placement, expand_on_use, place_
+from geo_diloco.training.models.kernels import fast_kernels
 from geo_diloco.training.models.lora import base_name
 from geo_diloco.training.models.pretrained import prepare_model
 from geo_diloco.training.recipe import choose_settings
@@ -86,7 +87,7 @@ def test_flags_override_each_choice_and_a_refusal_names_flags_that_work(card):
 def test_a_run_that_cannot_fit_names_what_would(card):
     run, card.free = recipe("Llama-3.2-1B", layers=4), 8 * GB
     with pytest.raises(
-        ResourceError, match=r"use a device with over 9\.\d+ GB free, use --parallel fsdp on \d ranks.*--lora"
+        ResourceError, match=r"use a device with over (9|10)\.\d+ GB free, use --parallel fsdp on \d ranks.*--lora"
     ):
         chosen(run)
     with pytest.raises(ConfigError, match="trains all weights"):
@@ -95,7 +96,7 @@ def test_a_run_that_cannot_fit_names_what_would(card):
 
 def test_four_bits_are_not_chosen_without_bitsandbytes(card, monkeypatch):
     run = recipe("Llama-3.2-1B", lora=True, layers=4)
-    card.free = choose_plan(*run, PeerConfig(), GPU, 0).needed_bytes
+    card.free = choose_plan(*run, PeerConfig(), GPU, 0).needed_bytes + fitting.RESERVE_BYTES
     assert fit_learner(*run, PeerConfig()).work.quantized
     monkeypatch.setattr("geo_diloco.training.models.frozen.find_spec", lambda name: None)
     assert not fit_learner(*run, PeerConfig(resource_check=False)).work.quantized
@@ -103,12 +104,43 @@ def test_four_bits_are_not_chosen_without_bitsandbytes(card, monkeypatch):
         chosen(run)
 
 
+def test_a_base_that_would_take_all_free_memory_is_quantized(card):
+    run = recipe("Llama-3.2-1B", lora=True, layers=4)
+    card.free = choose_plan(*run, PeerConfig(quantize_base=False), GPU, 0).needed_bytes + 4 * GB // 10
+    plan = fit_learner(*run, PeerConfig())
+    assert plan.work.quantized
+    assert plan.needed_bytes + GB // 2 <= card.free
+
+
+def test_four_bits_follow_an_allocation_failure_unless_ruled_out(card):
+    run = recipe("Llama-3.2-1B", lora=True, layers=4)
+    card.free = 0
+    assert fitting.quantized_plan(*run, PeerConfig()).work.quantized
+    assert fitting.quantized_plan(*run, PeerConfig(quantize_base=False)) is None
+    assert fitting.quantized_plan(*recipe("Llama-3.2-1B", layers=4), PeerConfig()) is None
+
+
+def test_a_card_without_fused_attention_needs_room_for_the_scores(card, monkeypatch):
+    run = recipe("Llama-3.2-1B", lora=True, layers=4)
+    fused = fit_learner(*run, PeerConfig(micro_batch=1))
+    monkeypatch.setattr(fitting, "has_fused_attention", lambda *_: False)
+    scores = 4 * 32 * run[0].data.sequence_length ** 2
+    assert fit_learner(*run, PeerConfig(micro_batch=1)).needed_bytes >= fused.needed_bytes + 4 * scores
+
+
+def test_pinned_buffers_count_at_their_rounded_size(monkeypatch):
+    run = recipe("Llama-3.2-1B", layers=4)
+    monkeypatch.setattr(resources, "accelerator_type", lambda: "cuda")
+    unpinned = resources.host_bytes(*run, "learner", PeerConfig(device="cpu"))
+    assert resources.host_bytes(*run, "learner", PeerConfig()) > unpinned
+
+
 def test_unified_memory_is_one_pool(card, monkeypatch):
     run = recipe("Llama-3.2-1B", layers=4)
     copies = resources.host_bytes(*run, "learner", PeerConfig())
     monkeypatch.setattr(fitting, "pick_device", lambda wanted: torch.device("mps"))
     monkeypatch.setattr(resources, "available_memory", lambda: copies + 20 * GB)
-    assert fit_learner(*run, PeerConfig()).free_bytes == 20 * GB
+    assert fit_learner(*run, PeerConfig()).free_bytes == 20 * GB - fitting.RESERVE_BYTES
     with pytest.raises(ResourceError, match="pass a --max-memory above"):
         chosen(run, max_memory=copies + 2 * GB)
     card.free = 8 * GB
@@ -204,7 +236,7 @@ def fake_peak(manifest, work):
             loop.enable_activation_checkpointing(model)
         moments = [torch.empty(2, *each.shape) for each in model.parameters() if each.requires_grad]
         batch = torch.zeros((min(work.rows, 2 * work.micro_batch), manifest.data.sequence_length), dtype=torch.int64)
-        with LiveBytes([*model.parameters(), *moments]) as live:
+        with fast_kernels(model), LiveBytes([*model.parameters(), *moments]) as live:
             options = {"micro_batch": work.micro_batch, "dtype": torch.bfloat16, "should_stop": lambda: False}
             loop.accumulate_gradients(model, batch, **options)
     return live.peak
@@ -232,7 +264,7 @@ def test_real_sizes_fit_ordinary_cards_without_flags(card, monkeypatch, name, lo
         monkeypatch.setattr(f"transformers.models.{family}.modeling_{family}.create_causal_mask", lambda **_: None)
     peak = fake_peak(manifest, plan.work)
     print(f"{name} on {gigabytes} GB: {plan}; counted {peak / GB:.2f} GB")
-    assert plan.work.quantized == quantized and peak <= card.free
+    assert plan.work.quantized == quantized and peak + GB // 2 <= card.free
     assert 0.95 <= plan.needed_bytes / peak <= 1.25
 
 
@@ -278,7 +310,8 @@ def test_the_estimate_is_close_to_the_peak_on_the_device(
         loop.enable_activation_checkpointing(model)
     optimizer, batch = loop.make_optimizer(model, manifest.inner), torch.randint(8192, (4, 256)).to(device)
     for _ in range(2):
-        loop.accumulate_gradients(model, batch, micro_batch=micro_batch, dtype=dtype, should_stop=lambda: False)
+        with fast_kernels(model):
+            loop.accumulate_gradients(model, batch, micro_batch=micro_batch, dtype=dtype, should_stop=lambda: False)
         loop.optimizer_step(model, optimizer, gradient_clip=1.0)
     work = Workload(rows=4, micro_batch=micro_batch, is_half=dtype != torch.float32, on_cpu=False)
     work = replace(work, checkpointing=checkpointing, quantized=quantized)

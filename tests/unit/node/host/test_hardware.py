@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,18 +15,24 @@ import torch
 from geo_diloco.errors import ConfigError
 from geo_diloco.node.host import gpus, hardware, torch_builds
 from geo_diloco.node.host.hardware import claim_device, device_text, device_warning, pick_device
+from geo_diloco.training import devices
 from tests.support.devices import on_device
 
 CPU = torch.device("cpu")
+GPU = torch.device("cuda", 0)
+GB = 10**9
 
 
 @pytest.fixture
 def cuda(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
     state = SimpleNamespace(capabilities=[], current=0, initialized=False, built=["sm_75", "sm_86", "sm_100"])
+    state.extra = {}
+    state.free = {}
 
     def properties(index: int) -> SimpleNamespace:
         major, minor = state.capabilities[index]
-        return SimpleNamespace(name=f"GPU {index}", uuid=f"uuid{index}", major=major, minor=minor)
+        extra = state.extra.get(index, {})
+        return SimpleNamespace(name=f"GPU {index}", uuid=f"uuid{index}", major=major, minor=minor, **extra)
 
     for name, function in {
         "is_available": lambda: bool(state.capabilities),
@@ -33,6 +40,9 @@ def cuda(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
         "device_count": lambda: len(state.capabilities),
         "get_arch_list": lambda: state.built,
         "get_device_properties": properties,
+        "mem_get_info": lambda index: (state.free.get(index, GB), 8 * GB),
+        "memory_allocated": lambda _: 0,
+        "device": nullcontext,
         "current_device": lambda: state.current,
         "set_device": lambda index: setattr(state, "current", index),
     }.items():
@@ -143,8 +153,57 @@ def test_gpus_without_kernels_are_skipped(cuda) -> None:
     assert gpus.usable_gpus() == [1] and pick_device("auto").index == 1
     cuda.built.append("compute_100")
     assert gpus.usable_gpus() == [1, 2]
-    cuda.built = ["gfx90a"]
-    assert gpus.usable_gpus() == [0, 1, 2]
+
+
+def test_amd_cards_need_kernels_and_get_the_precision_that_they_have(cuda, monkeypatch) -> None:
+    monkeypatch.setattr(torch.version, "hip", "7.2")
+    names = ["gfx1032", "gfx1030", "gfx90a:sramecc+:xnack-", "gfx1103"]
+    cuda.capabilities = [(10, 3)] * 4
+    cuda.extra = {index: {"gcnArchName": name} for index, name in enumerate(names)}
+    cuda.built = ["gfx90a", "gfx1030", "gfx11-generic"]
+    assert gpus.usable_gpus() == [1, 2, 3]
+    with pytest.raises(ConfigError, match=r"gfx1032.*HSA_OVERRIDE_GFX_VERSION=10\.3\.0"):
+        pick_device("cuda:0")
+    assert hardware.pick_dtype("auto", torch.device("cuda", 1)) == torch.float16
+    assert hardware.pick_dtype("auto", torch.device("cuda", 2)) == torch.bfloat16
+
+
+def test_a_discrete_card_comes_before_integrated_graphics(cuda) -> None:
+    cuda.capabilities = [(8, 6)] * 2
+    cuda.extra = {0: {"is_integrated": 1}}
+    assert claim_device("auto").index == 1
+
+
+def test_an_integrated_gpu_may_use_the_page_cache(cuda) -> None:
+    cuda.capabilities = [(8, 7)]
+    cuda.extra = {0: {"is_integrated": 1}}
+    assert devices.uses_main_memory(GPU)
+    assert devices.free_memory(GPU) == 8 * GB
+
+
+@pytest.mark.parametrize(("listing", "freest"), [("", 1), ("GPU-uuid0, 90\nGPU-uuid1, [N/A]\nGPU-uuid2, 8000\n", 2)])
+def test_a_gpu_that_another_program_fills_is_avoided(cuda, monkeypatch, listing, freest) -> None:
+    cuda.capabilities = [(8, 6)] * 3
+    cuda.free = {1: 7 * GB}
+    monkeypatch.setattr(gpus, "_output", lambda *_: listing)
+    assert hardware.likely_device("auto").index == claim_device("auto").index == freest
+
+
+def test_torch_is_asked_for_its_attention_kernels(cuda, monkeypatch) -> None:
+    cuda.capabilities = [(8, 6)]
+    refused = devices._attention_call(CPU, torch.float16)
+    monkeypatch.setattr(devices, "_attention_call", lambda *_: refused)
+    assert not devices.has_fused_attention(GPU, torch.float16)
+    monkeypatch.setattr(torch.backends.cuda, "can_use_efficient_attention", lambda _: True)
+    assert devices.has_fused_attention(GPU, torch.float16)
+    assert not devices.has_flash_attention(GPU, torch.float16)
+    assert not devices.has_fused_attention(torch.device("mps"), torch.float16)
+
+
+def test_the_probe_recognizes_unfused_attention() -> None:
+    assert not devices._saves_scores(CPU, torch.float32)
+    with torch.no_grad(), torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH):
+        assert devices._saves_scores(CPU, torch.float32)
 
 
 def test_each_rank_takes_its_own_gpu(cuda, monkeypatch) -> None:
