@@ -15,6 +15,7 @@ from typing import Literal
 from geo_diloco.manifest import CodecSpec
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.numerics.fused import ELEMENTS_MIN
+from geo_diloco.training.models.hub import is_public
 from geo_diloco.training.recipe import STUDIED_INTERVAL_MAX, UPLINK_SHARE, Recipe
 
 SERVERS_MAX = 8
@@ -145,7 +146,9 @@ class ServerPlan:
     def joining_seconds(self) -> float:
         """Return the least time in which the servers can send the model to every learner."""
         recipe = self.recipe
-        size = 4 * recipe.parameters + (0 if recipe.manifest.model.revision else recipe.base_bytes)
+        size = 4 * recipe.parameters
+        if recipe.base_bytes and not is_public(recipe.manifest.model):
+            size += recipe.base_bytes
         return 8 * size * recipe.learners / (self.servers * self.link_mbit * 1e6)
 
 

@@ -375,10 +375,17 @@ def _from_config(spec: ModelSpec, mode: contextlib.AbstractContextManager[Any]) 
     if spec.architecture is not None:
         kind = model_class(built.model_type, spec.architecture)
         with _config_errors(built.model_type), mode:
-            return _untie_if_stated(kind._from_config(built, dtype=torch.float32), spec)
+            return _untie_if_stated(_construct(kind, built), spec)
     with _config_errors(built.model_type), mode:
         model: nn.Module = auto_class(built).from_config(built, dtype=torch.float32, trust_remote_code=False)
     return model
+
+
+def _construct(kind: Any, config: Any) -> Any:
+    """Build a class in float32. Unlike its constructor, the private method also sets the dtype of nested configs."""
+    if hasattr(kind, "_from_config"):
+        return kind._from_config(config, dtype=torch.float32)
+    return kind(config).float()
 
 
 def _untie_if_stated(model: Any, spec: ModelSpec) -> nn.Module:

@@ -6,6 +6,7 @@ import contextlib
 import json
 import shutil
 import tempfile
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -100,7 +101,7 @@ def write_model(
     merges_files = spec.lora is not None and merge and assets is not None and not has_base(model)
     if spec.lora is not None and merge and not merges_files:
         model = model.merge_and_unload()
-    cast = partial(_cast, dtype=dtype, kept=getattr(model, "_keep_in_fp32_modules_strict", None) or ())
+    cast = partial(_cast, dtype=dtype, kept=_float32_modules(model))
     for name, parameter in () if merges_files else model.named_parameters():
         if parameter.requires_grad or not is_adapter:
             parameter.data = cast(name, parameter.data)
@@ -135,6 +136,19 @@ def write_model(
     (folder / "README.md").write_text(model_card(manifest, folder, model, described), "utf-8")
     for path in folder.glob("*.safetensors"):  # safetensors ignores the umask
         shutil.copymode(folder / "README.md", path)
+
+
+def _float32_modules(model: Any) -> Sequence[str]:
+    """Return the modules that transformers keeps in float32 in every precision. Its list is private."""
+    try:
+        return sorted(model._keep_in_fp32_modules_strict or ())
+    except AttributeError:
+        if hasattr(model, "base_model_prefix"):  # a model of transformers
+            warnings.warn(
+                "this version of transformers does not say which weights need float32; export with --dtype float32",
+                stacklevel=1,
+            )
+        return ()
 
 
 def _cast(name: str, tensor: Tensor, *, dtype: str, kept: Sequence[str]) -> Tensor:

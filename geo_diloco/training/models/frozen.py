@@ -16,6 +16,8 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.training.devices import compute_dtype
+from geo_diloco.training.lifecycle.memory import is_out_of_memory
+from geo_diloco.training.models.hub import one_line
 
 HALF = (torch.bfloat16, torch.float16)
 BLOCK_SIZE = 64
@@ -68,7 +70,24 @@ def is_quantizable(name: str, shape: Sequence[int]) -> bool:
 
 
 def place_(owner: nn.Module, name: str, parameter: Tensor, value: Tensor, placement: Placement) -> None:
-    """Set a frozen parameter of `owner` to a copy of `value` on the placement's device."""
+    """Set a frozen parameter of `owner` to a copy of `value` on the placement's device.
+
+    Raises ConfigError if the device or bitsandbytes fails for another reason than a lack of memory.
+    """
+    try:
+        _place(owner, name, parameter, value, placement)
+    except (RuntimeError, OSError, AttributeError) as error:  # the last two come from loading a native library
+        if is_out_of_memory(error):
+            raise
+        remedy = "check the device with `geo-diloco bench device`, or pass another --device"
+        if placement.quantize:
+            remedy = "check bitsandbytes with `python -m bitsandbytes`, or pass --no-quantize-base"
+        raise ConfigError(
+            f"the base model can't be put on {placement.device} ({one_line(error)})", remedy=remedy
+        ) from error
+
+
+def _place(owner: nn.Module, name: str, parameter: Tensor, value: Tensor, placement: Placement) -> None:
     if placement.quantize and type(owner) is nn.Linear and is_quantizable(name, value.shape):
         parameter.data, state = _bitsandbytes().quantize_4bit(
             value.to(placement.device), blocksize=BLOCK_SIZE, quant_type="nf4"
@@ -117,10 +136,15 @@ def _stays_half(owner: nn.Module, name: str, value: Tensor) -> bool:
 
 def _expand_while_called(module: nn.Module, compact: dict[str, nn.Parameter]) -> None:
     def expand(*_: object) -> None:
-        module._parameters.update({name: nn.Parameter(each.float(), False) for name, each in compact.items()})
+        for name, each in compact.items():
+            module.register_parameter(name, nn.Parameter(each.float(), False))
+
+    def restore(*_: object) -> None:
+        for name, each in compact.items():
+            module.register_parameter(name, each)
 
     module.register_forward_pre_hook(expand)
-    module.register_forward_hook(lambda *_: module._parameters.update(compact), always_call=True)
+    module.register_forward_hook(restore, always_call=True)
 
 
 def _expanded(weight: Tensor, scales: Tensor | None, shape: tuple[int, int], dtype: torch.dtype) -> Tensor:

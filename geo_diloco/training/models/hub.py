@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -118,7 +119,9 @@ def weight_files(spec: ModelSpec) -> list[Path]:
     files = [find_file(spec, "model.safetensors")]
     if files[0] is None and (index := find_file(spec, "model.safetensors.index.json")):
         names = set(json.loads(index.read_bytes())["weight_map"].values())
-        files = [find_file(spec, name) for name in sorted(names)]
+        files = [find_file(spec, name, required=True) for name in sorted(names)]
+    elif files[0] is None:
+        files = [find_file(spec, "model.safetensors", required=True)]
     if None in files:
         raise ModelError(
             f"model.pretrained = {spec.pretrained!r} lacks model.safetensors or its shards, which this run needs; "
@@ -136,6 +139,23 @@ def pinned_url(spec: ModelSpec, file: str) -> str | None:
     if constants.HF_HUB_OFFLINE:
         raise OSError("HF_HUB_OFFLINE is set")
     return hf_hub_url(str(spec.pretrained), file, revision=spec.revision)
+
+
+def is_public(spec: ModelSpec) -> bool:
+    """Whether peers, which send no token, can download the model from the hub. True if the hub can't be asked."""
+    return spec.revision is not None and not (_is_pinned(spec) and _needs_login(str(spec.pretrained), spec.revision))
+
+
+@lru_cache(maxsize=8)
+def _needs_login(name: str, revision: str) -> bool:
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url
+    from huggingface_hub.errors import RepositoryNotFoundError
+
+    try:
+        get_hf_file_metadata(hf_hub_url(name, "config.json", revision=revision), token=False)
+    except Exception as error:  # the hub client lets its HTTP library's errors through
+        return isinstance(error, RepositoryNotFoundError)  # the error for a gated model is one too
+    return False
 
 
 def cached_file(spec: ModelSpec, file: str) -> Path | None:
@@ -183,10 +203,14 @@ def tokenizer_source(manifest: RunManifest) -> ModelSpec:
     return ModelSpec(pretrained=name, revision=revisions.get(name))
 
 
-def find_file(spec: ModelSpec, file: str) -> Path | None:
-    """Return a file of a pretrained model, downloading it if necessary, or None if the model lacks it."""
+def find_file(spec: ModelSpec, file: str, *, required: bool = False) -> Path | None:
+    """Return a file of a pretrained model, downloading it if necessary, or None if the model lacks it.
+
+    Without the hub, a file that is not cached counts as absent, so cached models work offline. If it is `required`,
+    that raises ModelError instead.
+    """
     from huggingface_hub import hf_hub_download
-    from huggingface_hub.errors import EntryNotFoundError
+    from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
 
     name = str(spec.pretrained)
     if not is_hub_name(name):
@@ -195,6 +219,11 @@ def find_file(spec: ModelSpec, file: str) -> Path | None:
     try:
         return Path(hf_hub_download(name, file, revision=spec.revision))
     except Exception as error:  # the hub client lets its HTTP library's errors through
+        if required and isinstance(error, LocalEntryNotFoundError):
+            raise ModelError(
+                f"{file} of {name!r} is not cached, and the hub can't be reached ({one_line(error)})",
+                remedy="check the network and HF_HUB_OFFLINE, then try again",
+            ) from error
         if isinstance(error, EntryNotFoundError) and file != "config.json":
             return None
         raise ModelError(
@@ -232,8 +261,19 @@ def _load_config(spec: ModelSpec, *, any_head: bool = False) -> tuple[Any, str |
     if spec.labels:
         config.id2label = dict(enumerate(spec.labels))
         config.label2id = label_settings(spec.labels)["label2id"]
-    config._attn_implementation = config._experts_implementation = None  # these can name a kernel to download
+    _forget_kernels(config)
     return config, path.parent.name if on_hub else None  # the cache names a snapshot's folder after its commit
+
+
+def _forget_kernels(config: Any) -> None:
+    """Clear transformers' private settings with which a config can name a kernel to download and run."""
+    for name in ("_attn_implementation", "_experts_implementation"):
+        if not isinstance(getattr(type(config), name, None), property):
+            raise ModelError(
+                f"this version of transformers has no {name}, so a model could make it download code",
+                remedy="install the version in constraints.txt",
+            )
+        setattr(config, name, None)
 
 
 def _without_code(config: Mapping[str, Any]) -> dict[str, Any]:
