@@ -3,13 +3,15 @@
 FROM python:3.11-slim-bookworm
 
 # The default build of torch brings its own CUDA libraries. TORCH_INDEX names the index of another build.
+# Only that index has the build's own dependencies. The second install names the build, so that pip cannot replace it.
 ARG TORCH_INDEX
 ARG EXTRAS
 RUN --mount=type=bind,target=/src \
     if [ -n "$TORCH_INDEX" ]; then \
-        pip install --no-cache-dir --no-deps -i "$TORCH_INDEX" -c /src/constraints.txt torch; \
+        pip install --no-cache-dir -i "$TORCH_INDEX" "$(grep '^torch==' /src/constraints.txt || echo torch)" \
+        && build="torch==$(python -c 'from importlib.metadata import version; print(version("torch"))')"; \
     fi \
-    && pip install --no-cache-dir -c /src/constraints.txt "/src${EXTRAS:+[$EXTRAS]}"
+    && pip install --no-cache-dir -c /src/constraints.txt "${build:-torch}" "/src${EXTRAS:+[$EXTRAS]}"
 
 # Mount a volume here. As the home, it also holds the Hugging Face cache. A new volume inherits its owner and mode.
 RUN useradd --uid 10001 --home-dir /var/lib/geo-diloco geo-diloco \

@@ -9,6 +9,8 @@ import signal
 import stat
 import subprocess
 import sys
+import venv
+import zipfile
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -86,6 +88,42 @@ def test_the_build_context_has_only_what_the_install_needs() -> None:
     own = (KIT / "Dockerfile.dockerignore").read_text().splitlines()
     bootstraps = (ROOT / "bootstrap/Dockerfile.dockerignore").read_text().splitlines()
     assert own == [line for line in bootstraps if line != "!bootstrap/install.sh"]
+
+
+def publish(index: Path, name: str, version: str, *requirements: str) -> Path:
+    """Add a wheel without code to an index in a folder."""
+    (index / name).mkdir(parents=True)
+    path = index / name / f"{name}-{version}-py3-none-any.whl"
+    metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+    metadata += "".join(f"Requires-Dist: {each}\n" for each in requirements)
+    with zipfile.ZipFile(path, "w") as wheel:
+        for file, text in {"METADATA": metadata, "WHEEL": "Wheel-Version: 1.0\n", "RECORD": ""}.items():
+            wheel.writestr(f"{name}-{version}.dist-info/{file}", text)
+    (index / name / "index.html").write_text(f'<!DOCTYPE html><a href="{path.name}">{path.name}</a>')
+    return path
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_image_keeps_the_build_of_torch_that_was_asked_for(tmp_path: Path) -> None:
+    publish(tmp_path / "rocm", "torch", "2.0+rocm", "kernels")
+    publish(tmp_path / "rocm", "kernels", "1.0")
+    publish(tmp_path / "default", "torch", "2.0")
+    package = publish(tmp_path / "default", "learner", "1.0", "torch")
+    (tmp_path / "constraints.txt").write_text("torch==2.0\n")
+    venv.create(tmp_path / "venv", with_pip=True, symlinks=True)
+    script = next(text for name, text in IMAGE if name == "RUN").split(maxsplit=1)[1]
+    environment = {
+        "PATH": f"{tmp_path}/venv/bin:{os.defpath}",
+        "PIP_CONFIG_FILE": os.devnull,
+        "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+        "PIP_INDEX_URL": (tmp_path / "default").as_uri(),
+        "TORCH_INDEX": (tmp_path / "rocm").as_uri(),
+    }
+    script = script.replace("/src/", "").replace("/src", str(package))
+    subprocess.run(["sh", "-c", script], cwd=tmp_path, env=environment, check=True)
+    installed = {each.stem for each in tmp_path.glob("venv/lib/*/site-packages/*.dist-info")}
+    assert {"torch-2.0+rocm", "learner-1.0"} <= installed
 
 
 class Rental:
