@@ -1,5 +1,6 @@
 # All checks for Linux live in .ci/run, so that they also run locally. The job is not root, so the script installs no
-# system packages, and the tests that need those packages or network namespaces skip.
+# system packages. The runner has Chromium, nginx and Compose, so their tests run; those that need other packages or
+# network namespaces skip. torch is PyPI's CUDA build, without a GPU.
 name: CI
 
 on:

@@ -41,11 +41,12 @@ def device_(
     as_json: AsJson = False,
 ) -> None:
     """Check training on this machine's GPU: agreement with the CPU, speed and memory. Takes about two minutes."""
-    require_dht("this benchmark")
     from geo_diloco.bench.cases.device import measure_device
 
     flags = {"device": device, "dtype": dtype, "compile": compile}
-    _print(measure_device(flags, size=size, seconds=seconds, say=typer.echo), as_json=as_json)
+    result = measure_device(flags, size=size, seconds=seconds, say=typer.echo)
+    typer.echo('\nThe report, which you can paste into a "GPU report" issue:\n')
+    _print(result, as_json=as_json)
 
 
 @app.command()
