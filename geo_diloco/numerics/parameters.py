@@ -30,8 +30,8 @@ def plain_modules(model: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.
     """Yield every module except wrappers. A shared module appears under each of its names."""
     model = unwrap(model)
     yield prefix, model
-    for name, child in model._modules.items():  # named_children() skips repeated modules
-        if child is not None:
+    for name, child in nn.Module.named_modules(model, remove_duplicate=False):  # named_children() skips repeated ones
+        if name and "." not in name:
             yield from plain_modules(child, f"{prefix}.{name}" if prefix else name)
 
 

@@ -125,6 +125,7 @@ class Peer:
         self._is_checked = self._is_fitted = False
         self._node: OutboundNode | None = None
         self._open()
+        self.dtype = pick_dtype(config.dtype, self.device, self.manifest.model)
 
     def _hold_folder(self) -> RunDir:
         return hold_slot(self._invite.run, self._config.run_dir)
@@ -476,8 +477,8 @@ class Peer:
         from geo_diloco.training.integrations import trainer  # transformers is slow to import
 
         if self.manifest.script is None:
-            return trainer.LearnerCallback(self.learner, tokens)
-        return trainer.ScriptRunCallback(self.learner, self.manifest.script, self._take_rows)
+            return trainer.LearnerCallback(self.learner, tokens, self.device)
+        return trainer.ScriptRunCallback(self.learner, self.manifest.script, self._take_rows, self.device)
 
     def attach_trainer(self, trainer: Any) -> None:
         """Make a trainer of transformers, TRL or Lightning this peer's learner, in a run from `init --script`.
@@ -508,7 +509,7 @@ class Peer:
             if hasattr(trainer, "ref_model"):
                 align_reference(trainer.model, trainer.ref_model, self.manifest.model, self._assets)
             trainer.add_callback(self.trainer_callback())
-            lift_epoch_limit(trainer)
+            lift_epoch_limit(trainer, lambda text: self._log.note("trainer", text, level="warning"))
             trainer.train = self._leaving_after(trainer.train)
         else:
             raise UserError(

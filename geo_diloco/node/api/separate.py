@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 from collections.abc import Iterable
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -98,8 +99,15 @@ def _spans_ranks(model: nn.Module) -> bool:
     return (
         bool(_ddp_wrappers(model.modules()))
         or any(hasattr(p, "device_mesh") and p.device_mesh.size() > 1 for p in model.parameters())
-        or any(getattr(module, "_is_fsdp_managed_module", False) for module in model.modules())
+        or any(map(_is_under_fsdp, model.modules()))
     )
+
+
+def _is_under_fsdp(module: nn.Module) -> bool:
+    """The public classes identify a wrapper. Only torch's private mark also identifies a module inside one."""
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    is_wrapper = fsdp is not None and isinstance(module, (fsdp.FSDPModule, fsdp.FullyShardedDataParallel))
+    return is_wrapper or bool(getattr(module, "_is_fsdp_managed_module", False))
 
 
 def _ddp_wrappers(objects: Iterable[Any]) -> list[nn.Module]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geo_diloco.training.integrations.meter import StepMeter
+from geo_diloco.training.integrations.skips import SkipLimit, register_scaler_hook, was_skipped
 from geo_diloco.training.learner import Learner
 
 LossGetter = Callable[[], Tensor | float | None]
@@ -31,17 +32,6 @@ def unwrap_optimizers(optimizer: Any) -> list[Any]:
     return [optimizer]
 
 
-def was_skipped(optimizer: Optimizer, kwargs: Mapping[str, Any]) -> bool:
-    """Return whether the `step` that has just run changed nothing, because a gradient scaler found an overflow.
-
-    For a post-step hook. A scaler does not call `step` after an overflow, except on a fused optimizer: that is given
-    `found_inf`, or by an older convention the scaler itself, and skips the update on the device. Waits for the device.
-    """
-    if (scaler := kwargs.get("grad_scaler")) is not None:
-        return any(scaler._found_inf_per_device(optimizer).values())
-    return bool(getattr(optimizer, "found_inf", False))
-
-
 class StepHooks:
     """Reports a step to the learner whenever the last optimizer has updated its parameters.
 
@@ -53,7 +43,10 @@ class StepHooks:
         self, learner: Learner, optimizers: Sequence[Optimizer], meter: StepMeter, loss: LossGetter | None = None
     ) -> None:
         self._learner, self._meter, self._loss = learner, meter, loss
+        self._last_optimizer = optimizers[-1]
+        self._skips = SkipLimit()
         self._is_stepping = False
+        self._was_called = False
         self._is_over = learner.should_stop()
         self._data_has_ended = False
         eager = torch.compiler.disable
@@ -63,6 +56,7 @@ class StepHooks:
             self._handles.append(learner.model.register_forward_pre_hook(eager(self._before_forward), prepend=True))  # type: ignore[no-untyped-call]
         self._handles += [each.register_step_pre_hook(eager(self._before_step)) for each in optimizers]  # type: ignore[no-untyped-call]
         self._handles.append(optimizers[-1].register_step_post_hook(eager(self._after_step)))  # type: ignore[no-untyped-call]
+        self._handles.append(register_scaler_hook(self._after_scaler))
 
     def limit(self, batches: Iterator[Tensor]) -> Iterator[Tensor]:
         """Yield batches until training is over. Iterating again raises, which ends an outer loop over epochs."""
@@ -86,13 +80,28 @@ class StepHooks:
             raise TrainingFinished
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._was_called = True
         if not self._is_stepping or _is_nested_step(optimizer):
             return
         if was_skipped(optimizer, kwargs):
-            self._is_over = self._learner.should_stop()
+            self._skip()
         else:
+            self._skips.record(skipped=False)
             tokens, loss = self._meter.take()
             self._is_over = self._learner.step(tokens, loss if self._loss is None else self._loss())
+
+    def _after_scaler(self, optimizer: Optimizer) -> None:
+        if self._last_optimizer in unwrap_optimizers(optimizer):
+            if not self._was_called:
+                self._skip()
+            self._was_called = False
+
+    def _skip(self) -> None:
+        if self._is_over:
+            raise TrainingFinished
+        self._meter.discard()
+        self._skips.record(skipped=True)
+        self._is_over = self._learner.should_stop()
 
 
 def _is_nested_step(optimizer: Optimizer) -> bool:

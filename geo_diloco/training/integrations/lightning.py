@@ -12,11 +12,13 @@ from fractions import Fraction
 from typing import Any
 
 from torch import nn
+from torch.optim import Optimizer
 
 from geo_diloco.errors import LayoutError, UserError
 from geo_diloco.manifest import ScriptSpec
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.training.integrations.rows import TakeRows, divide_loader
+from geo_diloco.training.integrations.skips import SkipLimit, was_skipped
 from geo_diloco.training.integrations.workload import UNDIVIDED, SharedWorkload
 from geo_diloco.training.learner import Learner
 
@@ -46,6 +48,8 @@ class LightningHooks:
         self._lengths: dict[str, int] = {}
         """The script's own length, by the interval of a scheduler."""
         self._global_step = 0
+        self._skips = SkipLimit()
+        self._has_updated = False
         self._on_sigterm = signal.getsignal(signal.SIGTERM)
 
     def on_fit_start(self, trainer: Any, module: nn.Module) -> None:
@@ -56,6 +60,8 @@ class LightningHooks:
         )
         for config in trainer.lr_scheduler_configs:
             self.learner.register_scheduler(config.scheduler)
+        for optimizer in self.learner.optimizers:
+            optimizer.register_step_post_hook(self._after_update)
         self._stop_if_over(trainer)
 
     def on_train_start(self, trainer: Any, module: nn.Module) -> None:
@@ -94,16 +100,25 @@ class LightningHooks:
         if not trainer.sanity_checking:
             self._report(trainer)
 
+    def _after_update(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._has_updated |= not was_skipped(optimizer, kwargs)
+
     def _step(self, trainer: Any, outputs: Any) -> None:
+        skipped = trainer.scaler is not None and not self._has_updated  # `global_step` counts these too
+        self._has_updated = False
+        self._skips.record(skipped=skipped)
+        is_over = self.learner.should_stop() if skipped else self._count_step(trainer, outputs)
+        self._advance_schedules(trainer)
+        if not is_over:
+            _postpone_end(trainer)
+
+    def _count_step(self, trainer: Any, outputs: Any) -> bool:
         self._workload.count_step()
         if self._workload.passed_milestone() or trainer.global_step % max(1, trainer.log_every_n_steps) == 0:
             self._report(trainer)
         loss = outputs.get("loss") if isinstance(outputs, dict) else None
         unscaled = None if loss is None else loss * trainer.accumulate_grad_batches
-        is_over = self.learner.step(self._workload.take_samples(), unscaled)
-        self._advance_schedules(trainer)
-        if not is_over:
-            _postpone_end(trainer)
+        return self.learner.step(self._workload.take_samples(), unscaled)
 
     def _advance_schedules(self, trainer: Any) -> None:
         for config in trainer.lr_scheduler_configs:

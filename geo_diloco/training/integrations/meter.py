@@ -43,8 +43,14 @@ class StepMeter:
                 "optimizer step; pass tokens= with this rank's tokens per step"
             )
         result = self._tokens, self._loss_sum / self._loss_tokens if self._loss_tokens else None
-        self._tokens, self._loss_sum, self._loss_tokens = 0, 0.0, 0
+        self.discard()
         return result
+
+    def discard(self) -> None:
+        """Forget the passes since the previous step."""
+        self._tokens = 0
+        self._loss_sum = 0.0
+        self._loss_tokens = 0
 
     def _after_forward(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
         if not torch.is_grad_enabled():

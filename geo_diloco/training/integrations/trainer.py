@@ -8,6 +8,7 @@ from collections.abc import Callable, Sized
 from fractions import Fraction
 from typing import Any
 
+import torch
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -15,20 +16,27 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import ScriptSpec
 from geo_diloco.training.integrations.dataset import PeerDataset
-from geo_diloco.training.integrations.hooks import TrainingFinished, unwrap_optimizers, was_skipped
+from geo_diloco.training.integrations.hooks import TrainingFinished, unwrap_optimizers
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount
 from geo_diloco.training.integrations.rows import TakeRows, divide_loader
+from geo_diloco.training.integrations.skips import SkipLimit, was_skipped
 from geo_diloco.training.integrations.workload import UNDIVIDED, SharedWorkload
 from geo_diloco.training.learner import Learner
 
 _NOT_METRICS = ("epoch", "num_tokens", "total_flos", "_runtime", "_per_second")
 """Endings of the logged names that describe one process, not the model."""
+_PLAN_LENGTH = 7
+"""The number of values that `Trainer.set_initial_training_values` returns. The first is the number of epochs."""
 
 
 class LearnerCallback(TrainerCallback):  # type: ignore[misc]
     """Creates the learner when training begins, reports every step, and stops the trainer when the run ends."""
 
-    def __init__(self, make_learner: Callable[..., Learner], tokens: TokenCount = None) -> None:
+    def __init__(
+        self, make_learner: Callable[..., Learner], tokens: TokenCount = None, device: torch.device | None = None
+    ) -> None:
+        self._device = device
+        self._skips = SkipLimit()
         self._make_learner = make_learner
         self._meter = StepMeter(tokens)
         self._handles: list[RemovableHandle] = []
@@ -56,6 +64,8 @@ class LearnerCallback(TrainerCallback):  # type: ignore[misc]
             args.ignore_data_skip = True  # the peer resumes at its own position; skipping would waste unread data
         self._learner = self._make_learner(kw["model"], unwrap_optimizers(kw["optimizer"]), sets_learning_rate=False)
         self._learner.register_scheduler(kw["lr_scheduler"])
+        if warning := _gpu_warning(args, self._device):
+            self._learner.warn("device", warning)
         if self._should_stop(state):
             raise TrainingFinished  # Trainer checks `should_training_stop` only after a step
         self._begin_counting(args, state, kw)
@@ -69,7 +79,11 @@ class LearnerCallback(TrainerCallback):  # type: ignore[misc]
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         self._micro_batches += 1
         # Accelerate notices only the skipped steps of optimizers that are not fused.
-        if not (self._was_skipped or getattr(kw["optimizer"], "step_was_skipped", False)):
+        skipped = self._was_skipped or getattr(kw["optimizer"], "step_was_skipped", False)
+        self._skips.record(skipped=skipped)
+        if skipped:
+            self._meter.discard()
+        else:
             self._count_update()
             self._has_updated = True
         # `step` may adopt a merge, after which the remaining completions would come from another policy.
@@ -120,8 +134,10 @@ class ScriptRunCallback(LearnerCallback):
     _workload: SharedWorkload
     _script_steps: int
 
-    def __init__(self, make_learner: Callable[..., Learner], script: ScriptSpec, take: TakeRows) -> None:
-        super().__init__(make_learner)
+    def __init__(
+        self, make_learner: Callable[..., Learner], script: ScriptSpec, take: TakeRows, device: torch.device
+    ) -> None:
+        super().__init__(make_learner, device=device)
         self._script = script
         self._take = take
 
@@ -176,15 +192,39 @@ class ScriptRunCallback(LearnerCallback):
         return self.learner.should_stop()
 
 
-def lift_epoch_limit(trainer: Any) -> None:
+def lift_epoch_limit(trainer: Any, warn: Callable[[str], None]) -> None:
     """Let a trainer go on past its last epoch. A run needs that after lost work, or if it has more epochs."""
-    plan_training = trainer.set_initial_training_values
+    warning = (
+        "with this version of transformers, the trainer stops after its own epochs even if the run needs more; "
+        "if it does, start the script again"
+    )
+    plan_training = getattr(trainer, "set_initial_training_values", None)
+    if plan_training is None:
+        warn(warning)
+        return
 
-    def without_limit(*arguments: Any, **options: Any) -> tuple[Any, ...]:
-        _, *others = plan_training(*arguments, **options)
-        return sys.maxsize, *others
+    def without_limit(*arguments: Any, **options: Any) -> Any:
+        plan = plan_training(*arguments, **options)
+        if type(plan) is tuple and len(plan) == _PLAN_LENGTH:
+            return sys.maxsize, *plan[1:]
+        warn(warning)
+        return plan
 
     trainer.set_initial_training_values = without_limit
+
+
+def _gpu_warning(args: TrainingArguments, reserved: torch.device | None) -> str | None:
+    """Explain that Trainer takes other GPUs than the peer's, as it does without a launcher."""
+    if reserved is None or reserved.index is None or args.device.type != reserved.type:
+        return None
+    if args.n_gpu > 1:
+        problem = f"Trainer takes all {args.n_gpu} GPUs with nn.DataParallel, which multiplies its batch"
+    elif args.device.index not in (None, reserved.index):
+        problem = f"Trainer takes {args.device}, although this peer reserved {reserved}"
+    else:
+        return None
+    variable = "ZE_AFFINITY_MASK" if reserved.type == "xpu" else "CUDA_VISIBLE_DEVICES"
+    return f"{problem}; show the script one GPU, as with {variable}={reserved.index}"
 
 
 def _micro_batches_per_sampling(args: TrainingArguments) -> int:

@@ -6,6 +6,7 @@ parameter's precision therefore accumulate, and rounding never appears in a delt
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial, wraps
 from types import MethodType
@@ -14,7 +15,9 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
+from geo_diloco.errors import ModelError
 from geo_diloco.training.lifecycle.memory import local_part
 
 HALF_DTYPES = (torch.bfloat16, torch.float16)
@@ -61,6 +64,17 @@ def _innermost(optimizer: Optimizer) -> Iterator[Optimizer]:
         yield from _innermost(each)
 
 
+def _run_first(optimizer: Optimizer, hook: RemovableHandle) -> None:
+    """Put a post-step hook before the others, for which torch has no public way."""
+    hooks = getattr(optimizer, "_optimizer_step_post_hooks", None)
+    if not isinstance(hooks, OrderedDict) or hook.id not in hooks:
+        raise ModelError(
+            f"16-bit parameters cannot get float32 master weights with torch {torch.__version__}",
+            remedy="keep the trained parameters in float32, and use torch.autocast",
+        )
+    hooks.move_to_end(hook.id, last=False)
+
+
 class _MasterStep:
     """Substitutes masters for parameters during the update. The script and its step hooks see only parameters."""
 
@@ -77,7 +91,7 @@ class _MasterStep:
         @wraps(original)
         def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
             with optimizer.register_step_pre_hook(self._before), optimizer.register_step_post_hook(self._after) as hook:
-                optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
+                _run_first(optimizer, hook)
                 try:
                     return original(*args, **kwargs)
                 finally:

@@ -13,10 +13,11 @@ import torch
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.utils.data import DataLoader
 
-from geo_diloco.errors import UserError
+from geo_diloco.errors import ModelError, UserError
 from geo_diloco.training.integrations.dataset import PeerDataset
 from geo_diloco.training.integrations.hooks import StepHooks, TrainingFinished, unwrap_optimizers
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount, count_tokens
+from geo_diloco.training.integrations.skips import SKIPS_MAX
 from geo_diloco.training.port import FinishOrder
 from tests.support.training.learners import toy_learner
 from tests.support.training.toy import ScriptedPort
@@ -72,9 +73,9 @@ class TakesScaler(torch.optim.Optimizer):
     "optimizer",
     [torch.optim.AdamW, partial(torch.optim.AdamW, fused=True), partial(torch.optim.SGD, fused=True), TakesScaler],
 )
-def test_a_skipped_step_is_reported_with_the_next(optimizer: Any) -> None:
+def test_a_skipped_step_and_its_tokens_are_not_counted(optimizer: Any) -> None:
     loop, scaler = Loop(optimizer), torch.amp.GradScaler("cpu")
-    for factor, counts in [(torch.inf, (0, 0)), (1.0, (1, 20)), (torch.nan, (1, 20)), (1.0, (2, 40))]:
+    for factor, counts in [(torch.inf, (0, 0)), (1.0, (1, 10)), (torch.nan, (1, 10)), (1.0, (2, 20))]:
         loop.optimizer.zero_grad()
         scaler.scale(loop.model(BATCH, BATCH).loss * factor).backward()
         scaler.step(loop.optimizer)
@@ -82,8 +83,20 @@ def test_a_skipped_step_is_reported_with_the_next(optimizer: Any) -> None:
         assert loop.counts == counts
 
 
-def test_a_loop_whose_fused_steps_are_all_skipped_still_ends_with_the_run() -> None:
-    loop, scaler = Loop(partial(torch.optim.AdamW, fused=True)), torch.amp.GradScaler("cpu")
+def test_a_loop_that_always_overflows_is_told_to_leave_float16() -> None:
+    loop = Loop()
+    scaler = torch.amp.GradScaler("cpu")
+    with pytest.raises(ModelError, match="float32"):
+        for _ in range(SKIPS_MAX):
+            scaler.scale(loop.model(BATCH, BATCH).loss * torch.inf).backward()
+            scaler.step(loop.optimizer)
+            scaler.update()
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_loop_whose_steps_are_all_skipped_still_ends_with_the_run(fused: bool) -> None:
+    loop = Loop(partial(torch.optim.AdamW, fused=fused))
+    scaler = torch.amp.GradScaler("cpu")
     loop.port.is_over = True
     scaler.scale(loop.model(BATCH, BATCH).loss * torch.inf).backward()
     scaler.step(loop.optimizer)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -40,4 +42,16 @@ def test_steps_that_the_scaler_skips_are_not_counted(tmp_path: Path, fused: bool
     trainer.accelerator.scaler = torch.amp.GradScaler("cpu")  # `fp16=True` needs an accelerator
     trainer.train()
     assert callback.learner.num_steps == optimizer.state[model.linear.weight]["step"] == 3
-    assert callback.learner.num_tokens == 6 * 5
+    assert callback.learner.num_tokens == 3 * 5
+
+
+@pytest.mark.parametrize(("gpus", "reserved", "warns"), [(2, 0, True), (1, 1, True), (1, 0, False)])
+def test_a_trainer_that_takes_other_gpus_gets_a_remedy(gpus, reserved, warns):
+    from geo_diloco.training.integrations.trainer import LearnerCallback
+
+    learner = MagicMock(num_steps=0, should_stop=lambda: False)
+    callback = LearnerCallback(lambda *_, **__: learner, 1, torch.device("cuda", reserved))
+    arguments = SimpleNamespace(n_gpu=gpus, device=torch.device("cuda:0"), gradient_accumulation_steps=1)
+    parts = dict.fromkeys(["train_dataloader", "model", "optimizer", "lr_scheduler"])
+    callback.on_train_begin(arguments, SimpleNamespace(max_steps=1), None, **parts)
+    assert (f"CUDA_VISIBLE_DEVICES={reserved}" in str(learner.warn.call_args)) == warns
