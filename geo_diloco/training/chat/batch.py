@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
@@ -14,6 +15,8 @@ from geo_diloco.training.chat.packing import PADDING, START, TOKEN, TRAINED
 
 IGNORED = -100
 """The label of a token that is not trained on."""
+DEVICE_LENGTH_STEP = 64
+"""On an accelerator, lengths are multiples of this, because some kernels build a plan for each new shape."""
 
 
 @dataclass(frozen=True)
@@ -24,6 +27,8 @@ class MaskedBatch:
     """int64 [batch, sequence], with the flags of `packing`."""
     is_packed: bool
     device: torch.device = torch.device("cpu")  # noqa: RUF009 - immutable
+    length_step: int = 1
+    """Trimming leaves a multiple of this many columns, or all of them."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -39,7 +44,8 @@ class MaskedBatch:
         return self.rows.numel()
 
     def to(self, device: torch.device) -> MaskedBatch:
-        return replace(self, device=device)
+        step = 1 if torch.device(device).type == "cpu" else DEVICE_LENGTH_STEP
+        return replace(self, device=device, length_step=max(step, self.length_step))
 
     def tensor_split(self, count: int) -> list[MaskedBatch]:
         return [replace(self, rows=rows) for rows in self.rows.tensor_split(count)]
@@ -49,7 +55,10 @@ class MaskedBatch:
 
         transformers keeps packed examples apart only if it gets position ids, no attention mask and no cache.
         """
-        rows = self.rows[:, : int((self.rows & PADDING == 0).sum(dim=1).max())] if trim else self.rows
+        rows = self.rows
+        if trim:
+            longest = int((rows & PADDING == 0).sum(dim=1).max())
+            rows = rows[:, : math.ceil(longest / self.length_step) * self.length_step]
         inputs = {"input_ids": rows & TOKEN, "labels": torch.where(rows & TRAINED != 0, rows & TOKEN, IGNORED)}
         if self.is_packed:
             places = torch.arange(rows.shape[1]).expand_as(rows)
@@ -65,6 +74,11 @@ Batch: TypeAlias = Tensor | MaskedBatch
 def as_batch(rows: Tensor, spec: DataSpec) -> Batch:
     """Interpret the sequences that a run's data source gave."""
     return rows if spec.chat is None else MaskedBatch(rows, bool(spec.chat.packing))
+
+
+def at_full_length(batch: Batch) -> Batch:
+    """Return a batch that is never trimmed."""
+    return replace(batch, length_step=batch.shape[1]) if isinstance(batch, MaskedBatch) else batch
 
 
 def model_inputs(batch: Batch, *, trim: bool = True) -> dict[str, Tensor]:

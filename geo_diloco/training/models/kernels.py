@@ -4,17 +4,49 @@ from __future__ import annotations
 
 import importlib.util
 import threading
+import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
 
 import torch
 from torch import nn
 
-from geo_diloco.training.devices import has_native_bfloat16
+from geo_diloco.training.devices import compute_dtype, has_native_bfloat16
+from geo_diloco.training.models.attention import use_fast_attention
 
 _GPU_ONLY_PACKAGES = ("causal_conv1d", "fla", "mamba_ssm")
 _current_layer = threading.local()
+
+
+@contextmanager
+def fast_kernels(model: nn.Module) -> Iterator[None]:
+    """Spare a model needless work in attention, adapters and experts. One with 16-bit weights then needs autocast."""
+    use_fast_attention(model)
+    with ExitStack() as stack:
+        if hasattr(model, "peft_config"):
+            from peft.helpers import disable_input_dtype_casting
+
+            # peft would cast each adapter's input to float32, and autocast would cast it back and save that copy.
+            stack.enter_context(disable_input_dtype_casting(model))
+        for name, module in model.named_modules():
+            if name.endswith("experts"):
+                stack.enter_context(module.register_forward_pre_hook(_cast_experts))
+                stack.enter_context(module.register_forward_hook(_drop_cast_experts, always_call=True))
+        yield
+
+
+def _cast_experts(experts: nn.Module, _: object) -> None:
+    """Shadow stacked weights with 16-bit copies for one call, because autocast has no rule for grouped products."""
+    for name, weight in experts.named_parameters(recurse=False):
+        is_aligned = all(size % 8 == 0 for size in weight.shape[1:])  # the kernel needs strides of 16 bytes
+        if weight.dim() == 3 and is_aligned and compute_dtype(weight) != weight.dtype:
+            vars(experts)[name] = weight.to(compute_dtype(weight))
+
+
+def _drop_cast_experts(experts: nn.Module, *_: object) -> None:
+    for name, _weight in experts.named_parameters(recurse=False):
+        vars(experts).pop(name, None)
 
 
 def use_reference_kernels_on_cpu(model: nn.Module) -> None:
@@ -41,10 +73,18 @@ def _extend_kernel_choice() -> None:
 
     That check is the only way to make transformers select its reference kernels.
     """
-    from transformers.integrations import hub_kernels
+    try:
+        from transformers.integrations import hub_kernels
 
-    if (is_exporting := getattr(hub_kernels, "is_torchdynamo_exporting", None)) is not None:
-        hub_kernels.is_torchdynamo_exporting = lambda: getattr(_current_layer, "on_cpu", False) or is_exporting()
+        is_exporting = vars(hub_kernels)["is_torchdynamo_exporting"]
+    except (ImportError, KeyError):
+        warnings.warn(
+            "this version of transformers may call GPU kernels on the CPU; if the model fails, install the version in "
+            "constraints.txt",
+            stacklevel=1,
+        )
+        return
+    vars(hub_kernels)["is_torchdynamo_exporting"] = lambda: getattr(_current_layer, "on_cpu", False) or is_exporting()
 
 
 @contextmanager

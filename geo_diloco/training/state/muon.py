@@ -42,7 +42,7 @@ def make_muon(matrices: list[Tensor], inner: InnerSpec) -> Muon:
 
 
 class PortableMuon(Muon):
-    """`torch.optim.Muon` for sharded weights and for devices that emulate bfloat16, where it uses float32.
+    """`torch.optim.Muon` for sharded weights and for devices that emulate bfloat16, which it avoids.
 
     The state is the same, so checkpoints move between the two. Only the options of `make_muon` are implemented.
     """
@@ -59,8 +59,9 @@ class PortableMuon(Muon):
         if "momentum_buffer" not in state:
             state["momentum_buffer"] = torch.zeros_like(gradient)
         average = state["momentum_buffer"].lerp_(gradient, 1 - group["momentum"])
-        dtype = torch.bfloat16 if has_native_bfloat16(parameter.device) else torch.float32
-        direction: Any = gradient.lerp(average, group["momentum"]).to(dtype)
+        direction: Any = gradient.lerp(average, group["momentum"])
+        if has_native_bfloat16(parameter.device):
+            direction = direction.bfloat16()
         if is_dtensor(parameter):
             from torch.distributed.tensor import distribute_tensor  # slow to import
 
@@ -102,11 +103,13 @@ class MuonWithAdamW(Optimizer):
 
 
 def _orthogonalize(matrix: Tensor, group: dict[str, Any]) -> Tensor:
-    """Move the singular values towards 1 by Newton-Schulz iteration, in the matrix's dtype."""
+    """Move the singular values towards 1 by Newton-Schulz iteration, which an accelerator runs in 16 bits."""
     if matrix.shape[0] > matrix.shape[1]:
         return _orthogonalize(matrix.T, group).T
     linear, cubic, quintic = group["ns_coefficients"]
     matrix = matrix / matrix.norm().clamp(min=group["eps"])
+    if matrix.dtype == torch.float32 and not matrix.is_cpu:
+        matrix = matrix.half()  # only a normalized matrix is within float16's range
     for _ in range(group["ns_steps"]):
         gram = matrix @ matrix.T
         matrix = matrix.addmm(gram.addmm(gram, gram, beta=cubic, alpha=quintic), matrix, beta=linear)
