@@ -20,19 +20,24 @@ from torch.amp import GradScaler
 
 from geo_diloco.errors import ConfigError, ModelError, ResourceError
 from geo_diloco.manifest import InnerSpec, RunManifest
-from geo_diloco.training.chat.batch import Batch, MaskedBatch, loss_weight, split_batch
+from geo_diloco.training.chat.batch import Batch, MaskedBatch, at_full_length, loss_weight, split_batch
 from geo_diloco.training.devices import accelerator_type
 from geo_diloco.training.learner import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers, layers_of
 from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
 from geo_diloco.training.loss import next_token_loss
+from geo_diloco.training.loss_scaling import LoopPrecision
 from geo_diloco.training.models.hub import one_line
-from geo_diloco.training.models.kernels import fused_attention
-from geo_diloco.training.site_evaluation import SiteEvaluation
+from geo_diloco.training.models.kernels import fast_kernels
+from geo_diloco.training.models.lora import quantize_base_
+from geo_diloco.training.site_evaluation import site_evaluation
 from geo_diloco.training.state.muon import MuonWithAdamW, hidden_matrices, make_muon
 
 if TYPE_CHECKING:
     from geo_diloco.training.distributed.parallel import ParallelPasses
+
+GRAPHS_MAX = 32
+"""The compiled graphs per function. Batches are of six kinds, and transformers' decorators wrap several functions."""
 
 
 class LoopSettings(Protocol):
@@ -96,7 +101,8 @@ def train(peer: TrainingPeer, on_start: Callable[[], None] = lambda: None) -> Tr
     except (RuntimeError, MemoryError) as error:
         if peer.config.compile and _is_compile_failure(error):
             raise ConfigError(
-                f"--compile failed ({one_line(error)}); install a C++ compiler, or leave it out"
+                f"--compile failed ({one_line(error)}); it needs a C++ compiler, Python's headers and, on an NVIDIA "
+                "card, compute capability 7. Install what is missing, or leave it out"
             ) from error
         if not is_out_of_memory(error):
             raise
@@ -114,31 +120,41 @@ def train(peer: TrainingPeer, on_start: Callable[[], None] = lambda: None) -> Tr
 
 
 def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
-    inner, config = peer.manifest.inner, peer.config
-    model = _build_model(peer)
-    if config.activation_checkpointing:
+    model = _build_fitting_model(peer)
+    if peer.config.activation_checkpointing:
         enable_activation_checkpointing(model)
-    if config.compile:
+    if peer.config.compile:
         compile_layers(model)
-    optimizer = make_optimizer(model, inner)
+    optimizer = make_optimizer(model, peer.manifest.inner)
     learner = peer.learner(model, optimizer)
-    scaler = GradScaler(peer.device.type, enabled=peer.dtype == torch.float16)
-    if scaler.is_enabled():
-        learner.register_state("loss_scaler", scaler)
+    precision = LoopPrecision(peer.device, peer.dtype)
+    if precision.scaler.is_enabled():
+        learner.register_state("loss_scaler", precision.scaler)
     on_start()
     began = time.perf_counter()
-    passes = _make_passes(peer, learner, scaler)
-    site = _site_evaluation(peer, learner)
-    with checks_between_layers(model, passes.check), fused_attention(peer.device, peer.dtype):
+    passes = _make_passes(peer, learner, precision)
+    site = site_evaluation(peer, learner, lambda: mixed_precision(peer.device, precision.dtype))
+
+    def train_on(batch: Batch) -> Tensor | None:
+        """Repeat the batch until its step is not skipped. Return its loss, or None if training should end."""
+        clip = peer.manifest.inner.gradient_clip
+        while (loss := passes.run(batch)) is not None:
+            if optimizer_step(model, optimizer, gradient_clip=clip, scaler=precision.scaler):
+                return loss
+            overflows_forward = not _is_parallel(peer) and not loss.isfinite()  # ranks have different losses
+            if overflows_forward or precision.overflows_unscaled:
+                precision.use_float32(model)
+                passes.halve_micro_batch()
+                learner.warn("precision", "the model overflows float16; continuing in float32, which is slower")
+        return None
+
+    with checks_between_layers(model, passes.check), fast_kernels(model):
         for batch in _batches(peer):
             if site is not None:
                 with suppress(StepInterrupted, MemoryError):
                     site.measure_if_due(peer.manifest.evaluation.every_seconds)
-            loss = passes.run(batch.to(peer.device))
-            if loss is None:
-                break
-            optimizer_step(model, optimizer, gradient_clip=inner.gradient_clip, scaler=scaler)
-            if learner.step(tokens=batch.numel(), loss=loss):
+            loss = train_on(batch.to(peer.device))
+            if loss is None or learner.step(tokens=batch.numel(), loss=loss):
                 break
     learner.carry_out_orders()
     if site is not None and learner.control.leave_reason is None:
@@ -152,16 +168,10 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     )
 
 
-def _site_evaluation(peer: Any, learner: Learner) -> SiteEvaluation | None:
-    if peer.manifest.data.own != "files" or _is_parallel(peer):
-        return None
-    return SiteEvaluation(learner, peer.heldout_batches, partial(mixed_precision, peer.device, peer.dtype))
-
-
 def _batches(peer: Any) -> Iterable[Batch]:
     is_plain = peer.manifest.data.chat is None and peer.manifest.adaptive is None
     batches: Iterable[Batch] = peer.data() if is_plain else peer._training_batches(adaptive=True)
-    return batches
+    return map(at_full_length, batches) if peer.config.compile else batches
 
 
 def _is_parallel(peer: TrainingPeer) -> bool:
@@ -169,9 +179,30 @@ def _is_parallel(peer: TrainingPeer) -> bool:
 
 
 def _is_compile_failure(error: BaseException) -> bool:
-    from torch._dynamo.exc import TorchDynamoException  # slow to import
-
+    try:
+        from torch._dynamo.exc import TorchDynamoException  # private, and slow to import
+    except ImportError:
+        return False  # the user then sees torch's own error
     return isinstance(error, TorchDynamoException) and not is_out_of_memory(error)
+
+
+def _build_fitting_model(peer: TrainingPeer) -> nn.Module:
+    """Build the model, with a 4-bit base if there is no room for a larger one."""
+    try:
+        return _build_model(peer)
+    except (RuntimeError, MemoryError) as error:
+        if not is_out_of_memory(error) or _is_parallel(peer):
+            raise
+        failure = error.with_traceback(None)  # the traceback keeps the weights alive
+    empty_caches([peer.device])
+    if not _refit(peer):
+        raise failure
+    return _build_model(peer)
+
+
+def _refit(peer: Any) -> bool:
+    """Change the peer's settings to those for a 4-bit base. Return False if that is not possible."""
+    return hasattr(peer, "_refit") and bool(peer._refit())
 
 
 def _build_model(peer: TrainingPeer) -> nn.Module:
@@ -184,44 +215,58 @@ def _build_model(peer: TrainingPeer) -> nn.Module:
     return peer.build_model(initialize=False, shard=shard, **options)
 
 
-def _make_passes(peer: TrainingPeer, learner: Learner, scaler: GradScaler) -> _GradientPasses | ParallelPasses:
+def _make_passes(peer: TrainingPeer, learner: Learner, precision: LoopPrecision) -> _GradientPasses | ParallelPasses:
     if not _is_parallel(peer):
-        return _GradientPasses(learner, peer.config, peer.dtype, scaler)
+        return _GradientPasses(learner, peer, precision)
     from geo_diloco.training.distributed.parallel import ParallelPasses
 
     def loss(model: nn.Module, batch: Batch) -> Tensor:
-        with mixed_precision(batch.device, peer.dtype):
+        with mixed_precision(batch.device, precision.dtype):
             return training_loss(model, batch)
 
-    return ParallelPasses(learner, loss, peer.config.micro_batch, scaler.scale)
+    return ParallelPasses(learner, loss, peer.config.micro_batch, precision.scale)
 
 
 class _GradientPasses:
     """Computes a batch's gradients, starting again after a pause or an allocation failure."""
 
-    def __init__(self, learner: Learner, config: LoopSettings, dtype: torch.dtype, scaler: GradScaler) -> None:
+    def __init__(self, learner: Learner, peer: TrainingPeer, precision: LoopPrecision) -> None:
         self._learner = learner
-        self._accumulate = partial(accumulate_gradients, dtype=dtype, should_stop=self._is_interrupted, scaler=scaler)
-        self._micro_batch = config.micro_batch
-        self._recomputes = config.activation_checkpointing
+        self._peer = peer
+        self._precision = precision
+        self._micro_batch = peer.config.micro_batch
+        self._recomputes = peer.config.activation_checkpointing
 
     def run(self, batch: Batch) -> Tensor | None:
         """Return the loss, or None if training should end."""
         model = self._learner.model
         while not self._learner.wait_if_paused():
+            failure = None
             try:
-                loss = self._accumulate(model, batch, micro_batch=self._micro_batch)
+                loss = accumulate_gradients(
+                    model,
+                    batch,
+                    micro_batch=self._micro_batch,
+                    dtype=self._precision.dtype,
+                    should_stop=self._is_interrupted,
+                    scaler=self._precision.scaler,
+                )
                 if loss is not None:
                     return loss
             except StepInterrupted:
                 pass
             except (RuntimeError, MemoryError) as error:
-                if not is_out_of_memory(error) or not self._use_less_memory(len(batch)):
+                if not is_out_of_memory(error):
                     raise
-            # Outside the handler, because the traceback keeps the activations alive.
+                failure = error.with_traceback(None)  # the traceback keeps the activations alive
             model.zero_grad(set_to_none=True)
             empty_caches([batch.device])
+            if failure is not None and not self._use_less_memory(len(batch)):
+                raise failure
         return None
+
+    def halve_micro_batch(self) -> None:
+        self._micro_batch = (self._micro_batch + 1) // 2
 
     def check(self) -> None:
         if self._is_interrupted():
@@ -233,20 +278,29 @@ class _GradientPasses:
         return self._learner.should_stop() or bool(self._learner.control.pause_reasons)
 
     def _use_less_memory(self, batch_size: int) -> bool:
-        """Halve the micro-batch, or else recompute activations. Returns False if neither is possible."""
+        """Halve the micro-batch, recompute activations, or quantize the base. Returns False if none is possible."""
         size = min(self._micro_batch or batch_size, batch_size)
         if size > 1:
             self._micro_batch = (size + 1) // 2
             remedy = f"--micro-batch {self._micro_batch}"
-        elif self._recomputes:
-            return False
+        elif self._start_recomputing():
+            remedy = "--micro-batch 1 --activation-checkpointing"
+        elif _refit(self._peer):
+            quantize_base_(self._learner.model, self._precision.dtype)
+            remedy = "--micro-batch 1 --quantize-base"
         else:
-            try:
-                enable_activation_checkpointing(self._learner.model)
-            except ConfigError:
-                return False
-            self._recomputes, remedy = True, "--micro-batch 1 --activation-checkpointing"
+            return False
         self._learner.warn("memory", f"out of memory; retrying the batch with {remedy}")
+        return True
+
+    def _start_recomputing(self) -> bool:
+        if self._recomputes:
+            return False
+        try:
+            enable_activation_checkpointing(self._learner.model)
+        except ConfigError:
+            return False
+        self._recomputes = True
         return True
 
 
@@ -289,8 +343,19 @@ def enable_activation_checkpointing(model: nn.Module) -> None:
 
 def compile_layers(model: nn.Module) -> None:
     """Compile each layer's `forward`. Equal layers share the result, and hooks and parameter names stay as they are."""
+    torch.compiler.config.recompile_limit = max(GRAPHS_MAX, torch.compiler.config.recompile_limit)
     for layer in layers_of(model):
-        layer.forward = torch.compile(layer.forward)
+        layer.forward = partial(_call_layer, layer.forward, torch.compile(layer.forward))
+
+
+def _call_layer(plain: Callable[..., Any], compiled: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Keep the kinds of calls few, because each needs a graph of its own."""
+    if not torch.is_grad_enabled():  # an evaluation, or the loss's probe
+        return plain(*args, **kwargs)
+    states = args[0] if args else None
+    if isinstance(states, Tensor) and states.is_floating_point() and not states.requires_grad:
+        args = (states.detach().requires_grad_(), *args[1:])  # the first layer then shares the others' graph
+    return compiled(*args, **kwargs)
 
 
 def inner_step(model: nn.Module, optimizer: torch.optim.Optimizer, loss: Tensor, *, gradient_clip: float) -> None:
@@ -301,8 +366,9 @@ def inner_step(model: nn.Module, optimizer: torch.optim.Optimizer, loss: Tensor,
 
 def optimizer_step(
     model: nn.Module, optimizer: torch.optim.Optimizer, *, gradient_clip: float, scaler: GradScaler | None = None
-) -> None:
-    """The part of `inner_step` after the backward pass. A `scaler` skips the step if the gradients overflowed."""
+) -> bool:
+    """The part of `inner_step` after the backward pass. Returns False if a `scaler` skipped it after an overflow."""
+    scale = 1.0 if scaler is None else scaler.get_scale()
     if scaler is not None:
         scaler.unscale_(optimizer)
     if gradient_clip > 0:
@@ -313,6 +379,7 @@ def optimizer_step(
         scaler.step(optimizer)
         scaler.update()
     optimizer.zero_grad(set_to_none=True)
+    return scaler is None or scaler.get_scale() >= scale
 
 
 def make_optimizer(model: nn.Module, inner: InnerSpec) -> torch.optim.Optimizer:

@@ -126,6 +126,9 @@ class ParallelPasses:
             self._learner.model.zero_grad(set_to_none=True)
         return None
 
+    def halve_micro_batch(self) -> None:
+        self._micro_batch = (self._micro_batch + 1) // 2
+
     def check(self) -> None:
         """Record whether the process exceeds its memory limit. The ranks act on it at the next batch."""
         self._over_memory = self._over_memory or self._learner.control.over_memory()

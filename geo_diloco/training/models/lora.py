@@ -8,11 +8,13 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+import torch
 from torch import nn
 
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import LoraSpec
 from geo_diloco.numerics.fragments import named_trainable, plain_modules
+from geo_diloco.training.models.frozen import FrozenLinear, Placement, is_quantizable, place_
 from geo_diloco.training.models.heads import head_names, peft_task
 from geo_diloco.training.models.hub import one_line
 
@@ -75,6 +77,19 @@ def linear_names(base: nn.Module, skipped: Sequence[str] = ()) -> list[str]:
 def base_name(name: str) -> str:
     """Return the name that a frozen tensor had before peft wrapped the model."""
     return re.sub(r"\.(token_adapter|base_layer|original_module)", "", name.removeprefix("base_model.model."))
+
+
+def quantize_base_(model: Any, dtype: torch.dtype) -> None:
+    """Convert the loaded base's linear layers to 4 bits, one at a time. The output layer stays as it is."""
+    head = set(model.get_output_embeddings().modules())
+    for prefix, layer in model.named_modules():
+        if type(layer) not in (nn.Linear, FrozenLinear) or layer in head or layer.weight.requires_grad:
+            continue
+        name = f"{prefix}.weight"
+        if layer.weight.is_floating_point() and is_quantizable(name, layer.weight.shape):
+            layer.__class__ = nn.Linear
+            place_(layer, name, layer.weight, layer.weight.data, Placement(layer.weight.device, dtype, quantize=True))
+            layer.__class__ = FrozenLinear
 
 
 def is_adapter(name: str) -> bool:

@@ -1,11 +1,10 @@
-"""Loss scaling, compact LoRA bases, compilation and the choice of attention kernel."""
+"""Loss scaling, compact LoRA bases and compilation."""
 
 from __future__ import annotations
 
 import pytest
 import torch
 from torch.distributed.fsdp import FSDPModule
-from transformers.integrations import sdpa_attention
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError
@@ -13,9 +12,11 @@ from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.training.distributed.parallel import check_fsdp_support
 from geo_diloco.training.loop import train, training_loss
+from geo_diloco.training.loss_scaling import LoopPrecision
 from geo_diloco.training.models import kernels
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.frozen import Placement
+from geo_diloco.training.models.lora import quantize_base_
 from geo_diloco.training.models.pretrained import prepare_model
 from tests.support.families import published_model
 from tests.support.model_folders import save_folder, tiny_model
@@ -86,20 +87,67 @@ def test_compiled_layers_give_the_same_gradients_and_a_failure_is_explained(monk
         train(compiled)
 
 
+class ScaledPeer(HookedPeer):
+    """Trains in float16, with the weights of one module multiplied by `factor`."""
+
+    def __init__(self, name, factor):
+        super().__init__()
+        self.dtype = torch.float16
+        self.name = name
+        self.factor = factor
+        self.warnings = []
+
+    def learner(self, model, optimizer):
+        learner = super().learner(model, optimizer)
+        learner.warn = lambda kind, text: self.warnings.append(kind)
+        for each in model.get_submodule(self.name).parameters():
+            each.data *= self.factor
+        self.weight = model.get_input_embeddings().weight
+        self.before = self.weight.detach().clone()
+        return learner
+
+
+@pytest.mark.filterwarnings("ignore:Full backward hook")
 @pytest.mark.parametrize(
-    ("dtype", "has_flash", "grouped"),
-    [(torch.bfloat16, True, True), (torch.float32, True, False), (torch.float16, False, False)],
+    ("name", "factor", "warnings"), [("model.norm", 100, []), ("model.layers.0.mlp", 1e4, ["precision"])]
 )
-def test_grouped_attention_is_requested_only_where_its_kernel_is_fused(monkeypatch, dtype, has_flash, grouped):
-    monkeypatch.setattr(kernels, "has_native_bfloat16", lambda device: has_flash)
-    model, attend, calls = tiny_model(num_key_value_heads=1), torch.nn.functional.scaled_dot_product_attention, []
-    monkeypatch.setattr(
-        torch.nn.functional, "scaled_dot_product_attention", lambda *a, **k: calls.append(k) or attend(*a, **k)
-    )
-    original = sdpa_attention.use_gqa_in_sdpa
-    with kernels.fused_attention(torch.device("cuda"), dtype):
-        training_loss(model, TOKENS)
-    assert [each.get("enable_gqa", False) for each in calls] == [grouped] and sdpa_attention.use_gqa_in_sdpa is original
+def test_a_skipped_step_is_repeated_until_it_changes_the_weights(name, factor, warnings):
+    peer = ScaledPeer(name, factor)
+    assert train(peer).num_steps == 1
+    assert len(peer.sizes) > 1
+    assert peer.weight.isfinite().all() and not torch.equal(peer.weight, peer.before)
+    assert peer.warnings == warnings
+
+
+@pytest.mark.parametrize("quantize", [False, True])
+def test_a_loaded_base_can_go_to_four_bits_and_leave_float16(tmp_path, quantize):
+    save_folder(tmp_path / "published", tiny_model(hidden_size=64, attention_bias=True).half())
+    spec = ModelSpec(pretrained=str(tmp_path / "published"), lora=LoraSpec(rank=2))
+    manifest, _ = prepare_model(RunManifest(model=spec), tmp_path, print)
+    model = build_model(manifest.model, assets=tmp_path, placement=Placement(dtype=torch.float16))
+    if quantize:
+        quantize_base_(model, torch.float16)
+    precision = LoopPrecision(torch.device("cpu"), torch.float16)
+    precision.scale(torch.ones(()))
+    precision.use_float32(model)
+    expected = build_model(manifest.model, assets=tmp_path, placement=Placement(quantize=quantize))
+    with kernels.fast_kernels(model):
+        torch.testing.assert_close(model(TOKENS).logits, expected(TOKENS).logits)
+
+
+@pytest.mark.filterwarnings("ignore:Full backward hook")
+def test_four_bits_are_the_last_resort_when_memory_runs_out(monkeypatch):
+    quantized = []
+
+    def allocate(size):
+        if not quantized:
+            raise torch.OutOfMemoryError
+
+    peer = HookedPeer(allocate)
+    peer._refit = lambda: not quantized
+    monkeypatch.setattr("geo_diloco.training.loop.quantize_base_", lambda *_: quantized.append(list(peer.sizes)))
+    assert train(peer).num_steps == 1
+    assert quantized == [[4, 2, 1, 1]]
 
 
 def test_fsdp_names_the_torch_that_it_needs(monkeypatch):
