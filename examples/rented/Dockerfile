@@ -6,6 +6,7 @@ FROM python:3.11-slim-bookworm
 # Only that index has the build's own dependencies. The second install names the build, so that pip cannot replace it.
 ARG TORCH_INDEX
 ARG EXTRAS
+# hadolint ignore=DL3013
 RUN --mount=type=bind,target=/src \
     if [ -n "$TORCH_INDEX" ]; then \
         pip install --no-cache-dir -i "$TORCH_INDEX" "$(grep '^torch==' /src/constraints.txt || echo torch)" \
