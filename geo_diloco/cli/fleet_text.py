@@ -9,6 +9,7 @@ from geo_diloco.common.observability import size_text
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.protocol.sharing import STEPS_ENOUGH, is_short
 from geo_diloco.training.capacity import ALONE_SECONDS_MAX, LOAD_MAX, MEASURED_LEARNERS_MAX, SERVER_CORES, ServerPlan
+from geo_diloco.training.evaluation_cost import SLOW_S, evaluation_seconds
 from geo_diloco.training.recipe import STUDIED_INTERVAL_MAX, Recipe
 from geo_diloco.training.schedule import STEPS_MIN
 
@@ -33,6 +34,18 @@ def time_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
         useful = recipe.manifest.data.batch_size
         limit = f"With more than {_count(useful, 'learner')}, each takes fewer steps, and the loss is higher."
         lines.append(f"The learners split each step among them. {limit}" if useful > 1 else limit)
+    return lines
+
+
+def evaluation_lines(recipe: Recipe) -> list[str]:
+    """Say who measures the held-out loss, and how long that takes."""
+    if recipe.manifest.data.own is not None:
+        return []
+    on_cpu = max(1.0, evaluation_seconds(recipe.manifest, recipe.parameters, on_gpu=False))
+    lines = [f"held-out loss: a measurement takes a guessed {duration_text(on_cpu)} on the founder's CPU."]
+    if on_cpu > SLOW_S and recipe.on_gpu:
+        on_gpu = max(1.0, evaluation_seconds(recipe.manifest, recipe.parameters, on_gpu=True))
+        lines.append(f"Learners that run `join` on one GPU measure it instead, in {duration_text(on_gpu)}.")
     return lines
 
 

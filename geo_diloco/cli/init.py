@@ -342,7 +342,7 @@ def _fitted_manifest(
     private: bool,
 ) -> tuple[str, str]:
     """Choose settings that suit the model and data, and return the manifest's text and a summary for the user."""
-    from geo_diloco.cli.fleet_text import relay_lines, time_lines
+    from geo_diloco.cli.fleet_text import evaluation_lines, relay_lines, time_lines
     from geo_diloco.config import changed_manifest, manifest_from_toml
     from geo_diloco.manifest import RunManifest
     from geo_diloco.training.presets import demo_model_config
@@ -361,7 +361,8 @@ def _fitted_manifest(
     recipe, links = _fit_fleet(recipe, fleet) if fleet.is_given else (recipe, "")
     text = to_toml(recipe)
     manifest_from_toml(text, source="init")
-    times = "\n".join([*time_lines(recipe, fleet.step_seconds), *relay_lines(recipe, fleet.step_seconds)])
+    seconds = fleet.step_seconds
+    times = "\n".join([*evaluation_lines(recipe), *time_lines(recipe, seconds), *relay_lines(recipe, seconds)])
     return text, f"{_summary(recipe, private=private)}{times}\n\n{links}"
 
 

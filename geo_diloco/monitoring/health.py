@@ -10,7 +10,16 @@ from typing import Literal, get_args
 
 from geo_diloco.common.observability import printable
 from geo_diloco.monitoring.outlook import Failover, Trend, duration_text, failover, loss_trend, rate_text, time_left
-from geo_diloco.monitoring.problems import REMEDIES, Problem, Severity, StoppedRole, find_problems, problem, resume_text
+from geo_diloco.monitoring.problems import (
+    REMEDIES,
+    Problem,
+    Severity,
+    StoppedRole,
+    find_problems,
+    problem,
+    resume_text,
+    unchanged_problem,
+)
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.status import RunStatus
 
@@ -96,12 +105,15 @@ def _unknown(code: str, cause: str, remedy: str = "") -> Health:
 def _assess(status: RunStatus) -> Health:
     trend = loss_trend(status)
     problems = [] if status.finished else list(find_problems(status))
+    if unchanged := unchanged_problem(status):
+        problems.append(unchanged)
     if trend.state == "rising" and not status.finished:
         problems.append(problem("loss_rising", "degraded", trend.text))
     if note := _rollback_text(status):
         problems = [replace(each, cause=f"{each.cause} {note}") if each.code in _DELAYS else each for each in problems]
     problems.sort(key=lambda each: get_args(Severity).index(each.severity))
-    state, summary = (problems[0].severity, problems[0].cause) if problems else _normal_state(status)
+    is_troubled = bool(problems) and not status.finished
+    state, summary = (problems[0].severity, problems[0].cause) if is_troubled else _normal_state(status)
     eta_s, eta_text = time_left(status, is_stalled=state == "stalled")
     return Health(state, summary, tuple(problems), trend, eta_s, eta_text, failover(status))
 

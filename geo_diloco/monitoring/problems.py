@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import takewhile
 from statistics import median_high
 from typing import Literal
 
 from geo_diloco.common.observability import printable
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.monitoring.relay import bottleneck_texts, peers_too_old
+from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS
 from geo_diloco.runtime.wire.releases import RELAY_SINCE
 from geo_diloco.runtime.wire.status import RunStatus
 
@@ -68,6 +70,8 @@ REMEDIES = {
     "rollback_interrupted": "Repeat `geo-diloco rollback RUN_DIR`. Without a snapshot, continue from the current "
     "weights with `geo-diloco rollback RUN_DIR --cancel`.",
     "loss_rising": "If it does not recover, `geo-diloco rollback RUN_DIR` restores the best weights.",
+    "weights_unchanged": "Check the learners' logs for skipped steps. If they train in float16, use bfloat16 or "
+    "float32. In a script, check the learning rate, the gradients, and that the optimizer steps.",
     "metric_missing": "Log that name in the script, or pass it to `learner.report_metrics`. Training goes on without "
     "it, but no snapshot is the best.",
     "standby_unreachable": "Check the standby's firewall and its --announce address, or its relay.",
@@ -152,6 +156,17 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
     if names := ", ".join(peer[:8] for peer in peers_too_old(status)[:4]):
         cause = f"Peers {names} are too old to use a relay, so they could not follow a failover to a relayed standby."
         yield problem("relay_unsupported", "degraded", cause)
+
+
+def unchanged_problem(status: RunStatus) -> Problem | None:
+    """Report that the learners' deltas were all zero for two sweeps, or in every known merge of a finished run."""
+    empty = list(takewhile(lambda each: each.is_empty, reversed(status.timeline)))
+    fragments = len(status.versions) or len({each.fragment for each in status.timeline})
+    needed = min(2 * fragments, len(status.timeline) if status.finished else TIMELINE_ROUNDS)
+    if not empty or len(empty) < needed:
+        return None
+    cause = f"The learners report steps, but their work in the last {len(empty)} merges changed no weight."
+    return problem("weights_unchanged", "degraded", cause)
 
 
 def _metric_problem(status: RunStatus) -> Problem | None:

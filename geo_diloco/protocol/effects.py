@@ -18,6 +18,8 @@ from geo_diloco.protocol.messages import (
     Collector,
     ContributionId,
     Entry,
+    EvaluationRequest,
+    LearnerLoss,
     Merged,
     Message,
     ShareCursor,
@@ -236,6 +238,20 @@ class Evaluate:
     seq: Seq
 
 
+@dataclass(frozen=True, slots=True)
+class HoldWeights:
+    """Keep the current Theta for the snapshot archive while learners measure it."""
+
+    request: EvaluationRequest
+
+
+@dataclass(frozen=True, slots=True)
+class KeepLearnerLoss:
+    """Store who measured a loss. Learners do so too."""
+
+    result: LearnerLoss
+
+
 # ---- effects: learner --------------------------------------------------------------------------------------------
 
 
@@ -248,6 +264,13 @@ class StartTraining:
     num_shares: int
     cursor: int
     pass_number: int
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluateRequest:
+    """Have the training thread measure the adopted weights; answered by `RequestEvaluated`."""
+
+    request: EvaluationRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -385,6 +408,9 @@ Effect = (
     | StageUpdate
     | Audit
     | Evaluate
+    | HoldWeights
+    | KeepLearnerLoss
+    | EvaluateRequest
     | StartTraining
     | ReadShares
     | LimitTraining

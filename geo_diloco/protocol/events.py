@@ -18,6 +18,7 @@ from geo_diloco.protocol.messages import (
     BlobRef,
     Contribution,
     Entry,
+    EvaluationOffer,
     FragmentHead,
     Lease,
     Message,
@@ -391,6 +392,13 @@ class Evaluated:
     loss: float | None
 
 
+@dataclass(frozen=True, slots=True)
+class EvaluationTimed:
+    """The syncer found out whether its own measurements take so long that learners should make them."""
+
+    is_slow: bool
+
+
 # ---- events: learner ---------------------------------------------------------------------------------------------
 
 
@@ -470,6 +478,21 @@ class MetricsReported:
     """The learner's script logged these metrics."""
 
     metrics: tuple[MetricValue, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationOffered:
+    """The training loop says whether it answers an `EvaluationRequest`."""
+
+    offer: EvaluationOffer
+
+
+@dataclass(frozen=True, slots=True)
+class RequestEvaluated:
+    """The learner measured the loss for an `EvaluationRequest`. It is None if it is not finite."""
+
+    seq: Seq
+    loss: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -644,6 +667,9 @@ Event = (
     | LimitLifted
     | WorkDiscarded
     | SiteEvaluated
+    | EvaluationTimed
+    | EvaluationOffered
+    | RequestEvaluated
     | WorkloadDeclared
     | MetricsReported
 )

@@ -211,6 +211,11 @@ class Commit:
     """The seq at which this fragment's last rollback began; 0 if it had none."""
 
     @property
+    def is_empty(self) -> bool:
+        """Whether work was merged, and none of it changed a weight."""
+        return bool(self.participants) and all(each.norm == 0 for each in self.participants)
+
+    @property
     def restores(self) -> bool:
         return self.eta == RESTORE_ETA and self.rollback > 0
 
@@ -386,6 +391,40 @@ class TrainingLimit:
 
 NO_LIMIT = TrainingLimit(tokens=None)
 
+EvaluationOffer = Literal["none", "exact", "quantized"]
+"""Whether a learner can measure the run's held-out loss, and whether its base model is in 4 bits."""
+EVALUATORS_MAX = 3
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class EvaluationRequest:
+    """A slow syncer's request to measure the held-out loss, as soon as the learner has adopted `commits` commits."""
+
+    kind: Literal["evaluation_request"] = "evaluation_request"
+    seq: Seq
+    commits: int
+    sequences: int
+    is_final: bool
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class EvaluationReport:
+    """A learner's answer to the `EvaluationRequest` with the same `seq`. The loss is None if it is not finite."""
+
+    kind: Literal["evaluation_report"] = "evaluation_report"
+    seq: Seq
+    loss: float | None
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class LearnerLoss:
+    """A held-out loss and the learners that measured it. Released peers would reject their names in a `Record`."""
+
+    kind: Literal["learner_loss"] = "learner_loss"
+    seq: Seq
+    loss: float | None
+    peers: tuple[PeerId, ...]
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Backlog:
@@ -437,6 +476,8 @@ class Progress:
     """Set in a script run, once the script has declared it."""
     metrics: tuple[MetricValue, ...] = field(default=(), metadata=OPTIONAL, repr=False)
     """What the script has logged since the last report. Empty if the syncer is older than version 0.6.0."""
+    evaluates: EvaluationOffer = field(default="none", metadata=OPTIONAL, repr=False)
+    """Always `none` if the syncer is older than version 0.6.0."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -737,6 +778,9 @@ Message = (
     | ShareReport
     | ShareGrant
     | TrainingLimit
+    | EvaluationRequest
+    | EvaluationReport
+    | LearnerLoss
     | Ballot
     | CollectorTable
     | CollectorRequest

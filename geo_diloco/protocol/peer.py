@@ -42,6 +42,8 @@ from geo_diloco.protocol.events import (
     EntryLost,
     EntryStored,
     Evaluated,
+    EvaluationOffered,
+    EvaluationTimed,
     Event,
     FetchFailed,
     FoundRun,
@@ -54,6 +56,7 @@ from geo_diloco.protocol.events import (
     MetricsReported,
     Paused,
     Received,
+    RequestEvaluated,
     Resumed,
     RollbackAsked,
     SampleTaken,
@@ -211,6 +214,11 @@ class PeerMachine:
         return self._syncer is not None and not self._syncer.idle()
 
     @property
+    def has_evaluators(self) -> bool:
+        """Whether this peer is the syncer and a learner could measure the held-out loss for it."""
+        return self._syncer is not None and bool(self._syncer.delegation.candidates())
+
+    @property
     def is_ending(self) -> bool:
         """Whether this peer is the syncer and the stop rule holds."""
         return self._syncer is not None and self._syncer.is_ending
@@ -326,7 +334,7 @@ class PeerMachine:
                 return [] if self._collector is None else [*self._collector.handle(event)]
             case FetchFailed():
                 return [] if self._collector is None else [*self._collector.handle(event)]
-            case Evaluated() | RollbackAsked():
+            case Evaluated() | EvaluationTimed() | RollbackAsked():
                 return [] if self._syncer is None else [*self._syncer.handle(event, now)]
             case _:
                 return [] if self._learner is None else [*_learner_event(self._learner, event, now)]
@@ -577,6 +585,10 @@ def _learner_event(learner: LearnerMachine, event: Event, now: MonoMs) -> list[E
             return learner.workload_declared(event)
         case MetricsReported():
             return learner.metrics_reported(event)
+        case EvaluationOffered():
+            return learner.evaluation_offered(event)
+        case RequestEvaluated():
+            return learner.request_evaluated(event)
         case SiteEvaluated():
             return learner.site_evaluated(event)
         case WorkDiscarded():

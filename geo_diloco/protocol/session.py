@@ -12,7 +12,16 @@ from geo_diloco.manifest import Digest, MonoMs, PeerId
 from geo_diloco.protocol.ballots import Refuse
 from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
 from geo_diloco.protocol.collector import CollectorMachine
-from geo_diloco.protocol.effects import CloseConnection, Effect, Note, RefusedForGood, SeekSyncer, Send, UseCollectors
+from geo_diloco.protocol.effects import (
+    CloseConnection,
+    Effect,
+    KeepLearnerLoss,
+    Note,
+    RefusedForGood,
+    SeekSyncer,
+    Send,
+    UseCollectors,
+)
 from geo_diloco.protocol.events import Received
 from geo_diloco.protocol.identity import HelloInfo
 from geo_diloco.protocol.learner.machine import LearnerMachine
@@ -23,9 +32,11 @@ from geo_diloco.protocol.messages import (
     Decision,
     DropDelta,
     Durable,
+    EvaluationRequest,
     ExpectDelta,
     Goodbye,
     Hello,
+    LearnerLoss,
     MergeRequest,
     Message,
     RoundOpen,
@@ -218,6 +229,10 @@ class Session:
                 return [] if learner is None else [*learner.shares_granted(message)]
             case TrainingLimit():
                 return [] if learner is None else [*learner.limited(message)]
+            case EvaluationRequest():
+                return [] if learner is None else [*learner.evaluation_requested(message)]
+            case LearnerLoss():
+                return [KeepLearnerLoss(message)]
             case Decision():
                 return [] if learner is None else [*learner.decision(message)]
             case CollectorTable():

@@ -155,6 +155,7 @@ class RoundStatus:
     quorum_wait_ms: int
     grace_ms: int
     reason: Text
+    is_empty: bool = False
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -34,6 +34,7 @@ from geo_diloco.protocol.events import (
     WorkDiscarded,
     WorkloadDeclared,
 )
+from geo_diloco.protocol.messages import EvaluationRequest
 from geo_diloco.protocol.metrics import selected_metric
 from geo_diloco.protocol.plan import SAMPLES_MAX, DeclaredWork
 from geo_diloco.protocol.schedule import lockstep_duties
@@ -76,6 +77,7 @@ PAUSED_SAVE_S = 600.0
 """Shortest interval of checkpoints during a pause. They let the node delete old updates."""
 RESTORE_RETRY_S = 30.0
 LEAVE_POLL_S = 0.02
+FLOAT16_ADVICE = "The weights are finite, so if the model runs in float16, it overflows: use bfloat16 or float32"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -170,6 +172,8 @@ class Learner:
         self._noted_own_schedule = setup.manifest.script is not None
         self._beta1 = setup.manifest.inner.betas[0]
         self._sizer: StepSizer | None = None
+        self._evaluate: Callable[[EvaluationRequest], None] | None = None
+        self._last_request: EvaluationRequest | None = None
         self._loss: float | None = None
         self._first_tokens = self.num_tokens
         self._first_step = self.num_steps
@@ -221,10 +225,24 @@ class Learner:
             try:
                 accept = boundary.send(order)
             except StopIteration as stop:
+                self._evaluate_if_asked()
                 return bool(stop.value) or self._wait_for_next_step()
             began = self._setup.clock()
             order = self._port.wait_order(accept)
             self.seconds_waited += self._setup.clock() - began
+
+    def _answer_requests_with(self, evaluate: Callable[[EvaluationRequest], None]) -> NodePort:
+        """Have `evaluate` called between steps for each request of the syncer. Return the port for its answers."""
+        self._evaluate = evaluate
+        return self._port
+
+    def _evaluate_if_asked(self) -> None:
+        request = getattr(self._port, "evaluation_request", None)
+        if self._evaluate is None or request is None or request is self._last_request or self.should_stop():
+            return
+        self._last_request = request
+        self._evaluate(request)
+        self._step_started_at = self._setup.clock()
 
     def _wait_for_next_step(self) -> bool:
         """Block while the peer is paused or at its limit. Return True if training should end."""
@@ -252,6 +270,7 @@ class Learner:
                 return True
             if self.control.pause_reasons or not self._is_at_limit():
                 break
+            self._evaluate_if_asked()
             self._port.wait_at_limit(token_limit, PAUSE_POLL_S)
         self._port.send(LimitLifted())
         self._set_rates()
@@ -428,7 +447,7 @@ class Learner:
         self._send_metrics()
         self._warn_of_changed_buffers()
         if diverged and not self._executor.finish():
-            self._recover("the loss")
+            self._recover("the loss", may_be_overflow=self.state.find_nonfinite() is None)
         if self._setup.manifest.sync.lockstep:
             yield from self._run_lockstep_duties()
         elif not self._executor.uses_worker or self._port.is_over:
@@ -609,11 +628,17 @@ class Learner:
         self.state.reset()
         self._warm_from = self.num_steps
 
-    def _recover(self, where: str) -> None:
+    def _recover(self, where: str, *, may_be_overflow: bool = False) -> None:
         self._reset()
         self._port.send(WorkDiscarded(self.num_steps, self.num_tokens, reason="diverged"))
-        self._guard.count_reset(self.num_steps, where)
-        self.warn("diverged", f"NaN or infinity in {where} at step {self.num_steps}; reset to the run's model")
+        advice = f". {FLOAT16_ADVICE}" if may_be_overflow else ""
+        try:
+            self._guard.count_reset(self.num_steps, where)
+        except ModelError as error:
+            if may_be_overflow:
+                raise ModelError(f"the loss is not finite{advice}. Otherwise: {error}") from error
+            raise
+        self.warn("diverged", f"NaN or infinity in {where} at step {self.num_steps}; reset to the run's model{advice}")
 
     def _discard(self, fragment: int | None) -> None:
         if fragment is not None:

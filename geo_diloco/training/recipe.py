@@ -18,6 +18,7 @@ from geo_diloco.manifest import (
     ChatSpec,
     CodecSpec,
     DataSpec,
+    EvalSpec,
     InnerSpec,
     ModelSpec,
     OuterSpec,
@@ -29,6 +30,7 @@ from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, fallbacks
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.protocol.sharing import INTERVAL_MIN, MERGES_ENOUGH, STEPS_ENOUGH, is_short, step_share, total_steps
+from geo_diloco.protocol.syncer.delegation import PERIOD_FACTOR
 from geo_diloco.training.chat.sizing import choose_length
 from geo_diloco.training.chat.template import BUILT_IN
 from geo_diloco.training.corpus import list_files
@@ -37,14 +39,17 @@ from geo_diloco.training.data.mixture import epoch_size, leading
 from geo_diloco.training.data.sources import is_remote
 from geo_diloco.training.data.sources.formats.fields import NoTextError
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
+from geo_diloco.training.evaluation_cost import CPU_FLOPS, GPU_FLOPS, SLOW_S, forward_seconds
 from geo_diloco.training.inspection import Inspection, SampledSource, Segments, epoch_tokens, inspect
 from geo_diloco.training.manifest_text import MUON_RATE_FACTOR, manifest_text
 from geo_diloco.training.models.builder import base_layout, build_model, build_skeleton, run_layout
 from geo_diloco.training.models.hub import is_hub_name
 from geo_diloco.training.models.pretrained import context_length, resolve_manifest
 from geo_diloco.training.schedule import MERGES_MIN, STEPS_MIN
+from geo_diloco.training.state.muon import hidden_matrices
 
 TOKENS_PER_PARAMETER = 20
+SMALL_PARAMETERS = 10_000_000
 LORA_RATE_FACTOR = 10
 MUON_PARAMETERS_MAX = 1_000_000
 """The largest model that CPUs train from scratch with Muon, whose cost grows with the width. GPUs use it for all."""
@@ -59,8 +64,11 @@ STUDIED_INTERVAL_MAX = 96
 """The longest interval whose loss the quality study has measured."""
 UPLINK_SHARE = 0.5
 """Plan for this share of an uplink, because both its rate and the step time are uncertain."""
-CPU_FLOPS = 1e11
-GPU_FLOPS = 3e13
+GPU_STEP_TOKENS = 8192
+MUON_SHARE = 0.1
+"""A GPU step with Muon has enough tokens that the optimizer adds at most this share to the passes' operations."""
+MUON_ITERATIONS = 5
+HELDOUT_SEQUENCES_MIN = 2
 STEP_SECONDS_MIN = 0.05
 CHAT_EXAMPLES_SEEN = 30_000
 """A chat run takes one to three epochs, aiming at this many examples."""
@@ -131,10 +139,12 @@ class Recipe:
         return (2 if is_half else 4) * sum(base_layout(model).num_elements) if model.lora else 0
 
     def guess_step_seconds(self) -> float:
-        """Assume 6 operations per token and trained parameter, and 4 per frozen one."""
+        """Assume 6 operations per token and trained parameter, and 4 per frozen one. Add those of Muon."""
         model = self.manifest.model
         frozen = sum(base_layout(model).num_elements) if model.lora else 0
         operations = (6 * self.parameters + 4 * frozen) * self.manifest.rules().tokens_per_step
+        if self.manifest.inner.optimizer == "muon":
+            operations += muon_operations(model)
         return _rounded(max(STEP_SECONDS_MIN, operations / (GPU_FLOPS if self.on_gpu else CPU_FLOPS)), 2)
 
     def guess_seconds(self, learners: int, step_seconds: float) -> float:
@@ -350,9 +360,12 @@ def choose_settings(
     """
     wishes = wishes or RecipeOptions()
     continues = base.model.pretrained is not None and not base.model.from_scratch
-    is_small, is_chat = parameters < 10_000_000, base.data.chat is not None
-    length, step_tokens = (1024, 8192) if on_gpu else (128, 1024) if is_small else (256, 512)
+    is_small = parameters < SMALL_PARAMETERS
+    length, step_tokens = (1024, GPU_STEP_TOKENS) if on_gpu else (128, 1024) if is_small else (256, 512)
     budget = _token_budget(parameters, corpus_tokens, step_tokens, wishes, continues=continues)
+    use_muon = not continues and (on_gpu or parameters <= MUON_PARAMETERS_MAX)
+    if use_muon and on_gpu:
+        step_tokens = _muon_step_tokens(base.model, parameters, budget // wishes.learners)
     while length > 16 and 4 * length > corpus_tokens * base.data.heldout_share:
         length //= 2
     length = wishes.sequence_length or min(length, context_length(base.model) or length)
@@ -365,7 +378,6 @@ def choose_settings(
         rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
     if base.model.lora is not None:
         rate *= LORA_RATE_FACTOR
-    use_muon = not continues and (on_gpu or parameters <= MUON_PARAMETERS_MAX)
     if use_muon:
         rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if steps < SHORT_RUN_STEPS else 1)
     interval = max(1, min(96 if on_gpu else 24, steps // MERGES_MIN))
@@ -390,12 +402,36 @@ def choose_settings(
         outer=base.outer if base.model.lora is None else LORA_OUTER,
         codec_up_choices=fallbacks(base.codec_up),
         stop=replace(base.stop, tokens=int(_rounded(run_steps * batch * length, 2 if wishes.epochs is None else 3))),
-        evaluation=replace(
-            base.evaluation,
-            every_seconds=10.0 if is_small else 60.0 * max(1, round(parameters / 150e6)),
-            sequences=64 if is_small else 16 if on_gpu or is_chat or parameters < 50_000_000 else 4,
-        ),
+        evaluation=_choose_evaluation(base, parameters, length, on_gpu=on_gpu),
     )
+
+
+def muon_operations(model: ModelSpec) -> int:
+    """Count the operations of one Muon step. Each iteration takes two products with a matrix and squares its Gram."""
+    if model.config is None:
+        return 0
+    shapes = [sorted(matrix.shape) for matrix in hidden_matrices(build_skeleton(model))]
+    return MUON_ITERATIONS * sum(4 * short**2 * long + 2 * short**3 for short, long in shapes)
+
+
+def _muon_step_tokens(model: ModelSpec, parameters: int, learner_tokens: int) -> int:
+    """Double a GPU's step until Muon's share is small, as long as a learner still takes enough steps."""
+    wanted = muon_operations(model) / (MUON_SHARE * 6 * parameters)
+    tokens = GPU_STEP_TOKENS
+    while tokens < wanted and 2 * tokens * STEPS_ENOUGH <= learner_tokens:
+        tokens *= 2
+    return tokens
+
+
+def _choose_evaluation(base: RunManifest, parameters: int, length: int, *, on_gpu: bool) -> EvalSpec:
+    """Size a measurement so that a machine like the learners' makes it within `SLOW_S`."""
+    is_small = parameters < SMALL_PARAMETERS
+    is_chat = base.data.chat is not None
+    wanted = 64 if is_small else 16 if on_gpu or is_chat or parameters < 50_000_000 else 4
+    sequence_s = forward_seconds(parameters, length, on_gpu=on_gpu)
+    sequences = max(HELDOUT_SEQUENCES_MIN, min(wanted, int(SLOW_S / sequence_s)))
+    minutes = max(1, min(round(parameters / 150e6), math.ceil(PERIOD_FACTOR * sequences * sequence_s / 60)))
+    return replace(base.evaluation, every_seconds=10.0 if is_small else 60.0 * minutes, sequences=sequences)
 
 
 def _token_budget(

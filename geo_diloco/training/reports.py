@@ -14,6 +14,7 @@ from torch import Tensor
 from geo_diloco.common.observability import Level
 from geo_diloco.manifest import FragmentId, Version
 from geo_diloco.protocol.events import Adopted, Event, SampleTaken, Saved, StepDone
+from geo_diloco.protocol.messages import EvaluationRequest
 from geo_diloco.training.checkpoint.store import WriteShards, copy_state
 from geo_diloco.training.port import SampleOrder
 
@@ -36,6 +37,7 @@ class Reporter:
     is_over = False
     is_saving = False
     token_limit: int | None = None
+    evaluation_request: EvaluationRequest | None = None
 
     def note(self, topic: str, text: str, level: Level = "info") -> None:
         """Write a message to the log. By default there is none, and the message is dropped."""

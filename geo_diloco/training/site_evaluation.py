@@ -1,15 +1,22 @@
-"""Measure the run's model on a learner's own held-out data, where the syncer has none."""
+"""Measure the run's model on a learner: on its own held-out data, or on the run's for a syncer that is too slow."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from typing import Any
 
 from geo_diloco.errors import DataError
+from geo_diloco.protocol.events import EvaluationOffered, RequestEvaluated
+from geo_diloco.protocol.messages import EvaluationOffer, EvaluationRequest
 from geo_diloco.training.chat.batch import Batch, split_batch
-from geo_diloco.training.evaluate import heldout_loss
+from geo_diloco.training.evaluate import Evaluator, heldout_loss
+from geo_diloco.training.evaluation_cost import is_slow_on_cpu
 from geo_diloco.training.learner import Learner
+from geo_diloco.training.lifecycle.interrupts import StepInterrupted
+from geo_diloco.training.lifecycle.memory import empty_caches
+from geo_diloco.training.models.hub import one_line
 
 TIME_SHARE = 0.1
 """Measuring takes at most this share of a learner's time."""
@@ -48,3 +55,57 @@ class SiteEvaluation:
             self._learner.report_heldout(loss)
             self._ended_at = time.monotonic()
             self._last_s = self._ended_at - began
+
+
+class RequestedEvaluation:
+    """Answers the syncer's requests inside `Learner.step`."""
+
+    def __init__(self, peer: Any, learner: Learner, precision: Callable[[], AbstractContextManager[object]]) -> None:
+        self._peer = peer
+        self._learner = learner
+        self._precision = precision
+        self._sequences = peer.manifest.evaluation.sequences
+        self._evaluator = Evaluator(peer.manifest, batches=lambda: peer._data.heldout(self._sequences))
+        self._port = learner._answer_requests_with(self._answer)
+
+    def offer(self) -> None:
+        offer: EvaluationOffer = "quantized" if self._peer.config.quantize_base else "exact"
+        self._port.send(EvaluationOffered(offer))
+
+    def _answer(self, request: EvaluationRequest) -> None:
+        def yield_to_closing() -> None:
+            if self._port.token_limit == 0 and not request.is_final:
+                raise StepInterrupted
+
+        if request.sequences != self._sequences:
+            self._sequences = request.sequences
+            self._evaluator.read_again()
+        try:
+            with self._learner.run_weights(), self._precision():
+                loss = self._evaluator.measure(self._learner.model, before_pass=yield_to_closing)
+        except StepInterrupted:
+            return
+        except (DataError, RuntimeError, MemoryError) as error:
+            self._learner.warn("evaluation", f"this learner stops measuring the held-out loss: {one_line(error)}")
+            self._port.send(EvaluationOffered("none"))
+        else:
+            self._port.note("evaluation", f"measured the held-out loss at commit {request.commits} for the syncer")
+            self._port.send(RequestEvaluated(request.seq, loss))
+        empty_caches([self._peer.device])
+
+
+def site_evaluation(
+    peer: Any, learner: Learner, precision: Callable[[], AbstractContextManager[object]]
+) -> SiteEvaluation | None:
+    """Return the evaluation of a site with its own data. In a run with a corpus, offer to measure for the syncer."""
+    manifest = peer.manifest
+    if getattr(peer, "world_size", 1) > 1:
+        return None
+    if manifest.data.own == "files":
+        return SiteEvaluation(learner, peer.heldout_batches, precision)
+    has_corpus = manifest.data.own is None and manifest.model.factory is None and hasattr(peer, "_data")
+    if has_corpus and not manifest.sync.lockstep:
+        trained = sum(learner.replica.layout.num_elements)
+        if peer.device.type != "cpu" or not is_slow_on_cpu(manifest, trained):
+            RequestedEvaluation(peer, learner, precision).offer()
+    return None

@@ -43,7 +43,7 @@ def status_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
 def verdict_lines(health: Health) -> list[str]:
     from geo_diloco.common.observability import printable
 
-    lines = [] if health.problems else [f"{health.state}: {health.summary}"]
+    lines = [] if health.problems and health.state != "finished" else [f"{health.state}: {health.summary}"]
     for each in health.problems:
         lines += [f"{each.severity} ({each.code}): {each.cause}", f"  {each.remedy}"]
     if health.state != "unknown":
@@ -107,6 +107,8 @@ def _loss_lines(status: RunStatus, *, verbose: bool = False) -> list[str]:
         first = "" if status.commits is None else f" (first {status.heldout[0][1]:.4f})"
         unit = " nats per token" * status.is_language_model
         lines.append(f"held-out loss {loss:.4f}{unit}{f' at entry {seq}' * verbose}{_loss_age(status)}{first}")
+        if names := [plain_text(peer[:8]) for peer in status.heldout_measured_by[:8]]:
+            lines.append(f"  measured by learner{'s' * (len(names) > 1)} {', '.join(names)}, as the syncer is too slow")
     lines += [f"  {plain_text(name)}: {value:.4g}" for name, value in list(status.metrics.items())[:32]]
     for each in status.heldout_sources[:32]:
         measured = "no held-out data" if each.loss is None else f"{each.loss:.4f}"

@@ -27,10 +27,12 @@ from geo_diloco.errors import (
 )
 from geo_diloco.manifest import RunManifest
 from geo_diloco.monitoring.outlook import sequences_amended_at
+from geo_diloco.monitoring.problems import REMEDIES, unchanged_problem
 from geo_diloco.node.admin.download import download, model_assets
 from geo_diloco.node.admin.status import is_under_way
 from geo_diloco.node.admin.stopped import stopped_status
 from geo_diloco.node.admin.weights import StoredWeights, from_archive, stored_weights
+from geo_diloco.node.host.evaluators import read_evaluators
 from geo_diloco.node.host.finished import ended_status, folders_of, last_status, newest_folders, recorded_run_end
 from geo_diloco.node.host.memory import available_memory, is_on_ram_disk
 from geo_diloco.node.host.preflight import checked_layout
@@ -117,9 +119,21 @@ def export(
         _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
     else:
         log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}")
-    if weights.unmerged:
-        log.note("unmerged", _unmerged_text(weights), level="warning")
+    _report_caveats(weights, metadata, log)
     return Path(to)
+
+
+def _report_caveats(weights: StoredWeights, facts: dict[str, Any], log: EventLog) -> None:
+    if learners := facts.get("heldout_measured_by"):
+        names = ", ".join(peer[:8] for peer in learners)
+        log.note("evaluation", f"held-out loss {facts['heldout_loss']:.4f}, as learners reported it ({names})")
+    if facts.get("weights_unchanged"):
+        text = "the learners' last work changed no weight"
+        if len(weights.unmerged) == len(weights.digests):
+            text = "these are the initial weights: the learners' work changed none"
+        log.note("weights_unchanged", f"{text}. {REMEDIES['weights_unchanged']}", level="warning")
+    elif weights.unmerged:
+        log.note("unmerged", _unmerged_text(weights), level="warning")
 
 
 def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
@@ -130,6 +144,8 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     rows = [row for row in curve if row[1] <= weights.commit]
     tokens = {row[1]: row[2] for row in rows} | {status.commits: status.tokens_total}
     found = _token_facts(weights.tokens or tokens.get(weights.commit), weights.tokens_discarded)
+    if unchanged_problem(status) and status.commits in (None, weights.commit) and weights.heldout_loss is None:
+        found["weights_unchanged"] = True
     if manifest.script is not None:
         reported = {selected_metric(manifest.script): value for seq, _, _, value in rows if seq >= weights.rollback}
         for each in (last, status):
@@ -147,6 +163,9 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
             found["first_heldout_loss"] = rows[0][3]
         if losses:
             found["heldout_commit"], found["heldout_loss"] = losses[-1]
+    if losses and (learners := read_evaluators(weights.folder).get(losses[-1][1])):
+        found["heldout_commit"], found["heldout_loss"] = losses[-1]
+        found["heldout_measured_by"] = learners
     return found | ({"metrics": last.metrics} if weights.is_final and _has_metrics_of(last, weights.commit) else {})
 
 

@@ -10,6 +10,7 @@ from geo_diloco.errors import RunDirError
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.monitoring.problems import StoppedRole
 from geo_diloco.node.host.corpus_summary import read_summary
+from geo_diloco.node.host.evaluators import newest_evaluators
 from geo_diloco.node.host.finished import last_status, partial_ledger, whole_ledger
 from geo_diloco.node.host.rundir import RunDir, is_held, joined_snapshot, read_manifest
 from geo_diloco.protocol.amendments import rules_at
@@ -82,6 +83,7 @@ def stopped_status(folder: RunDir) -> RunStatus | None:
         tokens_total=tokens,
         epoch=epoch_of(tokens, read_summary(folder.assets).epoch_tokens),
         heldout_sources=summary.heldout_sources,
+        heldout_measured_by=newest_evaluators(folder, ledger.heldout),
         progress=commit.progress if commit else current.progress,
         heldout=[(seq, loss, 0.0) for seq, loss in ledger.heldout],
         curve=loss_curve(ledger.heldout, ledger.totals) if whole or ledger.totals else [],

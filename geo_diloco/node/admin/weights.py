@@ -203,6 +203,8 @@ def _advance(
     if rollback:
         archive.learn_rollbacks([entry for _, entry in chain], len(heads))
         unmerged = _unchanged(digests, _initial_digests(folder))
+    elif any(isinstance(entry, Commit) and entry.is_empty for _, entry in chain):
+        unmerged = _unchanged(digests, _initial_digests(folder)) or unmerged
     return StoredWeights(
         folder=folder,
         read=read,

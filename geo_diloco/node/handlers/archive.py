@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 
+import torch
 from torch import Tensor
 
 from geo_diloco.config import PeerConfig
@@ -32,6 +35,33 @@ def archive_slots(manifest: RunManifest, layout: Layout, config: PeerConfig) -> 
         spare = config.max_disk * 7 // 8 - estimate(manifest, layout, "syncer", config).disk_bytes
         slots = min(slots, max(0, spare // size - 1))
     return slots
+
+
+class HeldWeights:
+    """A Theta that waits for its loss in a temporary file, so that it takes no memory. All methods block."""
+
+    def __init__(self, commit: int, thetas: list[Tensor], folder: Path) -> None:
+        """Empties `thetas`. Raises OSError."""
+        self.commit = commit
+        self._sizes = [theta.numel() for theta in thetas]
+        self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - `close` closes it
+        try:
+            while thetas:
+                self._file.write(thetas.pop(0).numpy().data)
+            self._file.flush()
+        except OSError:
+            self.close()
+            raise
+
+    def fragments(self) -> Iterator[Tensor]:
+        self._file.seek(0)
+        for size in self._sizes:
+            theta = torch.empty(size, dtype=torch.float32)
+            self._file.readinto(theta.numpy().data)
+            yield theta
+
+    def close(self) -> None:
+        self._file.close()
 
 
 class Archiver:
@@ -81,6 +111,11 @@ class Archiver:
         to_beat = best.loss if best is not None and best.sequences == sequences else None
         is_best = loss is not None and (to_beat is None or loss < to_beat)
         return is_best or (self._is_period_over() and not is_final and (self._slots > 1 or best is None))
+
+    def can_hold(self, commit: int, *, is_final: bool) -> bool:
+        """Whether weights whose loss is not known yet might be saved, and the disk has room for a second copy."""
+        is_full = self._ctx.store.why_full((2 + RESERVE_COPIES) * self._size)
+        return self._slots > 0 and not is_full and self.wants(commit, -math.inf, is_final=is_final)
 
     def _is_period_over(self) -> bool:
         return not 0 <= self._clock() - self._periodic_at < PERIOD_S

@@ -4,6 +4,8 @@ One measurement runs at a time, at low priority. When the stop rule holds, the c
 long it is told that there is none, so the chain ends and learners stop. The final loss is then measured afterwards,
 logged, and stored in the run folder.
 
+A syncer that is too slow for the model tells the core, which then asks learners (`protocol/syncer/delegation.py`).
+
 Audits of contributions share the model, so they are declined during a measurement.
 """
 
@@ -12,9 +14,10 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import BinaryIO
@@ -24,17 +27,18 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import BlobError, DataError
 from geo_diloco.manifest import FragmentId, Seq
-from geo_diloco.node.handlers.archive import Archiver
+from geo_diloco.node.handlers.archive import Archiver, HeldWeights
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.evaluators import record_evaluators
 from geo_diloco.node.host.finished import LATE_FILE, late_losses
-from geo_diloco.node.host.hardware import pick_device
+from geo_diloco.node.host.hardware import pick_device, pick_dtype
 from geo_diloco.node.host.weights import MappedWeights
 from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.series import loss_curve
-from geo_diloco.protocol.effects import Audit, Evaluate
-from geo_diloco.protocol.events import Audited, Evaluated
-from geo_diloco.protocol.messages import completed_rollback, is_partly_restored
+from geo_diloco.protocol.effects import Audit, Evaluate, HoldWeights, KeepLearnerLoss
+from geo_diloco.protocol.events import Audited, Evaluated, EvaluationTimed
+from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss, completed_rollback, is_partly_restored
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.outer_state import audit_losses
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -43,11 +47,15 @@ from geo_diloco.system.processes import lower_thread_priority
 from geo_diloco.training.chat.batch import Batch
 from geo_diloco.training.data.local import source_name
 from geo_diloco.training.evaluate import Evaluator
+from geo_diloco.training.evaluation_cost import SLOW_S, is_slow_on_cpu
 from geo_diloco.training.lifecycle.heap import release_free_memory
+from geo_diloco.training.loop import mixed_precision
+from geo_diloco.training.models.attention import use_fast_attention
 from geo_diloco.training.models.buffers import unsynchronised_statistics
 from geo_diloco.training.models.builder import base_layout, build_model
 from geo_diloco.training.models.frozen import Placement
 from geo_diloco.training.models.hub import one_line
+from geo_diloco.training.models.kernels import fast_kernels
 from geo_diloco.training.samples import generate_answers
 
 NICENESS = 10
@@ -56,6 +64,9 @@ MAPPED_BYTES_MIN = 64 << 20
 END_WAIT_S = 10.0
 """How long the end of the run waits for any other model's measurement, so that the chain records it."""
 ARCHIVE_POLL_S = 60.0
+BRIEF_S = 10.0
+REST_FACTOR = 3
+"""After a measurement that took longer than `BRIEF_S`, periodic ones are skipped for this many times its duration."""
 Weights = tuple[int, list[Tensor]]
 """A commit count, and the fragments of Theta at that count."""
 
@@ -117,6 +128,15 @@ class EvaluationHandler:
         self._rollback = 0
         """The entry at which the last complete rollback began."""
         self._status_results = results or EvaluationResults()
+        self._device = torch.device("cpu")
+        self._dtype = torch.float32
+        self._is_slow: bool | None = None
+        """Whether a measurement takes longer than `SLOW_S`, or None until that is known."""
+        self._rests_until = 0.0
+        self._watchdog: asyncio.TimerHandle | None = None
+        self._learner_loss: asyncio.Future[float | None] | None = None
+        """The result of the open request to learners, if the archive waits for it."""
+        self._holding = asyncio.Lock()
 
     @property
     def _can_measure(self) -> bool:
@@ -132,6 +152,12 @@ class EvaluationHandler:
         size = 4 * sum(ctx.layout.num_elements)
         frozen = 4 * sum(base_layout(ctx.manifest.model).num_elements) if ctx.manifest.model.lora else 0
         device = pick_device("cpu" if ctx.config.device == "auto" else ctx.config.device)  # a GPU is for learners
+        self._device = device
+        if ctx.manifest.model.factory is None:  # a factory's own measures may not expect autocast
+            self._dtype = pick_dtype("auto", device, ctx.manifest.model)
+            has_corpus = ctx.manifest.data.own is None
+            if has_corpus and device.type == "cpu" and is_slow_on_cpu(ctx.manifest, sum(ctx.layout.num_elements)):
+                self._is_slow = True
         release_free_memory()
         self._model = build_model(ctx.manifest.model, assets=ctx.run_dir.assets, placement=Placement(device)).to(device)
         if warning := unsynchronised_statistics(self._model, ctx.manifest):
@@ -153,7 +179,10 @@ class EvaluationHandler:
         def evaluate(order: Evaluate) -> None:
             self._apply_amended_rules(driver)
             is_first = not (self._results or driver.core.ledger.heldout)
-            if not (is_first or driver.core.is_ending) and self._yields_to_audit():
+            if self._is_slow:  # each term must be told
+                driver.feed(EvaluationTimed(is_slow=True))
+            is_resting = time.monotonic() < self._rests_until
+            if not (is_first or driver.core.is_ending) and (is_resting or self._yields_to_audit()):
                 driver.feed(Evaluated(order.seq, None))
                 return
             self._order = order
@@ -164,7 +193,56 @@ class EvaluationHandler:
                 driver.start(self._answer(driver, order.seq, self._ctx.worker.begin(self._thetas)), name="evaluate")
             driver.start(self._unblock_end(driver, order), name="evaluation deadline")
 
-        return {Evaluate: evaluate, Audit: lambda order: self._start_audit(driver, order)}
+        return {
+            Evaluate: evaluate,
+            Audit: lambda order: self._start_audit(driver, order),
+            HoldWeights: lambda effect: self._hold_weights(driver, effect.request),
+            KeepLearnerLoss: lambda effect: self._keep_learner_loss(effect.result),
+        }
+
+    def _set_slow(self, driver: Driver, is_slow: bool) -> None:
+        was_slow = bool(self._is_slow)
+        self._is_slow = is_slow
+        if is_slow != was_slow:
+            driver.feed(EvaluationTimed(is_slow))
+
+    def _hold_weights(self, driver: Driver, request: EvaluationRequest) -> None:
+        self._apply_amended_rules(driver)
+        self._release_weights(None)
+        if self._archiver.can_hold(request.commits, is_final=request.is_final):
+            self._learner_loss = asyncio.get_running_loop().create_future()
+            pending = self._ctx.worker.begin(self._thetas)
+            driver.start(self._archive_held(pending, self._learner_loss, is_final=request.is_final), name="hold")
+
+    def _release_weights(self, loss: float | None) -> None:
+        if self._learner_loss is not None and not self._learner_loss.done():
+            self._learner_loss.set_result(loss)
+
+    async def _archive_held(
+        self, pending: asyncio.Future[Weights], result: asyncio.Future[float | None], *, is_final: bool
+    ) -> None:
+        """Offer weights to the archive once learners have measured them."""
+        offer = partial(self._archiver.offer, is_final=is_final, sequences=self._amended_sequences)
+        async with self._holding:
+            commit, thetas = await pending
+            try:
+                held = await asyncio.to_thread(HeldWeights, commit, thetas, self._ctx.run_dir.root)
+            except OSError as exc:
+                self._ctx.log.note("snapshots", f"a rollback snapshot was not saved: {exc}", level="warning", cause=exc)
+                return
+            with closing(held):
+                if (loss := await result) is not None:
+                    async with self._model_lock:
+                        await asyncio.to_thread(offer, held.commit, loss, held.fragments())
+
+    def _keep_learner_loss(self, result: LearnerLoss) -> None:
+        record_evaluators(self._ctx.run_dir, result, self._ctx.log)
+        if not self._idle.is_set():
+            self._interrupt.set()
+        if result.seq >= self._rollback:
+            self.has_diverged = result.loss is None
+        self._status_results.by_source = []
+        self._release_weights(result.loss)
 
     def _apply_amended_rules(self, driver: Driver) -> None:
         if (sequences := driver.core.rules.evaluation.sequences) != self._sequences:
@@ -272,18 +350,33 @@ class EvaluationHandler:
         )
 
     async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[Weights]) -> None:
-        loss = await self._measure(seq, await thetas, urgent=driver.core.is_ending)
+        began = time.monotonic()
+        self._watchdog = watchdog = asyncio.get_running_loop().call_later(SLOW_S, self._set_slow, driver, True)
+        try:
+            loss = await self._measure(seq, await thetas, urgent=driver.core.is_ending)
+        finally:
+            watchdog.cancel()
+        took_s = time.monotonic() - began
+        if loss is not None and took_s > BRIEF_S:
+            self._rests_until = time.monotonic() + REST_FACTOR * took_s
         if self._queued_audit is not None:
             self._queued_audit(False)
         self._order = None
+        self._interrupt.clear()
         self._idle.set()
         # Once the end is drafted, no record may follow it.
         driver.feed(Evaluated(seq, None if self._has_timed_out and driver.core.is_ending else loss))
+        if loss is not None and (took_s <= SLOW_S or self._is_slow is None):
+            self._set_slow(driver, False)
 
     async def _unblock_end(self, driver: Driver, order: Evaluate) -> None:
         await driver.wait_until(lambda: self._order is not order or driver.core.is_ending)
         if self._order is order and self._periodic and self._is_outdated(driver.core.ledger, self._periodic):
             self._interrupt.set()
+        # Learners leave at the end, so find out first whether they are needed. That takes at most `SLOW_S`.
+        await driver.wait_until(
+            lambda: self._order is not order or self._is_slow is not None or not driver.core.has_evaluators
+        )
         with suppress(TimeoutError):
             async with asyncio.timeout(0 if self._mapped or self._has_timed_out else END_WAIT_S):
                 await driver.wait_until(lambda: self._order is not order)
@@ -309,6 +402,9 @@ class EvaluationHandler:
             known = late or ledger.heldout
             return bool(known) and not self._is_outdated(ledger, known[-1][0])
 
+        self._release_weights(None)
+        async with self._holding:  # the final weights may be on their way into the archive
+            pass
         late += late_losses(ctx.run_dir)
         if not has_final() and self._can_measure:
             ctx.log.note("evaluation", "training is over; measuring the final held-out loss")
@@ -417,6 +513,8 @@ class EvaluationHandler:
                 loss = await run(
                     self._foreground if urgent else self._background, self._measure_and_archive, commit, urgent
                 )
+                if seq is not None and self._watchdog is not None:
+                    self._watchdog.cancel()  # learners could not answer the prompts
                 if seq is not None and not urgent:
                     await run(self._background, self._answer_prompts, commit)
         except _Interrupted:
@@ -504,10 +602,21 @@ class EvaluationHandler:
 
     def _loss(self, measure: Callable[[nn.Module], float | None]) -> float | None:
         try:
-            return measure(self._model)
+            if self._device.type == "cpu":
+                return measure(self._model)
+            return self._loss_on_gpu(measure)
         finally:
             if self._mapped is not None:
                 self._mapped.release()
+
+    def _loss_on_gpu(self, measure: Callable[[nn.Module], float | None]) -> float | None:
+        if self._dtype != torch.float32:
+            with fast_kernels(self._model), mixed_precision(self._device, self._dtype):
+                loss = measure(self._model)
+            if loss is not None or self._dtype != torch.float16:  # an overflow must not look like divergence
+                return loss
+        use_fast_attention(self._model)
+        return measure(self._model)
 
     def close(self) -> None:
         """Abandon a running measurement at its next module. The process can't end before its threads have."""

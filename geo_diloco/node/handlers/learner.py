@@ -29,6 +29,7 @@ from geo_diloco.numerics.merge import quick_norm
 from geo_diloco.protocol.effects import (
     Adopt,
     DiscardWork,
+    EvaluateRequest,
     ForgetBlob,
     LimitTraining,
     PersistAccounts,
@@ -130,6 +131,7 @@ class LearnerHandler:
             StartTraining: self._start_training,
             TakeSample: lambda effect: self.mailbox.post(SampleOrder(effect.fragment, effect.round)),
             LimitTraining: lambda effect: self.mailbox.set_token_limit(effect.tokens),
+            EvaluateRequest: lambda effect: self.mailbox.set_evaluation_request(effect.request),
             Upload: self._start_upload,
             Adopt: self._adopt,
             Reset: self._adopt,

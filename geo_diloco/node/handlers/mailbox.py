@@ -21,6 +21,7 @@ from torch import Tensor
 
 from geo_diloco.common.observability import EventLog, Level
 from geo_diloco.protocol.events import Saved, StepDone
+from geo_diloco.protocol.messages import EvaluationRequest
 from geo_diloco.training.checkpoint.store import WriteShards, begin_save
 from geo_diloco.training.port import CatchUpOrder, FinishOrder, Order, RunSchedule
 from geo_diloco.training.reports import Report, Reporter
@@ -116,6 +117,9 @@ class Mailbox(Reporter):
         with self._changed:
             self.token_limit = tokens
             self._changed.notify_all()
+
+    def set_evaluation_request(self, request: EvaluationRequest) -> None:
+        self.evaluation_request = request
 
     def set_resume(self, step: int, tokens: int) -> None:
         self._resume = (step, tokens)

@@ -13,6 +13,7 @@ from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import Digest, RunId, Seq
 from geo_diloco.node.host.corpus_summary import read_summary
+from geo_diloco.node.host.evaluators import newest_evaluators
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.base import ledger_from
@@ -111,6 +112,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
         finished=True,
         finish_reason=text_of(finished.reason),
         heldout=[(seq, loss, 0.0) for seq, loss in heldout],
+        heldout_measured_by=newest_evaluators(folder, heldout),
         curve=loss_curve(heldout, ledger.totals) if whole or ledger.totals else [],
         rollback=next((each.rollback for _, each in reversed(chain) if isinstance(each, Commit)), 0),
         throughput=last.throughput,

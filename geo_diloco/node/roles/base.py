@@ -27,6 +27,7 @@ from geo_diloco.node.handlers.reconnect import Place, Reconnector
 from geo_diloco.node.handlers.resync import ResyncHandler
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.disk import history_budget, keeps_history
+from geo_diloco.node.host.evaluators import record_evaluators
 from geo_diloco.node.host.hardware import machine_name
 from geo_diloco.node.host.rundir import disk_failure
 from geo_diloco.node.roles.activity import ActivityMeter
@@ -40,6 +41,7 @@ from geo_diloco.protocol.ballots import Need
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
 from geo_diloco.protocol.chain.tail import contained
 from geo_diloco.protocol.effects import (
+    KeepLearnerLoss,
     ReadyToLeave,
     RefusedForGood,
     RunFinished,
@@ -185,6 +187,7 @@ class Node(ABC):
             driver.interpret(handler.interpreters())
         defaults: dict[type, Interpreter] = {
             UseCollectors: lambda effect: sources.set_collectors(effect.collectors),
+            KeepLearnerLoss: lambda effect: record_evaluators(ctx.run_dir, effect.result, ctx.log),
             TokensMerged: self.progress.merged,
             RunFinished: lambda effect: self.finished.set(),
             ReadyToLeave: self._on_ready_to_leave,

@@ -16,6 +16,7 @@ from geo_diloco.node.handlers.evaluation import ANSWERS_KEPT, EvaluationResults
 from geo_diloco.node.handlers.policy import access_status
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.corpus_summary import read_summary
+from geo_diloco.node.host.evaluators import newest_evaluators
 from geo_diloco.node.host.finished import last_status
 from geo_diloco.node.host.settings import http_address, listen_host, relay_of
 from geo_diloco.node.roles.backups import BackupScheduler
@@ -219,6 +220,7 @@ class Endpoints:
             name=ctx.manifest.name,
             peer=ctx.identity.peer_id,
             heldout_at=self._heldout_at,
+            heldout_measured_by=newest_evaluators(ctx.run_dir, status.heldout),
             heldout_sources=self.evaluation.by_source,
             metrics=self.evaluation.metrics,
             is_language_model=ctx.manifest.model.factory is None,

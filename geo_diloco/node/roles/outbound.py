@@ -22,6 +22,7 @@ from geo_diloco.errors import DigestMismatch, RunDirError, TapeError
 from geo_diloco.manifest import FragmentId, PeerId, Seq
 from geo_diloco.node.handlers.learner import LearnerHandler, blobs_to_keep
 from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.host.evaluators import newest_evaluators
 from geo_diloco.node.host.hardware import describe_machine
 from geo_diloco.node.host.memory import available_memory
 from geo_diloco.node.host.settings import limits_text
@@ -273,6 +274,7 @@ class OutboundNode(Node):
             versions=list(status.versions),
             uplink=text_of(status.uplink),
             heldout=[(seq, loss, 0.0) for seq, loss in status.heldout[-1:]],
+            heldout_measured_by=newest_evaluators(self.ctx.run_dir, status.heldout),
             rollback=completed_rollback(self.core.ledger.heads),
             activity=self.meter.activity(self.driver.now() / 1000),
             schedule=schedule_info(status.rules),

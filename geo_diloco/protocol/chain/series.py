@@ -52,4 +52,5 @@ def round_of(commit: Commit) -> RoundStatus:
         quorum_wait_ms=commit.quorum_wait_ms,
         grace_ms=commit.grace_ms,
         reason=commit.close_reason,
+        is_empty=commit.is_empty,
     )

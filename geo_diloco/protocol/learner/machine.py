@@ -18,6 +18,7 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import (
     DiscardWork,
     Effect,
+    EvaluateRequest,
     ForgetBlob,
     Note,
     PersistAccounts,
@@ -30,7 +31,9 @@ from geo_diloco.protocol.effects import (
 from geo_diloco.protocol.events import (
     Adopted,
     DeltaEncoded,
+    EvaluationOffered,
     MetricsReported,
+    RequestEvaluated,
     Resumed,
     SampleTaken,
     Saved,
@@ -59,6 +62,9 @@ from geo_diloco.protocol.messages import (
     ContributionId,
     Decision,
     Entry,
+    EvaluationOffer,
+    EvaluationReport,
+    EvaluationRequest,
     Message,
     Progress,
     RoundOpen,
@@ -117,6 +123,9 @@ class LearnerMachine:
         self._step_time_us = 0
         self._loss: float | None = None
         self._heldout: tuple[float, float] | None = None
+        self._evaluation_offer: EvaluationOffer = "none"
+        self._evaluation_request: EvaluationRequest | None = None
+        """A request whose commits this learner has yet to adopt."""
         self._workload: DeclaredWork | None = None
         self._unsent_metrics: dict[str, float] = {}
         self._progress_at: MonoMs | None = None
@@ -588,7 +597,7 @@ class LearnerMachine:
             released = [ForgetBlob(blob), *self._next_upload()]
         reverted = self._adoptions.revert(adoption, account) if adoption.abandoned else []
         self._resume_point.adopted(self._adoptions.heads)
-        return [*accounted, *released, *reverted, *self._sample_if_ready(event.fragment)]
+        return [*accounted, *released, *reverted, *self._sample_if_ready(event.fragment), *self._evaluate_if_ready()]
 
     def rewound(self, to: Seq) -> list[Effect]:
         """Follow a reform that abandoned the entries after `to`. The ledger is already rewound."""
@@ -629,6 +638,26 @@ class LearnerMachine:
         self._heldout = (event.loss if self._heldout is None else self._heldout[0], event.loss)
         return self._send_if_connected(self._progress()) if self._syncer is not None and self._step_time_us > 0 else []
 
+    def evaluation_offered(self, event: EvaluationOffered) -> list[Effect]:
+        self._evaluation_offer = event.offer
+        return self._send_if_connected(self._progress()) if self.limit.syncer_sets_limits else []
+
+    def evaluation_requested(self, request: EvaluationRequest) -> list[Effect]:
+        self._evaluation_request = None if self._evaluation_offer == "none" else request
+        return self._evaluate_if_ready()
+
+    def _evaluate_if_ready(self) -> list[Effect]:
+        request = self._evaluation_request
+        if request is None or sum(account.adopted_version for account in self.accounts) < request.commits:
+            return []
+        self._evaluation_request = None
+        sequences = max(1, min(request.sequences, self._rules_in_force().evaluation.sequences))
+        return [EvaluateRequest(replace(request, sequences=sequences))]
+
+    def request_evaluated(self, event: RequestEvaluated) -> list[Effect]:
+        report = EvaluationReport(seq=event.seq, loss=event.loss)
+        return self._send_if_connected(report) if self.limit.syncer_sets_limits else []
+
     def workload_declared(self, event: WorkloadDeclared) -> list[Effect]:
         self._workload = event.workload
         return self._send_if_connected(self._progress())
@@ -667,6 +696,7 @@ class LearnerMachine:
             uplink=self.uplink(),
             activity=self._activity,
             heldout=self._heldout,
+            evaluates=self._evaluation_offer if self.limit.syncer_sets_limits else "none",
             workload=self._workload,
             metrics=self._take_metrics(),
             backlog=self._reported_backlog,

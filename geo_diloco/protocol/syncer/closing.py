@@ -183,7 +183,7 @@ class Closing:
         has_missed_rounds = steps > GIVE_UP_INTERVALS * self._rounds.rules.sync.interval_steps
         if has_missed_rounds and steps * member.step_time_us > 1000 * limit_ms:
             return False
-        if member.is_waiting or not member.is_active:
+        if member.is_waiting or member.is_evaluating or not member.is_active:
             return True
         is_fast_enough = 2 * member.step_time_us <= 1000 * limit_ms
         return is_fast_enough and now - member.last_seen_at < limit_ms

@@ -23,6 +23,7 @@ from geo_diloco.protocol.events import (
     BlobArrived,
     ContributionChecked,
     Evaluated,
+    EvaluationTimed,
     Event,
     FoundRun,
     Merged,
@@ -41,6 +42,7 @@ from geo_diloco.protocol.messages import (
     Durable,
     Entry,
     EntryHeader,
+    EvaluationReport,
     Finished,
     Found,
     Goodbye,
@@ -64,6 +66,7 @@ from geo_diloco.protocol.syncer.allocator import ShareAllocator
 from geo_diloco.protocol.syncer.cadence import Cadence
 from geo_diloco.protocol.syncer.closing import Closing
 from geo_diloco.protocol.syncer.collectors import Collectors
+from geo_diloco.protocol.syncer.delegation import Delegation
 from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryFactory, EntryQueue, TermInfo, no_gate
 from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
 from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
@@ -112,6 +115,7 @@ class SyncerMachine:
         self._stop_rule = StopRule(rules, stretch_of(ledger.amended))
         self.amendment_queue = AmendmentQueue(term_info.run, rules, ledger, self._stop_rule)
         self._evaluation_schedule = EvaluationSchedule(rules.evaluation)
+        self.delegation = Delegation(ledger, self._membership)
         self.deadline: MonoMs | None = None
 
     # -- start and end ----------------------------------------------------------------------------------------
@@ -152,6 +156,9 @@ class SyncerMachine:
                 return self._rounds.audited(event, now)
             case Evaluated():
                 return self._evaluated(event)
+            case EvaluationTimed():
+                self.delegation.is_wanted = event.is_slow
+                return []
             case RollbackAsked():
                 self._rollback_queue.asked = event
                 return []
@@ -230,6 +237,8 @@ class SyncerMachine:
         counts_loading = self._rules.leased_shares or self._rules.policies.waits_for_loading_learners
         if counts_loading and live < self._rules.sync.quorum:
             live += self._membership.num_loading(now)  # another syncer would not speed up their first batch
+        if self.delegation.is_open and live < self._rules.sync.quorum:
+            live += sum(each.is_evaluating and not each.live(now) for each in self._membership.connected())
         is_enough = live >= self._rules.sync.quorum or live == self._membership.num_known_learners()
         if not self._serving or self._ledger.finished is not None or is_enough:
             self._cut_off_since = None
@@ -277,7 +286,9 @@ class SyncerMachine:
             elif not self._draining:
                 effects += self._advance_rounds(now)
                 self._review_plan(now)
-                if not self._closing.is_under_way:
+                if self._closing.is_under_way:
+                    self.delegation.abandon()
+                else:
                     effects += self._evaluate(now)
                     self._finish_if_done()
                 is_due = self._allocator.deadline is not None and now >= self._allocator.deadline
@@ -321,6 +332,7 @@ class SyncerMachine:
         deadlines: list[int | None] = [
             self._collectors.deadline,
             self._evaluation_schedule.deadline,
+            self.delegation.deadline,
             self._membership.next_share_expiry(),
             self._stop_rule.deadline,
             self._closing.deadline,
@@ -375,6 +387,7 @@ class SyncerMachine:
         if isinstance(entry, Commit) and entry.restores:
             self._rollback_queue.sealed()
             self.scoreboard.rolled_back()
+            self.delegation.abandon()
             held = sorted(self._inbox.of_fragment(entry.fragment).items())
             return [each for _, item in held for each in self._inbox.refuse(item, Why.ROLLED_BACK())]
         return self._committed(entry, now) if isinstance(entry, Commit) else []
@@ -400,6 +413,8 @@ class SyncerMachine:
                 if member.activity != "training":
                     self._allocator.left(sender, now)
                     self._rounds.handed_in(sender)
+            case EvaluationReport():
+                self.delegation.reported(member, message)
             case Sampled():
                 self._rounds.sampled(sender, message, now)
             case Contribution():
@@ -463,6 +478,7 @@ class SyncerMachine:
             allotment=member.allotment,
         )
         effects.append(self._send(sender, welcome))
+        effects += self.delegation.tell_newest(member)
         if self._durable is not None:
             effects.append(self._send(sender, self._durable))
         if member.trains:
@@ -558,9 +574,25 @@ class SyncerMachine:
         if self._rules.script is not None:
             self._record_metric(now, is_last=last)
             return []
+        effects = self._record_learner_loss(now)
+        last = last and self.idle()
+        if self.delegation.is_in_charge:
+            if last or not self.is_ending:
+                effects += self.delegation.request_if_due(self._rules.evaluation, now, is_final=last)
+            return effects
         if not self._evaluation_schedule.due(self._ledger.num_commits, now, last=last):
+            return effects
+        return [*effects, Evaluate(self._ledger.seq)]
+
+    def _record_learner_loss(self, now: MonoMs) -> list[Effect]:
+        result = self.delegation.conclude(now)
+        if result is None:
             return []
-        return [Evaluate(self._ledger.seq)]
+        self._evaluation_schedule.done()
+        loss = result.loss
+        if loss is not None:
+            self._draft(lambda header: Record(header=header, measured_seq=result.seq, heldout_loss=loss))
+        return self.delegation.announce(result)
 
     def _record_metric(self, now: MonoMs, *, is_last: bool) -> None:
         if self.is_ending and not is_last:
@@ -573,7 +605,8 @@ class SyncerMachine:
     def _evaluated(self, event: Evaluated) -> list[Effect]:
         self._evaluation_schedule.done()
         loss = event.loss
-        if loss is not None and self._ledger.finished is None:
+        is_superseded = self.delegation.newest is not None and event.seq <= self.delegation.newest.seq
+        if loss is not None and self._ledger.finished is None and not is_superseded:
             self._draft(lambda header: Record(header=header, measured_seq=event.seq, heldout_loss=loss))
         return []
 
@@ -581,6 +614,8 @@ class SyncerMachine:
         """Finish the run once the stop rule holds and all merges and evaluations are done. Cancel any open rounds."""
         reason = self._stop_rule.reason
         is_measured = self._rules.script is not None or self._evaluation_schedule.up_to_date(self._ledger.num_commits)
+        if reason is not None and self.delegation.is_in_charge:
+            is_measured = self.delegation.is_up_to_date
         if reason is None or not self.idle() or not is_measured:
             return
         self._rounds.cancel_all()
@@ -621,7 +656,7 @@ class SyncerMachine:
             return Why.PAUSED() if member.activity == "paused" else Why.LEAVING()
         if member.step_time_us == 0:
             return Why.STARTING()
-        if not member.live(now):
+        if not (member.live(now) or member.is_evaluating):
             return Why.SILENT()
         uploading = self._inbox.uploading(peer)
         if member.is_waiting and uploading is None:

@@ -18,7 +18,16 @@ from typing import NamedTuple
 
 from geo_diloco.manifest import BootId, FragmentId, MonoMs, PeerId, Seq
 from geo_diloco.protocol.chain.plausibility import Pace
-from geo_diloco.protocol.messages import Activity, Allotment, Backlog, Commit, Hello, Progress, TrainingLimit
+from geo_diloco.protocol.messages import (
+    Activity,
+    Allotment,
+    Backlog,
+    Commit,
+    EvaluationOffer,
+    Hello,
+    Progress,
+    TrainingLimit,
+)
 from geo_diloco.protocol.plan import DeclaredWork
 from geo_diloco.protocol.reasons import Reason, Text
 from geo_diloco.protocol.schedule import MICRO, live_for_ms, moving_average
@@ -99,6 +108,11 @@ class Member:
     """The learner's merged work that `backlog` may still include."""
     missed_closing: bool = False
     """Whether a closing round waited for the learner in vain. Its backlog is then ignored until it delivers."""
+    evaluates: EvaluationOffer = "none"
+    is_evaluating: bool = False
+    """Whether the learner owes an answer to an `EvaluationRequest` on this connection. It takes no steps meanwhile."""
+    missed_evaluation: bool = False
+    """Whether its last request timed out."""
     workload: DeclaredWork | None = None
     metrics: dict[str, float] = field(default_factory=dict)
     """The latest value of each metric that the learner's script reports."""
@@ -315,6 +329,7 @@ class Membership:
         known.activity = "training"  # a paused learner says so again after every Welcome
         known.obeys_limits = hello.trains and hello.obeys_limits
         known.limit = known.backlog = None
+        known.is_evaluating = False
         known.step, known.tokens = max(known.step, hello.step), max(known.tokens, hello.tokens)
         if known.trains:
             known.allotment = self._allot(known)
@@ -330,6 +345,7 @@ class Membership:
             return
         if progress.step > member.step or member.step_time_us == 0:
             member.last_seen_at = now
+        member.evaluates = progress.evaluates if member.obeys_limits else "none"
         was_waiting = member.is_waiting
         member.backlog = progress.backlog if member.obeys_limits else None
         if member.is_waiting != was_waiting:

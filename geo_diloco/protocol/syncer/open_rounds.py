@@ -562,6 +562,7 @@ class OpenRounds:
                 quorum_wait_ms=closing.quorum_wait_ms,
                 grace_ms=closing.grace_ms,
                 reason=closing.reason,
+                is_empty=entry.is_empty,
             )
         )
         return closing

@@ -176,6 +176,7 @@ class RoundInfo(_StatusModel):
     grace_ms: int = 0
     reason: str = ""
     reason_code: str = ""
+    is_empty: bool = False  # every merged delta was zero
 
 
 class TimedRoundInfo(RoundInfo):
@@ -406,6 +407,7 @@ class RunStatus(_StatusModel):
     finish_reason: str | None = None
     finish_reason_code: str = ""
     heldout: list[LossRow] = []
+    heldout_measured_by: list[str] = []  # the learners that measured the newest loss for a slow syncer, if known
     heldout_sources: list[SourceLoss] = []  # measured by this peer
     metrics: dict[str, float] = {}  # the model's own named measures, as this peer last took them
     is_language_model: bool = True  # otherwise "tokens" are samples, and losses are not per token

@@ -24,6 +24,7 @@ from geo_diloco.protocol.effects import (
     FetchFragment,
     ForgetBlob,
     KeepEntry,
+    KeepLearnerLoss,
     LimitTraining,
     Merge,
     PersistAccounts,
@@ -158,6 +159,8 @@ class SimChainHandler:
                 process.clock.after(ms, lambda: self._fetch_fragment(effect))
             case UseCollectors():
                 self._collectors = effect.collectors
+            case KeepLearnerLoss():
+                pass
             case _:
                 return False
         return True

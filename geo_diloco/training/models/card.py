@@ -39,6 +39,8 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         "Trained on": _amount_text(facts, unit) if is_trained else None,
         "Untrained": _unmerged_text(facts) if is_trained else None,
         "Held-out loss": _loss_text(facts),
+        "Measured by": _evaluators_text(facts),
+        "Warning": "The learners' last work changed no weight" if facts.get("weights_unchanged") else None,
         **{_text(name): f"{value:.4g}" for name, value in facts.get("metrics", {}).items()},
         **{f"{_text(name)}, as learners reported it": f"{value:.4g}" for name, value in reported.items()},
         "Needs": _version_text(facts),
@@ -93,6 +95,11 @@ def _loss_text(facts: Mapping[str, Any]) -> str | None:
     when = "" if facts["heldout_commit"] == facts["commit"] else f" at commit {facts['heldout_commit']}"
     first = f" (before training: {facts['first_heldout_loss']:.4f})" if "first_heldout_loss" in facts else ""
     return f"{facts['heldout_loss']:.4f}{when}{first}"
+
+
+def _evaluators_text(facts: Mapping[str, Any]) -> str | None:
+    names = [_text(peer[:8]) for peer in facts.get("heldout_measured_by", ())]
+    return f"Learner{'s' * (len(names) > 1)} {', '.join(names)}, not verified by the syncer" if names else None
 
 
 def _factory_code(manifest: RunManifest) -> list[str]:

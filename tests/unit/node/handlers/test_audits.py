@@ -29,6 +29,7 @@ BATCH = torch.arange(32).view(2, 16)
 
 class RunningCore(RecordingCore):
     is_ending = False
+    has_evaluators = False
     ledger = Ledger()
     rules = MANIFEST.rules()
 
@@ -76,3 +77,22 @@ def test_an_audit_outlives_its_blobs_and_does_not_disturb_measurements(
             ctx.chain.close()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_a_gpu_measures_under_autocast_and_repeats_a_float16_overflow(tmp_path, dtype) -> None:
+    layout = layout_from_module(build_model(MANIFEST.model), num_fragments=1)
+    seen = []
+
+    async def run() -> None:
+        ctx = node_context("syncer", tmp_path, MANIFEST, layout)
+        handler = evaluation.EvaluationHandler(ctx, lambda count: [BATCH])
+        await handler.prepare()
+        handler._dtype = dtype
+        handler._loss_on_gpu(lambda model: seen.append((torch.eye(2) @ torch.eye(2)).dtype))
+        handler.close()
+        ctx.worker.close()
+        ctx.chain.close()
+
+    asyncio.run(run())
+    assert seen == ([dtype] if dtype == torch.bfloat16 else [dtype, torch.float32])

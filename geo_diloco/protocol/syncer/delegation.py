@@ -1,0 +1,149 @@
+"""Have learners measure the held-out loss, where the syncer is too slow for the model.
+
+One request is open at a time. It goes to three learners, whose median is recorded, or to one if fewer offer. Without
+any, the syncer measures as usual.
+"""
+
+from __future__ import annotations
+
+import math
+from statistics import median_high
+
+from geo_diloco.manifest import EvalSpec, MonoMs, PeerId
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.effects import Effect, HoldWeights, KeepLearnerLoss, Send
+from geo_diloco.protocol.messages import EVALUATORS_MAX, EvaluationReport, EvaluationRequest, LearnerLoss, Message
+from geo_diloco.protocol.syncer.membership import Member, Membership
+
+REQUEST_TIMEOUT_MS = 300_000
+PERIOD_FACTOR = 10
+"""The next request follows after this many times the duration of the last, which bounds a learner's share of time."""
+FINAL_ATTEMPTS_MAX = 2
+LOSS_MAX = 1e6
+
+
+class Delegation:
+    """Requests and combines the learners' measurements in one term."""
+
+    def __init__(self, ledger: Ledger, membership: Membership) -> None:
+        self._ledger = ledger
+        self._membership = membership
+        self.is_wanted = False
+        self.newest: LearnerLoss | None = None
+        self.deadline: MonoMs | None = None
+        self._request: EvaluationRequest | None = None
+        self._is_abandoned = False
+        self._asked: list[Member] = []
+        self._asked_at: MonoMs | None = None
+        self._took_ms = 0
+        self._losses: dict[PeerId, float] = {}
+        self._measured_commits = -1
+        self._final_attempts = 0
+
+    @property
+    def is_open(self) -> bool:
+        return self._request is not None
+
+    @property
+    def is_up_to_date(self) -> bool:
+        return self._measured_commits == self._ledger.num_commits
+
+    @property
+    def is_in_charge(self) -> bool:
+        """Whether the syncer need not measure the current Theta itself."""
+        if self.is_open or self.is_up_to_date:
+            return True
+        if not self.is_wanted or self._final_attempts >= FINAL_ATTEMPTS_MAX:
+            return False
+        return any(map(self._can_measure, self._asked)) or any(map(self._can_measure, self._membership.connected()))
+
+    def candidates(self) -> list[Member]:
+        """Return the learners that can measure: reliable ones first, then those with an exact base, then by speed."""
+
+        def rank(member: Member) -> tuple[bool, bool, float]:
+            token_us = member.step_time_us / max(1, member.batch) or math.inf
+            return member.missed_evaluation, member.evaluates != "exact", token_us
+
+        return sorted(filter(self._can_measure, self._membership.connected()), key=rank)
+
+    def _can_measure(self, member: Member) -> bool:
+        if member.evaluates == "none" or not (member.connected and member.is_active):
+            return False
+        is_current = self._membership.get(member.peer) is member
+        return is_current and self._membership.standings.get(member.peer).state == "accepted"
+
+    def request_if_due(self, spec: EvalSpec, now: MonoMs, *, is_final: bool) -> list[Effect]:
+        """Ask learners to measure. Requires `is_in_charge`."""
+        if self.is_open or self.is_up_to_date or not (is_final or self._is_due(spec, now)):
+            return []
+        candidates = self.candidates()
+        best = candidates[0]
+        alike = [
+            each
+            for each in candidates
+            if each.evaluates == best.evaluates and each.missed_evaluation == best.missed_evaluation
+        ]
+        self._asked = alike[:EVALUATORS_MAX] if len(alike) >= EVALUATORS_MAX else [best]
+        for member in self._asked:
+            member.is_evaluating = True
+        self._request = request = EvaluationRequest(
+            seq=self._ledger.seq, commits=self._ledger.num_commits, sequences=spec.sequences, is_final=is_final
+        )
+        self._is_abandoned = False
+        self._losses = {}
+        self._asked_at = now
+        self.deadline = MonoMs(now + REQUEST_TIMEOUT_MS)
+        self._final_attempts = self._final_attempts + 1 if is_final else 0
+        return [HoldWeights(request), *(self._send(member, request) for member in self._asked)]
+
+    def _is_due(self, spec: EvalSpec, now: MonoMs) -> bool:
+        if self._asked_at is None:
+            return True
+        period_ms = max(1000 * spec.every_seconds, PERIOD_FACTOR * self._took_ms)
+        return spec.every_seconds > 0 and now - self._asked_at >= period_ms
+
+    def reported(self, member: Member, report: EvaluationReport) -> None:
+        if self._request is None or report.seq != self._request.seq or not member.is_evaluating:
+            return
+        member.is_evaluating = member.missed_evaluation = False
+        loss = report.loss
+        self._losses[member.peer] = loss if loss is not None and 0 <= loss <= LOSS_MAX else math.inf
+
+    def abandon(self) -> None:
+        """Ignore the answers to the open request, because the run is closing or was rolled back."""
+        self._is_abandoned = True
+
+    def conclude(self, now: MonoMs) -> LearnerLoss | None:
+        """Close the open request once no more answers are expected, and return its result if it has one."""
+        request = self._request
+        if request is None or self._asked_at is None:
+            return None
+        awaited = [each for each in self._asked if each.is_evaluating and self._can_measure(each)]
+        if awaited and not self._is_abandoned:
+            if now - self._asked_at < REQUEST_TIMEOUT_MS:
+                return None
+            for member in awaited:
+                member.missed_evaluation = True
+        for member in self._asked:
+            member.is_evaluating = False
+        self._request = self.deadline = None
+        self._took_ms = now - self._asked_at
+        if self._is_abandoned or not self._losses:
+            if any(each not in self._asked and not each.missed_evaluation for each in self.candidates()):
+                self._asked_at = None  # another learner can try at once
+            return None
+        self._measured_commits = request.commits
+        loss = median_high(self._losses.values())
+        peers = tuple(sorted(self._losses))
+        self.newest = LearnerLoss(seq=request.seq, loss=loss if math.isfinite(loss) else None, peers=peers)
+        return self.newest
+
+    def announce(self, result: LearnerLoss) -> list[Effect]:
+        sends = [send for member in self._membership.connected() for send in self.tell_newest(member)]
+        return [KeepLearnerLoss(result), *sends]
+
+    def tell_newest(self, member: Member) -> list[Effect]:
+        return [self._send(member, self.newest)] if self.newest is not None and member.obeys_limits else []
+
+    def _send(self, member: Member, message: Message) -> Send:
+        return Send(member.peer, self._ledger.branch, self._ledger.term, message)

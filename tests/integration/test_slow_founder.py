@@ -1,0 +1,132 @@
+"""Learners measure the held-out loss for a founder that would need an hour, and a run that learns nothing says so."""
+
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+import geo_diloco
+from geo_diloco.cli.monitor.status_text import status_text
+from geo_diloco.errors import ModelError
+from geo_diloco.node import amend, export, list_snapshots
+from geo_diloco.node.handlers import evaluation
+from geo_diloco.training.evaluate import heldout_loss
+from geo_diloco.training.loop import train
+from tests.support.waiting import LIMIT_S, wait_until
+
+pytestmark = pytest.mark.slow
+
+MANIFEST = """
+data = { sequence_length = 32, batch_size = 2 }
+sync = { interval_steps = 4, num_fragments = 2 }
+stop = { commits = COMMITS }
+[model.config]
+model_type = "llama"
+vocab_size = 256
+hidden_size = 16
+intermediate_size = 32
+num_hidden_layers = 1
+num_attention_heads = 2
+"""
+
+
+def found(folder, commits):
+    (folder / "run.toml").write_text(MANIFEST.replace("COMMITS", str(commits)))
+    return geo_diloco.found(folder / "run.toml", run_dir=folder / "founder", port=0, port_mapping=False)
+
+
+def join(founder, folder):
+    return geo_diloco.join(founder.invite, run_dir=folder, device="cpu", threads=1, pace_ms=200, port_mapping=False)
+
+
+def learn(founder, folder):
+    with join(founder, folder) as peer:
+        batches = peer.heldout_batches()
+        train(peer)
+    return batches
+
+
+@pytest.fixture
+def slow_founder(monkeypatch):
+    def take_an_hour(handler, measure):
+        for _ in range(36_000):
+            time.sleep(0.1)
+            handler._check_interrupt()
+
+    monkeypatch.setattr(evaluation.EvaluationHandler, "_loss", take_an_hour)
+
+
+def checked_export(folder, batches):
+    model = export(folder, folder.with_name(f"{folder.name}-model"))
+    facts = json.loads((model / "geo_diloco.json").read_text())
+    assert facts["final"]
+    assert facts["heldout_commit"] == facts["commit"]
+    true_loss = heldout_loss(AutoModelForCausalLM.from_pretrained(model), batches)
+    assert facts["heldout_loss"] == pytest.approx(true_loss, abs=1e-5)
+    assert f"Learner {facts['heldout_measured_by'][0][:8]}" in (model / "README.md").read_text()
+    return facts
+
+
+@pytest.mark.usefixtures("slow_founder")
+@pytest.mark.parametrize("is_foreseen", [pytest.param(True, marks=pytest.mark.ci), False])
+def test_a_learner_measures_the_first_and_the_final_loss(tmp_path, monkeypatch, is_foreseen):
+    monkeypatch.setattr(evaluation, "is_slow_on_cpu", lambda *_: is_foreseen)
+    with ThreadPoolExecutor(1) as pool, found(tmp_path, 750) as founder:  # five minutes of steps
+        began = time.monotonic()
+        learner = pool.submit(learn, founder, tmp_path / "learner")
+        while not (founder.status()["heldout"] or learner.done()):
+            time.sleep(0.2)
+        print(f"first loss after {time.monotonic() - began:.1f} s")
+        assert founder.status()["progress"] < 1
+        assert "measured by learner" in status_text(founder.status())
+        amend(str(tmp_path / "founder"), [f"stop.commits={founder.status()['commits'] + 8}"])
+        assert founder.wait_finished(LIMIT_S)
+        print(f"finished after {time.monotonic() - began:.1f} s")
+        batches = learner.result()
+    facts = checked_export(tmp_path / "founder", batches)
+    checked_export(tmp_path / "learner", batches)
+    (best,) = [each for each in list_snapshots(tmp_path / "founder") if each["best"]]
+    assert best["heldout_loss"] == facts["heldout_loss"]
+    model = AutoModelForCausalLM.from_pretrained(export(tmp_path / "founder", tmp_path / "best", snapshot="best"))
+    assert heldout_loss(model, batches) == pytest.approx(best["heldout_loss"], abs=1e-5)
+
+
+@pytest.mark.usefixtures("slow_founder")
+def test_a_run_that_ends_before_the_founder_knows_its_speed_has_a_final_loss(tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluation, "SLOW_S", 15.0)
+    monkeypatch.setattr(evaluation, "END_WAIT_S", 0)
+    with found(tmp_path, 4) as founder:
+        batches = learn(founder, tmp_path / "learner")
+        assert founder.wait_finished(LIMIT_S)
+    checked_export(tmp_path / "founder", batches)
+
+
+@pytest.mark.ci
+def test_status_and_export_report_weights_that_do_not_move(tmp_path, capsys):
+    with found(tmp_path, 10) as founder, join(founder, tmp_path / "learner") as peer:
+        model = peer.build_model()
+        learner = peer.learner(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        texts = []
+        while not learner.step(tokens=64):
+            texts.append(status_text(founder.status()))
+        assert "weights_unchanged" not in texts[0]
+        assert any("degraded (weights_unchanged)" in text for text in texts)
+        wait_until(lambda: founder.status()["finished"], "the end")
+        assert "weights_unchanged" in status_text(founder.status())
+    for name in ("founder", "learner"):
+        capsys.readouterr()
+        folder = export(tmp_path / name, tmp_path / f"{name}-model")
+        assert "float16" in capsys.readouterr().err
+        assert json.loads((folder / "geo_diloco.json").read_text())["weights_unchanged"]
+    assert "initial weights" in (tmp_path / "founder-model/README.md").read_text()
+
+
+def test_advice_on_a_nonfinite_loss_of_finite_weights_names_float16_first(tmp_path):
+    with found(tmp_path, 750) as founder, join(founder, tmp_path / "learner") as peer:
+        model = peer.build_model()
+        learner = peer.learner(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        with pytest.raises(ModelError, match=r"float16.*learning rate"):
+            any(learner.step(tokens=64, loss=float("nan")) for _ in range(100))

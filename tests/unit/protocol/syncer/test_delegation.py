@@ -1,0 +1,99 @@
+"""Whom a slow syncer asks for the held-out loss, how often, and how long it waits."""
+
+import pytest
+
+from geo_diloco.manifest import EvalSpec
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.effects import Send
+from geo_diloco.protocol.messages import EvaluationReport, Hello, Progress
+from geo_diloco.protocol.syncer.delegation import FINAL_ATTEMPTS_MAX, REQUEST_TIMEOUT_MS, Delegation
+from geo_diloco.protocol.syncer.membership import Membership
+
+
+class Fleet:
+    """Learners "0", "1" and so on, fastest first. An offer of None stands for a released learner."""
+
+    def __init__(self, *offers):
+        self.ledger = Ledger()
+        self.members = Membership(8, checks_claims=False, cadence=None)
+        self.delegation = Delegation(self.ledger, self.members)
+        self.delegation.is_wanted = True
+        texts = dict.fromkeys(("layout_digest", "host", "software", "address", "proof"), "")
+        counts = {"step": 1, "tokens": 1}
+        for index, offer in enumerate(offers):
+            hello = Hello(
+                wire_version=0, trains=True, head_seq=0, undecided=(), obeys_limits=bool(offer), **texts, **counts
+            )
+            self.members.hello(str(index), "boot", hello, 0)
+            progress = Progress(
+                step_time_us=1000 + index,
+                upload_bytes_per_s=0,
+                loss=None,
+                cursor=0,
+                evaluates=offer or "none",
+                **counts,
+            )
+            self.members.progress(str(index), progress, 0)
+
+    def ask(self, now=0, *, is_final=False):
+        return receivers(self.delegation.request_if_due(EvalSpec(), now, is_final=is_final))
+
+    def answer(self, peer, loss):
+        self.delegation.reported(self.members[peer], EvaluationReport(seq=self.ledger.seq, loss=loss))
+
+
+def receivers(effects):
+    return "".join(each.to for each in effects if isinstance(each, Send))
+
+
+@pytest.mark.parametrize("wrong", [0.0, -1.0, 1e300, None])
+def test_three_of_eight_measure_and_one_wrong_answer_does_not_count(wrong):
+    fleet = Fleet(None, "none", "quantized", *["exact"] * 5)
+    assert fleet.ask() == "345"
+    for peer, loss in {"7": 0.0, "3": wrong, "4": 2.0, "5": 2.0}.items():
+        assert fleet.delegation.conclude(1) is None
+        fleet.answer(peer, loss)
+    result = fleet.delegation.conclude(1)
+    assert result.loss == 2.0
+    assert result.peers == ("3", "4", "5")
+    assert receivers(fleet.delegation.announce(result)) == "1234567"
+
+
+def test_the_syncer_measures_if_no_learner_can():
+    assert not Fleet(None, "none").delegation.is_in_charge
+
+
+def test_measuring_takes_a_tenth_of_the_time():
+    fleet = Fleet("exact")
+    fleet.ask()
+    fleet.answer("0", 2.0)
+    fleet.delegation.conclude(30_000)
+    fleet.ledger.num_commits += 1
+    assert not fleet.ask(299_999)
+    assert fleet.ask(300_000)
+
+
+def test_another_learner_replaces_one_that_left():
+    fleet = Fleet("exact", "exact")
+    assert fleet.ask() == "0"
+    fleet.members.disconnected("0", 1)
+    assert fleet.delegation.conclude(1) is None
+    assert fleet.ask(1) == "1"
+
+
+def test_learners_that_never_answer_do_not_hold_up_the_end():
+    fleet = Fleet(*["exact"] * 8)
+    asked = ""
+    for attempt in range(FINAL_ATTEMPTS_MAX):
+        asked += fleet.ask(attempt * REQUEST_TIMEOUT_MS, is_final=True)
+        assert fleet.delegation.conclude(fleet.delegation.deadline) is None
+    assert asked == "012345"
+    assert not fleet.delegation.is_in_charge
+
+
+def test_an_answer_across_a_rollback_is_ignored():
+    fleet = Fleet("exact")
+    fleet.ask()
+    fleet.delegation.abandon()
+    fleet.answer("0", 2.0)
+    assert fleet.delegation.conclude(1) is None
