@@ -30,8 +30,11 @@ def train(
 
 
 def main(invite: str) -> None:
-    with geo_diloco.join(invite) as peer:
-        accelerator = Accelerator(gradient_accumulation_steps=2, cpu=peer.device.type == "cpu")
+    with geo_diloco.join(invite, dtype="auto") as peer:
+        precision = {torch.bfloat16: "bf16", torch.float16: "fp16"}.get(peer.dtype, "no")
+        accelerator = Accelerator(
+            mixed_precision=precision, gradient_accumulation_steps=2, cpu=peer.device.type == "cpu"
+        )
         model = peer.build_model(initialize=False)
         optimizer = torch.optim.AdamW(model.parameters(), lr=peer.manifest.inner.learning_rate)
         loader = DataLoader(peer.dataset(), batch_size=4)  # or your own dataset

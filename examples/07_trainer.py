@@ -4,22 +4,26 @@
     torchrun --nproc-per-node 2 examples/07_trainer.py INVITE
 
 Start the script again to resume from the peer's checkpoint.
+On a machine with several GPUs, choose one with CUDA_VISIBLE_DEVICES, or use torchrun.
 """
 
 from __future__ import annotations
 
 import sys
 
+import torch
 from transformers import Trainer, TrainingArguments
 
 import geo_diloco
 
 
 def main(invite: str) -> None:
-    with geo_diloco.join(invite) as peer:
+    with geo_diloco.join(invite, dtype="auto") as peer:
         arguments = TrainingArguments(
             output_dir=str(peer.run_dir / "trainer"),
             use_cpu=peer.device.type == "cpu",
+            bf16=peer.dtype == torch.bfloat16,
+            fp16=peer.dtype == torch.float16,
             per_device_train_batch_size=4,
             gradient_accumulation_steps=2,
             learning_rate=peer.manifest.inner.learning_rate,

@@ -4,12 +4,14 @@
     torchrun --nproc-per-node 2 examples/08_sft_trainer.py INVITE
 
 The peer renders, masks and packs the conversations, so TRL's own preparation is turned off.
+On a machine with several GPUs, choose one with CUDA_VISIBLE_DEVICES, or use torchrun.
 """
 
 from __future__ import annotations
 
 import sys
 
+import torch
 from datasets import Dataset
 from transformers import AutoTokenizer, default_data_collator
 from trl import SFTConfig, SFTTrainer
@@ -18,14 +20,15 @@ import geo_diloco
 
 
 def main(invite: str) -> None:
-    with geo_diloco.join(invite) as peer:
+    with geo_diloco.join(invite, dtype="auto") as peer:
         manifest = peer.manifest
         arguments = SFTConfig(
             output_dir=str(peer.run_dir / "trainer"),
             dataset_kwargs={"skip_prepare_dataset": True},
             remove_unused_columns=False,  # position ids keep packed examples apart
             use_cpu=peer.device.type == "cpu",
-            bf16=peer.device.type == "cuda",
+            bf16=peer.dtype == torch.bfloat16,
+            fp16=peer.dtype == torch.float16,
             per_device_train_batch_size=manifest.data.batch_size,
             learning_rate=manifest.inner.learning_rate,
             lr_scheduler_type="constant_with_warmup",

@@ -3,6 +3,8 @@
 geo-diloco init run.toml --model HuggingFaceTB/SmolLM2-135M-Instruct --lora --script --maximize rewards/accuracies
 geo-diloco start run.toml
 python examples/11_dpo.py INVITE
+
+On a machine with several GPUs, choose one with CUDA_VISIBLE_DEVICES, or use torchrun.
 """
 
 from __future__ import annotations
@@ -43,9 +45,14 @@ def make_trainer(model: torch.nn.Module, **options: Any) -> DPOTrainer:
 
 
 def main(invite: str) -> None:
-    with geo_diloco.join(invite) as peer:
-        output_dir = str(peer.run_dir / "trainer")
-        trainer = make_trainer(peer.build_model(), output_dir=output_dir, use_cpu=peer.device.type == "cpu")
+    with geo_diloco.join(invite, dtype="auto") as peer:
+        trainer = make_trainer(
+            peer.build_model(),
+            output_dir=str(peer.run_dir / "trainer"),
+            use_cpu=peer.device.type == "cpu",
+            bf16=peer.dtype == torch.bfloat16,
+            fp16=peer.dtype == torch.float16,
+        )
         peer.attach_trainer(trainer)
         trainer.train()
 

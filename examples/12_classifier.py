@@ -6,6 +6,7 @@
     python examples/12_classifier.py INVITE reviews.jsonl
 
 Every machine needs the same file, with rows such as `{"text": "It broke on the first day.", "label": "negative"}`.
+On a machine with several GPUs, choose one with CUDA_VISIBLE_DEVICES, or use torchrun.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+import torch
 from datasets import Dataset
 from transformers import AutoTokenizer, EvalPrediction, Trainer, TrainingArguments
 
@@ -49,9 +51,15 @@ def make_trainer(model: Any, path: str, **options: Any) -> Trainer:
 
 
 def main(invite: str, path: str) -> None:
-    with geo_diloco.join(invite) as peer:
-        output_dir = str(peer.run_dir / "trainer")
-        trainer = make_trainer(peer.build_model(), path, output_dir=output_dir, use_cpu=peer.device.type == "cpu")
+    with geo_diloco.join(invite, dtype="auto") as peer:
+        trainer = make_trainer(
+            peer.build_model(),
+            path,
+            output_dir=str(peer.run_dir / "trainer"),
+            use_cpu=peer.device.type == "cpu",
+            bf16=peer.dtype == torch.bfloat16,
+            fp16=peer.dtype == torch.float16,
+        )
         peer.attach_trainer(trainer)
         trainer.train()
 

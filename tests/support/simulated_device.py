@@ -8,8 +8,8 @@ Its tensors live in host memory and CPU kernels compute them. As on a GPU, mixin
 host has waited for it. It has no NCCL, pinned memory, fragmentation or order between streams.
 
 SIMULATED_DEVICE_COUNT=2 adds a card, SIMULATED_DEVICE_BYTES=1e9,8e9 sizes each, and SIMULATED_DEVICE_BFLOAT16=0 makes
-them emulate bfloat16. The backend numbers every tensor's device 0, so a tensor belongs to the card that was current when
-it was made. `tests.support.devices` has stand-ins for what CUDA and ROCm say about real cards.
+them emulate bfloat16. The backend numbers every tensor's device 0, so a tensor belongs to the card that was current
+when it was made. `tests.support.devices` has stand-ins for what CUDA and ROCm say about real cards.
 """
 
 from __future__ import annotations
@@ -361,6 +361,15 @@ def _fill_gaps():
     wrapper.__init__ = lambda *args, **kwargs: wrap(*args, **kwargs | {"find_unused_parameters": False})
     torch._dynamo.config.disable = True  # no compiler targets this device, and bitsandbytes would try one
     torch.distributed.Backend.default_device_backend_map[NAME] = "gloo"
+
+
+def show_to_trainers(monkeypatch):
+    """Make transformers and Accelerate, which know accelerators by name, treat this one as they treat CUDA."""
+    monkeypatch.setenv("ACCELERATE_TORCH_DEVICE", str(DEVICE))
+    monkeypatch.setattr("transformers.training_args.is_torch_bf16_gpu_available", gpu.is_bf16_supported)
+    monkeypatch.setattr("peft.peft_model.infer_device", lambda: "cpu")  # safetensors cannot load to this device
+    for name in ("empty_cache", "synchronize", "memory_allocated", "max_memory_allocated"):
+        monkeypatch.setattr(torch.accelerator, name, getattr(gpu, name))
 
 
 with warnings.catch_warnings(action="ignore"):

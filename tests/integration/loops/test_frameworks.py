@@ -59,7 +59,7 @@ def test_example(name: str, repository: Path, founder: Founder, capsys: pytest.C
 @pytest.mark.parametrize(
     ("name", "tokens_per_step"),
     [
-        pytest.param("06_fsdp2.py", 512, marks=[pytest.mark.slow, pytest.mark.ci]),
+        pytest.param("06_fsdp2.py", 512, marks=pytest.mark.slow),
         pytest.param("05_accelerate.py", 1024, marks=pytest.mark.slow),
         pytest.param("07_trainer.py", 1024, marks=pytest.mark.slow),
     ],

@@ -4,51 +4,25 @@ import json
 import random
 import runpy
 import signal
-from contextlib import contextmanager
 
 import pytest
 import torch
 from torch.utils.data import DataLoader
-from transformers import (
-    AutoModelForCausalLM,
-    DistilBertConfig,
-    DistilBertForMaskedLM,
-    Trainer,
-    TrainingArguments,
-    pipeline,
-)
-from typer.testing import CliRunner
+from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
 import geo_diloco
-from geo_diloco.cli.app import app
 from geo_diloco.errors import UserError
 from geo_diloco.monitoring.health import assess
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.learner import Learner
-from tests.support.chats import chat_tokenizer, save_chat_model
-from tests.support.examples import example
+from tests.support.script_runs import command, script_run
 from tests.support.torchrun import run_ranks
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
 
 ROWS = [{"input_ids": [row, 5, 6], "labels": [row, 5, 6]} for row in range(78)]
 """A row's first token is its number."""
-
-
-def command(*arguments):
-    result = CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)
-    assert result.exit_code == 0, result.output
-    return result.stdout
-
-
-@contextmanager
-def script_run(root, *flags):
-    if not (root / "base").exists():
-        save_chat_model(root / "base")
-    command("init", root / "run.toml", "--model", root / "base", "--script", *flags)
-    with geo_diloco.found(geo_diloco.load_manifest(root / "run.toml"), run_dir=root / "founder", port=0) as founder:
-        yield str(founder.invite)
 
 
 def record_rows(model, on_batch=lambda seen: None):
@@ -232,29 +206,23 @@ def test_lightning_stops_properly_resumes_and_ends_with_the_run(tmp_path, worker
     assert len(before + after) == 2 * len(ROWS)
 
 
-@pytest.mark.parametrize(
-    ("name", "metric", "epochs"), [("10_grpo.py", "reward", 0.01), ("11_dpo.py", "rewards/accuracies", 0.05)]
-)
-def test_trls_examples_finish_their_runs(tmp_path, repository, name, metric, epochs):
-    with script_run(tmp_path, "--lora", "--maximize", metric, "--epochs", epochs) as invite:
-        example(repository, name, invite)
-        assert geo_diloco.fetch_status(invite)["finished"]
-        command("export", invite, "--to", tmp_path / "model")
-    assert metric in (tmp_path / "model" / "README.md").read_text()
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("fused", [False, True])
+def test_lightning_makes_up_for_the_steps_that_the_scaler_skips(tmp_path, fused):
+    import lightning
 
+    class Overflowing(lightning.LightningModule):
+        def training_step(self, batch, index):
+            return self.net(input_ids=batch, labels=batch).loss * (torch.inf if index % 2 == 0 else 1.0)
 
-def test_the_classifier_example_exports_a_model_for_pipeline(tmp_path, repository):
-    torch.manual_seed(0)
-    config = DistilBertConfig(vocab_size=600, dim=128, hidden_dim=32, n_layers=1, n_heads=2)
-    DistilBertForMaskedLM(config).save_pretrained(tmp_path / "base")
-    tokenizer = chat_tokenizer()
-    tokenizer.pad_token = "<s>"
-    tokenizer.save_pretrained(tmp_path / "base")
-    rows = [{"text": "tide", "label": "wet"}, {"text": "pier", "label": "dry"}]
-    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows * 400)))
-    with script_run(tmp_path, "--labels", "dry,wet", "--maximize", "eval_accuracy") as invite:
-        example(repository, "12_classifier.py", invite, str(tmp_path / "rows.jsonl"))
-        command("export", invite, "--to", tmp_path / "model")
-    classify = pipeline("text-classification", str(tmp_path / "model"))
-    assert [each["label"] for each in classify(["tide", "pier"])] == ["wet", "dry"]
-    assert "eval_accuracy" in (tmp_path / "model" / "README.md").read_text()
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), fused=fused)
+
+    precision = lightning.pytorch.plugins.MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu"))
+    trainer = lightning.Trainer(accelerator="cpu", max_epochs=1, plugins=precision, barebones=True)
+    with script_run(tmp_path) as invite, geo_diloco.join(invite) as peer:
+        module = Overflowing()
+        module.net = peer.build_model()
+        peer.attach_trainer(trainer)
+        trainer.fit(module, DataLoader(torch.tensor([row["input_ids"] for row in ROWS]), 6))
+    assert {int(state["step"]) for state in trainer.optimizers[0].state.values()} == {len(ROWS) // 6}
