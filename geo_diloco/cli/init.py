@@ -508,7 +508,9 @@ def _summary(recipe: Recipe, *, private: bool) -> str:
         f"\nThe data cache is extra. {_gpu_summary(manifest, layout)}",
     ]
     if manifest.model.lora:
-        origin = "hub" if manifest.model.revision else "run"
+        from geo_diloco.training.models.hub import is_public
+
+        origin = "hub" if is_public(manifest.model) else "run"
         lines.append(f"The sizes include the base model ({_size(base)}), which each peer downloads from the {origin}.")
     if is_served:
         others = "anyone with an invite" if private else "anyone who can reach it, unless you add --private"
