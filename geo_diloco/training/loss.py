@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
+from geo_diloco.numerics.parameters import COMPILED
 from geo_diloco.training.chat.batch import IGNORED, Batch, MaskedBatch, model_inputs
 from geo_diloco.training.devices import compute_dtype
 from geo_diloco.training.models.frozen import FrozenLinear
@@ -97,7 +98,7 @@ def replaced_forward(module: nn.Module, forward: Callable[[Tensor], Tensor]) -> 
 
 def _output_layer(model: nn.Module) -> nn.Linear | None:
     find = getattr(model, "get_output_embeddings", None)
-    head: Any = find() if callable(find) and not hasattr(model, "_orig_mod") else None
+    head: Any = find() if callable(find) and not hasattr(model, COMPILED) else None
     layer = _parts_of(head)[0]
     is_plain = type(layer) in (nn.Linear, FrozenLinear) and "forward" not in vars(head)
     return head if is_plain and layer.out_features >= VOCABULARY_MIN else None

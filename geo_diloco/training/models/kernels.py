@@ -9,10 +9,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 
-import torch
 from torch import nn
 
-from geo_diloco.training.devices import compute_dtype, has_native_bfloat16
+from geo_diloco.training.devices import compute_dtype
 from geo_diloco.training.models.attention import use_fast_attention
 
 _GPU_ONLY_PACKAGES = ("causal_conv1d", "fla", "mamba_ssm")
@@ -85,21 +84,3 @@ def _extend_kernel_choice() -> None:
         )
         return
     vars(hub_kernels)["is_torchdynamo_exporting"] = lambda: getattr(_current_layer, "on_cpu", False) or is_exporting()
-
-
-@contextmanager
-def fused_attention(device: torch.device, dtype: torch.dtype) -> Iterator[None]:
-    """Repeat the keys and values of grouped-query attention where CUDA would otherwise take the quadratic kernel.
-
-    Only FlashAttention takes grouped heads, and it needs half precision and compute capability 8.
-    """
-    if device.type != "cuda" or (dtype != torch.float32 and has_native_bfloat16(device)):
-        yield
-        return
-    from transformers.integrations import sdpa_attention
-
-    original, sdpa_attention.use_gqa_in_sdpa = getattr(sdpa_attention, "use_gqa_in_sdpa", None), lambda *_, **__: False
-    try:
-        yield
-    finally:
-        sdpa_attention.use_gqa_in_sdpa = original
