@@ -98,7 +98,7 @@ def _attend(
         if kernel is not None:
             queries, keys, values = (each.transpose(1, 2).flatten(0, 1).to(dtype) for each in (query, key, value))
             output = kernel(queries, keys, values, examples, options.get("scaling"))
-            return output.unflatten(0, (len(query), -1)), None
+            return torch.unflatten(output, 0, (len(query), -1)), None
     if attention_mask is None and not _takes_grouped_heads(query.device, dtype):
         key = _with_heads_of(query, key)
         value = _with_heads_of(query, value)
