@@ -343,7 +343,8 @@ def enable_activation_checkpointing(model: nn.Module) -> None:
 
 def compile_layers(model: nn.Module) -> None:
     """Compile each layer's `forward`. Equal layers share the result, and hooks and parameter names stay as they are."""
-    torch.compiler.config.recompile_limit = max(GRAPHS_MAX, torch.compiler.config.recompile_limit)
+    with suppress(AttributeError):  # without this setting, torch warns when it reaches its own limit
+        torch.compiler.config.recompile_limit = max(GRAPHS_MAX, torch.compiler.config.recompile_limit)
     for layer in layers_of(model):
         layer.forward = partial(_call_layer, layer.forward, torch.compile(layer.forward))
 

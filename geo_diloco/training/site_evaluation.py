@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
+import torch
+
 from geo_diloco.errors import DataError
 from geo_diloco.protocol.events import EvaluationOffered, RequestEvaluated
 from geo_diloco.protocol.messages import EvaluationOffer, EvaluationRequest
@@ -80,17 +82,23 @@ class RequestedEvaluation:
         if request.sequences != self._sequences:
             self._sequences = request.sequences
             self._evaluator.read_again()
+        self.offer()  # the base may have gone to 4 bits since the last offer
         try:
             with self._learner.run_weights(), self._precision():
                 loss = self._evaluator.measure(self._learner.model, before_pass=yield_to_closing)
+                kind = self._peer.device.type
+                is_float16 = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == torch.float16
+            if loss is None and is_float16:  # the syncer would take this for divergence
+                raise OverflowError("it is not finite in float16")
         except StepInterrupted:
             return
-        except (DataError, RuntimeError, MemoryError) as error:
+        except (DataError, RuntimeError, MemoryError, OverflowError) as error:
             self._learner.warn("evaluation", f"this learner stops measuring the held-out loss: {one_line(error)}")
             self._port.send(EvaluationOffered("none"))
         else:
             self._port.note("evaluation", f"measured the held-out loss at commit {request.commits} for the syncer")
             self._port.send(RequestEvaluated(request.seq, loss))
+            return
         empty_caches([self._peer.device])
 
 

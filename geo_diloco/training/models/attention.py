@@ -32,7 +32,7 @@ _EXAMPLES = "geo_diloco_examples"
 _SCORE_OPTIONS = ("dropout", "position_bias", "s_aux", "softcap")
 """The arguments of transformers' attention that the kernels for packed rows do not implement."""
 TOLERANCE = 0.05
-"""The largest relative error of a kernel's results on the probe. Rounding to bfloat16 gives about a tenth of it."""
+"""The largest relative error of a kernel's results on the probe."""
 
 
 @dataclass(frozen=True)

@@ -22,6 +22,7 @@ from tests.support.devices import ACCELERATOR, on_device
 from tests.support.families import FAMILIES, published_model
 from tests.support.model_folders import tiny_model
 from tests.support.packed_batches import packed
+from tests.support.training.hooked_peer import HookedPeer
 
 CPU = torch.device("cpu")
 META = torch.device("meta")
@@ -120,6 +121,15 @@ def test_grouped_heads_are_repeated_where_no_fused_kernel_takes_them(monkeypatch
         loop.training_loss(model, torch.arange(32).view(2, 16))
     [(query, key, *_)] = calls.seen
     assert key.shape[1] == (1 if takes_groups else query.shape[1])
+
+
+@pytest.mark.filterwarnings("ignore:Full backward hook")
+def test_the_loop_uses_the_fast_kernels():
+    peer = HookedPeer()
+    peer.data = lambda: [chats(7, 4, length=11)]
+    with Calls("attention_for_cpu_backward") as calls:
+        loop.train(peer)
+    assert {args[0].shape[2] for args in calls.seen} == {4, 7}
 
 
 def test_adapters_do_not_copy_their_inputs():
