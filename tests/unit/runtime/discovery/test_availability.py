@@ -23,7 +23,6 @@ from tests.support.ports import free_port
 
 DHT_ONLY = Invite(run=RunId("ab" * 20), bootstraps=("/unix/none/p2p/Qm",))
 BENCHMARKS = (
-    "device",
     "overhead",
     "memory",
     "kill",
