@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.parametrize import is_parametrized
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.training.devices import compute_dtype
@@ -135,13 +136,17 @@ def _stays_half(owner: nn.Module, name: str, value: Tensor) -> bool:
 
 
 def _expand_while_called(module: nn.Module, compact: dict[str, nn.Parameter]) -> None:
+    def plain_names() -> list[str]:
+        """Leave out the weights that peft computes from an adapter during the call."""
+        return [name for name in compact if not is_parametrized(module, name)]
+
     def expand(*_: object) -> None:
-        for name, each in compact.items():
-            module.register_parameter(name, nn.Parameter(each.float(), False))
+        for name in plain_names():
+            module.register_parameter(name, nn.Parameter(compact[name].float(), False))
 
     def restore(*_: object) -> None:
-        for name, each in compact.items():
-            module.register_parameter(name, each)
+        for name in plain_names():
+            module.register_parameter(name, compact[name])
 
     module.register_forward_pre_hook(expand)
     module.register_forward_hook(restore, always_call=True)
