@@ -69,6 +69,7 @@ nav:
       - guides/health.md
       - guides/tuning.md
       - guides/recovery.md
+      - guides/upgrading.md
       - guides/simulation.md
   - Join a run:
       - guides/install.md
