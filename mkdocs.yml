@@ -88,6 +88,8 @@ nav:
       - reference/cli.md
       - reference/api.md
       - reference/configuration.md
+      - reference/init.md
+      - reference/learner.md
       - reference/corpora.md
       - reference/memory.md
       - reference/formats.md
