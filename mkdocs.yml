@@ -62,6 +62,7 @@ nav:
       - guides/use-the-model.md
       - guides/running.md
       - guides/models.md
+      - guides/exporting.md
       - guides/data.md
       - guides/own-data.md
       - guides/access.md
