@@ -36,9 +36,6 @@ from geo_diloco.training.state.muon import MuonWithAdamW, hidden_matrices, make_
 if TYPE_CHECKING:
     from geo_diloco.training.distributed.parallel import ParallelPasses
 
-GRAPHS_MAX = 32
-"""The compiled graphs per function. Batches are of six kinds, and transformers' decorators wrap several functions."""
-
 
 class LoopSettings(Protocol):
     """The fields of `PeerConfig` that the loop reads."""
@@ -343,14 +340,12 @@ def enable_activation_checkpointing(model: nn.Module) -> None:
 
 def compile_layers(model: nn.Module) -> None:
     """Compile each layer's `forward`. Equal layers share the result, and hooks and parameter names stay as they are."""
-    with suppress(AttributeError):  # without this setting, torch warns when it reaches its own limit
-        torch.compiler.config.recompile_limit = max(GRAPHS_MAX, torch.compiler.config.recompile_limit)
     for layer in layers_of(model):
         layer.forward = partial(_call_layer, layer.forward, torch.compile(layer.forward))
 
 
 def _call_layer(plain: Callable[..., Any], compiled: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Keep the kinds of calls few, because each needs a graph of its own."""
+    """Keep the kinds of calls few, because each needs a graph and torch stops compiling after eight."""
     if not torch.is_grad_enabled():  # an evaluation, or the loss's probe
         return plain(*args, **kwargs)
     states = args[0] if args else None

@@ -88,7 +88,7 @@ def next_token_loss(model: nn.Module, batch: Batch, options: Mapping[str, bool])
 
 
 @contextmanager
-def replaced_forward(module: nn.Module, forward: Callable[[Tensor], Tensor]) -> Iterator[None]:
+def replaced_forward(module: nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
     vars(module)["forward"] = forward
     try:
         yield

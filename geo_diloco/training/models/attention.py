@@ -17,7 +17,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
 from itertools import accumulate
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -47,6 +46,13 @@ class ExampleBounds:
         return cls(lengths, torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device))
 
 
+@dataclass
+class _UngroupedLayer:
+    """Stands for a layer whose keys and values are repeated already."""
+
+    is_causal: bool
+
+
 PackedKernel = Callable[[Tensor, Tensor, Tensor, ExampleBounds, float | None], Tensor]
 """Takes queries, keys and values as [tokens, heads, width], their examples, and the scale of the scores."""
 
@@ -65,8 +71,7 @@ def _register() -> None:
     from transformers import AttentionInterface
 
     standard = AttentionInterface()["sdpa"]
-    # The number of examples changes with every batch, so a compiled layer must not trace this.
-    fast = torch.compiler.disable(partial(_attend, standard))  # type: ignore[no-untyped-call]
+    fast = partial(_attend, standard)
 
     def choose(layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
         attend = fast if getattr(layer, _ENABLED, False) else standard
@@ -88,7 +93,8 @@ def _attend(
     """Compute what `standard` does, from tensors of shape [rows, heads, length, width]."""
     dtype = compute_dtype(query)
     changes_scores = bool(args) or any(_is_set(options.get(name)) for name in _SCORE_OPTIONS)
-    examples = None if changes_scores else _examples_of(attention_mask, query)
+    is_compiled = torch.compiler.is_compiling()  # a graph cannot depend on the examples, so it keeps the dense mask
+    examples = None if changes_scores or is_compiled else _examples_of(attention_mask, query)
     if examples is not None and len(examples.lengths) == len(query):
         attention_mask = None
         options["is_causal"] = True
@@ -102,7 +108,7 @@ def _attend(
     if attention_mask is None and not _takes_grouped_heads(query.device, dtype):
         key = _with_heads_of(query, key)
         value = _with_heads_of(query, value)
-        layer = SimpleNamespace(is_causal=layer.is_causal)  # has no groups to repeat
+        layer = _UngroupedLayer(layer.is_causal)
     return standard(layer, query, key, value, attention_mask, *args, **options)
 
 
@@ -110,10 +116,14 @@ def _is_set(option: object) -> bool:
     return isinstance(option, Tensor) or bool(option)
 
 
-@lru_cache(maxsize=16)
+_has_flash = lru_cache(maxsize=16)(has_flash_attention)
+
+
 def _takes_grouped_heads(device: torch.device, dtype: torch.dtype) -> bool:
     """Among CUDA's fused kernels only FlashAttention does. Without it, grouped heads get the quadratic kernel."""
-    return device.type != "cuda" or has_flash_attention(device, dtype)
+    if device.type != "cuda":
+        return True
+    return not torch.compiler.is_compiling() and _has_flash(device, dtype)  # a graph must not hold the probe
 
 
 def _with_heads_of(query: Tensor, grouped: Tensor) -> Tensor:

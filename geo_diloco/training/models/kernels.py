@@ -8,10 +8,13 @@ import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
+from types import MethodType
+from typing import Any
 
 from torch import nn
 
 from geo_diloco.training.devices import compute_dtype
+from geo_diloco.training.loss import replaced_forward
 from geo_diloco.training.models.attention import use_fast_attention
 
 _GPU_ONLY_PACKAGES = ("causal_conv1d", "fla", "mamba_ssm")
@@ -29,23 +32,25 @@ def fast_kernels(model: nn.Module) -> Iterator[None]:
             # peft would cast each adapter's input to float32, and autocast would cast it back and save that copy.
             stack.enter_context(disable_input_dtype_casting(model))
         for name, module in model.named_modules():
-            if name.endswith("experts"):
-                stack.enter_context(module.register_forward_pre_hook(_cast_experts))
-                stack.enter_context(module.register_forward_hook(_drop_cast_experts, always_call=True))
+            if name.endswith("experts") and "forward" not in vars(module):
+                # With a hook or a partial instead of a method, each compiled layer would need a graph of its own.
+                stack.enter_context(replaced_forward(module, MethodType(_call_experts, module)))
         yield
 
 
-def _cast_experts(experts: nn.Module, _: object) -> None:
+def _call_experts(experts: nn.Module, *args: Any, **kwargs: Any) -> Any:
     """Shadow stacked weights with 16-bit copies for one call, because autocast has no rule for grouped products."""
+    copies = {}
     for name, weight in experts.named_parameters(recurse=False):
         is_aligned = all(size % 8 == 0 for size in weight.shape[1:])  # the kernel needs strides of 16 bytes
         if weight.dim() == 3 and is_aligned and compute_dtype(weight) != weight.dtype:
-            vars(experts)[name] = weight.to(compute_dtype(weight))
-
-
-def _drop_cast_experts(experts: nn.Module, *_: object) -> None:
-    for name, _weight in experts.named_parameters(recurse=False):
-        vars(experts).pop(name, None)
+            copies[name] = weight.to(compute_dtype(weight))
+    vars(experts).update(copies)
+    try:
+        return type(experts).forward(experts, *args, **kwargs)
+    finally:
+        for name in copies:
+            vars(experts).pop(name)
 
 
 def use_reference_kernels_on_cpu(model: nn.Module) -> None:

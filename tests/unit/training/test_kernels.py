@@ -163,7 +163,8 @@ def test_an_accelerator_sees_few_lengths():
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 def test_every_kind_of_chat_batch_stays_within_the_limit_of_compiled_graphs(monkeypatch):
     torch.compiler.reset()
-    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="eager"))
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="eager", fullgraph=True))
+    monkeypatch.setattr(attention, "_takes_grouped_heads", lambda *_: False)  # as on CUDA
     monkeypatch.setattr("geo_diloco.training.loss.VOCABULARY_MIN", 1)
     model = add_adapters(published_model("qwen3_moe").float(), LoraSpec(rank=2, target_modules=("q_proj",)))
     batches = [chats(*each) for each in ([12] * 6, [24] * 3, [10] * 4, [24] * 2, [24], [5, 9], [7], [8] * 12)]

@@ -76,6 +76,7 @@ def test_float16_scales_the_loss_and_unscales_the_gradients():
 def test_compiled_layers_give_the_same_gradients_and_a_failure_is_explained(monkeypatch):
     plain, compiled = HookedPeer(), HookedPeer()
     compiled.config = PeerConfig(compile=True, activation_checkpointing=True)
+    torch.compiler.reset()  # all models of transformers share the compiled function, and so its limit of graphs
     torch._dynamo.utils.counters.clear()
     assert train(plain).num_steps == train(compiled).num_steps == 1
     torch.testing.assert_close(compiled.gradients, plain.gradients)
