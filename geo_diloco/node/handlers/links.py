@@ -20,7 +20,7 @@ from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Append, Need
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Received
-from geo_diloco.protocol.messages import Envelope, Hello, Message
+from geo_diloco.protocol.messages import Envelope, Hello, LearnerLoss, Message
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import CLOSE_PROTOCOL, ControlLink
 from geo_diloco.runtime.wire.identity import Identity
@@ -301,6 +301,8 @@ class Links:
                 self._driver.fail(exc)
                 raise
 
+        if isinstance(effect.message, LearnerLoss) and not (link.release and link.release.knows_limits):
+            return
         if isinstance(effect.message, Need):
             self._asked_at.pop(effect.to, None)
             self._asked_at[effect.to] = self._driver.now()

@@ -16,6 +16,8 @@ from geo_diloco.protocol.messages import EVALUATORS_MAX, EvaluationReport, Evalu
 from geo_diloco.protocol.syncer.membership import Member, Membership
 
 REQUEST_TIMEOUT_MS = 300_000
+GATHER_MS = 15_000
+"""How long a new syncer waits for three offers, since learners find it one by one."""
 PERIOD_FACTOR = 10
 """The next request follows after this many times the duration of the last, which bounds a learner's share of time."""
 FINAL_ATTEMPTS_MAX = 2
@@ -35,6 +37,7 @@ class Delegation:
         self._is_abandoned = False
         self._asked: list[Member] = []
         self._asked_at: MonoMs | None = None
+        self._first_offer_at: MonoMs | None = None
         self._took_ms = 0
         self._losses: dict[PeerId, float] = {}
         self._measured_commits = -1
@@ -98,9 +101,17 @@ class Delegation:
 
     def _is_due(self, spec: EvalSpec, now: MonoMs) -> bool:
         if self._asked_at is None:
-            return True
+            return self._has_gathered(now)
         period_ms = max(1000 * spec.every_seconds, PERIOD_FACTOR * self._took_ms)
         return spec.every_seconds > 0 and now - self._asked_at >= period_ms
+
+    def _has_gathered(self, now: MonoMs) -> bool:
+        """Whether to stop waiting for offers. The loss before training cannot wait, since the first step changes it."""
+        if self._first_offer_at is None:
+            self._first_offer_at = now
+        is_untrained = self._ledger.num_commits == 0
+        has_waited = now - self._first_offer_at >= GATHER_MS
+        return is_untrained or has_waited or len(self.candidates()) >= EVALUATORS_MAX
 
     def reported(self, member: Member, report: EvaluationReport) -> None:
         if self._request is None or report.seq != self._request.seq or not member.is_evaluating:
@@ -143,7 +154,9 @@ class Delegation:
         return [KeepLearnerLoss(result), *sends]
 
     def tell_newest(self, member: Member) -> list[Effect]:
-        return [self._send(member, self.newest)] if self.newest is not None and member.obeys_limits else []
+        """Name the newest loss's learners. A standby's release is unknown here, so `Links` spares the older ones."""
+        is_older_learner = member.trains and not member.obeys_limits
+        return [] if self.newest is None or is_older_learner else [self._send(member, self.newest)]
 
     def _send(self, member: Member, message: Message) -> Send:
         return Send(member.peer, self._ledger.branch, self._ledger.term, message)

@@ -102,7 +102,7 @@ class PeerRelease:
 
     @property
     def knows_limits(self) -> bool:
-        """Whether the release accepts `TrainingLimit` and `Backlog`. Older learners train until the end."""
+        """Whether the release accepts `TrainingLimit`, `Backlog` and `LearnerLoss`. Older learners train to the end."""
         return not self.is_before("0.6.0")
 
     def __str__(self) -> str:

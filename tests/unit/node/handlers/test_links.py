@@ -19,9 +19,10 @@ from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Serving
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Event, Received
-from geo_diloco.protocol.messages import ContributionId, Envelope, Hello
+from geo_diloco.protocol.messages import ContributionId, Envelope, Hello, LearnerLoss
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.releases import THIS_RELEASE, PeerRelease
 from geo_diloco.runtime.wire.signed import Signed
 from tests.support.node.fake_core import RecordingCore
 
@@ -183,6 +184,19 @@ def test_an_entry_is_passed_on_with_its_senders_rights() -> None:
         it.links.opened(link, saying(0))
         it.links.received(link, Signed(purpose="entry", signer=SYNCER, signature="", body=""))
         assert it.senders == [link.rights]
+
+    with_peer(talk)
+
+
+@pytest.mark.parametrize(("release", "sent"), [(THIS_RELEASE, 1), (PeerRelease("0.5.0", 6), 0), (None, 0)])
+def test_a_released_standby_is_not_told_who_measured_a_loss(release, sent):
+    async def talk(it):
+        link = Link()
+        link.release = release
+        link.nonce = "0" * 64
+        it.links.opened(link, saying(0))
+        it.do(Send(ANN, BranchId(""), Term(1), LearnerLoss(seq=3, loss=2.0, peers=(SYNCER,))))
+        assert len(link.said) == sent
 
     with_peer(talk)
 

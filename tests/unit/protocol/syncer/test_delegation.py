@@ -1,12 +1,14 @@
 """Whom a slow syncer asks for the held-out loss, how often, and how long it waits."""
 
+from dataclasses import replace
+
 import pytest
 
 from geo_diloco.manifest import EvalSpec
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Send
 from geo_diloco.protocol.messages import EvaluationReport, Hello, Progress
-from geo_diloco.protocol.syncer.delegation import FINAL_ATTEMPTS_MAX, REQUEST_TIMEOUT_MS, Delegation
+from geo_diloco.protocol.syncer.delegation import FINAL_ATTEMPTS_MAX, GATHER_MS, REQUEST_TIMEOUT_MS, Delegation
 from geo_diloco.protocol.syncer.membership import Membership
 
 
@@ -25,6 +27,7 @@ class Fleet:
                 wire_version=0, trains=True, head_seq=0, undecided=(), obeys_limits=bool(offer), **texts, **counts
             )
             self.members.hello(str(index), "boot", hello, 0)
+            self.hello = hello
             progress = Progress(
                 step_time_us=1000 + index,
                 upload_bytes_per_s=0,
@@ -57,6 +60,23 @@ def test_three_of_eight_measure_and_one_wrong_answer_does_not_count(wrong):
     assert result.loss == 2.0
     assert result.peers == ("3", "4", "5")
     assert receivers(fleet.delegation.announce(result)) == "1234567"
+
+
+def test_a_new_syncer_waits_briefly_for_three_offers():
+    alone = Fleet("exact")
+    three = Fleet(*["exact"] * 3)
+    alone.ledger.num_commits = three.ledger.num_commits = 11
+    assert three.ask(1) == "012"
+    assert not alone.ask(1)
+    assert alone.ask(1 + GATHER_MS) == "0"
+
+
+def test_standbys_learn_who_measured():
+    fleet = Fleet("exact")
+    fleet.members.hello("S", "boot", replace(fleet.hello, trains=False, obeys_limits=False), 0)
+    fleet.ask()
+    fleet.answer("0", 2.0)
+    assert receivers(fleet.delegation.announce(fleet.delegation.conclude(1))) == "0S"
 
 
 def test_the_syncer_measures_if_no_learner_can():
