@@ -7,8 +7,9 @@ body:
     attributes:
       label: Report of geo-diloco bench device
       description: >-
-        Run `geo-diloco bench device`, and paste the report at the end of its output. It takes a few minutes and
-        downloads nothing. The report has no host names or paths.
+        Run `geo-diloco bench device`, and paste the report at the end of its output. It takes about two minutes and
+        downloads nothing. The report has no host names or paths. If your GPU is not used at all, also paste the
+        `accelerator` line of `geo-diloco doctor`.
       render: text
     validations:
       required: true

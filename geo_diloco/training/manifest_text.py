@@ -41,7 +41,7 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
         "\n[stop]",
         _line("tokens", manifest.stop.tokens, f"{passes}; `minutes` and `commits` can also end a run"),
         "\n[evaluation]",
-        _line("every_seconds", manifest.evaluation.every_seconds, "the syncer measures held-out loss"),
+        _line("every_seconds", manifest.evaluation.every_seconds, "how often the held-out loss is measured"),
         _line("sequences", manifest.evaluation.sequences),
         '# prompts = ["Who are you?"]  # the dashboard shows how the answers change',
         *(_adaptive_lines(manifest.adaptive) if manifest.adaptive else ()),

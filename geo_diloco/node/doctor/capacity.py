@@ -67,7 +67,8 @@ def _check_accelerator(config: PeerConfig) -> CheckResult:
         return finding("accelerator-unusable", f"a matrix product fails: {exc}")
     if config.device == "auto" and device.type == "cpu" and (problem := gpu_problem()):
         return finding_from("accelerator-unusable", problem, fatal=False)
-    return passed("accelerator", f"{device_text(device)}, {name}")
+    found_none = config.device == "auto" and device.type == "cpu"
+    return passed("accelerator", f"{device_text(device)}, {name}" + "; no GPU was found" * found_none)
 
 
 def _processes(config: PeerConfig, *, trains: bool) -> dict[Role, PeerConfig]:
