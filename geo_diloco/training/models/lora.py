@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -18,12 +20,15 @@ from geo_diloco.training.models.frozen import FrozenLinear, Placement, is_quanti
 from geo_diloco.training.models.heads import head_names, peft_task
 from geo_diloco.training.models.hub import one_line
 
+_BITSANDBYTES_CHECKS = frozenset({"is_bnb_available", "is_bnb_4bit_available"})
+
 
 def add_adapters(base: nn.Module, lora: LoraSpec, skipped: Sequence[str] = (), *, any_head: bool = False) -> nn.Module:
     """Freeze `base` and adapt it outside the `skipped` modules. Raises ModelError if the targets do not fit it."""
     from peft import LoraConfig, get_peft_model
     from transformers.pytorch_utils import Conv1D
 
+    _spare_bitsandbytes()
     linear = linear_names(base, skipped)
     # Other options of LoraConfig import modules or are regular expressions, as is a target that is not in a list.
     config = LoraConfig(
@@ -53,6 +58,22 @@ def add_adapters(base: nn.Module, lora: LoraSpec, skipped: Sequence[str] = (), *
             if isinstance(module, TokenRowsLayer.__bases__):
                 module.__class__ = TokenRowsLayer
     return model
+
+
+@cache
+def _spare_bitsandbytes() -> None:
+    """Keep peft from importing bitsandbytes, which takes seconds, only to ask whether a layer is one of its kinds.
+
+    No layer can be while the library is not loaded, so peft's results stay the same, for a script's own models too.
+    """
+    from peft.tuners.lora import model
+
+    for name in _BITSANDBYTES_CHECKS & vars(model).keys():
+        vars(model)[name] = partial(_if_bitsandbytes_is_loaded, vars(model)[name])
+
+
+def _if_bitsandbytes_is_loaded(is_available: Callable[[], bool]) -> bool:
+    return "bitsandbytes" in sys.modules and is_available()
 
 
 def _embedding_names(base: Any, lora: LoraSpec) -> list[str]:

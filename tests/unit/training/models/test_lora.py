@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import shutil
+import sys
 
 import pytest
 import torch
 from peft import AutoPeftModelForCausalLM, LoraConfig, get_peft_model
+from peft.tuners.lora import model as peft_lora
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from transformers import AutoModelForCausalLM
 
@@ -40,6 +42,16 @@ def prepared(root, **lora):
 
 def own_model(base, **options):
     return get_peft_model(base, LoraConfig(**{"r": 2, "lora_alpha": 4, "target_modules": "all-linear"} | options))
+
+
+def test_peft_looks_for_quantized_layers_only_once_bitsandbytes_is_loaded(monkeypatch):
+    build_model(ModelSpec(config=LLAMA, lora=LoraSpec(rank=2)))
+    checks = (peft_lora.is_bnb_available, peft_lora.is_bnb_4bit_available)
+    with monkeypatch.context() as patch:
+        patch.delitem(sys.modules, "bitsandbytes", raising=False)
+        assert not any(check() for check in checks)
+    pytest.importorskip("bitsandbytes")
+    assert all(check() for check in checks)
 
 
 @pytest.mark.parametrize("family", FAMILIES)
