@@ -32,6 +32,10 @@ def main() -> None:
             from geo_diloco.node.control.deadline import LeaveDeadline
 
             LeaveDeadline.covers_exit = True
+        if sys.argv[1:2] == ["join"]:
+            from geo_diloco.training.lifecycle.imports import own_collector
+
+            own_collector()
         run_command()
     except KeyboardInterrupt:
         _limit_exit()

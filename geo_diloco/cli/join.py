@@ -16,6 +16,7 @@ from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import ConfigError, GeoDilocoError, ModelError
 from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
+from geo_diloco.training.lifecycle.imports import lasting_imports
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
@@ -80,11 +81,12 @@ def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool)
 
 def _train(invite: Invite, settings: PeerConfig, on_training: Callable[[], None]) -> None:
     """Run the built-in training loop. If all ranks raise the same error, only the first on each machine reports it."""
-    from geo_diloco.node import join as join_run
-    from geo_diloco.training.distributed.calls import is_shared
-    from geo_diloco.training.distributed.group import launched_ranks
-    from geo_diloco.training.loop import train
-    from geo_diloco.training.models.hub import one_line
+    with lasting_imports():
+        from geo_diloco.node import join as join_run
+        from geo_diloco.training.distributed.calls import is_shared
+        from geo_diloco.training.distributed.group import launched_ranks
+        from geo_diloco.training.loop import train
+        from geo_diloco.training.models.hub import one_line
 
     reports = os.environ.get("LOCAL_RANK", "0") == "0"
     if settings.parallel is None and launched_ranks() > 1:
@@ -116,6 +118,7 @@ def _train(invite: Invite, settings: PeerConfig, on_training: Callable[[], None]
 
 def _run_without_training(invite: Invite, settings: PeerConfig) -> int:
     """Run as a standby if this peer has an address, and otherwise as a follower."""
-    from geo_diloco.node import run_follower, run_standby
+    with lasting_imports():
+        from geo_diloco.node import run_follower, run_standby
 
     return run_standby(invite, settings) if settings.can_serve else run_follower(invite, settings)

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import is_loopback
 from geo_diloco.config.listen import split_listen
-from geo_diloco.monitoring.exporter import MetricsServer
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.roles.base import Node
 
@@ -21,6 +20,8 @@ def serve_metrics(
     """
     if not address:
         return None
+    from geo_diloco.monitoring.exporter import MetricsServer  # slow to import
+
     server = MetricsServer(lambda: {"run": run} if (current := node()) is None else current.status())
     url = thread.wait(server.start(address))
     thread.spawn(server.serve())

@@ -214,7 +214,8 @@ class Peer:
     def layout(self) -> Layout:
         """The division of the model's tensors into fragments."""
         if self._layout is None:
-            self._layout = checked_layout(self.manifest, self._own_config())
+            known = None if self._node is None else self._node.join.layout
+            self._layout = known or checked_layout(self.manifest, self._own_config())
         return self._layout
 
     @property

@@ -87,10 +87,13 @@ def learner_layout(model: nn.Module, manifest: RunManifest, known: Layout | None
     return layout
 
 
-def check_assets(manifest: RunManifest, config: PeerConfig | None = None, *, in_files: bool = False) -> None:
-    """Raise ResourceError if the run's files, or the model that they belong to, are too large."""
+def check_assets(manifest: RunManifest, config: PeerConfig | None = None, *, in_files: bool = False) -> Layout | None:
+    """Raise ResourceError if the run's files, or the model that they belong to, are too large.
+
+    Returns the result of `checked_layout` if the check needed it.
+    """
     if config is not None and not config.resource_check:
-        return
+        return None
     limits = {FIXED_TENSORS: _memory_bytes(config)}
     if manifest.model.lora or manifest.model.architecture:  # 16-bit files may be loaded in 4 bits
         limits[BASE_PREFIX] = 4 * _memory_bytes(config)
@@ -103,7 +106,8 @@ def check_assets(manifest: RunManifest, config: PeerConfig | None = None, *, in_
             raise _refusal(ResourceError(f"the run's assets/{prefix} is too large: it has {sizes}"), config)
     if manifest.model.config is not None and sum(each.size for each in manifest.assets) > SMALL_DOWNLOAD_BYTES:
         with suppress(ModelError):  # a script may bring its own model
-            checked_layout(manifest, config, in_files=in_files)
+            return checked_layout(manifest, config, in_files=in_files)
+    return None
 
 
 def check_update(entry: Entry, num_elements: tuple[int, ...]) -> None:

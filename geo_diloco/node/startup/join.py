@@ -122,6 +122,8 @@ class JoinContext:
     manifest: RunManifest = field(default_factory=RunManifest)
     url: str = ""
     """The base URL at which the run was found, or empty if this peer resumes while no other answers."""
+    layout: Layout | None = None
+    """The run's layout, if its model had to be checked before the assets were downloaded."""
 
     @property
     def session(self) -> Session:
@@ -228,7 +230,7 @@ async def enter(
             check_download(
                 "the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk
             )
-            await asyncio.to_thread(check_assets, join.manifest, config)
+            join.layout = await asyncio.to_thread(check_assets, join.manifest, config)
             await fetch_base(join.manifest, run_dir, join.transfers.bandwidth.down, log)
             await join.downloader().fetch_assets(join.manifest.assets, AssetStore(run_dir.assets))
     except BaseException:

@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from geo_diloco.common.observability import compared_sizes
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.training.lifecycle.imports import lasting_imports
 from geo_diloco.training.models.builder import LARGE_TENSOR, build_skeleton
 from geo_diloco.training.models.heads import model_class
 
@@ -61,11 +62,12 @@ def bounded_skeleton(spec: ModelSpec, memory_bytes: int, *, compact: bool = Fals
             with _TensorBudget(memory_bytes):
                 return build_skeleton(spec)
         _check_values(spec.config, "model.config")
-        _import_classes(spec.config)
-        if spec.architecture is not None:
-            model_class(spec.config["model_type"], spec.architecture)
-        if spec.lora is not None:
-            importlib.import_module("peft")
+        with lasting_imports():
+            _import_classes(spec.config)
+            if spec.architecture is not None:
+                model_class(spec.config["model_type"], spec.architecture)
+            if spec.lora is not None:
+                importlib.import_module("peft")
         with _TensorBudget(memory_bytes) as budget, _python_budget():
             model = build_skeleton(spec)
         base = [each for each in model.parameters() if compact and spec.lora and not each.requires_grad]

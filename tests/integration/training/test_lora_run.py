@@ -10,6 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -25,6 +26,7 @@ from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import Asset, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.node import export
 from geo_diloco.node.api.standby import Standby
+from geo_diloco.node.host import preflight
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup import base_model
 from geo_diloco.runtime.storage.store import blob_ref
@@ -51,6 +53,22 @@ data = {{ source = '{root}/input.txt', serve = true, sequence_length = 16, batch
 sync = {{ interval_steps = 4, num_fragments = 2, overlap_steps = 1 }}
 stop.commits = 24
 evaluation = {{ every_seconds = 0, sequences = 2 }}
+"""
+JOIN_AND_REPORT = """
+import gc, json, sys
+from geo_diloco.__main__ import main
+
+def on_collection(phase, info):
+    for name in ("torch", "transformers", "peft"):
+        if name in sys.modules and sys.modules[name].__spec__._initializing:
+            interrupted.add(name)
+
+interrupted = set()
+gc.callbacks.append(on_collection)
+try:
+    main()
+finally:
+    print(json.dumps({"modules": list(sys.modules), "interrupted": list(interrupted), "collects": gc.isenabled()}))
 """
 
 
@@ -144,6 +162,28 @@ def test_a_run_on_a_local_base_resumes_and_exports(tmp_path, monkeypatch):
     )
     torch.testing.assert_close(AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter")(tokens).logits, merged)
     assert not torch.allclose(merged, initial, atol=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_joining_does_no_needless_work(tmp_path, monkeypatch):
+    (tmp_path / "input.txt").write_text(TEXT)
+    save_folder(tmp_path / "base")
+    with geo_diloco.found(manifest_from_toml(TINY_RUN.format(root=tmp_path)), port=0) as founder:
+        monkeypatch.setattr(preflight, "SMALL_DOWNLOAD_BYTES", 0)
+        monkeypatch.setattr(preflight, "bounded_skeleton", Mock(wraps=preflight.bounded_skeleton))
+        with geo_diloco.join(founder.invite, run_dir=tmp_path / "script") as peer:
+            preflight.bounded_skeleton.assert_called_once()  # before the download
+            peer.prepare(fit=True)
+            peer.build_model(on_device=True)
+        preflight.bounded_skeleton.assert_called_once()
+        command = [sys.executable, "-c", JOIN_AND_REPORT, "join", founder.invite, "--device=cpu"]
+        report = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.splitlines()[-1])
+        assert founder.wait_finished(LIMIT_S)
+    unneeded = {"bitsandbytes", "numba", "prometheus_client"}
+    assert not unneeded.intersection(report["modules"])
+    assert not report["interrupted"]
+    assert report["collects"]
 
 
 @pytest.mark.slow
