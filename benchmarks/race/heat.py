@@ -18,8 +18,8 @@ from typing import Any
 import psutil
 
 from benchmarks.race import plan
-from benchmarks.race.referee import Referee, time_to_target
-from benchmarks.race.task import LEARNERS
+from benchmarks.race.referee import Curve, Referee, time_to_target
+from benchmarks.race.task import LEARNERS, TASKS
 from benchmarks.race.worker import Job
 from benchmarks.support.namespace_links import device_bytes
 from benchmarks.support.namespaces import Namespaces
@@ -37,6 +37,8 @@ ENVIRONMENT = {
     "OTEL_SDK_DISABLED": "true",
     "GLOO_SOCKET_IFNAME": "wan0",
     "OPENBLAS_NUM_THREADS": "1",
+    "MALLOC_MMAP_THRESHOLD_": str(1 << 25),  # a step would otherwise spend much of its time on page faults
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 28),
 }
 _ROOT = Path(__file__).resolve().parents[2]
 _STARTING = threading.Lock()
@@ -51,6 +53,7 @@ class HeatError(Exception):
 class Venue:
     """What all heats share."""
 
+    track: plan.Track
     corpus: Path
     rivals_python: str
     stop: threading.Event
@@ -140,8 +143,7 @@ def run_heat(heat: plan.Heat, venue: Venue, folder: Path) -> dict[str, Any]:
             if venue.stop.is_set():
                 raise HeatError("the race was stopped")
             namespaces = stack.enter_context(Namespaces(LEARNERS))
-            for host in range(LEARNERS):
-                namespaces.shape(host, delay_ms=plan.ROUND_TRIP_MS / 4, mbit_per_s=plan.MBIT_PER_S)
+            _shape(namespaces, venue.track.setup_mbit_per_s)
             with namespaces.inside(0):
                 launcher = stack.enter_context(closing(Launcher(heat.tool, venue, folder)))
             processes = {}
@@ -149,8 +151,9 @@ def run_heat(heat: plan.Heat, venue: Venue, folder: Path) -> dict[str, Any]:
                 processes[job.name] = Supervised(job, launcher)
                 stack.callback(processes[job.name].kill)
         _wait_until_ready(list(processes.values()), venue.stop)
+        _shape(namespaces, venue.track.mbit_per_s)
         namespaces.late_s()
-        referee = Referee(venue.corpus)
+        referee = Referee(TASKS[venue.track.task], venue.corpus, heat.target)
         scorer = ThreadPoolExecutor(1, initializer=os.setpriority, initargs=(os.PRIO_PROCESS, 0, BACKGROUND_NICENESS))
         stack.enter_context(scorer)
         duration_s = _race(heat, processes, referee, scorer, folder, venue.stop)
@@ -172,6 +175,11 @@ def run_heat(heat: plan.Heat, venue: Venue, folder: Path) -> dict[str, Any]:
     }
 
 
+def _shape(namespaces: Namespaces, mbit_per_s: float) -> None:
+    for host in range(LEARNERS):
+        namespaces.shape(host, delay_ms=plan.ROUND_TRIP_MS / 4, mbit_per_s=mbit_per_s)
+
+
 def _jobs(heat: plan.Heat, venue: Venue, folder: Path, namespaces: Namespaces) -> list[Job]:
     places = [("coordinator", 0), *(("learner", rank) for rank in range(LEARNERS))]
     places += [("standby", host) for host in plan.STANDBY_HOSTS if heat.tool == plan.OURS]
@@ -182,6 +190,7 @@ def _jobs(heat: plan.Heat, venue: Venue, folder: Path, namespaces: Namespaces) -
             namespace=namespaces.path(host),
             address=Namespaces.address(host),
             coordinator=Namespaces.address(0),
+            task_name=venue.track.task,
             seed=heat.seed,
             step_s=plan.STEP_S,
             speed=plan.CONDITIONS[heat.condition].speeds[host],
@@ -205,6 +214,12 @@ def _wait_until_ready(processes: list[Supervised], stop: threading.Event) -> Non
             raise HeatError(f"the processes did not get ready; see the logs in {marks[0].parent}")
 
 
+def is_over(heat: plan.Heat, curve: Curve, seconds: float) -> bool:
+    """Return whether the target is held or the time is up. A version that met the target may still be confirmed."""
+    is_pending = bool(curve) and curve[-1][1] <= heat.target
+    return time_to_target(curve, heat.target) is not None or seconds >= heat.limit_s * (2 if is_pending else 1)
+
+
 def _race(
     heat: plan.Heat,
     processes: dict[str, Supervised],
@@ -219,7 +234,7 @@ def _race(
     started_at = time.monotonic()
     (folder / "start").touch()
     scoring = scorer.submit(referee.score, folder / "weights", started_at)
-    while time_to_target(referee.curve, heat.target) is None and time.monotonic() - started_at < heat.limit_s:
+    while not is_over(heat, referee.curve, time.monotonic() - started_at):
         if stop.wait(POLL_S):
             raise HeatError("the race was stopped")
         if kills and time.monotonic() - started_at >= kills[0]:

@@ -14,7 +14,7 @@ from types import ModuleType
 
 import torch
 
-from benchmarks.race.task import inner_optimizer
+from benchmarks.race.task import TASKS, inner_optimizer
 from benchmarks.race.worker import Job
 from benchmarks.support.namespaces import enter_namespace
 
@@ -33,7 +33,7 @@ def run_job(tool: ModuleType, job: Job) -> None:
 
 def main() -> None:
     tool = importlib.import_module(sys.argv[1])
-    inner_optimizer([torch.zeros(1)])  # the first optimizer imports much of torch
+    inner_optimizer(TASKS["small"], [torch.zeros(1)])  # the first optimizer imports much of torch
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the jobs
     while line := sys.stdin.readline():
         if (pid := os.fork()) == 0:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
@@ -12,13 +12,11 @@ from typing import Any
 from benchmarks.race.referee import time_to_target
 
 Record = Mapping[str, Any]
+Trials = Mapping[str, Sequence[tuple[str, dict[str, Any]]]]
+"""Each tool's trials, as a condition and settings."""
 RESULTS = Path(__file__).parent / "results"
 
-TARGET = 2.39
-LIMIT_S = 360.0
 STEP_S = 0.25
-MBIT_PER_S = 1.1
-"""Sending the float32 model and receiving it back takes about 24 steps at this rate."""
 ROUND_TRIP_MS = 50.0
 RESTART_S = 5.0
 STANDBY_HOSTS = (2, 3)
@@ -53,7 +51,7 @@ CONDITIONS = {
         tuned_in="unequal",
         speeds=(1.0, 1.0, 0.5, 0.2),
         victim="learner-1",
-        kills_s=tuple(range(30, int(LIMIT_S), 60)),
+        kills_s=tuple(range(30, 900, 60)),
     ),
     "failover": Condition(title="Coordinator killed", tuned_in="steady", victim="coordinator-0", kills_s=(50,)),
 }
@@ -69,7 +67,7 @@ _TORCHFT = {
     "timeout_s": 10,
 }
 _FLOWER = {"interval_steps": 60, "lr": 1.0, "momentum": 0.0}
-TRIALS: dict[str, list[tuple[str, dict[str, Any]]]] = {
+_MODERATE_TRIALS: Trials = {
     OURS: [
         ("steady", {}),
         ("steady", {"outer.eta": 0.8}),
@@ -95,7 +93,70 @@ TRIALS: dict[str, list[tuple[str, dict[str, Any]]]] = {
         ("unequal", _FLOWER | {"interval_steps": 96, "momentum": 0.3}),
     ],
 }
-"""Each tool's trials, as a condition and settings."""
+
+_THIN_HIVEMIND = {"epoch_steps": 480, "matchmaking_s": 4.0, "bits": 8, "timeout_s": 60, "report_s": 4.0}
+_THIN_TORCHFT = _TORCHFT | {"interval_steps": 108, "fragments": 6, "delay_steps": 17, "bits": 8, "timeout_s": 20}
+_THIN_FLOWER = _FLOWER | {"interval_steps": 240, "bits": 8, "transfers_s": 120}
+_THIN_TRIALS: Trials = {
+    OURS: [
+        ("steady", {}),
+        ("steady", {"codec.up.name": "sparse", "codec.down.name": "sparse"}),
+        ("unequal", {}),
+    ],
+    "hivemind": [
+        ("steady", _THIN_HIVEMIND),
+        ("steady", _THIN_HIVEMIND | {"epoch_steps": 640}),
+        ("unequal", _THIN_HIVEMIND | {"epoch_steps": 360, "checkpoint": True}),
+    ],
+    "torchft": [
+        ("steady", _THIN_TORCHFT),
+        ("steady", _THIN_TORCHFT | {"momentum": 0.0}),
+        ("unequal", _THIN_TORCHFT | {"lr": 1.6, "momentum": 0.0, "timeout_s": 8, "checkpoint": True}),
+    ],
+    "Flower": [
+        ("steady", _THIN_FLOWER),
+        ("steady", _THIN_FLOWER | {"interval_steps": 400}),
+        ("unequal", _THIN_FLOWER | {"interval_steps": 400}),
+    ],
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Track:
+    """A model and a link. Its results are in the folder of its name."""
+
+    task: str
+    mbit_per_s: float
+    setup_mbit_per_s: float
+    """The rate until the clock starts. Only our peers download the initial weights; the rivals' build them."""
+    target: float
+    limit_s: float
+    conditions: tuple[str, ...]
+    trials: Trials
+
+
+TRACKS = {
+    # Sending the float32 model and receiving it back takes about 400 steps.
+    "thin": Track(
+        task="large",
+        mbit_per_s=0.59,
+        setup_mbit_per_s=20.0,
+        target=2.22,
+        limit_s=360.0,
+        conditions=("steady", "unequal"),
+        trials=_THIN_TRIALS,
+    ),
+    # Here it takes about 24 steps.
+    "moderate": Track(
+        task="small",
+        mbit_per_s=1.1,
+        setup_mbit_per_s=1.1,
+        target=2.39,
+        limit_s=360.0,
+        conditions=tuple(CONDITIONS),
+        trials=_MODERATE_TRIALS,
+    ),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,8 +167,8 @@ class Heat:
     condition: str
     seed: int
     settings: dict[str, Any]
-    target: float = TARGET
-    limit_s: float = LIMIT_S
+    target: float
+    limit_s: float
 
     def result(self, records: Iterable[Record]) -> Record | None:
         """Return the first record of this heat that counts."""
@@ -130,31 +191,42 @@ def best_loss(record: Record) -> float:
     return min((loss for _, loss in record["curve"]), default=math.inf)
 
 
-def trial_heats() -> list[Heat]:
+def trial_heats(track: Track) -> list[Heat]:
     """Return every tool's first trial, then every tool's second, and so on."""
     numbered = [
-        (number, Heat(tool=tool, condition=condition, seed=TUNING_SEED, settings=settings))
-        for tool, trials in TRIALS.items()
+        (number, _heat(track, tool, condition, TUNING_SEED, settings))
+        for tool, trials in track.trials.items()
         for number, (condition, settings) in enumerate(trials)
     ]
     return [heat for _, heat in sorted(numbered, key=lambda each: each[0])]
 
 
-def best_settings(tool: str, condition: str, records: list[Record]) -> dict[str, Any] | None:
+def best_settings(track: Track, tool: str, condition: str, records: list[Record]) -> dict[str, Any] | None:
     """Return the settings of the tool's fastest trial for a condition, or None while a trial is missing."""
     wanted = tool, CONDITIONS[condition].tuned_in
-    results = [heat.result(records) for heat in trial_heats() if (heat.tool, heat.condition) == wanted]
+    results = [heat.result(records) for heat in trial_heats(track) if (heat.tool, heat.condition) == wanted]
     if not results or None in results:
         return None
     return dict(min(filter(None, results), key=lambda each: (seconds_of(each), best_loss(each)))["settings"])
 
 
-def final_heats(records: list[Record]) -> list[Heat]:
+def final_settings(track: Track, tool: str, condition: str, records: list[Record]) -> dict[str, Any] | None:
+    """Return a rival's best settings. We race with the defaults, whatever our trials show."""
+    return {} if tool == OURS else best_settings(track, tool, condition, records)
+
+
+def final_heats(track: Track, records: list[Record]) -> list[Heat]:
     """Return the finals whose settings are known, seed by seed, with the tools interleaved."""
     return [
-        Heat(tool=tool, condition=condition, seed=seed, settings=settings)
+        _heat(track, tool, condition, seed, settings)
         for seed in FINAL_SEEDS
-        for condition in CONDITIONS
+        for condition in track.conditions
         for tool in PROGRAMS
-        if (settings := best_settings(tool, condition, records)) is not None
+        if (settings := final_settings(track, tool, condition, records)) is not None
     ]
+
+
+def _heat(track: Track, tool: str, condition: str, seed: int, settings: dict[str, Any]) -> Heat:
+    return Heat(
+        tool=tool, condition=condition, seed=seed, settings=settings, target=track.target, limit_s=track.limit_s
+    )

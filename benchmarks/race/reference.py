@@ -1,4 +1,7 @@
-"""Train the race's task in one process, without a network, to choose its target and the rivals' outer optimizers."""
+"""Train a track's task in one process, without a network, to choose its target and to find the limit for all tools.
+
+The learners average their weights at no cost. They take steps, and are killed, when they would in the race.
+"""
 
 from __future__ import annotations
 
@@ -8,37 +11,77 @@ import tempfile
 from pathlib import Path
 
 import torch
+from torch import Tensor
 
-from benchmarks.race import task
-from benchmarks.race.referee import Referee
+from benchmarks.race import plan, task
+from benchmarks.race.referee import Referee, time_to_target
+
+
+class OfflineLearner:
+    """A learner whose clock ticks once for each step at full speed."""
+
+    def __init__(self, corpus: Path, asked: argparse.Namespace, rank: int) -> None:
+        condition = plan.CONDITIONS[asked.condition]
+        self._task = task.TASKS[plan.TRACKS[asked.track].task]
+        self._rate = asked.inner_lr or self._task.learning_rate
+        self._speed = condition.speeds[rank]
+        kills_s = condition.kills_s if condition.victim == f"learner-{rank}" else ()
+        self._kills = {round(seconds / plan.STEP_S) for seconds in kills_s}
+        self._batches = task.batches(self._task, corpus, asked.seed, rank)
+        self.model = task.ByteTransformer(self._task, asked.seed)
+        self._start(0)
+
+    def _start(self, tick: int) -> None:
+        self._optimizer = task.inner_optimizer(self._task, self.model.parameters())
+        self._started_at = tick
+        self._count = 0
+
+    def train(self, weights: Tensor, ticks: range) -> int:
+        """Train from `weights`, and return the number of steps that were not lost to a kill."""
+        task.load_weights(self.model, weights)
+        kept = 0
+        for tick in ticks:
+            if tick in self._kills:
+                self._start(tick + round(plan.RESTART_S / plan.STEP_S))
+                task.load_weights(self.model, weights)
+                kept = 0
+            if (tick + 1 - self._started_at) * self._speed >= self._count + 1:
+                task.prepare_step(self.model, self._optimizer, next(self._batches), self._count, self._rate)
+                self._optimizer.step()
+                self._count += 1
+                kept += 1
+        return kept
 
 
 def train(corpus: Path, asked: argparse.Namespace) -> list[tuple[int, float]]:
-    """Run synchronous DiLoCo on seed 0, and return the held-out loss after every 96th step."""
-    models = [task.ByteTransformer(0) for _ in range(asked.learners)]
-    optimizers = [task.inner_optimizer(model.parameters()) for model in models]
-    streams = [task.batches(corpus, 0, rank) for rank in range(asked.learners)]
-    weights, referee, curve = task.flatten(models[0].parameters()), Referee(corpus), []
+    """Run synchronous DiLoCo, and return the held-out loss by steps. Each learner is weighted by its steps."""
+    track = plan.TRACKS[asked.track]
+    learners = [OfflineLearner(corpus, asked, rank) for rank in range(asked.learners)]
+    weights = task.flatten(learners[0].model.parameters())
+    referee = Referee(task.TASKS[track.task], corpus, track.target)
     outer = torch.optim.SGD([weights], asked.lr, asked.momentum, nesterov=asked.nesterov)
-    for first in range(0, asked.steps, asked.interval):
-        for model, optimizer, stream in zip(models, optimizers, streams, strict=True):
-            task.load_weights(model, weights)
-            for step in range(first, first + asked.interval):
-                task.prepare_step(model, optimizer, next(stream), step, asked.inner_lr)
-                optimizer.step()
-        weights.grad = weights - torch.stack([task.flatten(model.parameters()) for model in models]).mean(0)
+    for first in range(0, asked.steps or round(track.limit_s / plan.STEP_S), asked.interval):
+        ticks = range(first, first + asked.interval)
+        kept = torch.tensor([float(each.train(weights, ticks)) for each in learners])
+        trained = torch.stack([task.flatten(each.model.parameters()) for each in learners])
+        weights.grad = kept / kept.sum().clamp(min=1) @ (weights - trained)
         outer.step()
-        if (done := first + asked.interval) % 96 == 0:
-            curve.append((done, round(referee.loss(weights), 4)))
-    return curve
+        if referee.is_due(seconds := ticks.stop * plan.STEP_S):
+            referee.add(seconds, weights)
+        if not asked.steps and time_to_target(referee.curve, track.target) is not None:
+            break
+    return [(round(seconds / plan.STEP_S), loss) for seconds, loss in referee.curve]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.race.reference", description=__doc__)
+    parser.add_argument("track", choices=plan.TRACKS)
+    parser.add_argument("--condition", choices=("steady", "unequal"), default="steady")
+    parser.add_argument("--seed", type=int, default=plan.TUNING_SEED)
     parser.add_argument("--learners", type=int, default=task.LEARNERS, choices=range(1, task.LEARNERS + 1))
-    parser.add_argument("--steps", type=int, default=480, help="of each learner")
+    parser.add_argument("--steps", type=int, default=0, help="at full speed; default: until the target is held")
     parser.add_argument("--interval", type=int, default=24, help="steps between two rounds")
-    parser.add_argument("--inner-lr", type=float, default=task.LEARNING_RATE)
+    parser.add_argument("--inner-lr", type=float, help="default: the track's")
     parser.add_argument("--lr", type=float, default=1.0, help="of the outer optimizer")
     parser.add_argument("--momentum", type=float, default=0.0)
     parser.add_argument("--nesterov", action="store_true")

@@ -9,7 +9,7 @@ import signal
 import sys
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
@@ -22,10 +22,14 @@ from benchmarks.race.task import write_corpus
 from benchmarks.support.namespaces import why_no_namespaces
 
 
-def missing_heats(stage: str, results: Path, tools: Sequence[str]) -> list[plan.Heat]:
+def missing_heats(
+    track: plan.Track, stage: str, results: Path, tools: Collection[str], conditions: Collection[str]
+) -> list[plan.Heat]:
     records = plan.read_records(results)
-    heats = plan.trial_heats() if stage == "trials" else plan.final_heats(records)
-    return [heat for heat in heats if heat.tool in tools and heat.result(records) is None]
+    heats = plan.trial_heats(track) if stage == "trials" else plan.final_heats(track, records)
+    return [
+        heat for heat in heats if heat.tool in tools and heat.condition in conditions and heat.result(records) is None
+    ]
 
 
 def run_heats(heats: Sequence[plan.Heat], venue: Venue, jobs: int, store: Path) -> None:
@@ -49,28 +53,35 @@ def run_heats(heats: Sequence[plan.Heat], venue: Venue, jobs: int, store: Path) 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.race.run", description=__doc__)
+    parser.add_argument("track", choices=plan.TRACKS)
     parser.add_argument("stage", choices=("trials", "finals"))
     parser.add_argument("--rivals", default=sys.executable, help="a Python that has the extra `race`")
     parser.add_argument("--tool", action="append", choices=plan.PROGRAMS, help="default: all")
+    parser.add_argument("--condition", action="append", choices=plan.CONDITIONS, help="default: all of the track")
     parser.add_argument("--jobs", type=int, default=4, choices=range(1, 17), metavar="N", help="heats at a time")
-    parser.add_argument("--results", type=Path, default=plan.RESULTS)
+    parser.add_argument("--results", type=Path, help="default: the track's folder in benchmarks/race/results")
     asked = parser.parse_args(arguments)
+    track = plan.TRACKS[asked.track]
+    results = asked.results or plan.RESULTS / asked.track
+    tools = asked.tool or list(plan.PROGRAMS)
+    conditions = asked.condition or track.conditions
     python = shutil.which(asked.rivals)
     if python is None:
         parser.error(f"--rivals {asked.rivals}: no such program; docs/reference/race.md describes the set-up")
     if reason := why_no_namespaces():
         parser.error(reason)
-    if asked.stage == "finals" and missing_heats("trials", asked.results, asked.tool or plan.PROGRAMS):
-        parser.error("the finals take their settings from the trials, so run the stage `trials` first")
+    if asked.stage == "finals" and missing_heats(track, "trials", results, set(tools) - {plan.OURS}, conditions):
+        parser.error("the rivals' finals take their settings from the trials, so run the stage `trials` first")
     torch.set_num_threads(1)
-    asked.results.mkdir(parents=True, exist_ok=True)
+    results.mkdir(parents=True, exist_ok=True)
     folder = Path(tempfile.mkdtemp(prefix="geo-diloco-race-"))
-    venue = Venue(corpus=folder / "corpus.npy", rivals_python=str(Path(python).absolute()), stop=threading.Event())
+    python = str(Path(python).absolute())
+    venue = Venue(track=track, corpus=folder / "corpus.npy", rivals_python=python, stop=threading.Event())
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: venue.stop.set())
     write_corpus(venue.corpus)
-    wanted = asked.stage, asked.results, asked.tool or plan.PROGRAMS
-    run_heats(missing_heats(*wanted), venue, asked.jobs, asked.results / f"{asked.stage}.jsonl")
+    wanted = track, asked.stage, results, tools, conditions
+    run_heats(missing_heats(*wanted), venue, asked.jobs, results / f"{asked.stage}.jsonl")
     venue.corpus.unlink()
     if any(folder.iterdir()):
         print(f"the logs of heats that failed or had a crash are in {folder}", file=sys.stderr)

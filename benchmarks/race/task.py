@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sysconfig
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -11,24 +12,43 @@ import torch
 from torch import Tensor, nn
 
 LEARNERS = 4
-WIDTH, HEADS, CONTEXT, BATCH = 64, 4, 32, 4
+HEADS = 4
+CONTEXT = 32
 HELDOUT = 256
 """The number of held-out sequences."""
-LEARNING_RATE, WARMUP_STEPS = 3e-3, 20
+WARMUP_STEPS = 20
 _SKIPPED = {"site-packages", "dist-packages", "test", "tests", "idlelib", "lib2to3", "encodings", "pydoc_data"}
 
 
+@dataclass(frozen=True, kw_only=True)
+class Task:
+    """The sizes in which the race's tracks differ."""
+
+    width: int
+    initial_std: float
+    batch_size: int
+    learning_rate: float
+    scored_rows: int
+    """How many of the held-out sequences the referee reads."""
+
+
+TASKS = {
+    "small": Task(width=64, initial_std=0.1, batch_size=4, learning_rate=3e-3, scored_rows=HELDOUT),
+    "large": Task(width=224, initial_std=0.05, batch_size=2, learning_rate=1e-3, scored_rows=128),
+}
+
+
 class Block(nn.Module):
-    def __init__(self) -> None:
+    def __init__(self, width: int) -> None:
         super().__init__()
-        self.norm = nn.LayerNorm(WIDTH, bias=False)
-        self.qkv = nn.Linear(WIDTH, 3 * WIDTH, bias=False)
-        self.out = nn.Linear(WIDTH, WIDTH, bias=False)
+        self.norm = nn.LayerNorm(width, bias=False)
+        self.qkv = nn.Linear(width, 3 * width, bias=False)
+        self.out = nn.Linear(width, width, bias=False)
         self.mlp = nn.Sequential(
-            nn.LayerNorm(WIDTH, bias=False),
-            nn.Linear(WIDTH, 2 * WIDTH, bias=False),
+            nn.LayerNorm(width, bias=False),
+            nn.Linear(width, 2 * width, bias=False),
             nn.ReLU(),
-            nn.Linear(2 * WIDTH, WIDTH, bias=False),
+            nn.Linear(2 * width, width, bias=False),
         )
 
     def forward(self, hidden: Tensor) -> Tensor:
@@ -41,16 +61,17 @@ class Block(nn.Module):
 class ByteTransformer(nn.Module):
     """A causal transformer over bytes. Its initial weights depend on the seed alone."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, task: Task, seed: int) -> None:
         super().__init__()
-        self.tokens = nn.Embedding(256, WIDTH)
-        self.positions = nn.Embedding(CONTEXT, WIDTH)
-        self.blocks = nn.Sequential(Block(), Block())
-        self.head = nn.Sequential(nn.LayerNorm(WIDTH, bias=False), nn.Linear(WIDTH, 256, bias=False))
+        width = task.width
+        self.tokens = nn.Embedding(256, width)
+        self.positions = nn.Embedding(CONTEXT, width)
+        self.blocks = nn.Sequential(Block(width), Block(width))
+        self.head = nn.Sequential(nn.LayerNorm(width, bias=False), nn.Linear(width, 256, bias=False))
         generator = torch.Generator().manual_seed(seed)
         for parameter in self.parameters():
             if parameter.dim() == 2:
-                nn.init.normal_(parameter, std=0.1, generator=generator)
+                nn.init.normal_(parameter, std=task.initial_std, generator=generator)
 
     def forward(self, rows: Tensor) -> Tensor:
         """Return the mean loss of rows of `CONTEXT + 1` bytes."""
@@ -70,8 +91,8 @@ def load_weights(model: nn.Module, weights: Tensor) -> None:
             parameter.copy_(part.view_as(parameter))
 
 
-def inner_optimizer(parameters: Iterable[Tensor]) -> torch.optim.AdamW:
-    return torch.optim.AdamW(parameters, lr=LEARNING_RATE, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+def inner_optimizer(task: Task, parameters: Iterable[Tensor]) -> torch.optim.AdamW:
+    return torch.optim.AdamW(parameters, lr=task.learning_rate, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
 
 
 def prepare_step(model: nn.Module, optimizer: torch.optim.Optimizer, rows: Tensor, step: int, rate: float) -> None:
@@ -98,9 +119,10 @@ def heldout_rows(corpus: Path) -> Tensor:
     return torch.from_numpy(np.load(corpus, mmap_mode="r")[:HELDOUT].astype(np.int64))
 
 
-def batches(corpus: Path, seed: int, rank: int, skip: int = 0) -> Iterator[Tensor]:
+def batches(task: Task, corpus: Path, seed: int, rank: int, skip: int = 0) -> Iterator[Tensor]:
     """Yield a learner's batches after its first `skip`. No two batches of a seed share a row."""
     rows = np.load(corpus, mmap_mode="r")[HELDOUT:]
     order = np.random.default_rng(seed).permutation(len(rows))[rank::LEARNERS]
-    for start in range(skip * BATCH, len(order) - BATCH + 1, BATCH):
-        yield torch.from_numpy(rows[order[start : start + BATCH]].astype(np.int64))
+    size = task.batch_size
+    for start in range(skip * size, len(order) - size + 1, size):
+        yield torch.from_numpy(rows[order[start : start + size]].astype(np.int64))

@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from benchmarks.race.task import LEARNING_RATE, batches, flatten, prepare_step
+from benchmarks.race.task import TASKS, ByteTransformer, Task, batches, flatten, inner_optimizer, prepare_step
 
 PORT = 7700
 """The coordinator's port. Every race has a network of its own."""
@@ -29,6 +30,7 @@ class Job:
     namespace: str
     address: str
     coordinator: str
+    task_name: str
     seed: int
     step_s: float
     speed: float
@@ -43,6 +45,27 @@ class Job:
     @property
     def folder(self) -> Path:
         return Path(self.race_dir)
+
+    @property
+    def task(self) -> Task:
+        return TASKS[self.task_name]
+
+    def build(self) -> tuple[ByteTransformer, torch.optim.Optimizer]:
+        """Return the initial model and its inner optimizer."""
+        model = ByteTransformer(self.task, self.seed)
+        return model, inner_optimizer(self.task, model.parameters())
+
+    def save(self, **arrays: Any) -> None:
+        """Replace this process's checkpoint."""
+        np.savez(draft := self.folder / f"{self.name}.tmp.npz", **arrays)
+        draft.replace(self.folder / f"{self.name}.npz")
+
+    def saved(self) -> dict[str, Any]:
+        """Return the arrays of this process's checkpoint, if it has one."""
+        if not (path := self.folder / f"{self.name}.npz").exists():
+            return {}
+        with np.load(path) as arrays:
+            return dict(arrays)
 
     @property
     def has_started(self) -> bool:
@@ -85,14 +108,15 @@ class PacedSteps:
         taken = self._log.read_bytes().count(b"\n")
         self.duration_s = job.step_s / job.speed
         self._model = model
-        self._batches = batches(Path(job.corpus), job.seed, job.rank, skip=taken)
+        self._batches = batches(job.task, Path(job.corpus), job.seed, job.rank, skip=taken)
+        self._rate = job.task.learning_rate
         self._count = 0
         self._overslept_s = 0.0
 
     def backward(self, optimizer: torch.optim.Optimizer) -> None:
         """Do everything of a step that precedes `optimizer.step()`."""
         due = time.monotonic() + self.duration_s - self._overslept_s
-        prepare_step(self._model, optimizer, next(self._batches), self._count, LEARNING_RATE)
+        prepare_step(self._model, optimizer, next(self._batches), self._count, self._rate)
         self._count += 1
         time.sleep(max(0.0, due - time.monotonic()))
         late_s = time.monotonic() - due

@@ -1,1 +1,1 @@
-"""One module for each tool in the race, with a function for each role of a `Job`."""
+"""One module for each tool in the race, with a function for each role of a `Job`, and what they share."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import tomllib
 import traceback
 from pathlib import Path
 from typing import Any
@@ -11,11 +12,13 @@ import tomli_w
 import torch
 
 import geo_diloco
-from benchmarks.race.task import BATCH, CONTEXT, ByteTransformer, heldout_rows, inner_optimizer
+from benchmarks.race.task import CONTEXT, TASKS, ByteTransformer, heldout_rows
 from benchmarks.race.worker import PORT, Job, PacedSteps, publish
 from geo_diloco.node import run_standby
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.training.evaluate import Evaluator
+from geo_diloco.training.manifest_text import script_manifest_text
+from geo_diloco.training.recipe import factory_recipe
 
 ELECTORS = 3
 
@@ -26,31 +29,32 @@ load_library()  # like the imports above, this happens once, before the jobs are
 class PublishingTransformer(ByteTransformer):
     """The race's model, which gives the referee the merged weights whenever a server measures them."""
 
-    def __init__(self, seed: int, folder: str, corpus: str) -> None:
-        super().__init__(seed)
-        self._folder, self._rows = Path(folder), heldout_rows(Path(corpus))[:16]
+    def __init__(self, task_name: str = "small", seed: int = 0, folder: str = "", corpus: str = "") -> None:
+        super().__init__(TASKS[task_name], seed)
+        self._folder = Path(folder)
+        self._corpus = Path(corpus)
 
     def heldout_loss(self) -> float:
         is_audit = any(frame.f_code is Evaluator.sample.__code__ for frame, _ in traceback.walk_stack(None))
         if not is_audit:  # an audit tries out one learner's contribution
             publish(self._folder, self.parameters())
         with torch.no_grad():
-            return float(self(self._rows))
+            return float(self(heldout_rows(self._corpus)[:16]))
 
 
 def write_manifest(job: Job) -> Path:
-    """Write what `init --factory` would, with more frequent evaluation and the trial's settings."""
-    arguments = {"seed": job.seed, "folder": job.race_dir, "corpus": job.corpus}
-    tables: dict[str, dict[str, Any]] = {
-        "model": {"factory": "benchmarks.race.tools.ours:PublishingTransformer", "factory_arguments": arguments},
-        "data": {"own": "script", "sequence_length": CONTEXT, "batch_size": BATCH},
-        "inner": {"schedule": "constant"},
-        "sync": {"interval_steps": 24, "num_fragments": 4},
-        "stop": {"minutes": 60.0},
-        "election": {"one_machine": True},  # the emulated hosts have one machine id
-        "evaluation": {"every_seconds": 2.0},
+    """Write what `init --factory` does, with the job's step, more frequent evaluation and the trial's settings."""
+    manifest, _, _ = factory_recipe("benchmarks.race.tools.ours:PublishingTransformer", None)
+    tables = tomllib.loads(script_manifest_text(manifest))
+    arguments = {"task_name": job.task_name, "seed": job.seed, "folder": job.race_dir, "corpus": job.corpus}
+    edits = {
+        "model.factory_arguments": arguments,
+        "data.sequence_length": CONTEXT,
+        "data.batch_size": job.task.batch_size,
+        "election.one_machine": True,  # the emulated hosts have one machine id
+        "evaluation.every_seconds": 2.0,
     }
-    for key, value in job.settings.items():
+    for key, value in (edits | job.settings).items():
         *parents, name = key.split(".")
         table: dict[str, Any] = tables
         for parent in parents:
@@ -81,13 +85,13 @@ def standby(job: Job) -> None:
 
 
 def learner(job: Job) -> None:
-    model = ByteTransformer(job.seed)
-    optimizer, steps = inner_optimizer(model.parameters()), PacedSteps(job, model)
+    model, optimizer = job.build()
+    steps = PacedSteps(job, model)
     with geo_diloco.join(job.shared("invite"), elector=False, **machine_settings(job)) as peer:
         member = peer.learner(model, optimizer, sets_learning_rate=False)
         job.wait_for_start()
         while True:
             steps.backward(optimizer)
             optimizer.step()
-            if member.step(tokens=BATCH * CONTEXT):
+            if member.step(tokens=job.task.batch_size * CONTEXT):
                 break

@@ -1,4 +1,4 @@
-"""Flower's FedAvgM, with rounds of a fixed duration and float16 messages.
+"""Flower's FedAvgM, with rounds of a fixed duration and messages in float16 or 8 bits.
 
 It uses `start_server` and `start_client`, which keep one process and one stream per client. Their successor, the
 SuperNode, polls every three seconds and by default starts a process for each message.
@@ -18,20 +18,32 @@ from flwr.common import FitIns, NDArrays, ndarrays_to_parameters, parameters_to_
 from flwr.server import ServerConfig, start_server
 from flwr.server.strategy import FedAvgM
 
-from benchmarks.race.task import LEARNERS, ByteTransformer, flatten, inner_optimizer, load_weights
+from benchmarks.race.task import LEARNERS, ByteTransformer, flatten, load_weights
+from benchmarks.race.tools import eight_bits
 from benchmarks.race.worker import PORT, Job, PacedSteps, publish
 
 TRANSFERS_S = 20.0
-"""The part of a round's timeout that is meant for its transfers."""
+"""The part of a round's timeout that is meant for its transfers, unless the settings give one."""
 
 
-class HalfPrecisionFedAvgM(FedAvgM):
-    """Sends weights and receives changes in float16, and keeps the global weights in float32."""
+def encode(job: Job, vector: Any) -> Any:
+    if job.settings.get("bits") == 8:
+        return eight_bits.pack(eight_bits.as_rows(torch.as_tensor(vector), job.task.width)).numpy()
+    return np.asarray(vector).astype(np.float16)
+
+
+def decode(array: Any) -> Any:
+    """Undo `encode`. The model's size is a multiple of its width, so there is no padding."""
+    return eight_bits.unpack(torch.tensor(array)).flatten().numpy() if array.dtype == np.int8 else array
+
+
+class CompressingFedAvgM(FedAvgM):
+    """Sends weights and receives changes in fewer bits, and keeps the global weights in float32."""
 
     def __init__(self, job: Job) -> None:
         self._job, self._checkpoint = job, job.folder / "checkpoint.npy"
         self._is_resumed = self._checkpoint.exists()
-        initial = flatten(ByteTransformer(job.seed).parameters()).numpy()
+        initial = flatten(ByteTransformer(job.task, job.seed).parameters()).numpy()
         self._weights = np.load(self._checkpoint) if self._is_resumed else initial
         super().__init__(
             fraction_evaluate=0.0,
@@ -53,12 +65,13 @@ class HalfPrecisionFedAvgM(FedAvgM):
             client_manager.wait_for(LEARNERS)
             self._job.wait_for_start()
         is_known = server_round == 1 and not self._is_resumed  # every client builds the initial weights
-        message = FitIns(ndarrays_to_parameters([] if is_known else [self._weights.astype(np.float16)]), {})
+        message = FitIns(ndarrays_to_parameters([] if is_known else [encode(self._job, self._weights)]), {})
         return [(client, message) for client in list(client_manager.all().values())]
 
     def aggregate_fit(self, server_round: int, results: list[Any], failures: list[Any]) -> Any:
         for _, result in results:
-            result.parameters = ndarrays_to_parameters([self._weights + parameters_to_ndarrays(result.parameters)[0]])
+            change = decode(parameters_to_ndarrays(result.parameters)[0])
+            result.parameters = ndarrays_to_parameters([self._weights + change])
         return super().aggregate_fit(server_round, results, failures)
 
 
@@ -66,23 +79,25 @@ class TimedClient(NumPyClient):
     """Takes as many steps as fit into a round. FedAvgM weights its result by their number."""
 
     def __init__(self, job: Job) -> None:
-        self._model = ByteTransformer(job.seed)
-        self._optimizer, self._steps = inner_optimizer(self._model.parameters()), PacedSteps(job, self._model)
+        self._job = job
+        self._model, self._optimizer = job.build()
+        self._steps = PacedSteps(job, self._model)
         self._count = max(1, int(job.settings["interval_steps"] * job.speed))
 
     def fit(self, parameters: NDArrays, config: dict[str, Any]) -> tuple[NDArrays, int, dict[str, Any]]:
         if parameters:
-            load_weights(self._model, torch.from_numpy(parameters[0]))
+            load_weights(self._model, torch.from_numpy(decode(parameters[0])))
         before = flatten(self._model.parameters())
         for _ in range(self._count):
             self._steps.backward(self._optimizer)
             self._optimizer.step()
-        return [(flatten(self._model.parameters()) - before).half().numpy()], self._count, {}
+        return [encode(self._job, (flatten(self._model.parameters()) - before).numpy())], self._count, {}
 
 
 def coordinator(job: Job) -> None:
-    config = ServerConfig(num_rounds=10**6, round_timeout=job.settings["interval_steps"] * job.step_s + TRANSFERS_S)
-    start_server(server_address=f"{job.address}:{PORT}", config=config, strategy=HalfPrecisionFedAvgM(job))
+    timeout_s = job.settings["interval_steps"] * job.step_s + job.settings.get("transfers_s", TRANSFERS_S)
+    config = ServerConfig(num_rounds=10**6, round_timeout=timeout_s)
+    start_server(server_address=f"{job.address}:{PORT}", config=config, strategy=CompressingFedAvgM(job))
 
 
 def learner(job: Job) -> None:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import signal
 import time
 from typing import Any
 
 import hivemind
+import torch
 from hivemind.compression import Float16Compression, NoCompression, RoleAdaptiveCompression, SizeAdaptiveCompression
 
-from benchmarks.race.task import BATCH, LEARNERS, ByteTransformer, inner_optimizer
+from benchmarks.race.task import LEARNERS, flatten, load_weights
 from benchmarks.race.worker import PORT, Job, PacedSteps, publish
 from geo_diloco.bench.cases.hivemind_codecs import UNIFORM_8BIT, averager_codec
 
 REPORT_S = 2.0
+TIMEOUT_S = 15.0
+CHECKPOINT_STEPS = 20
 
 
 def start_dht(job: Job, port: int, **options: Any) -> Any:
@@ -71,13 +75,13 @@ def overlap_averaging(averager: Any, weight: float) -> None:
     averager.step = step_without_waiting
 
 
-def limit_reports(tracker: Any) -> None:
-    """Report progress to the DHT every `REPORT_S` and at each new epoch. A report per step would fill the thin link."""
+def limit_reports(tracker: Any, every_s: float) -> None:
+    """Report progress to the DHT every few seconds and at each new epoch. A report per step would fill the link."""
     report, reported_at = tracker.should_report_progress.set, -math.inf
 
     def report_sometimes() -> None:
         nonlocal reported_at
-        if time.monotonic() - reported_at >= REPORT_S or tracker.local_progress.samples_accumulated == 0:
+        if time.monotonic() - reported_at >= every_s or tracker.local_progress.samples_accumulated == 0:
             reported_at = time.monotonic()
             report()
 
@@ -96,36 +100,58 @@ def publish_averages(job: Job, averager: Any) -> None:
     averager._apply_averaging_results_ = publish_and_apply
 
 
+def skip_downloads(optimizer: Any) -> None:
+    """Let a peer that is behind take over the others' epoch alone. The next round brings it their weights."""
+
+    def catch_up(**_: Any) -> None:
+        optimizer.state_averager.local_epoch = max(optimizer.local_epoch, optimizer.tracker.global_epoch)
+
+    optimizer.state_averager.load_state_from_peers = catch_up
+
+
 def learner(job: Job) -> None:
-    settings, model = job.settings, ByteTransformer(job.seed)
+    settings = job.settings
+    timeout_s = settings.get("timeout_s", TIMEOUT_S)
+    report_s = settings.get("report_s", REPORT_S)
+    model, inner = job.build()
+    if saved := job.saved():
+        load_weights(model, torch.from_numpy(saved["weights"]))
     steps = PacedSteps(job, model)
     optimizer = hivemind.Optimizer(
         dht=start_dht(job, 0, initial_peers=[job.shared("address")]),
         run_id="race",
-        optimizer=inner_optimizer(model.parameters()),
-        batch_size_per_step=BATCH,
-        target_batch_size=settings["epoch_steps"] * BATCH,
+        optimizer=inner,
+        batch_size_per_step=job.task.batch_size,
+        target_batch_size=settings["epoch_steps"] * job.task.batch_size,
         use_local_updates=True,
         delay_state_averaging=True,
         matchmaking_time=settings["matchmaking_s"],
-        averaging_timeout=15.0,
-        next_chunk_timeout=5.0,
-        load_state_timeout=30.0,
+        averaging_timeout=timeout_s,
+        next_chunk_timeout=timeout_s / 3,
+        load_state_timeout=2 * timeout_s,
         state_averaging_compression=compression(settings["bits"]),
         load_state_compression=RoleAdaptiveCompression(parameter=Float16Compression(), default=NoCompression()),
         averager_opts={"target_group_size": LEARNERS, "request_timeout": settings["matchmaking_s"] / 2},
-        tracker_opts={"default_refresh_period": 1.0, "max_refresh_period": 3.0, "metadata_expiration": 15.0},
+        tracker_opts={
+            "default_refresh_period": report_s / 2,
+            "max_refresh_period": 1.5 * report_s,
+            "metadata_expiration": 15.0,
+        },
         verbose=True,
     )
-    limit_reports(optimizer.tracker)
+    limit_reports(optimizer.tracker, report_s)
     overlap_averaging(optimizer.state_averager, weight=job.speed)
     if settings.get("preschedule"):  # hivemind forms groups ahead of time only once this estimate has a value
         optimizer.delay_before_state_averaging.update(task_size=1, interval=0.01)
     if job.rank == 0:
         publish_averages(job, optimizer.state_averager)
+    if settings.get("checkpoint"):
+        skip_downloads(optimizer)
     if job.has_started:
         optimizer.load_state_from_peers()
     job.wait_for_start()
-    while True:
+    for step in itertools.count(1):
         steps.backward(optimizer.opt)
         optimizer.step()
+        if settings.get("checkpoint") and step % CHECKPOINT_STEPS == 0:
+            job.save(weights=flatten(model.parameters()).numpy())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 from urllib.parse import urlsplit
@@ -10,36 +11,82 @@ from urllib.parse import urlsplit
 import torch
 from torch import Tensor, nn
 from torch.distributed import TCPStore
+from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft import Manager, ProcessGroupGloo
 from torchft.checkpointing import HTTPTransport
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 
-from benchmarks.race.task import LEARNERS, ByteTransformer, inner_optimizer
+from benchmarks.race.task import LEARNERS, ByteTransformer, flatten, load_weights
+from benchmarks.race.tools import eight_bits
 from benchmarks.race.worker import PORT, Job, PacedSteps, publish
 
 TIMEOUT = timedelta(seconds=15)
+THIN_RECOVERY_TIMEOUT = timedelta(seconds=90)
 
 
-class HalfPrecisionManager(Manager):
-    """Averages in float16, because torchft's own quantization needs Triton and a GPU."""
+class ThreadWork:
+    """The part of `torch.distributed.Work` that the manager uses, for a collective that runs on a thread."""
+
+    def __init__(self, running: Future[None]) -> None:
+        self._running = running
+
+    def wait(self) -> None:
+        self._running.result()
+
+    def get_future(self) -> torch.futures.Future[None]:
+        """Return a completed future. The manager asks for it only after `wait`."""
+        self.wait()
+        future: torch.futures.Future[None] = torch.futures.Future()
+        future.set_result(None)
+        return future
+
+
+class EightBitGloo(ProcessGroupGloo):
+    """Sums as `torchft.collectives.allreduce_quantized` does, which needs Triton and a GPU.
+
+    Each replica gets one slice of everybody's rows in an all-to-all, adds them up, and shares the sum in an all-gather.
+    A thread takes the place of the CUDA stream.
+    """
+
+    def __init__(self, timeout: timedelta, width: int) -> None:
+        super().__init__(timeout=timeout)
+        self._width = width
+        self._thread = ThreadPoolExecutor(1)
+
+    def allreduce(self, tensors: list[Tensor], opts: object) -> Any:
+        return ThreadWork(self._thread.submit(self._sum, tensors[0]))
+
+    def _sum(self, vector: Tensor) -> None:
+        replicas = self.size()
+        packed = eight_bits.pack(eight_bits.as_rows(vector, self._width, replicas))
+        slices = torch.empty_like(packed)
+        self.alltoall_base(slices, packed, [], [], AllToAllOptions()).wait()
+        summed = eight_bits.pack(eight_bits.unpack(slices).view(replicas, -1, self._width).sum(0))
+        # Gloo's ring all-gather sends the same bytes, but leaves a thin link idle for longer.
+        self.alltoall_base(packed, summed.repeat(replicas, 1), [], [], AllToAllOptions()).wait()
+        vector.copy_(eight_bits.unpack(packed).flatten()[: len(vector)])
+
+
+class WeightingManager(Manager):
+    """Averages in float16, unless its process group quantizes."""
 
     weight = 1.0
     """The factor for this replica's change, so that slow replicas count less."""
 
     def allreduce(self, tensor: Tensor, should_quantize: bool = False) -> Any:
-        half = (self.weight * tensor).half()
-        work = super().allreduce(half)
-        work.get_future().then(lambda _: tensor.copy_(half))
+        sent = self.weight * tensor if should_quantize else (self.weight * tensor).half()
+        work = super().allreduce(sent)
+        work.get_future().then(lambda _: tensor.copy_(sent))
         return work
 
 
 class AddressedTransport(HTTPTransport):
     """Announces an IP address, because all emulated hosts have the same name."""
 
-    def __init__(self, host: str) -> None:
+    def __init__(self, host: str, timeout: timedelta) -> None:
         self._host = host
-        super().__init__(TIMEOUT, num_chunks=0)
+        super().__init__(timeout, num_chunks=0)
 
     def address(self) -> str:
         url = urlsplit(super().address())
@@ -50,7 +97,7 @@ def coordinator(job: Job) -> None:
     lighthouse = LighthouseServer(
         bind=f"{job.address}:{PORT}",
         # A new lighthouse counts quorums from 1 again, so replicas would not notice that its first one is smaller.
-        min_replicas=LEARNERS if job.has_started else 2,
+        min_replicas=LEARNERS if job.has_started or job.settings.get("checkpoint") else 2,
         join_timeout_ms=10_000,
         quorum_tick_ms=50,
         heartbeat_timeout_ms=1500,
@@ -61,13 +108,16 @@ def coordinator(job: Job) -> None:
 
 
 def start_manager(job: Job, store: TCPStore) -> Manager:
-    return HalfPrecisionManager(
-        pg=ProcessGroupGloo(timeout=timedelta(seconds=job.settings["timeout_s"])),
+    timeout = timedelta(seconds=job.settings["timeout_s"])
+    is_quantized = job.settings.get("bits") == 8
+    recovery_timeout = THIN_RECOVERY_TIMEOUT if is_quantized else TIMEOUT
+    return WeightingManager(
+        pg=EightBitGloo(timeout, job.task.width) if is_quantized else ProcessGroupGloo(timeout=timeout),
         load_state_dict=None,
         state_dict=None,
         min_replica_size=2,
         use_async_quorum=False,
-        timeout=TIMEOUT,
+        timeout=recovery_timeout,
         rank=0,
         world_size=1,
         store_addr=job.address,
@@ -76,7 +126,7 @@ def start_manager(job: Job, store: TCPStore) -> Manager:
         replica_id=job.name,
         hostname=job.address,
         heartbeat_interval=timedelta(milliseconds=250),
-        checkpoint_transport=AddressedTransport(job.address),
+        checkpoint_transport=AddressedTransport(job.address, recovery_timeout),
         init_sync=False,
         quorum_retries=100,
     )
@@ -91,11 +141,16 @@ def split(model: ByteTransformer, count: int) -> list[nn.Module]:
 
 
 def learner(job: Job) -> None:
-    settings, model = job.settings, ByteTransformer(job.seed)
-    optimizer, steps = inner_optimizer(model.parameters()), PacedSteps(job, model)
+    settings = job.settings
+    model, optimizer = job.build()
+    if saved := job.saved():
+        load_weights(model, torch.from_numpy(saved["weights"]))
+    steps = PacedSteps(job, model)
     store = TCPStore(job.address, 0, is_master=True, wait_for_workers=False)
     manager, fragments = start_manager(job, store), split(model, settings["fragments"])
     manager.weight = job.speed
+    if saved:  # the others have waited, so this replica is up to date and needs no download
+        manager.load_state_dict({"step": int(saved["step"]), "batches_committed": 0})
     # A slow replica takes fewer steps between two rounds, so that the others do not wait for it.
     period = max(1, int(settings["interval_steps"] / len(fragments) * job.speed))
     diloco = DiLoCo(
@@ -108,6 +163,7 @@ def learner(job: Job) -> None:
         ],
         sync_every=period * len(fragments),
         use_bucketization=True,
+        should_quantize=settings.get("bits") == 8,
         fragment_sync_delay=min(period - 1, round(settings["delay_steps"] * job.speed)),
         fragment_update_alpha=settings["alpha"],
     )
@@ -124,5 +180,10 @@ def learner(job: Job) -> None:
             version = manager.current_step()
             steps.backward(optimizer)
             optimizer.step()
-            if job.rank == 0 and manager.current_step() != version:
-                publish(job.folder, [merged[each] for each in model.parameters()])
+            if manager.current_step() == version:
+                continue
+            weights = [merged[each] for each in model.parameters()]
+            if job.rank == 0:
+                publish(job.folder, weights)
+            if settings.get("checkpoint"):  # only for settings without an outer momentum
+                job.save(weights=flatten(weights).numpy(), step=manager.current_step())
