@@ -182,7 +182,7 @@ def _shape(namespaces: Namespaces, mbit_per_s: float) -> None:
 
 def _jobs(heat: plan.Heat, venue: Venue, folder: Path, namespaces: Namespaces) -> list[Job]:
     places = [("coordinator", 0), *(("learner", rank) for rank in range(LEARNERS))]
-    places += [("standby", host) for host in plan.STANDBY_HOSTS if heat.tool == plan.OURS]
+    places += [("standby", host) for host in venue.track.standby_hosts if heat.tool == plan.OURS]
     return [
         Job(
             role=role,
@@ -191,6 +191,7 @@ def _jobs(heat: plan.Heat, venue: Venue, folder: Path, namespaces: Namespaces) -
             address=Namespaces.address(host),
             coordinator=Namespaces.address(0),
             task_name=venue.track.task,
+            standbys=len(venue.track.standby_hosts),
             seed=heat.seed,
             step_s=plan.STEP_S,
             speed=plan.CONDITIONS[heat.condition].speeds[host],

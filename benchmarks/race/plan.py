@@ -19,7 +19,6 @@ RESULTS = Path(__file__).parent / "results"
 STEP_S = 0.25
 ROUND_TRIP_MS = 50.0
 RESTART_S = 5.0
-STANDBY_HOSTS = (2, 3)
 TUNING_SEED, FINAL_SEEDS = 0, (1, 2, 3)
 LATE_SHARE_MAX = 0.05
 """A heat in which more of the steps missed their pace was limited by the processor, and does not count."""
@@ -133,6 +132,8 @@ class Track:
     limit_s: float
     conditions: tuple[str, ...]
     trials: Trials
+    standby_hosts: tuple[int, ...] = ()
+    """Where our standbys run. Only a track that kills the coordinator needs any."""
 
 
 TRACKS = {
@@ -155,6 +156,7 @@ TRACKS = {
         limit_s=360.0,
         conditions=tuple(CONDITIONS),
         trials=_MODERATE_TRIALS,
+        standby_hosts=(2, 3),
     ),
 }
 

@@ -31,6 +31,7 @@ class Job:
     address: str
     coordinator: str
     task_name: str
+    standbys: int
     seed: int
     step_s: float
     speed: float

@@ -1,4 +1,4 @@
-"""geo_diloco: a founder, two standbys, and learners with their own model and loop."""
+"""geo_diloco: a founder, the track's standbys, and learners with their own model and loop."""
 
 from __future__ import annotations
 
@@ -19,8 +19,6 @@ from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.training.evaluate import Evaluator
 from geo_diloco.training.manifest_text import script_manifest_text
 from geo_diloco.training.recipe import factory_recipe
-
-ELECTORS = 3
 
 load_library()  # like the imports above, this happens once, before the jobs are forked
 
@@ -74,7 +72,7 @@ def coordinator(job: Job) -> None:
     source = job.folder / job.name if job.has_started else write_manifest(job)
     with geo_diloco.found(source, **machine_settings(job)) as founder:
         job.share("invite", founder.invite)
-        while not job.has_started and len(founder.status()["election"]["electors"]) < ELECTORS:
+        while not job.has_started and len(founder.status()["election"]["electors"]) <= job.standbys:
             time.sleep(0.5)
         job.wait_for_start()
         founder.wait_finished()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
@@ -11,7 +12,6 @@ from urllib.parse import urlsplit
 import torch
 from torch import Tensor, nn
 from torch.distributed import TCPStore
-from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft import Manager, ProcessGroupGloo
 from torchft.checkpointing import HTTPTransport
 from torchft.coordination import LighthouseServer
@@ -61,11 +61,20 @@ class EightBitGloo(ProcessGroupGloo):
         replicas = self.size()
         packed = eight_bits.pack(eight_bits.as_rows(vector, self._width, replicas))
         slices = torch.empty_like(packed)
-        self.alltoall_base(slices, packed, [], [], AllToAllOptions()).wait()
+        self._exchange(packed.chunk(replicas), slices.chunk(replicas))
         summed = eight_bits.pack(eight_bits.unpack(slices).view(replicas, -1, self._width).sum(0))
-        # Gloo's ring all-gather sends the same bytes, but leaves a thin link idle for longer.
-        self.alltoall_base(packed, summed.repeat(replicas, 1), [], [], AllToAllOptions()).wait()
+        self._exchange([summed] * replicas, packed.chunk(replicas))
         vector.copy_(eight_bits.unpack(packed).flatten()[: len(vector)])
+
+    def _exchange(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
+        """Do an all-to-all with one peer at a time. Gloo's own collectives lose more packets on a thin link."""
+        own = self.parent.rank()
+        received[own].copy_(sent[own])
+        for shift in range(1, len(sent)):
+            source = (own - shift) % len(sent)
+            target = (own + shift) % len(sent)
+            for work in (self.recv([received[source]], source, shift), self.send([sent[target]], target, shift)):
+                work.wait()
 
 
 class WeightingManager(Manager):
