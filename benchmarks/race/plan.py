@@ -96,10 +96,19 @@ _MODERATE_TRIALS: Trials = {
 _THIN_HIVEMIND = {"epoch_steps": 480, "matchmaking_s": 4.0, "bits": 8, "timeout_s": 60, "report_s": 4.0}
 _THIN_TORCHFT = _TORCHFT | {"interval_steps": 108, "fragments": 6, "delay_steps": 17, "bits": 8, "timeout_s": 20}
 _THIN_FLOWER = _FLOWER | {"interval_steps": 240, "bits": 8, "transfers_s": 120}
+_QUARTER = {
+    "codec.up.name": "sparse",
+    "codec.down.name": "sparse",
+    "codec.down.density": 0.25,
+    "codec.up.density": 0.25,
+    "codec.up_choices": [],
+    "outer.eta": 0.5,
+}
 _THIN_TRIALS: Trials = {
     OURS: [
+        ("steady", {"adaptive": {}, "sync.interval_steps": 108}),
+        ("steady", {"adaptive": {}, "sync.interval_steps": 36} | _QUARTER),
         ("steady", {}),
-        ("steady", {"codec.up.name": "sparse", "codec.down.name": "sparse"}),
         ("unequal", {}),
     ],
     "hivemind": [
@@ -172,10 +181,19 @@ class Heat:
     target: float
     limit_s: float
 
+    def attempts(self, records: Iterable[Record]) -> list[Record]:
+        """Return the records of this heat. The time limit does not matter to one that reached the target."""
+        names = [each.name for each in fields(self) if each.name != "limit_s"]
+        own = (each for each in records if all(each[name] == getattr(self, name) for name in names))
+        return [each for each in own if each["limit_s"] == self.limit_s or seconds_of(each) <= self.limit_s]
+
     def result(self, records: Iterable[Record]) -> Record | None:
         """Return the first record of this heat that counts."""
-        own = (each for each in records if all(each[key.name] == getattr(self, key.name) for key in fields(self)))
-        return next((each for each in own if each["late_share"] <= LATE_SHARE_MAX), None)
+        return next((each for each in self.attempts(records) if each["late_share"] <= LATE_SHARE_MAX), None)
+
+    def trial_result(self, records: Sequence[Record]) -> Record | None:
+        """Return the result, or else an attempt with late steps. Those can only have made its settings look worse."""
+        return self.result(records) or next(iter(self.attempts(records)), None)
 
 
 def read_records(folder: Path) -> list[Record]:
@@ -206,7 +224,7 @@ def trial_heats(track: Track) -> list[Heat]:
 def best_settings(track: Track, tool: str, condition: str, records: list[Record]) -> dict[str, Any] | None:
     """Return the settings of the tool's fastest trial for a condition, or None while a trial is missing."""
     wanted = tool, CONDITIONS[condition].tuned_in
-    results = [heat.result(records) for heat in trial_heats(track) if (heat.tool, heat.condition) == wanted]
+    results = [heat.trial_result(records) for heat in trial_heats(track) if (heat.tool, heat.condition) == wanted]
     if not results or None in results:
         return None
     return dict(min(filter(None, results), key=lambda each: (seconds_of(each), best_loss(each)))["settings"])

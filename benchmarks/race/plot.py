@@ -8,11 +8,10 @@ from collections.abc import Iterator, Mapping
 from benchmarks.race import plan
 from benchmarks.race.plan import Record, seconds_of
 
-_LEFT, _TOP, _WIDTH, _HEIGHT, _GAP = 62, 44, 246, 230, 22
-_LOSS_MIN, _LOSS_MAX = 2.3, 2.8
-_TENTHS = range(23, 29)
+_LEFT, _TOP, _WIDTH, _HEIGHT, _GAP = 62, 44, 782, 230, 22
+_LOSS_RANGE = 0.5
 _HEAD = """<svg xmlns="http://www.w3.org/2000/svg" width="860" height="330" viewBox="0 0 860 330" role="img">
-<title>Held-out loss over time for four tools in three conditions</title>
+<title>Held-out loss over time for each tool and condition</title>
 <style>
 svg { --page: #ffffff; --text: #1f2328; --muted: #59636e; --grid: #e1e5ea;
   --c0: #0a5cc2; --c1: #b85c00; --c2: #1a7338; --c3: #a8399b; }
@@ -38,42 +37,51 @@ circle, .name { fill: currentColor; }
 <rect class="page" width="860" height="330" rx="8"/>"""
 
 
-def _y(loss: float) -> float:
-    return round(_HEIGHT * (_LOSS_MAX - min(loss, 10.0)) / (_LOSS_MAX - _LOSS_MIN), 1)
+def _tenths(target: float) -> range:
+    """Return the losses of the grid's lines, in tenths."""
+    lowest = math.floor(10 * target - 0.5)
+    return range(lowest, lowest + round(10 * _LOSS_RANGE) + 1)
 
 
-def _panel(title: str, records: Mapping[str, Record]) -> Iterator[str]:
+def _y(loss: float, target: float) -> float:
+    return round(_HEIGHT * (_tenths(target)[-1] / 10 - min(loss, 10.0)) / _LOSS_RANGE, 1)
+
+
+def _panel(title: str, records: Mapping[str, Record], target: float, width: int) -> Iterator[str]:
     """Yield the elements of one condition, with the origin at the top left of its axes."""
-    span_s = 50 * math.ceil(max((each["duration_s"] for each in records.values()), default=plan.LIMIT_S) / 50)
-    scale = _WIDTH / span_s
-    yield f'<text class="title" x="{_WIDTH / 2}" y="-16">{title}</text>'
-    for tenths in _TENTHS:
-        yield f'<path class="grid" d="M0 {_y(tenths / 10)}h{_WIDTH}"/>'
+    span_s = 50 * math.ceil(max(each["duration_s"] for each in records.values()) / 50)
+    scale = width / span_s
+    yield f'<text class="title" x="{width / 2}" y="-16">{title}</text>'
+    for tenths in _tenths(target):
+        yield f'<path class="grid" d="M0 {_y(tenths / 10, target)}h{width}"/>'
     for seconds in range(0, span_s, 50 if span_s <= 300 else 100):
         yield f'<text x="{seconds * scale:.1f}" y="{_HEIGHT + 18}">{seconds}</text>'
-    yield f'<path class="target" d="M0 {_y(plan.TARGET)}h{_WIDTH}"/>'
-    yield f'<text x="22" y="{_y(plan.TARGET) - 5}">target</text>'
+    yield f'<path class="target" d="M0 {_y(target, target)}h{width}"/>'
+    yield f'<text x="22" y="{_y(target, target) - 5}">target</text>'
     ranking = sorted(records, key=lambda tool: seconds_of(records[tool]))
     for tool in reversed(records):
         curve, seconds = records[tool]["curve"], seconds_of(records[tool])
-        points = " ".join(f"{time * scale:.1f},{_y(loss)}" for time, loss in curve if time <= seconds)
+        points = " ".join(f"{time * scale:.1f},{_y(loss, target)}" for time, loss in curve if time <= seconds)
         yield f'<g class="tool{list(plan.PROGRAMS).index(tool)}">'
-        yield f'<svg width="{_WIDTH}" height="{_HEIGHT}"><polyline points="{points}"/></svg>'
+        yield f'<svg width="{width}" height="{_HEIGHT}"><polyline points="{points}"/></svg>'
         if math.isfinite(seconds):
-            yield f'<circle cx="{seconds * scale:.1f}" cy="{_y(dict(curve)[seconds])}" r="3.5"/>'
+            yield f'<circle cx="{seconds * scale:.1f}" cy="{_y(dict(curve)[seconds], target)}" r="3.5"/>'
         label = f"{tool} {seconds:.0f} s" if math.isfinite(seconds) else f"{tool} not reached"
-        yield f'<text class="name end" x="{_WIDTH}" y="{18 + 17 * ranking.index(tool)}">{label}</text></g>'
+        yield f'<text class="name end" x="{width}" y="{18 + 17 * ranking.index(tool)}">{label}</text></g>'
 
 
-def draw(records: Mapping[tuple[str, str], Record]) -> str:
+def draw(records: Mapping[tuple[str, str], Record], target: float) -> str:
     """Return the plot of one record for each condition and tool."""
     parts = [_HEAD]
-    for tenths in _TENTHS:
-        parts.append(f'<text class="end" x="{_LEFT - 8}" y="{_TOP + _y(tenths / 10) + 4}">{tenths / 10}</text>')
+    names = [name for name in plan.CONDITIONS if any(key == name for key, _ in records)]
+    width = (_WIDTH + _GAP) // max(1, len(names)) - _GAP
+    for tenths in _tenths(target):
+        parts.append(f'<text class="end" x="{_LEFT - 8}" y="{_TOP + _y(tenths / 10, target) + 4}">{tenths / 10}</text>')
     parts.append(f'<text transform="translate(20 {_TOP + _HEIGHT / 2}) rotate(-90)">Held-out loss</text>')
-    parts.append(f'<text x="{_LEFT + 1.5 * _WIDTH + _GAP}" y="{_TOP + _HEIGHT + 42}">Seconds</text>')
-    for number, (name, condition) in enumerate(plan.CONDITIONS.items()):
-        parts.append(f'<g transform="translate({_LEFT + number * (_WIDTH + _GAP)} {_TOP})">')
-        parts += _panel(condition.title, {tool: each for (key, tool), each in records.items() if key == name})
+    parts.append(f'<text x="{_LEFT + _WIDTH / 2}" y="{_TOP + _HEIGHT + 42}">Seconds</text>')
+    for number, name in enumerate(names):
+        parts.append(f'<g transform="translate({_LEFT + number * (width + _GAP)} {_TOP})">')
+        shown = {tool: each for (key, tool), each in records.items() if key == name}
+        parts += _panel(plan.CONDITIONS[name].title, shown, target, width)
         parts.append("</g>")
     return "\n".join([*parts, "</svg>\n"])

@@ -1,7 +1,8 @@
-"""Rewrite the tables in docs/reference/race.md and the plot docs/images/race.svg from the stored results."""
+"""Rewrite the tables in docs/reference/race.md and its plots in docs/images from the stored results."""
 
 from __future__ import annotations
 
+import json
 import math
 import re
 import statistics
@@ -11,8 +12,10 @@ from pathlib import Path
 from benchmarks.race import plan
 from benchmarks.race.plan import Record, best_loss, seconds_of
 from benchmarks.race.plot import draw
+from benchmarks.race.referee import time_to_target
 
 _DOCS = Path(__file__).resolve().parents[2] / "docs"
+_PLOTS = {"thin": "race-thin.svg", "moderate": "race.svg"}
 Finals = dict[tuple[str, str], list[Record]]
 """The finals that count, by condition and tool, in the order of their seeds."""
 
@@ -22,9 +25,9 @@ def describe(record: Record) -> str:
     return f"{seconds:.0f} s" if math.isfinite(seconds) else f"not reached (best loss {best_loss(record):.3f})"
 
 
-def finals_of(records: list[Record]) -> Finals:
+def finals_of(track: plan.Track, records: list[Record]) -> Finals:
     finals: Finals = {}
-    for heat in plan.final_heats(records):
+    for heat in plan.final_heats(track, records):
         if (record := heat.result(records)) is not None:
             finals.setdefault((heat.condition, heat.tool), []).append(record)
     return finals
@@ -34,10 +37,10 @@ def _median(records: Sequence[Record]) -> float:
     return statistics.median(map(seconds_of, records))
 
 
-def _ratio(ours_s: float, theirs_s: float) -> str:
+def _ratio(ours_s: float, theirs_s: float, limit_s: float) -> str:
     if not math.isfinite(ours_s):
         return "not reached"
-    return f"{ours_s / theirs_s:.2f}" if math.isfinite(theirs_s) else f"below {ours_s / plan.LIMIT_S:.2f}"
+    return f"{ours_s / theirs_s:.2f}" if math.isfinite(theirs_s) else f"below {ours_s / limit_s:.2f}"
 
 
 def _table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -56,22 +59,35 @@ def finals_table(finals: Finals) -> str:
                 tool,
                 f"**{median:.0f} s**" if math.isfinite(median) else "not reached",
                 ", ".join(map(describe, records)),
-                _ratio(_median(ours), median) if ours and tool != plan.OURS else "",
+                _ratio(_median(ours), median, records[0]["limit_s"]) if ours and tool != plan.OURS else "",
                 f"{sum(sum(each['steps']) for each in records) / possible:.0%}",
             ]
         )
     return _table(["Condition", "Tool", "Median", "Seeds", "Our time over theirs", "Steps taken"], rows)
 
 
-def trials_table(records: list[Record]) -> str:
+def trials_table(track: plan.Track, records: list[Record]) -> str:
     rows = []
-    for heat in sorted(plan.trial_heats(), key=lambda each: list(plan.PROGRAMS).index(each.tool)):
-        if (record := heat.result(records)) is not None:
-            settings = ", ".join(f"`{key}={value}`" for key, value in heat.settings.items()) or "Defaults"
-            is_best = heat.settings == plan.best_settings(heat.tool, heat.condition, records)
+    for heat in sorted(plan.trial_heats(track), key=lambda each: list(plan.PROGRAMS).index(each.tool)):
+        settings = ", ".join(f"`{key}={value}`" for key, value in heat.settings.items()) or "Defaults"
+        time = "no result"
+        if (record := heat.trial_result(records)) is not None:
+            is_best = heat.settings == plan.final_settings(track, heat.tool, heat.condition, records)
             time = f"**{describe(record)}**" if is_best else describe(record)
-            rows.append([heat.tool, plan.CONDITIONS[heat.condition].title, settings, time])
+            time += f", with {record['late_share']:.0%} late steps" if heat.result(records) is None else ""
+        rows.append([heat.tool, plan.CONDITIONS[heat.condition].title, settings, time])
     return _table(["Tool", "Condition", "Settings", "Time"], rows)
+
+
+def limits_table(track: plan.Track, references: list[Record]) -> str:
+    """Return the times of the reference runs that went on until they held the target."""
+    rows = []
+    held = [each for each in references if not each["steps"]]
+    for each in sorted(held, key=lambda each: (each["condition"], each["seed"])):
+        curve = [(steps * plan.STEP_S, loss) for steps, loss in each["curve"]]
+        if (seconds := time_to_target(curve, track.target)) is not None:
+            rows.append([plan.CONDITIONS[each["condition"]].title, str(each["seed"]), f"{seconds:.0f} s"])
+    return _table(["Condition", "Seed", "Free averaging"], rows)
 
 
 def rewrite(page: str, tables: dict[str, str]) -> str:
@@ -80,18 +96,32 @@ def rewrite(page: str, tables: dict[str, str]) -> str:
     return marked.sub(lambda found: f"<!-- {found[1]} -->\n\n{tables[found[1]]}\n\n<!-- end -->", page)
 
 
-def render(page: str, records: list[Record]) -> tuple[str, str]:
-    """Return the page with current tables, and the plot of each tool's median seed."""
-    finals = finals_of(records)
+def render(page: str, name: str, records: list[Record], references: list[Record]) -> tuple[str, str]:
+    """Return the page with a track's current tables, and the plot of each tool's median seed, if it has finals."""
+    track = plan.TRACKS[name]
+    finals = finals_of(track, records)
     middle = {key: sorted(each, key=seconds_of)[len(each) // 2] for key, each in finals.items()}
-    return rewrite(page, {"finals": finals_table(finals), "trials": trials_table(records)}), draw(middle)
+    tables = {f"{name} finals": finals_table(finals), f"{name} trials": trials_table(track, records)}
+    tables[f"{name} limits"] = limits_table(track, references)
+    return rewrite(page, tables), draw(middle, track.target) if middle else ""
+
+
+def rendered_files() -> dict[Path, str]:
+    """Return the text that the page and each plot should have."""
+    path = _DOCS / "reference" / "race.md"
+    files = {path: path.read_text("utf-8")}
+    for name in plan.TRACKS:
+        folder = plan.RESULTS / name
+        references = [json.loads(line) for line in (folder / "reference.jsonl").read_text("utf-8").splitlines()]
+        files[path], plot = render(files[path], name, plan.read_records(folder), references)
+        if plot:
+            files[_DOCS / "images" / _PLOTS[name]] = plot
+    return files
 
 
 def main() -> None:
-    path = _DOCS / "reference" / "race.md"
-    page, plot = render(path.read_text("utf-8"), plan.read_records(plan.RESULTS))
-    path.write_text(page, "utf-8")
-    (_DOCS / "images" / "race.svg").write_text(plot, "utf-8")
+    for path, text in rendered_files().items():
+        path.write_text(text, "utf-8")
 
 
 if __name__ == "__main__":

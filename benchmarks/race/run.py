@@ -70,7 +70,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"--rivals {asked.rivals}: no such program; docs/reference/race.md describes the set-up")
     if reason := why_no_namespaces():
         parser.error(reason)
-    if asked.stage == "finals" and missing_heats(track, "trials", results, set(tools) - {plan.OURS}, conditions):
+    records = plan.read_records(results)
+    chosen = [plan.final_settings(track, tool, condition, records) for tool in tools for condition in conditions]
+    if asked.stage == "finals" and None in chosen:
         parser.error("the rivals' finals take their settings from the trials, so run the stage `trials` first")
     torch.set_num_threads(1)
     results.mkdir(parents=True, exist_ok=True)

@@ -20,6 +20,8 @@ from geo_diloco.training.evaluate import Evaluator
 from geo_diloco.training.manifest_text import script_manifest_text
 from geo_diloco.training.recipe import factory_recipe
 
+EVALUATE_EVERY_S = {"small": 2.0, "large": 4.0}
+
 load_library()  # like the imports above, this happens once, before the jobs are forked
 
 
@@ -50,7 +52,7 @@ def write_manifest(job: Job) -> Path:
         "data.sequence_length": CONTEXT,
         "data.batch_size": job.task.batch_size,
         "election.one_machine": True,  # the emulated hosts have one machine id
-        "evaluation.every_seconds": 2.0,
+        "evaluation.every_seconds": EVALUATE_EVERY_S[job.task_name],
     }
     for key, value in (edits | job.settings).items():
         *parents, name = key.split(".")

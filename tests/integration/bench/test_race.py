@@ -19,8 +19,8 @@ def test_a_heat_reaches_an_easy_target_although_its_coordinator_is_killed(tmp_pa
     early = plan.Condition(title="", tuned_in="steady", victim="coordinator-0", kills_s=(2,))
     monkeypatch.setitem(plan.CONDITIONS, "early", early)
     write_corpus(corpus := tmp_path / "corpus.npy")
-    heat = plan.Heat(tool=plan.OURS, condition="early", seed=0, settings={}, target=3.3)
-    venue = Venue(corpus=corpus, rivals_python=sys.executable, stop=threading.Event())
+    heat = plan.Heat(tool=plan.OURS, condition="early", seed=0, settings={}, target=3.3, limit_s=360.0)
+    venue = Venue(track=plan.TRACKS["moderate"], corpus=corpus, rivals_python=sys.executable, stop=threading.Event())
 
     record = run_heat(heat, venue, tmp_path / "heat")
 
