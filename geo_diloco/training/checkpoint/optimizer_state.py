@@ -73,7 +73,8 @@ class OptimizerState:
             return f"the state of {type(optimizer).__name__} fits only {len(reader.ranks)} ranks, so it starts anew"
         state = self._read_flat(reader)
         if state:
-            optimizer.load_state_dict({"state": state, "param_groups": optimizer.state_dict()["param_groups"]})
+            cast = {number: _cast_like(self._parameters[number][1], values) for number, values in state.items()}
+            optimizer.load_state_dict({"state": cast, "param_groups": optimizer.state_dict()["param_groups"]})
         # Set the rest directly: load_state_dict casts tensors to the parameter's dtype and mangles strings.
         for number, values in state.items():
             name, parameter = self._parameters[number]
@@ -101,6 +102,12 @@ class OptimizerState:
             if values:
                 state[number] = values
         return state
+
+
+def _cast_like(parameter: Tensor, values: dict[str, Any]) -> dict[str, Any]:
+    """Cast a parameter's state as `load_state_dict` would. From torch 2.16 on, it warns if it has to."""
+    tensors = {key: value for key, value in values.items() if isinstance(value, Tensor) and key != "step"}
+    return values | {key: value.to(parameter.dtype) for key, value in tensors.items()}
 
 
 def _follows_weight(key: str, value: object, weight: Tensor) -> bool:
