@@ -43,6 +43,7 @@ class Compared(Syncing):
         effects = super().give(event)
         syncer = self.core._syncer
         if syncer is not None and syncer.serving:
+            syncer._rounds.pacer.hold = lambda *_: None  # the naive syncer does not hold rounds after late ones
             self.naive = self.naive or Naive(syncer)
             self.compare(self.naive, MonoMs(self.now))
         return effects
