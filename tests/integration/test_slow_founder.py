@@ -12,6 +12,7 @@ import geo_diloco
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.errors import ModelError
 from geo_diloco.node import amend, export, list_snapshots
+from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import evaluation
 from geo_diloco.training.evaluate import heldout_loss
 from geo_diloco.training.loop import train
@@ -102,6 +103,16 @@ def test_a_run_that_ends_before_the_founder_knows_its_speed_has_a_final_loss(tmp
         batches = learn(founder, tmp_path / "learner")
         assert founder.wait_finished(LIMIT_S)
     checked_export(tmp_path / "founder", batches)
+
+
+@pytest.mark.usefixtures("slow_founder")
+def test_a_standbys_export_names_the_learner_that_measured(tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluation, "is_slow_on_cpu", lambda *_: True)
+    config = geo_diloco.PeerConfig(run_dir=tmp_path / "standby", port=0, announce="127.0.0.1", port_mapping=False)
+    with found(tmp_path, 8) as founder, Standby(geo_diloco.Invite.parse(founder.invite), config) as standby:
+        batches = learn(founder, tmp_path / "learner")
+        wait_until(lambda: standby.status()["finished"], "the end")
+    checked_export(tmp_path / "standby", batches)
 
 
 @pytest.mark.ci
