@@ -183,6 +183,11 @@ class Namespaces:
         """Return the longest delay of a packet, since the last call, because the switch had no CPU."""
         return float(self._ask(do="late"))
 
+    def traffic(self, host: int) -> tuple[list[int], list[int]]:
+        """Return the bytes that a host's limited link has carried and dropped since `shape`, each as [out, in]."""
+        carried, dropped = json.loads(self._ask(do="traffic", host=host))
+        return carried, dropped
+
     def _order(self, **order: object) -> None:
         """Send a command to the switch, and wait until it has taken effect."""
         answer = self._ask(**order)

@@ -39,6 +39,10 @@ class Line:
     loss: float = 0.0
     free_at: list[float] = field(default_factory=lambda: [0.0, 0.0])
     """When the last packet is out: up, down."""
+    carried: list[int] = field(default_factory=lambda: [0, 0])
+    """The bytes that a limited link has accepted: up, down."""
+    dropped: list[int] = field(default_factory=lambda: [0, 0])
+    """The bytes that found the queue full: up, down."""
 
     def served_at(self, now: float, size: int, direction: int) -> float | None:
         """Queue a packet, and return when it leaves the link, or None if the queue is full."""
@@ -46,7 +50,9 @@ class Line:
             return now
         begins = max(now, self.free_at[direction])
         if begins - now > QUEUE_S:
+            self.dropped[direction] += size
             return None
+        self.carried[direction] += size
         self.free_at[direction] = begins + size / self.bytes_per_s
         return self.free_at[direction]
 
@@ -69,6 +75,9 @@ class Switch:
         if order["do"] == "late":
             late_s, self._late_s = self._late_s, 0.0
             return repr(late_s)
+        if order["do"] == "traffic":
+            line = self._lines[order["host"]]
+            return json.dumps([line.carried, line.dropped])
         if order["do"] == "cut":
             self._cut |= {(a, b) for a, b in order["pairs"]}
         elif order["do"] == "heal":
@@ -120,7 +129,7 @@ class Switch:
             arrives = at if queued else self._lines[to].served_at(at, len(packet), 1)
             if arrives is None:
                 continue
-            if arrives > now:
+            if arrives > at:  # even if that is past, because an earlier packet may still be queued
                 self._later(arrives, sender, to, packet, queued=True)
             else:
                 self._write(to, packet)
