@@ -122,8 +122,8 @@ class StarRig:
             machine_busy_s=machine_busy_s(),
         )
 
-    def end(self) -> None:
-        """Stop the learners, then the mirrors, then the syncer."""
+    def end(self, limit_s: float = _LEAVE_S) -> None:
+        """Stop the learners, then the mirrors, then the syncer. Each group is killed after `limit_s`."""
         groups = [list(self._learners()), [name for name in self._running if name.startswith("mirror-")], [SYNCER]]
         for names in groups:
-            self._children.end([self._running[name] for name in names], SIGTERM, limit_s=_LEAVE_S)
+            self._children.end([self._running[name] for name in names], SIGTERM, limit_s=limit_s)
