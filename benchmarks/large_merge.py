@@ -1,12 +1,15 @@
 """Measure a syncer whose state does not fit in its memory, and project the cost of larger runs. Linux only.
 
-    python -m benchmarks.large_merge [--parameters 1e9] [--learners 16] [--memory 6GB] [--sweeps 1]
+    python -m benchmarks.large_merge [--parameters 1e9] [--learners 16] [--memory 6GB] [--checkout OTHER]
 
 A real founder starts with `--max-memory`. Once it serves, RLIMIT_DATA enforces that limit on its private memory, and
 its scratch files are dropped from the page cache every second, so that it reads them from the disk as it would on a
 small machine. Learners without models, as in `geo-diloco bench syncer`, upload frames that were encoded in advance and
-download every update. Every round waits for all of them. Defences are off, because the deltas are noise. The first
-sweep is not measured, and no periodic snapshot falls into the second.
+download every update. They share the machine's cores, but do not sync their downloads to its disk. Every round waits
+for all of them. Defences are off, because the deltas are noise.
+
+The measurement begins once the first rounds that were open together are committed. It covers one commit of each
+fragment, or fewer if `--seconds` pass first. No periodic snapshot falls into it.
 """
 
 from __future__ import annotations
@@ -14,27 +17,35 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import random
 import resource
 import shutil
+import struct
+import sys
 import tempfile
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from itertools import accumulate
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 import torch
 
+import geo_diloco
 from geo_diloco.bench.cases import crowd_learners
 from geo_diloco.bench.harness.runs import long_demo, start_founder
-from geo_diloco.bench.harness.usage import cpu_s
+from geo_diloco.bench.harness.usage import cpu_s, machine_busy_s
 from geo_diloco.config.quantities import num_bytes
 from geo_diloco.demo.processes import Children
 from geo_diloco.manifest import EvalSpec, RunManifest
 from geo_diloco.node.host.resources import COMPILER_BYTES, LIBRARY_BYTES, mapped_bytes
 from geo_diloco.numerics.codecs.fragment import encode_fragment
+from geo_diloco.numerics.codecs.frame import inspect
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.effects import Merge, MergeInput, TakeSample
 from geo_diloco.protocol.events import DeltaEncoded, SampleTaken
@@ -47,6 +58,10 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.urls import url_from_address
 
 FRAGMENTS, STEP_S, READY_S = 24, 0.1, 1800.0
+STALL_S = 600.0
+"""The longest wait for a commit before the measurement begins."""
+SHUFFLED_PARTS_MIN = 26
+"""A frame with fewer parts has too few orders to give each learner its own."""
 PROJECTED = ((1e9, 50), (8e9, 6), (70e9, 16))
 Frames = list[tuple[BlobRef, float]]
 """A learner's blob and its norm, for each fragment."""
@@ -71,18 +86,31 @@ def manifest_for(parameters: float, learners: int) -> RunManifest:
     )
 
 
+def shuffled(frame: bytes, seed: int) -> bytes:
+    """Return an int4 frame with its whole chunks in another order, which takes far less time than encoding one."""
+    sizes = inspect(frame).part_bytes
+    offsets = list(accumulate(sizes, initial=len(frame) - sum(sizes)))
+    chunks = list(range(0, len(sizes) - 2, 2))  # each has two parts, and the last one may be short
+    random.Random(seed).shuffle(chunks)
+    parts = [part for first in (*chunks, len(sizes) - 2) for part in (first, first + 1)]
+    header = frame[: offsets[0] - 4 * len(sizes)]
+    table = struct.pack(f"<{len(sizes)}I", *(sizes[part] for part in parts))
+    return b"".join([header, table, *(memoryview(frame)[offsets[part] : offsets[part + 1]] for part in parts)])
+
+
 def encode_frames(manifest: RunManifest, layout: Layout, folder: Path, learners: int) -> list[Frames]:
     """Fill each learner's store with a different frame for each fragment."""
     noise = torch.randn(max(layout.num_elements) + learners) * crowd_learners.NOISE
-    found = []
-    for number in range(learners):
-        store, deltas = BlobStore(folder / str(number)), (noise[number : number + n] for n in layout.num_elements)
-        found.append(
-            [
-                (store.put(encode_fragment(delta, manifest.codec_up, layout, p)), float(delta.norm()))
-                for p, delta in enumerate(deltas)
-            ]
-        )
+    stores = [BlobStore(folder / str(number)) for number in range(learners)]
+    found: list[Frames] = [[] for _ in stores]
+    for fragment, size in enumerate(layout.num_elements):
+        frame = b""
+        for number, store in enumerate(stores):
+            if not frame or len(inspect(frame).part_bytes) < SHUFFLED_PARTS_MIN:
+                delta = noise[number : number + size]
+                frame = encode_fragment(delta, manifest.codec_up, layout, fragment)
+                norm = float(delta.norm())
+            found[number].append((store.put(shuffled(frame, number)), norm))
     return found
 
 
@@ -108,6 +136,7 @@ class ReplayingLearner(crowd_learners.CrowdLearner):
         super().__init__(crowd, number)
         self._frames, delete, kept = frames, self._store.delete, {blob for blob, _ in frames}
         self._store.delete = lambda blob: None if blob in kept else delete(blob)
+        self._store.append_piece = partial(self._store.append_piece, syncs=False)
 
     def _carry_out(self, order) -> None:
         if not isinstance(order, TakeSample):
@@ -157,24 +186,82 @@ class MemoryWatch:
                         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-async def replay(info: dict, folder: Path, frames: list[Frames], sweeps: int, pid: int, check: Callable[[], None]):
-    """Run the learners, and return the seconds, processor seconds, bytes read and bytes written of one sweep."""
+class Reading(NamedTuple):
+    """The counters of the run, of its processes and of the machine, or their increase."""
+
+    commits: int
+    seconds: float
+    syncer_s: float
+    learners_s: float
+    read_bytes: int
+    written_bytes: int
+    busy_s: float
+    idle_s: float
+    io_wait_s: float
+
+
+def read_counters(commits: int, pid: int) -> Reading:
+    disk = psutil.Process(pid).io_counters()
+    machine = psutil.cpu_times()
+    return Reading(
+        commits=commits,
+        seconds=time.monotonic(),
+        syncer_s=cpu_s(pid),
+        learners_s=time.process_time(),
+        read_bytes=disk.read_bytes,
+        written_bytes=disk.write_bytes,
+        busy_s=machine_busy_s(),
+        idle_s=machine.idle,
+        io_wait_s=machine.iowait,
+    )
+
+
+async def replay(
+    info: dict, folder: Path, frames: list[Frames], args: argparse.Namespace, pid: int, check: Callable[[], None]
+) -> Reading:
+    """Run the learners, and return the increase of the counters during the measurement."""
     async with make_session() as session:
         crowd = await crowd_learners._fetch_run(session, url_from_address(info["http"]), info["run"], folder, STEP_S)
         learners = [ReplayingLearner(crowd, number, each) for number, each in enumerate(frames)]
         tasks = [asyncio.create_task(job) for each in learners for job in (each.run(), each.driver.wait_closed())]
-        readings = []
-        for commits in (FRAGMENTS, FRAGMENTS * (1 + sweeps)):
-            while learners[0].driver.core.ledger.num_commits < commits:
+        began = time.monotonic()
+
+        async def read_at(commits: int, limit_s: float) -> Reading:
+            deadline = time.monotonic() + limit_s
+            shown = learners[0].driver.core.ledger.num_commits
+            while shown < commits and time.monotonic() < deadline:
                 check()
                 for task in (await asyncio.wait(tasks, timeout=0.05))[0]:
                     task.result()
-            disk = psutil.Process(pid).io_counters()
-            readings.append((time.monotonic(), cpu_s(pid), disk.read_bytes, disk.write_bytes))
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, *(each.driver.close() for each in learners), return_exceptions=True)
-    return [(after - before) / sweeps for before, after in zip(*readings, strict=True)]
+                if shown < learners[0].driver.core.ledger.num_commits:
+                    shown = learners[0].driver.core.ledger.num_commits
+                    print(f"  commit {shown} after {time.monotonic() - began:.0f} s", file=sys.stderr)
+            return read_counters(shown, pid)
+
+        try:
+            first = await read_at(crowd.manifest.sync.rounds_in_flight_max, STALL_S)
+            last = await read_at(first.commits + FRAGMENTS * args.sweeps, args.seconds)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, *(each.driver.close() for each in learners), return_exceptions=True)
+    return Reading(*(after - before for before, after in zip(first, last, strict=True)))
+
+
+def report(used: Reading) -> None:
+    sweeps = used.commits / FRAGMENTS
+    machine_s = used.busy_s + used.idle_s + used.io_wait_s
+    print(f"measured: {used.commits} commits in {used.seconds:.0f} s")
+    print(
+        f"per sweep: {used.seconds / sweeps:.1f} s, {used.syncer_s / sweeps:.1f} core-seconds of the syncer and "
+        f"{used.learners_s / sweeps:.1f} of the learners, {used.read_bytes / sweeps / 1e9:.1f} GB read from disk and "
+        f"{used.written_bytes / sweeps / 1e9:.1f} GB written"
+    )
+    print(
+        f"idle: {(used.idle_s + used.io_wait_s) / machine_s:.1%} of the time of {psutil.cpu_count()} cores, including "
+        f"{used.io_wait_s / machine_s:.1%} of I/O wait; the syncer and the learners used "
+        f"{(used.syncer_s + used.learners_s) / machine_s:.1%}"
+    )
 
 
 def project(manifest: RunManifest, layout: Layout, step_ns: float, delta_ns: float, frame_bytes: float) -> None:
@@ -191,21 +278,33 @@ def project(manifest: RunManifest, layout: Layout, step_ns: float, delta_ns: flo
         )
 
 
-def main() -> None:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parameters", type=float, default=1e9)
     parser.add_argument("--learners", type=int, default=16)
     parser.add_argument("--memory", default="6GB")
     parser.add_argument("--sweeps", type=int, default=1)
     parser.add_argument("--folder", help="where to put the files; the default is the temporary folder")
-    args = parser.parse_args()
+    parser.add_argument("--seconds", type=float, default=1800.0, help="the longest time to measure for")
+    parser.add_argument("--checkout", type=Path, help="measure the syncer and the learners of this other version")
+    return parser.parse_args()
+
+
+def main() -> None:
+    args = parse_arguments()
+    checkout = (args.checkout or Path(__file__).parents[1]).resolve()
+    if not (checkout / "geo_diloco/__init__.py").exists():
+        sys.exit(f"{checkout} is not a checkout of geo_diloco")
+    os.environ["PYTHONPATH"] = str(checkout)
+    if not Path(geo_diloco.__file__).samefile(checkout / "geo_diloco/__init__.py"):
+        os.execv(sys.executable, [sys.executable, "-P", __file__, *sys.argv[1:]])
     torch.set_num_threads(1)
     manifest, watch, limit = manifest_for(args.parameters, args.learners), MemoryWatch(), num_bytes(args.memory)
     with tempfile.TemporaryDirectory(prefix="geo-diloco-bench-", dir=args.folder) as name, Children(Path(name)) as kids:
         folder, began = Path(name), time.monotonic()
         needed = args.parameters * (28 + 0.75 * args.learners + 20 * (args.sweeps > 1))
         if needed > shutil.disk_usage(folder).free:
-            parser.error(f"this needs {needed / 1e9:.0f} GB of free disk space; choose another --folder")
+            sys.exit(f"this needs {needed / 1e9:.0f} GB of free disk space; choose another --folder")
         watch.start(watch.sample, 0.02)
         # The resource check would also ask for the disk space of snapshots that this short run never writes.
         flags = "--max-memory", args.memory, "--no-resource-check"
@@ -217,19 +316,20 @@ def main() -> None:
         resource.prlimit(founder.pid, resource.RLIMIT_DATA, (limit, limit))
         frames = encode_frames(manifest, layout, folder / "learners", args.learners)
         step_ns = outer_step_ns(manifest, layout, folder)
+        print(f"the learners start after {time.monotonic() - began:.0f} s", flush=True)
         watch.start(watch.evict, 1.0)
         try:
-            job = replay(info, folder / "learners", frames, args.sweeps, founder.pid, kids.check)
-            seconds, used_s, read, written = asyncio.run(job)
+            used = asyncio.run(replay(info, folder / "learners", frames, args, founder.pid, kids.check))
+            if not used.commits:
+                sys.exit(f"nothing was committed in {args.seconds:.0f} s")
         except BaseException:
             print(*founder.last_lines(), sep="\n")
             raise
         watch.is_done.set()
         commits = [each for each in read_entries(folder / "founder/chain.jsonl") if isinstance(each, Commit)]
         print(f"merging: {watch.take()}; at least {min(len(each.participants) for each in commits)} in each commit")
-        print(f"per sweep: {seconds:.1f} s, {used_s:.1f} core-seconds of the syncer, ", end="")
-        print(f"{read / 1e9:.1f} GB read from disk and {written / 1e9:.1f} GB written")
-        delta_ns = (used_s / count * 1e9 - step_ns) / args.learners
+        report(used)
+        delta_ns = (used.syncer_s * FRAGMENTS / used.commits / count * 1e9 - step_ns) / args.learners
         project(manifest, layout, step_ns, delta_ns, sum(blob.size for blob, _ in frames[0]) / count)
 
 
