@@ -75,6 +75,8 @@ class Policies:
     """A slow collector does not lower a learner's estimate of its own uplink."""
     excuses_lagging_learners: bool = _since(6)
     """A learner that misses two sweeps does not shrink the merges, and one with a slow downlink is warned."""
+    answers_overdue_rounds: bool = _since(6)
+    """A learner with a slow uplink does not skip a round that has been open for a whole interval."""
     frees_round_slots: bool = _since(6)
     """A round stops waiting for a minority before it would keep another round from opening."""
     ends_overload_promptly: bool = _since(6)

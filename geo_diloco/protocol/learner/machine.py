@@ -139,6 +139,8 @@ class LearnerMachine:
         self._branch = BranchId("")
         """The syncer's branch. Like `_term`, it may be ahead of the ledger until the `open` entry is durable."""
         self._open_rounds: dict[FragmentId, RoundOpen] = {}
+        self._opened_at: dict[FragmentId, int] = {}
+        """The inner step at which each fragment's newest round was announced."""
         self._sampled_at: dict[FragmentId, int] = {}
         """The inner step at which each fragment was last sampled."""
         self._resample_step: dict[FragmentId, int] = {}
@@ -383,6 +385,9 @@ class LearnerMachine:
     def round_open(self, message: RoundOpen) -> list[Effect]:
         if not 0 <= message.fragment < len(self.accounts):
             return [Note("round", Why.ROUND_FRAGMENT_UNKNOWN(message.fragment, len(self.accounts)), "warning")]
+        known = self._open_rounds.get(message.fragment)
+        if known is None or known.round != message.round:
+            self._opened_at[message.fragment] = self.step
         self._open_rounds[message.fragment] = message
         self._progress_ms = message.progress_ms
         if self._is_stopped and self._syncer is not None:
@@ -424,13 +429,26 @@ class LearnerMachine:
         """
         if self._sync.lockstep:
             return True
-        sampled_at = self._sampled_at.get(fragment)
-        # Several receivers may carry more together than was measured, which only overlapping uploads can show.
-        if sampled_at is not None and self._uplink.skips_round((self.step - sampled_at) * self.uploads.num_receivers):
+        if self._skips_round(fragment):
             return False
         queue = self.uploads.queue_for(fragment)
         being_encoded = sum(self.uploads.queue_for(each) is queue for each in (*self._sampling, *self._encoding))
         return self._uplink.has_room(queue, being_encoded=being_encoded)
+
+    def _skips_round(self, fragment: FragmentId) -> bool:
+        """Return whether to leave the fragment's round to faster learners.
+
+        A round that is still open after H steps has none, and would wait for as long as this learner skips it. The
+        uplink would meanwhile be idle, so that its rate could not be measured again either.
+        """
+        sampled_at = self._sampled_at.get(fragment)
+        if sampled_at is None:
+            return False
+        # Several receivers may carry more together than was measured, which only overlapping uploads can show.
+        if not self._uplink.skips_round((self.step - sampled_at) * self.uploads.num_receivers):
+            return False
+        is_overdue = self.step - self._opened_at[fragment] >= self._interval_steps()
+        return not (is_overdue and self._rules.policies.answers_overdue_rounds)
 
     def sample_taken(self, event: SampleTaken) -> list[Effect]:
         request = self._sampling.pop(event.fragment, None)

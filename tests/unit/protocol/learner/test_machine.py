@@ -205,9 +205,20 @@ def test_a_slow_link_samples_the_oldest_round_when_its_upload_is_nearly_done() -
 def test_a_slow_link_skips_rounds_of_a_recently_sampled_fragment() -> None:
     """An upload takes 500 ms of a 266 ms slot, so the stride is two rounds of 8 steps. Three quarters are skipped."""
     learning = linked(ChainBuilder.opened((10, 10, 10)), bytes_per_s=SLOW)
+    learning.train(6)
     learning.hear(learning.asked(0, 2))
-    taken = [bool(only(learning.train(), TakeSample)) for _ in range(14)]
-    assert taken.index(True) + 1 == 12, "steps after the last sample"
+    taken = [bool(only(learning.train(), TakeSample)) for _ in range(8)]
+    assert 6 + taken.index(True) + 1 == 12, "steps after the last sample"
+
+
+def test_one_very_slow_upload_does_not_make_a_round_wait_for_more_than_an_interval() -> None:
+    """By its measured rate, the learner would skip this fragment for 1,200 steps, with an idle uplink."""
+    learning = linked(ChainBuilder.opened((10, 10, 10)), bytes_per_s=SLOW // 100)
+    learning.hear(learning.asked(0, 2))
+    learning.train(4)
+    learning.hear(learning.asked(0, 2))
+    taken = [bool(only(learning.train(), TakeSample)) for _ in range(8)]
+    assert 4 + taken.index(True) + 1 == 8, "steps after the round was first announced"
 
 
 def test_progress_says_how_many_rounds_a_slow_link_takes_part_in() -> None:
