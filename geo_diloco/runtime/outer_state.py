@@ -105,9 +105,9 @@ class _Fragment:
     Kept only if merging a late contribution needs the change in Theta since that contribution's base.
     """
     length_max: float | None = None
-    """The largest delta norm that is plausible for this Theta. Computed at the first check of a contribution."""
+    """The largest delta norm that is plausible for this Theta. Computed at the first check, or earlier."""
     momentum_sketch: NDArray[np.float32] | None = None
-    """A count sketch of the negated momentum, to compare deltas with. Computed when a contribution is first checked."""
+    """A count sketch of the negated momentum, to compare deltas with. Computed when `length_max` is."""
     is_shared: bool = False
     """Whether a snapshot is reading the momentum, so that the next commit must not overwrite it."""
 
@@ -204,7 +204,16 @@ class OuterState:
     def start_fragment(self, fragment: FragmentId, theta_N: Tensor) -> None:
         """Initialize a fragment at version 0, with these weights and zero momentum."""
         momentum_N = zero_vector(len(theta_N)) if self.with_momentum else None
-        self._put(fragment, _Fragment(Version(0), theta_N, momentum_N))
+        state = _Fragment(Version(0), theta_N, momentum_N)
+        if self.scratch is not None:
+            state.momentum_sketch = -Sketch(self.sketch_seed).direction()
+            self._prepare_checks(fragment, state)
+        self._put(fragment, state)
+
+    def _prepare_checks(self, fragment: FragmentId, state: _Fragment) -> None:
+        """Compute what `check` needs of the vectors before they move to files, from which it would read them back."""
+        state.length_max = length_max(self._parameters(fragment, state.theta_N))
+        self._momentum_sketch(state)
 
     def load_fragment(
         self,
@@ -609,6 +618,7 @@ class OuterState:
         last_frame = staged.frame if self.with_residual or self._updates_kept else None
         new = _Fragment(version, theta_N, momentum_N, staged.residual, last_frame, state.recent)
         if staged.reserved is not None and momentum_N is not None:
+            self._prepare_checks(fragment, new)
             with suppress(OSError):  # the fragment stays in memory until its next version
                 for file, vector_N in zip(staged.reserved, (theta_N, momentum_N), strict=True):
                     file.write(_raw(vector_N))

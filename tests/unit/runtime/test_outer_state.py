@@ -15,11 +15,11 @@ from geo_diloco.numerics import fused
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
 from geo_diloco.numerics.gate import cosine, cosine_with_frame
-from geo_diloco.protocol.effects import ApplyUpdate, Merge, MergeInput
-from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.protocol.effects import ApplyUpdate, CheckContribution, Merge, MergeInput
+from geo_diloco.protocol.messages import BlobRef, ContributionId
 from geo_diloco.runtime.outer_state import MergeError, MergeOutcome, OuterState
 from geo_diloco.runtime.storage.disk import StoreFullError
-from geo_diloco.runtime.storage.scratch import ScratchSpace
+from geo_diloco.runtime.storage.scratch import ScratchFile, ScratchSpace
 
 N = 96
 P0 = FragmentId(0)
@@ -344,3 +344,21 @@ def test_a_commit_succeeds_on_a_disk_that_filled_after_the_merge(tmp_path, monke
         monkeypatch.setattr(os, call, no_space, raising=False)
     outer.commit(P0, Version(1))
     assert tuple(map(fragment_digest, outer.share(P0))) == (outcome.state_digest, outcome.momentum_digest)
+
+
+def test_a_check_does_not_read_a_state_in_files_and_has_the_same_result(tmp_path, monkeypatch) -> None:
+    plain = state()
+    mapped = mapped_state(tmp_path)
+    plain.sketch_seed = mapped.sketch_seed
+    blobs = some_blobs()
+    blob, frame = next(iter(blobs.frames.items()))
+    effect = CheckContribution(ContributionId(A, P0, Digest("0" * 64), 1), blob)
+    for version in (1, 2, 3):
+        expected = plain.check(effect, frame, (MANIFEST.codec_up,))
+        with monkeypatch.context() as patch:
+            patch.setattr(ScratchFile, "map", lambda file: bytearray(b"\x7f" * file.size))
+            assert mapped.check(effect, frame, (MANIFEST.codec_up,)) == expected
+        assert mapped._fragment(P0).length_max == plain._fragment(P0).length_max
+        for each in (plain, mapped):
+            each.merge(blobs.order(version, version - 1), blobs.read, MANIFEST)
+            each.commit(P0, Version(version))
