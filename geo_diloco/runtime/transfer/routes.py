@@ -121,7 +121,9 @@ The address is still asked for blobs that it already has.
 FAILURE_BACKOFF_S = 5.0
 FAILURE_BACKOFF_S_MAX = 300.0
 MEASURED_BYTES_MIN = 256 << 10
-"""Smaller transfers do not update the rate, because the round-trip time dominates them."""
+"""Smaller transfers do not update the rate if they are short, because the round-trip time dominates them."""
+SLOW_BYTES_MIN = 64 << 10
+"""A transfer of this size does update it if it lasts a measurement window, so that a slower link is noticed."""
 _UNKNOWN_RATE = 1.0
 """The rate assumed while no address has been measured. After that, unmeasured addresses get the mean rate."""
 _WEIGHT_MIN = 0.05
@@ -198,7 +200,7 @@ class Routes:
         route.backoff_until = 0.0
         if moved:
             route.futile_waits = 0
-        if moved < MEASURED_BYTES_MIN:
+        if moved < (SLOW_BYTES_MIN if elapsed_s >= window_s(route.round_trip_s) else MEASURED_BYTES_MIN):
             return
         rate = moved / max(elapsed_s, 1e-6)
         route.bytes_per_s = rate if not route.bytes_per_s else (route.bytes_per_s + rate) / 2

@@ -106,7 +106,10 @@ class ChannelState:
     requests: dict[asyncio.Task[None], SpanRequest] = field(default_factory=dict)
     began_at: float = 0.0
     moved: int = 0
-    moved_at: float = 0.0
+    completed_bytes: int = 0
+    completed_s: float = 0.0
+    """The total duration of the completed requests."""
+    completed_at: float = 0.0
     takeovers: int = 0
     """How often this channel's requests were cancelled as too slow since one last completed.
 
@@ -146,6 +149,19 @@ TAKEOVER_MARGIN_S = 0.5
 SILENT_S = 3.0
 """A channel that is silent for this long plus four round trips is dropped if another is idle. It may be cut off, which
 would otherwise show only when the connection times out."""
+
+
+def _sibling_rate(state: ChannelState, request: SpanRequest, now: float) -> float | None:
+    """Return the rate at which another stream of its own channel would finish a request, or None if none would help.
+
+    Only requests that completed meanwhile show that. A rate from an earlier transfer does not: if the link has since
+    become crowded, a new connection is no faster, and it repeats the bytes that were in flight. The exception is a
+    download that breaks off, whose connection may be waiting for a long retransmission timeout.
+    """
+    if state.completed_at > request.began_at:
+        return state.completed_bytes / max(state.completed_s, 1e-6)
+    is_silent = now - request.active_at > SILENT_S + 4 * state.route.round_trip_s
+    return request.rate() if state.channel.is_download and request.moved and is_silent else None
 
 
 class _AlreadyDoneError(Exception):
@@ -194,7 +210,6 @@ class TransferScheduler:
         """
         state = next(each for each in self._channels if each.channel is channel)
         state.moved += size
-        state.moved_at = time.monotonic()
         state.waits_since = None
         request = self._mark_active(state, span)
         if request is None:
@@ -444,6 +459,9 @@ class TransferScheduler:
         failure = None if task.cancelled() else task.exception()
         if failure is None and not task.cancelled():
             state.takeovers = 0
+            state.completed_at = time.monotonic()
+            state.completed_bytes += request.size
+            state.completed_s += state.completed_at - request.began_at
             self._missing.finished(request.span)
             if self.is_done:
                 self._notify()
@@ -511,8 +529,9 @@ class TransferScheduler:
                     state.available is None or set(request.span.pieces()) <= set(state.available)
                 ):
                     continue
-                if other is state and state.moved_at <= request.began_at:
-                    continue  # the peer is busy or unreachable; a new request would only go to the back of its queue
+                rate = _sibling_rate(state, request, now) if other is state else own_rate
+                if rate is None:
+                    continue
                 if now - request.began_at < other.route.grace_s:
                     continue
                 if other is not state and now - request.active_at > SILENT_S + 4 * other.route.round_trip_s:
@@ -522,9 +541,7 @@ class TransferScheduler:
                 left = request.size - request.moved
                 left_s = request.left_s(now)
                 margin_s = max(TAKEOVER_MARGIN_S, 4 * state.route.round_trip_s)
-                is_too_slow = left_s > margin_s + (
-                    TAKEOVER_FACTOR * left / own_rate if own_rate >= 1.0 else UNMEASURED_WAIT_S
-                )
+                is_too_slow = left_s > margin_s + (TAKEOVER_FACTOR * left / rate if rate >= 1.0 else UNMEASURED_WAIT_S)
                 is_due = now - request.began_at > 2 * margin_s * 2**request.takeovers
                 if is_too_slow and is_due and (slowest is None or left_s > slowest[0]):
                     slowest = (left_s, task, other)

@@ -11,6 +11,7 @@ from geo_diloco.runtime.transfer.routes import (
     FUTILE_WAITS_MAX,
     MEASURED_BYTES_MIN,
     ROUTES_MAX,
+    SLOW_BYTES_MIN,
     STREAMS_MAX,
     Routes,
 )
@@ -33,6 +34,16 @@ def test_a_transfer_records_its_rate_and_stream_count() -> None:
     assert (table.to("a").bytes_per_s, table.to("a").streams) == (2 * MEASURED_BYTES_MIN, 3)
     table.succeeded("a", MEASURED_BYTES_MIN - 1, 1e-9, streams=9)
     assert table.to("a").streams == 3, "so little says nothing about the rate"
+
+
+def test_small_transfers_that_take_long_correct_an_outdated_rate() -> None:
+    table = routes()
+    table.succeeded("a", 100 << 20, 1.0, streams=8)
+    table.succeeded("a", SLOW_BYTES_MIN - 1, 2.0, streams=8)
+    assert table.to("a").bytes_per_s == 100 << 20, "one request, which may have waited for anything"
+    for _ in range(12):
+        table.succeeded("a", SLOW_BYTES_MIN, 2.0, streams=8)
+    assert table.to("a").bytes_per_s < SLOW_BYTES_MIN
 
 
 def test_backoff_grows_with_failures_and_resets_on_success() -> None:
