@@ -59,7 +59,7 @@ from geo_diloco.runtime.wire.urls import url_from_address
 
 FRAGMENTS, STEP_S, READY_S = 24, 0.1, 1800.0
 STALL_S = 600.0
-"""The longest wait for a commit before the measurement begins."""
+"""The longest wait for the commits that precede the measurement."""
 SHUFFLED_PARTS_MIN = 26
 """A frame with fewer parts has too few orders to give each learner its own."""
 PROJECTED = ((1e9, 50), (8e9, 6), (70e9, 16))
