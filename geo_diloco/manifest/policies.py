@@ -79,6 +79,8 @@ class Policies:
     """A learner with a slow uplink does not skip a round that has been open for a whole interval."""
     frees_round_slots: bool = _since(6)
     """A round stops waiting for a minority before it would keep another round from opening."""
+    overlaps_remote_merges: bool = _since(6)
+    """A closed round whose fragment has a collector does not keep another round from opening."""
     ends_overload_promptly: bool = _since(6)
     """Learners report their download rates, and the schedule returns to what the links were just measured to carry."""
 

@@ -133,14 +133,25 @@ class OpenRounds:
         if (end := self._stragglers.next_timeout) is not None and (wait_ms := self._clock.ms_until(end)) is not None:
             deadlines.append(MonoMs(now + max(1, wait_ms)))
         due = self._schedule.next_due
-        has_room = len(self._rounds) < self.rules.sync.rounds_in_flight_max
-        if due is not None and has_room and not is_ending and self._membership.num_live(now):
+        if due is not None and self._has_free_slot() and not is_ending and self._membership.num_live(now):
             wait_ms = self._clock.ms_until(due)
             if wait_ms is not None:
                 deadlines.append(MonoMs(now + max(1, wait_ms)))
         return deadlines
 
     # -- opening --------------------------------------------------------------------------------------------------
+
+    def _has_free_slot(self) -> bool:
+        """Return whether `rounds_in_flight_max` allows another round.
+
+        A round that a collector is merging does not count. It waits for several messages and a download, which all
+        queue behind bulk traffic, and meanwhile needs neither the learners nor their uplinks.
+        """
+        taken = len(self._rounds)
+        collector_of = self._inbox.collector_of
+        if collector_of and self.rules.policies.overlaps_remote_merges:
+            taken -= sum(each.closing is not None and each.fragment in collector_of for each in self._rounds.values())
+        return taken < self.rules.sync.rounds_in_flight_max
 
     def open_due(self, now: MonoMs, *, scheduled_max: int | None = None) -> list[Effect]:
         """Open the rounds that are due, but at most `scheduled_max` of those that only the schedule asks for."""
@@ -154,8 +165,7 @@ class OpenRounds:
             return effects
         open_max = len(self._ledger.heads) if scheduled_max is None else len(self._rounds) + scheduled_max
         while (due := self._schedule.next_due) is not None and len(self._rounds) < open_max:
-            has_room = len(self._rounds) < sync.rounds_in_flight_max
-            if not sync.lockstep and not (has_room and due <= self._clock.micro_steps):
+            if not sync.lockstep and not (self._has_free_slot() and due <= self._clock.micro_steps):
                 break
             effects += self._open(self._schedule.pop(), now)
         return effects
@@ -585,7 +595,7 @@ class OpenRounds:
                 reason = Why.NO_STEP_TIME()
         elif due_ms is None:
             reason = Why.NO_STEP_TIME()
-        elif due_ms == 0 and len(self._rounds) >= self.rules.sync.rounds_in_flight_max:
+        elif due_ms == 0 and not self._has_free_slot():
             reason = Why.TOO_MANY_ROUNDS(len(self._rounds))
         else:
             return Waiting(fragment=fragment, reason=Why.DUE_IN(due_ms / 1000), due_ms=due_ms)

@@ -9,7 +9,7 @@ import pytest
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.effects import FetchContribution, Merge, Note, Send, TokensDropped
 from geo_diloco.protocol.events import Applied, BlobArrived, DrainAsked, Merged, Received, SeatsWithdrawn
-from geo_diloco.protocol.messages import Decision, ExpectDelta, MergeFailed, MergeRequest
+from geo_diloco.protocol.messages import Decision, ExpectDelta, MergeFailed, MergeRequest, RoundOpen
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, learners
 from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch
@@ -161,6 +161,21 @@ def test_a_slow_collector_gets_fewer_fragments():
     seen.run.go()
     assert seen.codes["server_lags"] >= 1 and seen.codes["collector_dropped"] == 0
     assert 2 * seen.merges[1] < seen.merges[2]
+
+
+def test_a_round_opens_while_a_collector_merges_the_only_other_one():
+    sync = SyncSpec(interval_steps=6, num_fragments=6, overlap_steps=2, quorum=3, rounds_in_flight_max=1)
+    seen = Recorder(shared_plan(sync=sync, standbys=1, stop=StopSpec(minutes=1.0)))
+    world = seen.run.world
+    world.begin()
+    world.clock.run(FAULT_MS)
+    assert seen.codes["collector_added"] >= 1
+    stalled = []
+    world.syncer().syncer_handler._stage = lambda effect: stalled.append(seen.effects[RoundOpen])
+    while not stalled and world.clock.now < 2 * FAULT_MS:
+        world.clock.run(world.clock.now + 100)
+    world.clock.run(world.clock.now + 1_500)
+    assert seen.effects[RoundOpen] > stalled[0]
 
 
 def test_the_syncer_passes_on_the_uploads_of_an_older_learner():
