@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Protocol
 
 from torch import Tensor
@@ -47,15 +47,11 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.messages import BlobRef, Commit, Reform
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
+from geo_diloco.runtime.transfer.sources import LARGE_BYTES
 from geo_diloco.runtime.wire.signed import Signed
 
 FETCHES_MAX = 4
-"""The most small updates that are downloaded at once."""
-LARGE_FETCHES_MAX, LARGE_BYTES = 2, 64 << 10
-"""The most large updates that are downloaded at once, and the size from which an update is large.
-
-Two downloads keep a link busy. More would delay each other and overflow the link's queue.
-"""
+"""The most small updates that are downloaded at once. `SourcePool` limits the large ones for each server."""
 ENTRIES_PER_FETCH = 256
 
 
@@ -82,7 +78,6 @@ class FollowerHandler:
     def __init__(self, ctx: NodeContext, driver: Driver, sources: Donor, resync: FragmentSource) -> None:
         self._ctx, self._driver, self._sources, self._resync = ctx, driver, sources, resync
         self._slots = asyncio.Semaphore(FETCHES_MAX)
-        self._large_slots = asyncio.Semaphore(LARGE_FETCHES_MAX)
         self._wanted_from: int | None = None
         self._is_fetching = False
         self._requested = asyncio.Event()
@@ -228,7 +223,7 @@ class FollowerHandler:
         backoff = Backoff()
         while not self._ctx.store.has(update):
             try:
-                async with self._large_slots if update.size >= LARGE_BYTES else self._slots:
+                async with nullcontext() if update.size >= LARGE_BYTES else self._slots:
                     await self._sources.blob(update, fragment)
             except TransferRefused:
                 raise

@@ -31,6 +31,13 @@ HEAD_START_S = 1.0
 """How long to try mirrors before the syncer. They need time to fetch a new update themselves."""
 PATIENCE_S = 3.0
 """How long to keep querying a mirror for a blob that it does not have yet."""
+LARGE_FETCHES_MAX = 2
+"""The most large updates that are downloaded at once, for each server that merges.
+
+Two downloads keep a link busy. More would delay each other and overflow the link's queue.
+"""
+LARGE_BYTES = 64 << 10
+"""The size from which an update is large."""
 
 
 class SourcePool:
@@ -51,6 +58,8 @@ class SourcePool:
         self._serving = asyncio.Event()
         self._uploading: set[asyncio.Future[int]] = set()
         self._collectors: tuple[Collector, ...] = ()
+        self._slots: dict[PeerId | None, asyncio.Semaphore] = {}
+        """The turns for downloading the large updates of each collector, and of the syncer under None."""
         self._announced: dict[PeerId, str] = {}
         self._working: dict[tuple[PeerId, str], str] = {}
         """Maps a peer and its announced address to the address at which it last answered."""
@@ -83,6 +92,8 @@ class SourcePool:
 
     def set_collectors(self, collectors: tuple[Collector, ...]) -> None:
         self._collectors = collectors
+        servers = {None, *(each.peer for each in collectors)}
+        self._slots = {server: slots for server, slots in self._slots.items() if server in servers}
 
     def collector_url(self, peer: PeerId, address: str) -> str:
         """Return a collector's base URL. Raises TransferError if its address is invalid."""
@@ -157,9 +168,21 @@ class SourcePool:
     async def blob(self, blob: BlobRef, fragment: FragmentId | None = None) -> None:
         """Download a blob into the store, first waiting until a possible source is known.
 
-        For an update, pass its `fragment`. Raises TransferRefused if the syncer and all other responsive peers lack the
+        For an update, pass its `fragment`. A large one waits only behind those that the same server merged, so that all
+        servers' links are used at once. Raises TransferRefused if the syncer and all other responsive peers lack the
         blob, or TransferError if a retry may succeed.
         """
+        if fragment is None or blob.size < LARGE_BYTES:
+            return await self._download(blob, fragment)
+        origin = self._collector_of(fragment)
+        server = None if origin is None else origin.peer
+        async with self._slots.setdefault(server, asyncio.Semaphore(LARGE_FETCHES_MAX)):
+            await self._download(blob, fragment)
+
+    def _collector_of(self, fragment: FragmentId) -> Collector | None:
+        return next((each for each in self._collectors if fragment in each.fragments), None)
+
+    async def _download(self, blob: BlobRef, fragment: FragmentId | None) -> None:
         if not self._syncer and not self._others():
             await self._is_known.wait()
         syncer = self._syncer
@@ -185,7 +208,7 @@ class SourcePool:
         if fragment is None or not self._collectors or not self._syncer:
             return []
         sources = self._sources(without=[each.peer for each in self._collectors])
-        origin = next((each for each in self._collectors if fragment in each.fragments), None)
+        origin = self._collector_of(fragment)
         if origin is None or origin.peer == self._own:
             return sources
         url = self.collector_url(origin.peer, origin.address)

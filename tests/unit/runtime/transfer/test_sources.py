@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from geo_diloco.errors import TransferError
-from geo_diloco.manifest import PeerId
-from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.manifest import FragmentId, PeerId
+from geo_diloco.protocol.messages import BlobRef, Collector
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.store import BlobStore, blob_ref
 from geo_diloco.runtime.transfer import sources as sources_module
@@ -252,5 +252,28 @@ def test_an_upload_waits_for_a_syncer_and_fails_if_the_syncer_changes(
         with pytest.raises(TransferError, match="the syncer changed"):
             await uploading
         assert await pool.upload(REF, "") == 7 and pushed[-1] == f"https://{BOB}@bob:1"
+
+    with_pool(tmp_path, monkeypatch, {}, talk)
+
+
+def test_each_server_gives_two_large_updates_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def talk(pool: SourcePool, net: Net, store: BlobStore) -> None:
+        finish = asyncio.Event()
+
+        async def fetch(transfers: TransferContext, sources: Sequence[Source], *_: object) -> None:
+            net.asked.append(address_from_url(sources[0].url))
+            await finish.wait()
+
+        monkeypatch.setattr(sources_module, "fetch_blob", fetch)
+        pool.set_presumed_syncer(f"https://{BOB}@bob:1")
+        pool.set_collectors((Collector(ANN, "ann:1", (FragmentId(3), FragmentId(4), FragmentId(5))),))
+        large = BlobRef(REF.digest, sources_module.LARGE_BYTES)
+        downloads = [asyncio.create_task(pool.blob(large, FragmentId(fragment))) for fragment in range(6)]
+        downloads.append(asyncio.create_task(pool.blob(REF, FragmentId(0))))
+        await asyncio.sleep(0)
+        assert net.asked == ["bob:1", "bob:1", "ann:1", "ann:1", "bob:1"], "the last one is the small update"
+        finish.set()
+        await asyncio.gather(*downloads)
+        assert len(net.asked) == 7
 
     with_pool(tmp_path, monkeypatch, {}, talk)
