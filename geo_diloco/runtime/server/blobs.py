@@ -58,7 +58,6 @@ SPAN_PIECES_MAX = 64
 """Maximum pieces in one request."""
 READS_MAX = 16
 """Maximum threads that read blobs for clients. The rest of asyncio's pool stays free to write votes and entries."""
-ANNOUNCEMENT_WAITS_S = (0.002, 0.01, 0.03, 0.06)
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,8})-([0-9]{1,8})/([0-9]{1,8})")
 _RANGE = re.compile(r"bytes=([0-9]{1,8})-([0-9]{0,8})")
 
@@ -281,17 +280,9 @@ class BlobRoutes:
         return self._upload_response(request, ref)
 
     async def _wait_writable(self, request: web.Request) -> BlobRef:
-        """Return the blob to upload, waiting briefly in case the upload has arrived before its announcement.
-
-        Refusing at once would cost the uploader two more round trips.
-        """
-        for wait_s in ANNOUNCEMENT_WAITS_S:
-            try:
-                return self._writable(request)
-            except Refusal as refusal:
-                if refusal.status != 404:
-                    raise
-            await asyncio.sleep(wait_s)
+        """Return the blob to upload, waiting in case the upload has arrived before its announcement."""
+        digest = request.match_info["digest"]
+        await self._queue.await_announcement(lambda: bool(self._expected(request) or self._store.find(digest)))
         return self._writable(request)
 
     async def _store_index(self, ref: BlobRef, text: str) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -49,6 +49,14 @@ DOWNLOAD_ABSENT_S = 2.0
 RETRIES_PER_S = 256
 """Retry-After grows with the queue, so that about this many waiting transfers return each second."""
 RETRY_S_MAX = 20
+ANNOUNCEMENT_WAITS_S = (0.002, 0.01, 0.03, 0.06)
+"""The pauses after which any upload looks again for its announcement."""
+RELAYED_WAITS_S = (0.05,) * 8 + (0.1,) * 25
+"""The further pauses of a held upload. An announcement reaches a collector through the syncer, behind the bulk traffic
+in three queues.
+"""
+EARLY_REQUESTS_MAX = 128
+"""The most uploads that are held for that long. Each keeps up to half a MiB in its connection's buffer."""
 _FOLLOWS_LIMIT_SINCE = "0.5.0"
 
 
@@ -92,6 +100,14 @@ class _Allowance:
             del self._by_address[address]
 
 
+async def _poll(is_done: Callable[[], bool], waits_s: Iterable[float]) -> bool:
+    for wait_s in waits_s:
+        if is_done():
+            return True
+        await asyncio.sleep(wait_s)
+    return is_done()
+
+
 class TransferQueue:
     """Admits transfers in order of arrival while streams and buffers last. Use it from the event loop's thread only."""
 
@@ -104,6 +120,7 @@ class TransferQueue:
         self._streams, self._buffers = _Allowance(self._streams_max), _Allowance(UPLOAD_BYTES_MAX)
         self._transfers: dict[_TransferKey, _QueuedTransfer] = {}
         self._waiting: dict[_QueuedTransfer, None] = {}
+        self._num_early = 0
         self._active: dict[Requester, tuple[int, int]] = {}
         """Each client's number of admitted transfers, and the streams that they share."""
 
@@ -126,6 +143,19 @@ class TransferQueue:
 
     def _is_preferred(self, requester: Requester) -> bool:
         return requester.role == "standby" and requester.peer in self.standbys
+
+    async def await_announcement(self, is_announced: Callable[[], bool]) -> None:
+        """Wait for the announcement that an upload has overtaken, until it arrives or for about 3 s at most.
+
+        A refusal would come after the request's bytes have passed the link, and the client would send them again.
+        """
+        if await _poll(is_announced, ANNOUNCEMENT_WAITS_S) or self._num_early >= EARLY_REQUESTS_MAX:
+            return
+        self._num_early += 1
+        try:
+            await _poll(is_announced, RELAYED_WAITS_S)
+        finally:
+            self._num_early -= 1
 
     @asynccontextmanager
     async def turn(self, request: web.Request, ref: BlobRef, *, is_upload: bool) -> AsyncIterator[bool]:

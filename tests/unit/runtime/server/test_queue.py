@@ -200,3 +200,18 @@ def test_recent_peers_are_bounded_and_expire():
     now[0] += RECENT_S + 1
     peers.add("c", "address c")
     assert "c" in peers and len(peers) == 1 and not peers.has_address("address b")
+
+
+def test_only_so_many_uploads_are_held_for_a_late_announcement(monkeypatch):
+    monkeypatch.setattr(queue, "EARLY_REQUESTS_MAX", 2)
+    transfers = queue.TransferQueue(1024, lambda address: 0.0)
+
+    async def count_held():
+        announced = asyncio.Event()
+        uploads = [asyncio.create_task(transfers.await_announcement(announced.is_set)) for _ in range(3)]
+        _, held = await asyncio.wait(uploads, timeout=0.3)
+        announced.set()
+        await asyncio.gather(*uploads)
+        return len(held)
+
+    assert [asyncio.run(count_held()) for _ in range(2)] == [2, 2]

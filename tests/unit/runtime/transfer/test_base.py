@@ -426,6 +426,17 @@ def test_an_upload_just_ahead_of_its_announcement_is_sent_once(
     with_server(tmp_path / "theirs", talk)
 
 
+def test_an_upload_whose_announcement_waits_behind_bulk_traffic_is_sent_once(tmp_path: Path, mine: BlobStore) -> None:
+    mine.put(SMALL)
+
+    async def talk(it: Served) -> None:
+        asyncio.get_running_loop().call_later(0.7, it.port.announce, SMALL_REF)
+        await upload_blob(it.transfers, it.url, SMALL_REF, mine, there="none")
+        assert it.store.get(SMALL_REF) == SMALL and it.transfers.counters.blob_out == len(SMALL)
+
+    with_server(tmp_path / "theirs", talk)
+
+
 @pytest.mark.parametrize(("congestion", "wanted"), [("bbr", {1}), ("cubic", {8, 9})])
 def test_a_one_piece_blob_takes_fewer_requests_with_bbr(
     tmp_path: Path, mine: BlobStore, monkeypatch: pytest.MonkeyPatch, congestion: str, wanted: set[int]
