@@ -126,12 +126,15 @@ class Driver:
     ) -> None:
         self.core = core
         self.now = now
+        self.before_event: Callable[[], None] = lambda: None
+        """Called before an event from outside is handled. It may feed events that must come first."""
         self._log = log
         self._tape = tape
         self._interpreters: dict[type, Interpreter] = {Note: self._note}
         self._events: deque[Event] = deque()
         self._handling = False
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_deadline: MonoMs | None = None
         self._loop = asyncio.get_running_loop()
         self._jobs: set[asyncio.Task[None]] = set()
         self._closed = asyncio.Event()
@@ -151,9 +154,11 @@ class Driver:
         """Pass an event to the core and dispatch its effects. Does nothing once the driver is closed."""
         if self._closed.is_set():
             return
-        self._events.append(event)
         if self._handling:
+            self._events.append(event)
             return
+        self.before_event()
+        self._events.append(event)
         self._handling = True
         try:
             while self._events and not self._closed.is_set():
@@ -215,10 +220,13 @@ class Driver:
     # ---- time
 
     def _set_timer(self) -> None:
+        deadline = self.core.deadline
         if self._timer is not None:
+            if deadline == self._timer_deadline and (deadline or 0) > self.now():  # a suspend delays the timer
+                return
             self._timer.cancel()
             self._timer = None
-        deadline = self.core.deadline
+        self._timer_deadline = deadline
         if deadline is None or self._closed.is_set():
             return
         wait_s = max(0, deadline - self.now()) / 1000

@@ -2,7 +2,7 @@
 
 Neither side blocks on orders or reports, except in lockstep mode and at the limit of training. A batch of reports wakes
 the event loop once. If the loop falls behind, consecutive step reports collapse into the newest; their counts are
-cumulative.
+cumulative. So do the reports of very short steps, which are held until the loop wakes for another reason.
 
 At most one Theta per fragment and one checkpoint wait here, however long the other side is busy.
 """
@@ -28,6 +28,8 @@ from geo_diloco.training.reports import Report, Reporter
 
 REPORTS_MAX = 256
 """The queue length from which a new step report replaces a step report at the end of the queue."""
+HOLD_S = 0.2
+"""After a step that was shorter than this, further step reports are held for at most this long."""
 
 
 class Mailbox(Reporter):
@@ -42,6 +44,9 @@ class Mailbox(Reporter):
         self._receive = receive
         self._reports: deque[Report] = deque()
         self._scheduled = False
+        self._held_step: Report | None = None
+        self._hold: asyncio.TimerHandle | None = None
+        """Set while step reports are held."""
         self._reports_lock = threading.Lock()
         self._orders: list[Order] = []
         self._changed = threading.Condition()
@@ -124,6 +129,28 @@ class Mailbox(Reporter):
     def set_resume(self, step: int, tokens: int) -> None:
         self._resume = (step, tokens)
 
+    def deliver_held_step(self) -> None:
+        """Deliver the step report that is held, if any, so that the core sees it before the next event."""
+        if self._held_step is not None:
+            self._end_hold()
+
+    def _end_hold(self) -> None:
+        with self._reports_lock:
+            report = self._held_step
+            self._held_step = None
+            if self._hold is not None:
+                self._hold.cancel()
+                self._hold = None
+        if report is not None:
+            self._deliver(report)
+
+    def _deliver(self, report: Report) -> None:
+        self._receive(report)
+        event = report.event
+        is_short_step = isinstance(event, StepDone) and 0 < event.step_time_us < 1e6 * HOLD_S
+        if is_short_step and self._hold is None:
+            self._hold = self._loop.call_later(HOLD_S, self._end_hold)
+
     def _drain(self) -> None:
         while True:
             with self._reports_lock:
@@ -131,7 +158,7 @@ class Mailbox(Reporter):
                     self._scheduled = False
                     return
                 report = self._reports.popleft()
-            self._receive(report)
+            self._deliver(report)
 
     # ---- training thread: NodePort
 
@@ -173,6 +200,7 @@ class Mailbox(Reporter):
         return max(0.0, busy_s) + rate * num_bytes
 
     def wait_order(self, accept: Callable[[Order], bool]) -> Order | None:
+        self._call_on_loop(self.deliver_held_step)
         with self._changed:
             while True:
                 for index, order in enumerate(self._orders):
@@ -208,17 +236,27 @@ class Mailbox(Reporter):
         self._log.note(topic, text, level=level)
 
     def _report(self, report: Report) -> None:
+        is_step = isinstance(report.event, StepDone)
         with self._reports_lock:
+            if is_step and self._hold is not None and not self._scheduled:
+                self._held_step = report
+                return
+            if self._held_step is not None:
+                self._reports.append(self._held_step)
+                self._held_step = None
             newest = self._reports[-1] if len(self._reports) >= REPORTS_MAX else None
-            if newest is not None and isinstance(newest.event, StepDone) and isinstance(report.event, StepDone):
+            if newest is not None and isinstance(newest.event, StepDone) and is_step:
                 self._reports[-1] = report
             else:
                 self._reports.append(report)
             if self._scheduled:
                 return
             self._scheduled = True
+        self._call_on_loop(self._drain)
+
+    def _call_on_loop(self, callback: Callable[[], None]) -> None:
         try:
-            self._loop.call_soon_threadsafe(self._drain)
+            self._loop.call_soon_threadsafe(callback)
         except RuntimeError:
             # The loop is closed because this peer has left, so the report is not needed.
             return

@@ -253,6 +253,7 @@ class OutboundNode(Node):
         fields |= join.transfers.bandwidth.status() | directory_status(join.directory, join.invite)
         if not self._is_built:
             return RunStatus(**fields).to_json()
+        self.driver.before_event()
         status = self.core.status(self.driver.now())
         if status.training is not None:
             training = status.training
