@@ -12,6 +12,7 @@ import threading
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 
 from torch import Tensor
@@ -94,6 +95,7 @@ class LearnerHandler:
         self._ctx, self._driver, self._sources, self._follower = ctx, driver, sources, follower
         self._connection = connection
         self.mailbox = Mailbox(asyncio.get_running_loop(), self.receive, ctx.run_dir.checkpoint, ctx.log)
+        driver.before_event = self.mailbox.deliver_held_step
         self.started = asyncio.Event()
         """Set once the learner may train or was refused, or the run is finished."""
         self.finished = asyncio.Event()
@@ -185,7 +187,8 @@ class LearnerHandler:
             return None
 
     def _decode(self, blob: BlobRef, fragment: FragmentId) -> Tensor:
-        return decode_fragment(self._ctx.store.get(blob), self._ctx.outer.layout, fragment)
+        frame = self._ctx.store.recent.get(blob) or self._ctx.store.get(blob)
+        return decode_fragment(frame, self._ctx.outer.layout, fragment)
 
     def _run_finished(self, effect: RunFinished) -> None:
         async def finish() -> None:
@@ -251,7 +254,9 @@ class LearnerHandler:
         ctx, layout = self._ctx, self._ctx.outer.layout
 
         def encode() -> tuple[BlobRef, float]:
-            blob = ctx.store.put(encode_fragment(delta, spec, layout, event.fragment))
+            frame = encode_fragment(delta, spec, layout, event.fragment)
+            blob = ctx.store.put(frame, syncs=False)  # a checkpoint that needs it syncs it
+            ctx.store.recent.add(blob, frame)
             return blob, quick_norm(layout.split(event.fragment, delta)[0])
 
         backoff = Backoff()
@@ -362,10 +367,13 @@ class LearnerHandler:
         accounts = {"peer": self._driver.core.peer, "merged": merged} | to_json(effect)
         accounts_json = json.dumps(accounts, separators=(",", ":"))
         is_written, was_failing = False, self._not_saved[0] > self._newest_saved
+        needed = blobs_to_keep(set(), effect)
         try:
+            with suppress(BlobError):  # without its contribution, a fragment is reset
+                await asyncio.to_thread(self._ctx.store.sync, needed)
             await asyncio.to_thread(report.finish_save, accounts_json)
             is_written = True
-            self._pinned.append(blobs_to_keep(set(), effect))
+            self._pinned.append(needed)
         except RunDirError as exc:
             if not was_failing:
                 self._ctx.log.note(

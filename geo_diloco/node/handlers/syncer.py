@@ -371,4 +371,6 @@ class SyncerHandler:
 
     def put_update(self, frame: bytes) -> BlobRef:
         """Store an update, and protect it from deletion from the moment it exists."""
-        return self._ctx.store.put(frame, claim=lambda blob: self._updates.add(blob.digest))
+        update = self._ctx.store.put(frame, claim=lambda blob: self._updates.add(blob.digest))
+        self._ctx.store.recent.add(update, frame)
+        return update

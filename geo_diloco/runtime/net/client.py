@@ -203,6 +203,7 @@ class Body(aiohttp.payload.Payload):
         self._chunks = chunks
         self._size = size
         self._deadline = deadline
+        self.transport: asyncio.Transport | None = None
         self.written_at = 0.0
         """The monotonic time at which the kernel had accepted the whole body, or 0 before that."""
         self.failure: TransferError | None = None
@@ -210,7 +211,7 @@ class Body(aiohttp.payload.Payload):
 
     async def write(self, writer: aiohttp.abc.AbstractStreamWriter) -> None:
         self._consumed = True  # stops aiohttp from retrying with the rest of the body
-        transport = getattr(writer, "transport", None)
+        transport = self.transport = getattr(writer, "transport", None)
         self._deadline.watch(transport)
         if transport is not None:
             transport.set_write_buffer_limits(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, cast
@@ -21,14 +22,21 @@ HANDSHAKE_S = 20.0
 HANDSHAKES_AT_ONCE = 4
 """Handshakes per event loop iteration. Each takes milliseconds, and all learners connect when a round opens."""
 RECORD_BYTES = 4 << 10
-"""The TLS record size. Progress is visible only in whole records, so at 16 KiB a slow stream would seem stalled."""
+"""The usual TLS record size. Progress is visible only in whole records, so at 16 KiB a slow stream would seem stalled.
+"""
+WRITE_BYTES = 64 << 10
+FAST_RECORD_BYTES = 16 << 10
+FAST_WRITE_BYTES = 256 << 10
+FAST_BYTES = 512 << 10
+FAST_S = 2.0
+"""A connection is fast once it has carried FAST_BYTES within this time, and until a write has to wait this long."""
 BATCH_S, BATCH_BYTES = 0.01, 32 << 10
 """After reading less than BATCH_BYTES in the middle of a message, pause for BATCH_S so that more data collects.
 
 Reading an upload packet by packet would take more CPU time than merging the contribution in it.
 """
-_FEED_BYTES = 16 << 10
-"""The size of the slices passed to OpenSSL, whose memory buffers never shrink."""
+_FEED_BYTES = 17 << 10
+"""The size of the slices passed to OpenSSL, whose memory buffers never shrink. One holds the largest record."""
 _HANDSHAKE_RECORD = b"\x16"
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 """OpenSSL's error reasons for a response that is not TLS, before and since version 3.2."""
@@ -41,6 +49,39 @@ class PlainTextError(ConnectionResetError):
 def peer_of(connection: Any) -> PeerId | None:
     """Return the peer id that the server of a transport or WebSocket proved; None for plain HTTP or a reverse proxy."""
     return cast(PeerId | None, connection.get_extra_info("peer_id"))
+
+
+def write_size(transport: asyncio.BaseTransport | None) -> int:
+    """Return how many bytes of a large body to write at once."""
+    is_fast = isinstance(transport, TlsTransport) and transport.speed.is_fast
+    return FAST_WRITE_BYTES if is_fast else WRITE_BYTES
+
+
+class SendingSpeed:
+    """Decides whether a connection is fast enough for large records and writes, which take less processor time."""
+
+    def __init__(self) -> None:
+        self.is_fast = False
+        self._window_at = 0.0
+        self._window_bytes = 0
+        self._paused_at = 0.0
+
+    def wrote(self, size: int, waiting: int) -> None:
+        """Count a write. `waiting` is the number of bytes that the kernel has not accepted yet."""
+        now = time.monotonic()
+        if now - self._window_at > FAST_S:
+            self._window_at = now
+            self._window_bytes = 0
+        self._window_bytes += size
+        if self._window_bytes - waiting >= FAST_BYTES:
+            self.is_fast = True
+
+    def paused(self) -> None:
+        self._paused_at = time.monotonic()
+
+    def resumed(self) -> None:
+        if time.monotonic() - self._paused_at > FAST_S:
+            self.is_fast = False
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
@@ -63,7 +104,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._info: dict[str, Any] = {"sslcontext": context, "ssl_object": self._tls}
         self._is_established = False
         self._failure: ssl.SSLError | None = None
-        self._is_paused = self._is_batching = False
+        self._is_paused = self._is_batching = self._is_mid_message = False
+        self.speed = SendingSpeed()
         raw.set_protocol(self)
         if not is_server:
             self.data_received(b"")  # sends the ClientHello
@@ -72,12 +114,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         records: list[bytes] = []
-        view, is_open = memoryview(data), True
+        is_open = True
         try:
-            for start in range(0, len(view) or 1, _FEED_BYTES):
-                self._incoming.write(view[start : start + _FEED_BYTES])
-                if not (is_open := self._decrypt(records)):
-                    break
+            is_open = self._decrypt(memoryview(data), records)
         except ssl.SSLError as exc:
             self._failure = exc
         self._flush()
@@ -85,11 +124,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._raw.abort()
             return
         if records:
+            self._is_mid_message = len(records[-1]) in (RECORD_BYTES, FAST_RECORD_BYTES)
             self._protocol.data_received(b"".join(records))
         if not is_open:
             self.eof_received()
             self.close()
-        elif len(data) < BATCH_BYTES and records and len(records[-1]) == RECORD_BYTES:
+        elif len(data) < BATCH_BYTES and self._is_mid_message:
             self._is_batching = True
             self._raw.pause_reading()
             asyncio.get_running_loop().call_later(BATCH_S, self._end_batch)
@@ -99,19 +139,29 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if not self._is_paused:
             self._raw.resume_reading()
 
-    def _decrypt(self, records: list[bytes]) -> bool:
-        """Advance the handshake and append all complete records. Return False once the other end has closed."""
-        try:
-            if not self._is_established:
-                self._tls.do_handshake()
-                self._establish()
-            while record := self._tls.read(_FEED_BYTES):
-                records.append(record)
-        except ssl.SSLWantReadError:
-            return True
-        except ssl.SSLZeroReturnError:
-            return False
-        return False
+    def _decrypt(self, data: memoryview, records: list[bytes]) -> bool:
+        """Advance the handshake and append all complete records. Return False once the other end has closed.
+
+        OpenSSL gets more input before it runs out, because it would raise an exception, which is slow.
+        """
+        while True:
+            while data and self._incoming.pending < _FEED_BYTES:
+                self._incoming.write(data[:_FEED_BYTES])
+                data = data[_FEED_BYTES:]
+            try:
+                if not self._is_established:
+                    self._tls.do_handshake()
+                    self._establish()
+                record = self._tls.read(FAST_RECORD_BYTES)
+            except ssl.SSLWantReadError:
+                if not data:
+                    return True
+                continue
+            except ssl.SSLZeroReturnError:
+                return False
+            if not record:
+                return False
+            records.append(record)
 
     def _establish(self) -> None:
         self._is_established = True
@@ -135,9 +185,11 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._failure = None
 
     def pause_writing(self) -> None:
+        self.speed.paused()
         self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
+        self.speed.resumed()
         self._protocol.resume_writing()
 
     # ---- called by the HTTP protocol
@@ -145,11 +197,15 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._raw.is_closing():
             return
-        view, records = memoryview(data).cast("B"), []
-        for start in range(0, len(view), RECORD_BYTES):
-            self._tls.write(view[start : start + RECORD_BYTES])
+        view = memoryview(data).cast("B")
+        size = FAST_RECORD_BYTES if self.speed.is_fast else RECORD_BYTES
+        records = []
+        for start in range(0, len(view), size):
+            self._tls.write(view[start : start + size])
             records.append(self._outgoing.read())
         self._raw.write(b"".join(records))
+        if len(view) >= RECORD_BYTES:
+            self.speed.wrote(len(view), self._raw.get_write_buffer_size())
 
     def close(self) -> None:
         """Send close_notify and close, without waiting for the reply."""

@@ -23,7 +23,6 @@ from geo_diloco.runtime.net.limits import RequestQueue, address_of
 from geo_diloco.runtime.server.queue import TransferQueue
 from geo_diloco.runtime.server.responses import (
     METER,
-    WRITE_BYTES,
     Refusal,
     check_length,
     number,
@@ -185,22 +184,25 @@ class BlobRoutes:
         if (meter := request.get(METER)) is not None:
             meter.reserve(min(size, PIECE_BYTES))
 
-        def read_first() -> bytes:
+        def read_first() -> bytes | memoryview:
             if not store.status(ref).held.issuperset(span.pieces()):
                 raise BlobError(f"not all of pieces {request.match_info['pieces']} are held")
             if INDEX_WANTED_HEADER in request.headers and num_pieces(ref.size) <= INLINE_INDEX_PIECES_MAX:
                 headers[INLINE_INDEX_HEADER] = header_from_index(store.index(ref))
-            return store.read_piece(ref, (span.begin + first) // PIECE_BYTES)
+            i = (span.begin + first) // PIECE_BYTES
+            return store.recent.piece(ref, i) or store.read_piece(ref, i)
 
         with _translate_read_errors():
-            begin = await self._read(read_first)
+            begin = read_first() if store.recent.get(ref) else await self._read(read_first)
         parts = self._parts(store, ref, Span(span.begin + first, span.begin + last + 1), begin)
         del begin  # a slow reader holds only its current piece
         headers["Content-Length"] = str(last + 1 - first)
         self._queue.moved(request, ref, last + 1 - first, is_upload=False)
         return await self._send(request, ref, parts, status=status, headers=headers)
 
-    async def _parts(self, store: BlobStore, ref: BlobRef, wanted: Span, data: bytes) -> AsyncIterator[memoryview]:
+    async def _parts(
+        self, store: BlobStore, ref: BlobRef, wanted: Span, data: bytes | memoryview
+    ) -> AsyncIterator[memoryview]:
         """Yield the bytes of `wanted`, piece by piece. `data` is the first piece, which is already read."""
         at = wanted.begin
         while True:
@@ -212,7 +214,8 @@ class BlobRoutes:
             at += len(part)
             if at >= wanted.end:
                 return
-            data = await self._read(store.read_piece, ref, at // PIECE_BYTES)
+            i = at // PIECE_BYTES
+            data = store.recent.piece(ref, i) or await self._read(store.read_piece, ref, i)
 
     async def _send(
         self,
@@ -240,7 +243,7 @@ class BlobRoutes:
             parts,
             status=status,
             headers=headers,
-            portion=up.portion(WRITE_BYTES),
+            portion=up.portion,
             before_chunk=before_chunk,
             on_abort=on_abort,
         )

@@ -19,8 +19,8 @@ from aiohttp.http_exceptions import HttpProcessingError
 from geo_diloco.errors import BlobError
 from geo_diloco.runtime.net.budgets import RequestMeter
 from geo_diloco.runtime.net.client import STALL_S, Deadline
+from geo_diloco.runtime.net.tls import write_size
 
-WRITE_BYTES = 64 << 10
 METER = web.RequestKey("meter", RequestMeter)
 _NUMBER = re.compile(r"[0-9]{1,15}")
 
@@ -50,11 +50,11 @@ async def write_response(
     status: int = 200,
     headers: dict[str, str],
     content_type: str = "application/octet-stream",
-    portion: int = WRITE_BYTES,
+    portion: Callable[[int], int] = lambda unlimited: unlimited,
     before_chunk: Callable[[int, Deadline], Awaitable[None]] = _unshaped,
     on_abort: Callable[[], None] = lambda: None,
 ) -> web.StreamResponse:
-    """Stream a response in chunks of `portion` bytes, and disconnect a client that stops reading.
+    """Stream a response in chunks, and disconnect a client that stops reading. `portion` may shorten the chunks.
 
     If a part can't be read, the connection is aborted, so that the client does not mistake the body for complete.
     `on_abort` is called if the response was not fully written.
@@ -72,8 +72,9 @@ async def write_response(
         async with Deadline(STALL_S) as deadline:
             deadline.watch(request.transport)
             async for part in _iterate_parts(parts):
-                for begin in range(0, len(part), portion):
-                    chunk = part[begin : begin + portion]
+                while part:
+                    chunk = part[: portion(write_size(request.transport))]
+                    part = part[len(chunk) :]
                     await before_chunk(len(chunk), deadline)
                     await response.write(chunk)
                     deadline.touch()

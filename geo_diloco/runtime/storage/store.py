@@ -42,6 +42,7 @@ from geo_diloco.runtime.storage.pieces import (
     piece_digests,
     piece_size,
 )
+from geo_diloco.runtime.storage.recent import RecentBlobs
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
 
 __all__ = ["PIECE_BYTES", "BlobStatus", "BlobStore", "ChainStore", "atomic_write", "blob_ref", "piece_digests"]
@@ -64,6 +65,7 @@ class BlobStore:
         self.on_full: Callable[[int], None] = lambda needed: None
         """Called, from any thread, with the size of a write that was refused for lack of space."""
         self.quota: DiskQuota | None = None
+        self.recent = RecentBlobs()
         self._root = root
         self._is_read_only = is_read_only
         self._budget = budget or PieceBufferBudget()
@@ -77,8 +79,13 @@ class BlobStore:
             root.mkdir(parents=True, exist_ok=True)
             remove_drafts(root)
 
-    def put(self, data: bytes | memoryview, *, claim: Callable[[BlobRef], None] = lambda ref: None) -> BlobRef:
-        """Store `data` durably and return its reference. `claim` is called with the reference before the write."""
+    def put(
+        self, data: bytes | memoryview, *, claim: Callable[[BlobRef], None] = lambda ref: None, syncs: bool = True
+    ) -> BlobRef:
+        """Store `data` and return its reference. `claim` is called with the reference before the write.
+
+        Without `syncs`, the blob may not survive a crash of the machine until `sync` is called.
+        """
         index = b"".join(piece_digests(data))
         size = memoryview(data).nbytes
         ref = BlobRef(digest_from_index(size, index), size)
@@ -87,9 +94,16 @@ class BlobStore:
         if not self.has(ref):
             self._take_space(ref.size)
             with disk_errors():
-                atomic_write(self._path(ref), data)
+                atomic_write(self._path(ref), data, syncs=syncs)
             self._discard_partial(ref)
         return ref
+
+    def sync(self, digests: Collection[Digest]) -> None:
+        """Make these blobs survive a crash of the machine, as far as they are held. Raises BlobError."""
+        with disk_errors():
+            for ref in filter(None, map(self.find, digests)):
+                system.sync_file(self._path(ref))
+            system.sync_folder(self._root)
 
     def put_stream(self, ref: BlobRef, chunks: Iterable[bytes]) -> None:
         """Store a blob without holding it in memory.
@@ -126,23 +140,29 @@ class BlobStore:
 
     def has(self, ref: BlobRef) -> bool:
         """Return whether the store holds the complete blob."""
-        try:
-            return self._path(ref).stat().st_size == ref.size
-        except OSError:
-            return False
+        _check_digest(ref)
+        return self._size_of(ref.digest) == ref.size
+
+    def is_new(self, ref: BlobRef) -> bool:
+        """Return True if the store surely has no byte of the blob. Unlike `status`, this never blocks."""
+        is_one_piece = num_pieces(ref.size) == 1  # such a blob reaches the disk only as a whole
+        return is_one_piece and ref not in self._partials and not self.has(ref)
 
     def find(self, digest: str) -> BlobRef | None:
         """Return the reference of the complete blob with this digest, or None."""
-        if not _DIGEST.fullmatch(digest):
-            return None
+        size = self._size_of(digest) if _DIGEST.fullmatch(digest) else None
+        return None if size is None else BlobRef(Digest(digest), size)
+
+    def _size_of(self, digest: str) -> int | None:
         try:
-            return BlobRef(Digest(digest), (self._root / digest).stat().st_size)
+            return os.stat(f"{self._root}{os.sep}{digest}").st_size  # building a Path takes longer than the call
         except OSError:
             return None
 
     def delete(self, ref: BlobRef) -> None:
         """Delete a complete or partial blob. Does nothing if it is absent."""
         self._discard_partial(ref)
+        self.recent.discard(ref)
         with self._lock:
             self._indexes.pop(ref.digest, None)
         if self.quota is not None and self.has(ref):
@@ -264,8 +284,7 @@ class BlobStore:
         return data
 
     def _path(self, ref: BlobRef) -> Path:
-        if not _DIGEST.fullmatch(ref.digest):
-            raise BlobError(f"{ref.digest[:80]!r} is not a digest")
+        _check_digest(ref)
         return self._root / ref.digest
 
     def _partial(self, ref: BlobRef) -> PartialBlob:
@@ -324,6 +343,11 @@ class BlobStore:
         self._check_space(needed)
         if self.quota is not None:
             self.quota.add(needed)
+
+
+def _check_digest(ref: BlobRef) -> None:
+    if not _DIGEST.fullmatch(ref.digest):
+        raise BlobError(f"{ref.digest[:80]!r} is not a digest")
 
 
 class LogLocation(NamedTuple):

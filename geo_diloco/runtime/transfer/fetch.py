@@ -43,6 +43,8 @@ from geo_diloco.runtime.transfer.scheduler import LocalDiskError, NotYetError, Q
 from geo_diloco.runtime.transfer.spans import GapReport, MissingRanges, Span
 from geo_diloco.runtime.wire.urls import address_from_url
 
+_NOTHING_HELD = BlobStatus(complete=False, has_index=False, held=frozenset())
+
 
 class SourcesExhaustedError(TransferError):
     """No remaining source has the rest of the blob. Gives the reason for each address."""
@@ -89,7 +91,7 @@ async def fetch_blob(
     except BlobError as exc:
         raise TransferRefused(str(exc)) from exc
     with _translate_store_errors():
-        status = await asyncio.to_thread(store.status, ref)
+        status = _NOTHING_HELD if store.is_new(ref) else await asyncio.to_thread(store.status, ref)
     if status.complete:
         return 0
     lacking = status.lacking(ref.size)

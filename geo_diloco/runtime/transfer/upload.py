@@ -11,6 +11,7 @@ from typing import Literal
 from geo_diloco.errors import BlobError, TransferError
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import STALL_S, Body, Deadline, TransferRefused, translate_http_errors
+from geo_diloco.runtime.net.tls import write_size
 from geo_diloco.runtime.storage.pieces import (
     COMPLETE_HEADER,
     INLINE_INDEX_HEADER,
@@ -31,7 +32,6 @@ from geo_diloco.runtime.wire.urls import address_from_url
 
 ANNOUNCE_WAIT_S = 10.0
 """How long an upload waits for the receiver to get its announcement, which travels on another connection."""
-_CHUNK_BYTES = 64 << 10
 RemoteCopy = Literal["none", "maybe", "likely"]
 
 
@@ -148,7 +148,7 @@ class _UploadChannel:
         """Upload a span or the index, and return the response's headers."""
         transfer = self._transfer
         deadline = Deadline(transfer.stall_s)
-        body = Body(self._chunks(sent, deadline), size, deadline)
+        body: Body = Body(self._chunks(sent, deadline, lambda: write_size(body.transport)), size, deadline)
         put = transfer.transfers.session.put(url, data=body, headers=headers, allow_redirects=False)
         try:
             async with translate_http_errors(url), deadline, put as response:
@@ -161,13 +161,15 @@ class _UploadChannel:
                 raise
             raise body.failure from exc
 
-    async def _chunks(self, sent: Span | bytes, deadline: Deadline) -> AsyncIterator[memoryview]:
+    async def _chunks(
+        self, sent: Span | bytes, deadline: Deadline, chunk_size: Callable[[], int]
+    ) -> AsyncIterator[memoryview]:
         transfer, up = self._transfer, self._transfer.transfers.bandwidth.up
-        portion = up.portion(_CHUNK_BYTES)
         span = sent if isinstance(sent, Span) else None
         async for data in self._parts(sent):
-            for begin in range(0, len(data), portion):
-                chunk = data[begin : begin + portion]
+            while data:
+                chunk = data[: up.portion(chunk_size())]
+                data = data[len(chunk) :]
                 await up.take(len(chunk), touch=deadline.touch)
                 yield chunk
                 deadline.touch()
@@ -178,10 +180,12 @@ class _UploadChannel:
         if isinstance(sent, bytes):
             yield memoryview(sent)
             return
+        store = self._transfer.store
+        ref = self._transfer.ref
         for i in sent.pieces():
-            begin, end = piece_range(self._transfer.ref.size, i)
+            begin, end = piece_range(ref.size, i)
             with _translate_store_errors():
-                data = await asyncio.to_thread(self._transfer.store.read_piece, self._transfer.ref, i)
+                data = store.recent.piece(ref, i) or await asyncio.to_thread(store.read_piece, ref, i)
             yield memoryview(data)[max(begin, sent.begin) - begin : min(end, sent.end) - begin]
 
 

@@ -249,23 +249,12 @@ def test_reads_are_batched_within_a_message_without_overriding_backpressure(monk
     monkeypatch.setattr(tls, "BATCH_S", 0)
 
     async def scenario():
-        server_raw, client_raw = Mock(), Mock()
-        server_raw.is_closing.return_value = client_raw.is_closing.return_value = False
-        server = tls.TlsTransport(server_raw, OTHER.tls_context(), Mock())
-        client = tls.TlsTransport(client_raw, connector._pinning_context(), Mock())
-
-        def deliver(raw, to):
-            data = b"".join(call.args[0] for call in raw.write.call_args_list)
-            raw.write.reset_mock()
-            to.data_received(data)
-
-        for _ in range(2):
-            deliver(client_raw, server)
-            deliver(server_raw, client)
+        server, client, sent = connected_pair()
+        client_raw = client._raw
         for size, is_held, pauses, resumes in [(5000, False, 0, 0), (4096, False, 1, 1), (4096, True, 2, 0)]:
             client_raw.reset_mock()
             server.write(bytes(size))
-            deliver(server_raw, client)
+            client.data_received(sent())
             if is_held:
                 client.pause_reading()
             await asyncio.sleep(0.001)
@@ -274,3 +263,90 @@ def test_reads_are_batched_within_a_message_without_overriding_backpressure(monk
         client_raw.resume_reading.assert_called_once()
 
     asyncio.run(scenario())
+
+
+def connected_pair():
+    """Return a server's and a client's transport after the handshake, and a function for the server's output."""
+    server_raw, client_raw = Mock(), Mock()
+    for raw in (server_raw, client_raw):
+        raw.is_closing.return_value = False
+        raw.get_write_buffer_size.return_value = 0
+    server = tls.TlsTransport(server_raw, OTHER.tls_context(), Mock())
+    client = tls.TlsTransport(client_raw, connector._pinning_context(), Mock())
+
+    def sent(raw=server_raw):
+        data = b"".join(call.args[0] for call in raw.write.call_args_list)
+        raw.write.reset_mock()
+        return data
+
+    for _ in range(2):
+        server.data_received(sent(client_raw))
+        client.data_received(sent())
+    return server, client, sent
+
+
+def record_size(wire):
+    return int.from_bytes(wire[3:5]) - 17  # the content type and the tag
+
+
+@pytest.mark.parametrize(("kbit_per_s", "record"), [(64, 4096), (1000, 4096), (5000, 16384)])
+def test_only_a_fast_connection_gets_large_records_and_writes(kbit_per_s, record):
+    async def scenario():
+        server, _, sent = connected_pair()
+        for _ in range(40):
+            size = tls.write_size(server)
+            server.write(bytes(size))
+            wire = sent()
+            server.pause_writing()
+            await asyncio.sleep(8 * size / 1000 / kbit_per_s)
+            server.resume_writing()
+        assert record_size(wire) == record
+        assert size == 16 * record
+
+        server.pause_writing()
+        await asyncio.sleep(tls.FAST_S + 1)
+        server.resume_writing()
+        server.write(bytes(tls.write_size(server)))
+        assert record_size(sent()) == 4096
+
+    asyncio.run(scenario())
+
+
+def test_bytes_that_the_kernel_has_not_taken_do_not_make_a_connection_fast():
+    async def scenario():
+        server, _, _ = connected_pair()
+        server._raw.get_write_buffer_size.return_value = 4_000_000
+        server.write(bytes(4_000_000))
+        assert tls.write_size(server) == tls.WRITE_BYTES
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("packet", [1448, 17 << 10, 100_000, 10_000_000])
+def test_records_of_both_sizes_arrive_whole_however_they_are_cut(packet):
+    async def scenario():
+        server, client, sent = connected_pair()
+        data = bytes_of(900_001)
+        server.write(data[:600_000])
+        server.write(data[600_000:])
+        wire = sent()
+        for start in range(0, len(wire), packet):
+            client.data_received(wire[start : start + packet])
+        assert b"".join(call.args[0] for call in client.get_protocol().data_received.call_args_list) == data
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("size", [1000, 2_500_000])
+def test_a_recent_blob_is_uploaded_and_served_without_reading_the_disk(tmp_path, size):
+    async def scenario(it, port):
+        source, copy, data = BlobStore(tmp_path / "source"), BlobStore(tmp_path / "copy"), bytes_of(size)
+        it.port.announce(ref := source.put(data))
+        source.recent.add(ref, data)
+        source.read_piece = it.store.read_piece = None
+        await upload_blob(it.transfers, it.url, ref, source)
+        it.store.recent.add(ref, data)
+        await fetch_blob(it.transfers, [Source(it.url, has_all=True)], ref, copy)
+        assert copy.get(ref) == data
+
+    with_server(tmp_path, scenario)

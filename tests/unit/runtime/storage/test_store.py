@@ -668,3 +668,31 @@ def test_a_read_only_store_deletes_neither_drafts_nor_damaged_blobs(tmp_path: Pa
     with pytest.raises(BlobError, match="is damaged on disk"):
         reader.get(ref)
     assert sorted(path.name for path in tmp_path.iterdir()) == [".blob.0123.tmp", ref.digest]
+
+
+def test_recent_blobs_are_bounded_and_go_with_their_files(store, monkeypatch):
+    monkeypatch.setattr("geo_diloco.runtime.storage.recent.RECENT_BYTES_MAX", 2500)
+    refs = []
+    for data in (bytes(1000), bytes(1001), bytes(1002), bytes(2501)):
+        refs.append(store.put(data))
+        store.recent.add(refs[-1], data)
+    store.delete(refs[2])
+    assert [store.recent.get(ref) for ref in refs] == [None, bytes(1001), None, None]
+
+
+def test_an_unsynced_blob_is_synced_on_request(store, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda handle: synced.append(os.fstat(handle).st_size))
+    ref = store.put(SMALL, syncs=False)
+    assert not synced
+    store.sync([ref.digest, BIG_REF.digest])
+    assert synced[0] == len(SMALL)
+
+
+def test_only_a_blob_without_any_byte_is_new(store):
+    assert store.is_new(SMALL_REF)
+    assert not store.is_new(BIG_REF)  # an earlier process may have left pieces
+    store.append_piece(SMALL_REF, 0, 0, SMALL[:3])
+    assert not store.is_new(SMALL_REF)
+    store.append_piece(SMALL_REF, 0, 3, SMALL[3:])
+    assert not store.is_new(SMALL_REF)
