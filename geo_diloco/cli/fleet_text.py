@@ -27,10 +27,9 @@ def time_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
     times = (f"{duration_text(recipe.guess_seconds(count, seconds))} with {count}" for count in _FLEET_SIZES)
     origin = "" if step_seconds else "a guessed "
     lines = [f"time at best: {', '.join(times)} learners, at {origin}{seconds:g} s per step."]
-    adaptive = recipe.adaptive_manifest().adaptive
     if recipe.guess_seconds(1, seconds) < ALONE_SECONDS_MAX:
         lines.append("One machine would do: this run is over about as soon as others have joined it.")
-    elif adaptive is not None and is_short(recipe.manifest.rules(), _FLEET_SIZES[-1]):
+    elif recipe.is_fine_tune and is_short(recipe.manifest.rules(), _FLEET_SIZES[-1]):
         useful = recipe.manifest.data.batch_size
         limit = f"With more than {_count(useful, 'learner')}, each takes fewer steps, and the loss is higher."
         lines.append(f"The learners split each step among them. {limit}" if useful > 1 else limit)
@@ -126,8 +125,8 @@ def _remedy_lines(plan: ServerPlan) -> list[str]:
 def _budget_lines(plan: ServerPlan) -> list[str]:
     steps, joining = plan.recipe.steps_per_learner, plan.joining_seconds()
     seconds = steps * plan.step_seconds
-    if (adaptive := plan.recipe.adaptive_manifest().adaptive) is not None:
-        steps *= min(plan.recipe.learners, adaptive.batch_size or 1) if steps < STEPS_ENOUGH else 1
+    if plan.recipe.is_fine_tune:
+        steps *= min(plan.recipe.learners, plan.recipe.manifest.data.batch_size) if steps < STEPS_ENOUGH else 1
     lines = [f"budget: each learner takes about {_count(steps, 'step')}, in {duration_text(seconds)}."]
     if steps < STEPS_MIN // 2:
         lines.append("warning: that is too few steps to train well. Use fewer learners, more data or more --epochs.")

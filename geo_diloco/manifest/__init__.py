@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NewType
 
-from geo_diloco.manifest.codecs import DEFAULT_CODEC, CodecName
+from geo_diloco.manifest.codecs import DEFAULT_CODEC, CodecName, DenseCodecName
 from geo_diloco.manifest.policies import CORE_REVISION as CORE_REVISION
 from geo_diloco.manifest.policies import Policies, policies_of
 
@@ -395,7 +395,7 @@ def _adaptive(section: str) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class AdaptiveSpec:
-    """The settings that the run fits to its learners (docs/design/planning.md), with their values for one learner.
+    """The settings that the run fits to its learners and links (docs/design/planning.md), with their first values.
 
     A setting adapts only while the manifest has the same value for it, so one that the owner changes stays fixed.
     """
@@ -408,14 +408,24 @@ class AdaptiveSpec:
     merge: MergeRule | None = _adaptive("sync")  # noqa: RUF009
     eta: float | None = _adaptive("outer")
     mu: float | None = _adaptive("outer")
+    codec_up: DenseCodecName | None = _adaptive("")  # noqa: RUF009
+    codec_down: DenseCodecName | None = _adaptive("")  # noqa: RUF009
+    """The names of the manifest's codecs, which the run replaces by `sparse` while its links are too slow for them."""
 
     def names(self) -> tuple[str, ...]:
         """Return the settings that have a value."""
-        return tuple(name for name in ADAPTIVE_SECTIONS if getattr(self, name) is not None)
+        return tuple(each.name for each in dataclasses.fields(self) if getattr(self, each.name) is not None)
+
+    @property
+    def is_links_only(self) -> bool:
+        """Whether nothing adapts but the interval and the codecs, which then follow the links alone."""
+        return {"interval_steps", "codec_up", "codec_down"}.issuperset(self.names())
 
 
-ADAPTIVE_SECTIONS: dict[str, str] = {each.name: each.metadata["section"] for each in dataclasses.fields(AdaptiveSpec)}
-"""The manifest's section for each setting that can adapt."""
+ADAPTIVE_SECTIONS: dict[str, str] = {
+    each.name: each.metadata["section"] for each in dataclasses.fields(AdaptiveSpec) if each.metadata["section"]
+}
+"""The manifest's section for each setting that can adapt, apart from the codecs."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -521,8 +531,9 @@ class RunManifest:
         """Return `adaptive` without the settings that the owner has changed, or None if nothing adapts."""
         if self.adaptive is None or self.sync.lockstep:
             return None
-        values = {name: getattr(getattr(self, ADAPTIVE_SECTIONS[name]), name) for name in self.adaptive.names()}
-        kept = {name: value for name, value in values.items() if value == getattr(self.adaptive, name)}
+        values = {name: getattr(getattr(self, section), name) for name, section in ADAPTIVE_SECTIONS.items()}
+        values |= {"codec_up": self.codec_up.name, "codec_down": self.codec_down.name}
+        kept = {name: values[name] for name in self.adaptive.names() if values[name] == getattr(self.adaptive, name)}
         return AdaptiveSpec(**kept) if kept else None
 
 

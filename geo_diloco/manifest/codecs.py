@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 CodecName = Literal["none", "bf16", "int8", "int4", "sparse"]
+DenseCodecName = Literal["none", "bf16", "int8", "int4"]
 DEFAULT_CODEC: Final = "int4"
 SPARSE_BLOCK: Final = 4096
 """The size of the blocks in which the sparse codec selects the largest values."""

@@ -18,7 +18,7 @@ from typing import Any
 from geo_diloco.manifest import CODEC_CHOICES_MAX, OPTIONAL, BranchId, CodecSpec, PeerId, RunId, RunRules, Seq
 from geo_diloco.manifest.codecs import DENSITY_MAX, DENSITY_MIN
 from geo_diloco.protocol.access import AccessPolicy, why_not_policy
-from geo_diloco.protocol.plan import FleetPlan, rules_with_plan
+from geo_diloco.protocol.plan import PLANNED_CODEC, FleetPlan, rules_with_plan
 from geo_diloco.protocol.reasons import Code, Reason, Why
 
 FIRST_VERSION = "0.1.0"
@@ -221,9 +221,12 @@ def amended_at(amended: tuple[Amended, ...]) -> Mapping[str, Seq]:
 def codecs_up(rules: RunRules, amended: tuple[Amended, ...]) -> tuple[CodecSpec, ...]:
     """Return the codecs that a contribution may use, the current ones first. `rules` are the manifest's.
 
-    Earlier codecs stay allowed, because a contribution may have been encoded before an amendment.
+    Earlier codecs stay allowed, because a contribution may have been encoded before an amendment. For the same
+    reason, so is the one that a plan can choose.
     """
     allowed: list[CodecSpec] = [rules.codec_up, *rules.codec_up_choices]
+    if rules.adaptive is not None and rules.adaptive.codec_up:
+        allowed.append(PLANNED_CODEC)
     for each in amended:
         rules = rules_after(rules, each.changes)
         allowed = [rules.codec_up, *rules.codec_up_choices, *allowed]

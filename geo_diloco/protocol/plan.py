@@ -9,11 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
-from geo_diloco.manifest import ADAPTIVE_SECTIONS, OPTIONAL, MergeRule, PeerId, RunRules
+from geo_diloco.manifest import ADAPTIVE_SECTIONS, OPTIONAL, CodecSpec, MergeRule, PeerId, RunRules
 
 IntervalLimit = Literal["manifest", "budget", "uplinks", "downlinks", "merging", "latency", "overhead", "overload"]
 """What keeps the sync interval from being shorter."""
 SAMPLES_MAX = 1 << 48
+PLANNED_CODEC = CodecSpec(name="sparse", density=1 / 4)
+"""The codec for links that cannot carry the manifest's. Stored plans refer to it, so it must not change."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -56,6 +58,9 @@ class FleetPlan:
     """A script run's `stop.tokens`; 0 if no learner has declared it, or if the manifest sets it."""
     step_samples: int = field(default=0, metadata=OPTIONAL, repr=False)
     """The samples in a step of a script run's median learner; 0 if unknown."""
+    is_sparse_up: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    is_sparse_down: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Whether the contributions, and the updates, use `PLANNED_CODEC` instead of the manifest's codec."""
 
     def batch_size_of(self, peer: PeerId) -> int:
         return next((each.batch_size for each in self.own_batches if each.peer == peer), self.batch_size)
@@ -71,9 +76,22 @@ def rules_with_plan(rules: RunRules, plan: FleetPlan | None) -> RunRules:
         return rules
     plan = replace(plan, interval_steps=max(rules.sync.overlap_steps + 1, plan.interval_steps))
     for name in rules.adaptive.names():
-        if name != "batch_size" and getattr(plan, name) is not None:
+        if name != "batch_size" and name in ADAPTIVE_SECTIONS and getattr(plan, name) is not None:
             section = ADAPTIVE_SECTIONS[name]
             rules = replace(rules, **{section: replace(getattr(rules, section), **{name: getattr(plan, name)})})
+    return _with_planned_codecs(rules, plan)
+
+
+def _with_planned_codecs(rules: RunRules, plan: FleetPlan) -> RunRules:
+    """Apply the plan's codecs. Learners keep only the sparser choices, because denser ones would fill the links."""
+    adaptive = rules.adaptive
+    assert adaptive is not None
+    if adaptive.codec_up and plan.is_sparse_up:
+        sparse = (each for each in rules.codec_up_choices if each.name == "sparse")
+        choices = tuple(each for each in sparse if each.density < PLANNED_CODEC.density)
+        rules = replace(rules, codec_up=PLANNED_CODEC, codec_up_choices=choices)
+    if adaptive.codec_down and plan.is_sparse_down:
+        rules = replace(rules, codec_down=PLANNED_CODEC)
     return rules
 
 

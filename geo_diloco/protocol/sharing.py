@@ -29,8 +29,11 @@ def total_steps(rules: RunRules) -> float:
 def is_short(rules: RunRules, learners: float) -> bool:
     """Return whether several learners share a budget that gives each of them too few full steps.
 
-    One learner of a script run counts too, because only merges show that run's progress and metric.
+    One learner of a script run counts too, because only merges show that run's progress and metric. A run that
+    adapts only to its links is never short.
     """
+    if rules.script is None and rules.adaptive is not None and rules.adaptive.is_links_only:
+        return False
     is_shared = learners > 1 or rules.script is not None
     return is_shared and total_steps(rules) < STEPS_ENOUGH * learners
 

@@ -124,7 +124,7 @@ class ServerPlan:
         """Whether a fine-tune would be over before a standby could help, even if the founder alone slows it down."""
         seconds = self.recipe.guess_seconds(self.recipe.learners, self.step_seconds)
         slowdown = max(1.0, replace(self, servers=1).bottleneck()[1] / LOAD_MAX)
-        return self.recipe.adaptive_manifest().adaptive is not None and seconds * slowdown < ALONE_SECONDS_MAX
+        return self.recipe.is_fine_tune and seconds * slowdown < ALONE_SECONDS_MAX
 
     def link_needed_mbit(self) -> float:
         load = self.load()

@@ -91,6 +91,7 @@ def script_manifest_text(manifest: RunManifest) -> str:
         _line("num_fragments", manifest.sync.num_fragments),
         "\n[stop]",
         _line("minutes", manifest.stop.minutes, "or `tokens`, which counts the samples of all learners"),
+        *(_adaptive_lines(manifest.adaptive) if manifest.adaptive else ()),
     ]
     return "\n".join(lines) + "\n"
 
@@ -170,7 +171,7 @@ def _source_lines(source: DataSpec | SourceSpec) -> list[str]:
 def _adaptive_lines(adaptive: AdaptiveSpec) -> list[str]:
     return [
         "\n[adaptive]",
-        "# The run fits these settings to its learners. To fix one, change its value above, or delete its line here.",
+        "# The run fits these to its learners and links. To fix one, change its value above, or delete its line here.",
         *(_line(name, getattr(adaptive, name)) for name in adaptive.names()),
     ]
 

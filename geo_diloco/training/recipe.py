@@ -114,18 +114,22 @@ class Recipe:
     has_own_rate: bool = False
     """Whether the user chose the learning rate."""
 
+    @property
+    def is_fine_tune(self) -> bool:
+        return self.manifest.model.pretrained is not None and not self.manifest.model.from_scratch
+
     def adaptive_manifest(self) -> RunManifest:
-        """Return the manifest with the settings that a fine-tune fits to its learners. Other runs fit none."""
+        """Return the manifest with the settings that adapt: to the links, and in a fine-tune also to the learners."""
         manifest = self.manifest
-        if manifest.model.pretrained is None or manifest.model.from_scratch:
-            return manifest
+        if not self.is_fine_tune:
+            return replace(manifest, adaptive=_link_settings(manifest))
         values = {name: getattr(getattr(manifest, section), name) for name, section in ADAPTIVE_SECTIONS.items()}
         del values["mu"]
         if self.has_own_rate:
             del values["learning_rate"]
         if manifest.codec_up.name == "sparse":  # learners send different positions, so a mean is too short
             del values["merge"]
-        return replace(manifest, adaptive=AdaptiveSpec(**values))
+        return replace(manifest, adaptive=replace(_link_settings(manifest), **values))
 
     @property
     def steps_per_learner(self) -> int:
@@ -154,7 +158,7 @@ class Recipe:
     def guess_merge_speedup(self, learners: int) -> float:
         """Estimate how much more often equal learners merge than one does, if their links are fast enough."""
         rules = self.manifest.rules()
-        if self.adaptive_manifest().adaptive is None or not is_short(rules, learners):
+        if not self.is_fine_tune or not is_short(rules, learners):
             return 1.0
         step = max(step_share(rules, 1 / learners), 1 / self.manifest.data.batch_size)
         steps = total_steps(rules) / (learners * step)
@@ -252,6 +256,7 @@ def factory_recipe(factory: str, learning_rate: float | None) -> tuple[RunManife
         sync=SyncSpec(num_fragments=min(4, len(trained)), overlap_steps=0),
         stop=StopSpec(minutes=60.0),
     )
+    manifest = replace(manifest, adaptive=_link_settings(manifest))
     measures = any(callable(getattr(model, name, None)) for name in ("heldout_loss", "heldout_metrics"))
     return manifest, sum(each.numel() for each in trained.values()), measures
 
@@ -275,6 +280,17 @@ def script_recipe(asked: RunManifest, note: Callable[[str], None]) -> tuple[RunM
         ),
     )
     return manifest, parameters
+
+
+def _link_settings(manifest: RunManifest) -> AdaptiveSpec:
+    """Let the interval and the dense codecs follow the links."""
+    up = manifest.codec_up.name
+    down = manifest.codec_down.name
+    return AdaptiveSpec(
+        interval_steps=manifest.sync.interval_steps,
+        codec_up=None if up == "sparse" else up,
+        codec_down=None if down == "sparse" else down,
+    )
 
 
 def _with_absolute_paths(data: DataSpec) -> DataSpec:

@@ -125,8 +125,9 @@ class TermInfo:
 class AmendmentQueue:
     """Validates and applies the owner's amendments in one term. `rules` are those at the ledger's newest entry."""
 
-    def __init__(self, run: RunId, rules: RunRules, ledger: Ledger, stop_rule: StopRule) -> None:
-        self.rules = rules
+    def __init__(self, run: RunId, manifest_rules: RunRules, ledger: Ledger, stop_rule: StopRule) -> None:
+        self._manifest_rules = manifest_rules
+        self.rules = rules_at(manifest_rules, ledger.amended, ledger.plan)
         self._run = run
         self._ledger = ledger
         self._stop_rule = stop_rule
@@ -172,7 +173,7 @@ class AmendmentQueue:
     def planned(self, plan: FleetPlan) -> RunRules:
         """Apply a sealed plan and return the new rules."""
         stop = self.rules.stop
-        self.rules = rules_at(self.rules, self._ledger.amended, plan)
+        self.rules = rules_at(self._manifest_rules, self._ledger.amended, plan)
         if self.rules.stop != stop:
             self._stop_rule.amend(self.rules.stop, stretch_of(self._ledger.amended))
         return self.rules

@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from geo_diloco.manifest import BootId, MonoMs, PeerId, RunId, RunRules
-from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.ballots import Refuse
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.machine import Chain, Outcome
@@ -110,7 +109,7 @@ class SyncerLifecycle:
             gate=lambda roster: self._chain.election.begin_append(term, self._now, roster=roster),
             standbys=self._chain.election.standbys if self._local.uses_collectors else None,
         )
-        return SyncerMachine(term_info, rules_at(self._rules, ledger.amended, ledger.plan), ledger)
+        return SyncerMachine(term_info, self._rules, ledger)
 
     def _open(self, order: SealOpen) -> list[Effect]:
         """Draft the `open` entry of a won term, on a ledger that extends to the head that the electors voted for."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules, Seq, Term
-from geo_diloco.protocol.amendments import policy_of, stretch_of
+from geo_diloco.protocol.amendments import policy_of, rules_at, stretch_of
 from geo_diloco.protocol.ballots import Refuse, Roster, SignedVote
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import CloseConnection, Effect, Evaluate, Note, Send
@@ -86,8 +86,9 @@ STANDINGS_SHOWN = 256
 class SyncerMachine:
     """Handles the syncer's events for one term and returns effects."""
 
-    def __init__(self, term_info: TermInfo, rules: RunRules, ledger: Ledger) -> None:
-        """Prepare a term that continues `ledger`, under the `rules` in force at its head."""
+    def __init__(self, term_info: TermInfo, manifest_rules: RunRules, ledger: Ledger) -> None:
+        """Prepare a term that continues `ledger`, under the rules in force at its head."""
+        rules = rules_at(manifest_rules, ledger.amended, ledger.plan)
         self._term_info, self._rules = term_info, rules
         self._ledger = ledger
         has_cadence = rules.policies.follows_cadence and not rules.sync.lockstep
@@ -113,7 +114,7 @@ class SyncerMachine:
         self._cut_off_since: MonoMs | None = None
         self._draining = False
         self._stop_rule = StopRule(rules, stretch_of(ledger.amended))
-        self.amendment_queue = AmendmentQueue(term_info.run, rules, ledger, self._stop_rule)
+        self.amendment_queue = AmendmentQueue(term_info.run, manifest_rules, ledger, self._stop_rule)
         self._evaluation_schedule = EvaluationSchedule(rules.evaluation)
         self.delegation = Delegation(ledger, self._membership)
         self.deadline: MonoMs | None = None

@@ -127,6 +127,17 @@ class Pacer:
         self._upload_slowdowns = (0.0, 0.0)
         self._committed_at, self._costs, self._last_overrun, self.bottleneck = {}, [], None, None
 
+    def traffic_cut(self) -> None:
+        """Return to the schedule, because the plan has chosen a codec that the links should carry."""
+        self._stretch = 1.0
+        self.overload_ms = 0.0
+        self._congested_byte_ms = 0.0
+        self._upload_slowdowns = (0.0, 0.0)
+        self._committed_at = {}
+        self._costs = []
+        self._last_overrun = None
+        self.bottleneck = None
+
     # -- late rounds ----------------------------------------------------------------------------------------------
 
     def opened(self, round_: Round, is_idle: Callable[[PeerId], bool], now: MonoMs) -> None:

@@ -1,4 +1,4 @@
-"""Fit the step, the learning rates and the sync interval to the learners that are present.
+"""Fit the step, the learning rates, the sync interval and the codecs to the learners that are present.
 
 The plan is reviewed as learners report. One for a larger fleet is written at once, because a short run has no steps to
 waste. Any other must be wanted for a while, so that a learner that reconnects changes nothing. The interval is reviewed
@@ -27,9 +27,11 @@ from geo_diloco.protocol.sharing import (
     step_share,
     total_steps,
 )
+from geo_diloco.protocol.syncer.load import FULL_LOAD
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
 from geo_diloco.protocol.syncer.pacing import SWEEP_COMMITS_MIN, Pacer
 from geo_diloco.protocol.syncer.tally import GIVE_UP_INTERVALS
+from geo_diloco.protocol.syncer.thinning import Thinning
 
 REVIEW_MS = 500
 SETTLE_MS = 5_000
@@ -48,6 +50,8 @@ SHORTEN_BELOW = 0.7
 """The interval changes only if the wanted one is outside these multiples of it."""
 PATIENCE_MAX = 64
 """The most sweeps for which a shorter interval must be wanted. The number doubles whenever one had to be undone."""
+URGENT_SWEEPS = 2
+"""In the first sweeps of a run, a codec that is too large is given up at once, since it has never been seen to fit."""
 
 
 class Planner:
@@ -71,6 +75,8 @@ class Planner:
         self._sweeps_too_long = 0
         self._patience = 1
         self._has_shortened = False
+        self._uploads = Thinning(ledger)
+        self._downloads = Thinning(ledger)
 
     def begin(self, rules: RunRules, now: MonoMs) -> None:
         self._commits_seen = self._ledger.num_commits
@@ -95,6 +101,9 @@ class Planner:
             return self._with_first_interval(sized, rules_with_plan(rules, sized), max(1, len(learners)))
         if not learners or rules.adaptive is None:
             return None
+        if (thinned := self._with_codecs(current, rules, learners, now)) != current:
+            self._is_pending = True
+            return thinned
         speeds = self._measure_speeds(learners)
         self._step_tokens.append(median_low(each.batch or rules.tokens_per_step for each in learners))
         is_same_fleet = speeds.keys() == self._planned_for
@@ -171,6 +180,40 @@ class Planner:
             self._outdated_since = None
         return has_grown or has_settled
 
+    # -- the codecs -----------------------------------------------------------------------------------------------
+
+    def _with_codecs(self, plan: FleetPlan, rules: RunRules, learners: list[Member], now: MonoMs) -> FleetPlan:
+        """Choose the codecs that the links can carry at an interval of as many tokens as the manifest's."""
+        adaptive = rules.adaptive
+        pace_us = self._membership.pace_us()
+        if adaptive is None or not pace_us:
+            return plan
+        steps = adaptive.interval_steps or rules.sync.interval_steps
+        if adaptive.interval_steps is not None and is_short(rules, len(learners)):
+            steps = _longest_interval(rules, median_low(each.batch or rules.tokens_per_step for each in learners))
+        sweep_ms = steps * pace_us / 1000
+        is_urgent = self._ledger.num_commits < URGENT_SWEEPS * rules.sync.num_fragments
+        up = adaptive.codec_up is not None and self._uploads.review(
+            adaptive.codec_up,
+            [each.upload_bytes_per_s for each in learners],
+            sweep_ms,
+            now,
+            is_sparse=plan.is_sparse_up,
+            is_urgent=is_urgent,
+        )
+        down = adaptive.codec_down is not None and self._downloads.review(
+            adaptive.codec_down,
+            # Until the first download ends, dense updates would pile up. The upload's rate is known sooner.
+            [each.download_bytes_per_s or each.upload_bytes_per_s for each in learners],
+            sweep_ms,
+            now,
+            is_sparse=plan.is_sparse_down,
+            is_urgent=is_urgent,
+        )
+        if up > plan.is_sparse_up or down > plan.is_sparse_down:
+            self._pacer.traffic_cut()
+        return replace(plan, is_sparse_up=up, is_sparse_down=down)
+
     # -- the interval ---------------------------------------------------------------------------------------------
 
     def _with_first_interval(self, plan: FleetPlan, rules: RunRules, num_learners: int) -> FleetPlan:
@@ -208,7 +251,7 @@ class Planner:
     ) -> tuple[int, IntervalLimit]:
         """Return the shortest interval that helps and can be carried, and what determines it.
 
-        Only overload makes it cover more tokens than the manifest's. Until then, slow learners lower their density.
+        Only full links and overload make it cover more tokens than the manifest's.
         """
         assert rules.adaptive is not None and rules.adaptive.interval_steps is not None
         step_tokens = round(fmean(self._step_tokens))
@@ -218,10 +261,13 @@ class Planner:
         steps, limit = self._helpful_interval(plan, rules, len(learners))
         if is_short(rules, len(learners)):
             need = self._pacer.load.need(learners, rules, sum(self._ledger.num_elements), self._pacer.num_servers)
-            longest = rules.adaptive.interval_steps * max(1, rules.tokens_per_step // max(1, step_tokens))
-            needed = min(longest, ceil(need.sweep_ms / step_ms))
+            needed = min(_longest_interval(rules, step_tokens), ceil(need.sweep_ms / step_ms))
             if needed > steps:
                 steps, limit = needed, need.limit
+        full = self._pacer.load.transfers(learners, rules, sum(self._ledger.num_elements))
+        if (carried := ceil(full.sweep_ms / FULL_LOAD / step_ms)) > steps:
+            steps = carried
+            limit = full.limit
         overloaded = ceil(self._pacer.overload_ms / step_ms)
         return (overloaded, "overload") if overloaded > steps else (steps, limit)
 
@@ -235,6 +281,12 @@ class Planner:
         remaining = steps * (1 - self._ledger.progress)
         helpful = max(INTERVAL_MIN, round(min(steps / MERGES_ENOUGH, remaining / 2)))
         return (helpful, "budget") if helpful < longest else (longest, "manifest")
+
+
+def _longest_interval(rules: RunRules, step_tokens: int) -> int:
+    """Return the steps of this size that cover as many tokens as the manifest's interval."""
+    assert rules.adaptive is not None and rules.adaptive.interval_steps is not None
+    return rules.adaptive.interval_steps * max(1, rules.tokens_per_step // max(1, step_tokens))
 
 
 def _alone(rules: RunRules, adaptive: AdaptiveSpec) -> FleetPlan:
@@ -256,14 +308,18 @@ def _alone(rules: RunRules, adaptive: AdaptiveSpec) -> FleetPlan:
 def _fitted(
     rules: RunRules, adaptive: AdaptiveSpec, speeds: Mapping[PeerId, float], current: FleetPlan, *, is_sticky: bool
 ) -> FleetPlan:
-    """Return the plan for learners of these relative speeds, with the current interval."""
+    """Return the plan for learners of these relative speeds, with the current interval and codecs."""
     if rules.script is not None:
         eta, mu = script_outer(len(speeds))
         beta1, beta2 = adaptive.betas or rules.inner.betas
         betas = (script_first_beta(beta1, len(speeds)), beta2)
         return replace(current, eta=_rounded(eta), mu=_rounded(mu), betas=betas)
     plan = replace(
-        _alone(rules, adaptive), interval_steps=current.interval_steps, interval_limit=current.interval_limit
+        _alone(rules, adaptive),
+        interval_steps=current.interval_steps,
+        interval_limit=current.interval_limit,
+        is_sparse_up=current.is_sparse_up,
+        is_sparse_down=current.is_sparse_down,
     )
     num_learners = len(speeds)
     if not is_short(rules, num_learners):
@@ -279,7 +335,8 @@ def _fitted(
         usual = median_low(sizes.values())
         own = tuple(OwnBatch(peer, size) for peer, size in sizes.items() if size != usual)
         plan = replace(plan, batch_size=usual, own_batches=own)
-    merge = plan.merge if adaptive.merge is None else "mean"
+    # Sparse contributions hold different positions, so their mean would be too short.
+    merge = plan.merge if adaptive.merge is None or plan.is_sparse_up else "mean"
     gain = gain_factor(num_learners, is_mean=merge == "mean")
     eta = plan.eta if adaptive.eta is None or gain < 1 else max(plan.eta, min(1.0, gain * plan.eta))
     rate = plan.learning_rate if adaptive.learning_rate is None else plan.learning_rate * gain * plan.eta / eta

@@ -45,6 +45,9 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
         step = f"the script's steps, with an outer rate of {rules.outer.eta:g} and momentum {rules.outer.mu:g}"
         is_split_fully = False
     text = f"{step}, merged every {rules.sync.interval_steps} steps{_LIMITS[limit]}"
+    legs = {"contributions": plan.is_sparse_up, "updates": plan.is_sparse_down}
+    if thinned := [leg for leg, is_sparse in legs.items() if is_sparse]:
+        text += f". The links are slow, so {' and '.join(thinned)} are sparse"
     is_saturated = is_split_fully and is_short(rules, len(learners))
     if is_saturated:
         text += ". The step cannot be split further, so more learners would finish sooner at a higher loss"

@@ -7,9 +7,10 @@ import pytest
 
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.common.observability import Counters
-from geo_diloco.manifest import AdaptiveSpec, ElectionSpec, EvalSpec, OuterSpec, StopSpec, SyncSpec
+from geo_diloco.manifest import AdaptiveSpec, CodecSpec, ElectionSpec, EvalSpec, OuterSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.messages import Commit, PlanChange
+from geo_diloco.protocol.plan import PLANNED_CODEC
 from geo_diloco.runtime.wire.status import build_status
 from geo_diloco.sim.protocol.faults import Amender
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan
@@ -180,3 +181,90 @@ def test_merging_is_back_on_schedule_within_two_sweeps_after_ten_minutes_of_cong
     run.go(120)
     assert len(run.entries(Commit)) - before >= 19, "of 20"
     assert run.status().bottleneck is None
+
+
+class ThinRun(PlannedRun):
+    """A run that follows only its links. An int4 fragment is as large as a simulated delta, and a sweep takes 24 s."""
+
+    def __init__(self, learners, **changes):
+        adaptive = AdaptiveSpec(interval_steps=48, codec_up="int4", codec_down="int4")
+        super().__init__(learners, **{"steps": 10**6, "adaptive": adaptive, "num_elements": (21_600,) * 4} | changes)
+
+    def codecs(self, core=None):
+        rules = (core or self.core).rules
+        return rules.codec_up.name, rules.codec_down.name
+
+
+def linked(ms, **others):
+    """Return a learner that needs `ms` for an int4 fragment. A simulated update has a tenth of that size."""
+    return HostPlan(**{"step_ms": 500, "upload_ms": ms, "download_ms": ms // 10, "delay_ms": 20} | others)
+
+
+@pytest.mark.parametrize("steps", [1_100, 10**6])
+def test_a_run_that_follows_only_its_links_keeps_the_manifest_while_most_carry_it(steps):
+    run = ThinRun([linked(3_000), linked(3_000), linked(20_000)], steps=steps)
+    run.go(120)
+    assert len(run.entries(Commit)) > 12 and run.plans == []
+
+
+def test_quick_transfers_do_not_make_a_run_sparse_however_short_its_steps_are():
+    run = ThinRun([linked(600, step_ms=25, delay_ms=1)] * 2, adaptive=AdaptiveSpec(codec_up="int4", codec_down="int4"))
+    run.go(20)
+    assert len(run.entries(Commit)) > 12 and run.plans == []
+
+
+def test_slow_links_get_sparse_codecs_in_the_first_sweep_and_dense_ones_when_they_recover():
+    learner = linked(9_000)
+    run = ThinRun([learner] * 3)
+    run.go(24)
+    for core in (run.core, *(host.process.core for host in run.learners)):
+        assert core.rules.codec_up == core.rules.codec_down == PLANNED_CODEC
+    assert {each.name for each in run.core.codecs_up} == {"int4", "sparse"}
+    assert "contributions and updates are sparse" in run.status().plan.text
+    object.__setattr__(learner, "upload_ms", 300)
+    object.__setattr__(learner, "download_ms", 30)
+    run.go(60)
+    assert run.codecs() == ("sparse", "sparse"), "it waits for four sweeps"
+    run.go(240)
+    assert run.codecs() == ("int4", "int4") and run.core.rules.sync.interval_steps == 48
+
+
+def test_only_the_slow_direction_stays_sparse():
+    run = ThinRun([linked(9_000, download_ms=30)] * 3)
+    run.go(200)
+    assert run.codecs() == ("sparse", "int4")
+
+
+def test_links_that_are_too_slow_even_for_the_sparse_codec_lengthen_the_interval():
+    run = ThinRun([linked(300, upload_ms=30_000)] * 2)
+    run.go(400)
+    assert run.codecs()[0] == "sparse" and run.core.rules.sync.interval_steps > 80
+
+
+def test_an_amended_codec_stays_fixed():
+    run = ThinRun([linked(9_000)] * 3)
+    run.go(30)
+    Amender(run.world, Changes(codec_down=CodecSpec(name="int8"))).submit()
+    run.go(60)
+    assert run.codecs() == ("sparse", "int8") and not run.core.ledger.plan.is_sparse_down
+
+
+def test_sparse_codecs_survive_a_failover():
+    election = ElectionSpec(electors=3, lease_seconds=5)
+    run = ThinRun([linked(9_000)] * 3, servers=(FOUNDER,) * 3, election=election)
+    run.go(60)
+    term = run.core.ledger.term
+    commits = len(run.entries(Commit))
+    run.world.syncer().crash(with_host=True)
+    run.go(150)
+    assert run.core.ledger.term > term and len(run.entries(Commit)) > commits + 4
+    assert all(plan.is_sparse_up for plan in run.plans)
+    assert run.codecs() == run.codecs(run.learners[0].process.core) == ("sparse", "sparse")
+
+
+def test_a_short_run_does_not_merge_sparse_contributions_by_their_mean():
+    run = ThinRun([linked(30_000)] * 2, steps=1_100, adaptive=replace(ADAPTIVE, codec_up="int4"))
+    run.go(4)
+    assert run.core.rules.sync.merge == "mean"
+    run.go(90)
+    assert run.codecs() == ("sparse", "int4") and run.core.rules.sync.merge == "rda"

@@ -8,7 +8,7 @@ import pytest
 from geo_diloco.config import manifest_from_toml
 from geo_diloco.config.manifests import manifest_from_bytes
 from geo_diloco.protocol.chain.plausibility import count
-from geo_diloco.protocol.plan import FleetPlan, planned_batch_size, rules_with_plan
+from geo_diloco.protocol.plan import PLANNED_CODEC, FleetPlan, planned_batch_size, rules_with_plan
 from geo_diloco.runtime.wire.releases import oldest_release
 
 TEXT = """
@@ -43,6 +43,19 @@ def test_a_value_that_the_owner_edits_stays_fixed():
     rules = rules_with_plan(manifest_from_toml(edited).rules(), PLAN)
     assert rules.adaptive.names() == ("betas", "interval_steps")
     assert rules.inner.learning_rate == 0.0005 and planned_batch_size(rules, PLAN, "peer") is None
+
+
+def test_a_plan_makes_only_adaptive_codecs_sparse_and_keeps_the_sparser_choices():
+    text = TEXT.replace("adaptive = {", 'adaptive = { codec_up = "int4", codec_down = "int4",')
+    text += """
+codec.down = { name = "int8" }
+codec.up_choices = [{ name = "int8" }, { name = "sparse", density = 0.5 }, { name = "sparse", density = 0.125 }]
+"""
+    manifest = manifest_from_toml(text)
+    assert rules_with_plan(manifest.rules(), PLAN).codec_up == manifest.codec_up
+    rules = rules_with_plan(manifest.rules(), replace(PLAN, is_sparse_up=True, is_sparse_down=True))
+    assert rules.codec_up == PLANNED_CODEC and rules.codec_down == manifest.codec_down
+    assert [each.density for each in rules.codec_up_choices] == [0.125]
 
 
 @pytest.mark.parametrize(("given", "used"), [(0, 1), (10**9, 8)])
