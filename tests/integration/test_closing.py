@@ -25,6 +25,7 @@ factory_arguments = { num_parameters = 48000 }
 [sync]
 interval_steps = 8
 num_fragments = 4
+carry_cap = 100.0  # a busy machine delays an adoption by many steps, and the default would then shrink that work
 [outer]
 eta = 1.0
 mu = 0.0
