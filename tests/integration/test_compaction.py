@@ -89,7 +89,6 @@ def run(tmp_path: Path) -> Iterator[CompactingRun]:
         made.stop(name)
 
 
-@pytest.mark.ci
 def test_a_learner_returns_from_behind_the_compacted_part(run: CompactingRun) -> None:
     run.start("away", *LEARNER)
     run.wait_merged("founder", 2)

@@ -60,7 +60,6 @@ def check_succession(run: CutRun, first: Commit, living: Sequence[str] = REACHAB
     assert all(each.header.term >= first.header.term for each in commits[commits.index(first) :])
 
 
-@pytest.mark.ci
 def test_a_paused_syncer_commits_nothing_after_it_resumes(run: CutRun) -> None:
     run.begin()
     old, _, term = run.roles()
