@@ -31,11 +31,11 @@ from tokenizers import Tokenizer
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
 from geo_diloco.bench.harness.relay import Flows, Relay, shaped_flows
-from geo_diloco.node.admin.replay import UpdateReplay
 from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.numerics.fragments import scatter_
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
+from geo_diloco.tools.admin.replay import UpdateReplay
 from geo_diloco.training.models.builder import build_model
 
 SMALL_MODEL = "EleutherAI/pythia-14m"

@@ -65,7 +65,7 @@ def finish(
 
     `extend` can reopen it.
     """
-    from geo_diloco.node.admin.finish import finish as order
+    from geo_diloco.tools.admin.finish import finish as order
 
     with keep_talking("finishing the run"):
         outcome = order(locate(run, SERVERS if key else OWNER), key=key, contacts=contacts or (), wait=wait)

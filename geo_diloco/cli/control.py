@@ -49,8 +49,8 @@ def leave(run: Run = None, wait: Wait = WAIT_S, as_json: AsJson = False) -> None
 
 
 def _send(action: Action, run: str | None, wait_s: float, as_json: bool) -> None:
-    from geo_diloco.node.admin.runs import find_run
     from geo_diloco.node.control.commands import send_command
+    from geo_diloco.tools.admin.runs import find_run
 
     if run is not None and locate(run) != run:  # a name stands for all of the run's peers here
         run = find_run(run).run

@@ -17,7 +17,7 @@ from geo_diloco.errors import UserError
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, INVITE_VARIABLE, invite_text
 
 if TYPE_CHECKING:
-    from geo_diloco.node.doctor.report import Diagnosis
+    from geo_diloco.tools.doctor.report import Diagnosis
 
 _SHOWN_FLAGS = {"no_train", "config", *(name for name, setting in SETTINGS.items() if "doctor" in setting.commands)}
 
@@ -37,8 +37,8 @@ def doctor(
     Exits with status 1 if it finds an error.
     """
     from geo_diloco.cli.monitor.notices import wait_notices
-    from geo_diloco.node.doctor.diagnose import diagnose
     from geo_diloco.runtime.wire.invite import Invite
+    from geo_diloco.tools.doctor.diagnose import diagnose
 
     if invite is None and os.environ.get(INVITE_VARIABLE):
         invite = FROM_ENVIRONMENT

@@ -42,7 +42,7 @@ def locate(
             return text
     elif os.path.exists(os.path.expanduser(text)) or re.match(r"\s*(gd\d+-|env:)", text):
         return text
-    from geo_diloco.node.admin.runs import ID_PREFIX_MIN, find_run, folder_of, local_runs
+    from geo_diloco.tools.admin.runs import ID_PREFIX_MIN, find_run, folder_of, local_runs
 
     known = local_runs()
     if text == FROM_ENVIRONMENT:
@@ -62,7 +62,7 @@ def runs(as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list
     Other commands take a run's name, or the first characters of its id, in place of a folder.
     """
     from geo_diloco.common.observability import printable, size_text
-    from geo_diloco.node.admin.runs import local_runs
+    from geo_diloco.tools.admin.runs import local_runs
 
     found = [each.summary() for each in local_runs()]
     rows = [("ID", "NAME", "ROLE", "STATE", "PROGRESS", "SIZE")]
@@ -85,8 +85,8 @@ def remove(
     It asks first if that would delete the owner's key, or a model that was not exported.
     """
     from geo_diloco.common.observability import printable, size_text
-    from geo_diloco.node.admin.runs import check_stopped, find_run, local_runs, remove_run
     from geo_diloco.node.host.rundir import RunDir, read_manifest
+    from geo_diloco.tools.admin.runs import check_stopped, find_run, local_runs, remove_run
 
     if os.path.isfile(os.path.join(run, "manifest.json")):
         wanted = read_manifest(RunDir(Path(run))).run_id()

@@ -29,7 +29,7 @@ from geo_diloco.runtime.discovery.availability import require_dht
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
     from geo_diloco.node import FounderInfo
-    from geo_diloco.node.admin.dashboard import Dashboard
+    from geo_diloco.tools.admin.dashboard import Dashboard
 
 
 def start(
@@ -122,7 +122,7 @@ def _serve(source: Path, settings: PeerConfig, page: Dashboard | None, *, as_jso
 
 
 def _warn_if_unreachable(info: FounderInfo) -> None:
-    from geo_diloco.node.doctor.founder import unreachable_finding
+    from geo_diloco.tools.doctor.founder import unreachable_finding
 
     if (found := unreachable_finding(info)) is None:
         return
@@ -140,7 +140,7 @@ def _warn_if_unreachable(info: FounderInfo) -> None:
 
 def _warn_if_name_in_use(manifest: Path) -> None:
     from geo_diloco.config import load_manifest
-    from geo_diloco.node.admin.runs import local_runs
+    from geo_diloco.tools.admin.runs import local_runs
 
     try:
         name = load_manifest(manifest).name

@@ -12,19 +12,19 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from geo_diloco.node.admin.amend import amend
-    from geo_diloco.node.admin.export import export
-    from geo_diloco.node.admin.extend import extend
-    from geo_diloco.node.admin.handover import hand_over
-    from geo_diloco.node.admin.reform import reform
-    from geo_diloco.node.admin.replay import replay
-    from geo_diloco.node.admin.restore import restore
-    from geo_diloco.node.admin.rollback import list_snapshots, rollback
-    from geo_diloco.node.admin.status import fetch_status, folder_status
     from geo_diloco.node.api.founder import Founder
     from geo_diloco.node.api.launch import found, join, run_follower, run_founder, run_standby
     from geo_diloco.node.api.peer import Peer
     from geo_diloco.node.startup.found import FounderInfo
+    from geo_diloco.tools.admin.amend import amend
+    from geo_diloco.tools.admin.export import export
+    from geo_diloco.tools.admin.extend import extend
+    from geo_diloco.tools.admin.handover import hand_over
+    from geo_diloco.tools.admin.reform import reform
+    from geo_diloco.tools.admin.replay import replay
+    from geo_diloco.tools.admin.restore import restore
+    from geo_diloco.tools.admin.rollback import list_snapshots, rollback
+    from geo_diloco.tools.admin.status import fetch_status, folder_status
 
 __all__ = [
     "Founder",
@@ -49,25 +49,25 @@ __all__ = [
 ]
 
 _HOMES = {
-    "Founder": "api.founder",
-    "FounderInfo": "startup.found",
-    "Peer": "api.peer",
-    "amend": "admin.amend",
-    "export": "admin.export",
-    "extend": "admin.extend",
-    "fetch_status": "admin.status",
-    "folder_status": "admin.status",
-    "found": "api.launch",
-    "hand_over": "admin.handover",
-    "join": "api.launch",
-    "list_snapshots": "admin.rollback",
-    "reform": "admin.reform",
-    "replay": "admin.replay",
-    "restore": "admin.restore",
-    "rollback": "admin.rollback",
-    "run_follower": "api.launch",
-    "run_founder": "api.launch",
-    "run_standby": "api.launch",
+    "Founder": "node.api.founder",
+    "FounderInfo": "node.startup.found",
+    "Peer": "node.api.peer",
+    "amend": "tools.admin.amend",
+    "export": "tools.admin.export",
+    "extend": "tools.admin.extend",
+    "fetch_status": "tools.admin.status",
+    "folder_status": "tools.admin.status",
+    "found": "node.api.launch",
+    "hand_over": "tools.admin.handover",
+    "join": "node.api.launch",
+    "list_snapshots": "tools.admin.rollback",
+    "reform": "tools.admin.reform",
+    "replay": "tools.admin.replay",
+    "restore": "tools.admin.restore",
+    "rollback": "tools.admin.rollback",
+    "run_follower": "node.api.launch",
+    "run_founder": "node.api.launch",
+    "run_standby": "node.api.launch",
 }
 
 # The interpreter's last garbage collections walk over everything torch and transformers ever made: seconds on a busy
@@ -78,6 +78,6 @@ atexit.register(gc.freeze)
 def __getattr__(name: str) -> object:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    value = getattr(import_module(f"geo_diloco.{_HOMES[name]}"), name)
     globals()[name] = value
     return value

@@ -21,7 +21,7 @@ class ReplayResult:
     num_events: int = 0
     num_effects: int = 0
     updates_checked: int = 0
-    """The updates that were applied again. `node/admin/replay.py` fills in this count and the next two."""
+    """The updates that were applied again. `tools/admin/replay.py` fills in this count and the next two."""
     merges_redone: int = 0
     """This peer's commits whose merge was repeated with identical results."""
     merges_missing: int = 0

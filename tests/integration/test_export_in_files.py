@@ -9,14 +9,14 @@ import pytest
 
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import ModelSpec
-from geo_diloco.node.admin import download
 from geo_diloco.node.host import preflight, weights
+from geo_diloco.tools.admin import download
 from geo_diloco.training.models.builder import run_layout
 from tests.support.model_folders import LLAMA, checked_export
 from tests.support.owner import until
 from tests.support.threaded_peers import ThreadedServer, tiny_manifest
 
-exporting = importlib.import_module("geo_diloco.node.admin.export")
+exporting = importlib.import_module("geo_diloco.tools.admin.export")
 
 
 def test_export_by_invite_needs_memory_for_a_fragment_and_not_for_the_model(tmp_path, monkeypatch, capsys):

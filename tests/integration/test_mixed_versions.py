@@ -5,10 +5,10 @@ import pytest
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.errors import ConfigError, RefusedError
 from geo_diloco.node import amend, extend, hand_over, list_snapshots, reform, rollback
-from geo_diloco.node.admin.access.invites import rotate_token
-from geo_diloco.node.admin.access.revocation import pardon, revoke
-from geo_diloco.node.admin.finish import finish
 from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.tools.admin.access.invites import rotate_token
+from geo_diloco.tools.admin.access.revocation import pardon, revoke
+from geo_diloco.tools.admin.finish import finish
 from geo_diloco.version import __version__
 from tests.support.releases import RELEASE_050, WIRE_5, WIRE_6, Peers, released_code
 

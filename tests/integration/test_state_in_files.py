@@ -16,7 +16,7 @@ from tests.support.model_folders import LLAMA, checked_export
 from tests.support.owner import until
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, tiny_manifest
 
-exporting = importlib.import_module("geo_diloco.node.admin.export")
+exporting = importlib.import_module("geo_diloco.tools.admin.export")
 
 
 def reaches(peer, commits):

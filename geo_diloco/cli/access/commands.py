@@ -38,7 +38,7 @@ def invite(
 
     The invite is printed once and not stored. `access` lists the names of all invites.
     """
-    from geo_diloco.node.admin.access.invites import create_invite
+    from geo_diloco.tools.admin.access.invites import create_invite
 
     result = create_invite(_folder(run_dir), role=role, name=name, expires=expires, contacts=contacts or ())
     if not as_json:
@@ -56,7 +56,7 @@ def revoke(
     as_json: AsJson = False,
 ) -> None:
     """Remove a peer, or everyone who holds an invite (owner only)."""
-    from geo_diloco.node.admin.access import revocation
+    from geo_diloco.tools.admin.access import revocation
 
     result = revocation.revoke(_folder(run_dir), target, force=force, contacts=contacts or ())
     _report(result, [f"revoked {text.target(result)}"], as_json)
@@ -64,7 +64,7 @@ def revoke(
 
 def pardon(run_dir: OwnerDir, target: Target, contacts: options.Contacts = None, as_json: AsJson = False) -> None:
     """Undo a revocation or an automatic exclusion (owner only)."""
-    from geo_diloco.node.admin.access import revocation
+    from geo_diloco.tools.admin.access import revocation
 
     result = revocation.pardon(_folder(run_dir), target, contacts=contacts or ())
     _report(result, [f"pardoned {text.target(result)}"], as_json)
@@ -82,7 +82,7 @@ def rotate_token(
 
     Connected standbys and electors keep their place, so the run keeps its majority.
     """
-    from geo_diloco.node.admin.access import invites
+    from geo_diloco.tools.admin.access import invites
 
     result = invites.rotate_token(_folder(run_dir), keep_connected=keep_connected, contacts=contacts or ())
     _report(result, text.rotation_lines(result), as_json)
@@ -97,7 +97,7 @@ def access(
     as_json: AsJson = False,
 ) -> None:
     """List invites and revocations, or switch an older run to TLS and roles (owner only)."""
-    from geo_diloco.node.admin.access import invites
+    from geo_diloco.tools.admin.access import invites
 
     result = invites.access(_folder(run_dir), tls=tls, roles=roles, publish=publish, contacts=contacts or ())
     _report(result, text.policy_lines(result), as_json)

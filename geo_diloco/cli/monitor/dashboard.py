@@ -15,7 +15,7 @@ from geo_diloco.cli.runs import RunArgument, locate
 from geo_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
-    from geo_diloco.node.admin.dashboard import Dashboard
+    from geo_diloco.tools.admin.dashboard import Dashboard
 
 _DEFAULT = "[default: 127.0.0.1:31380, or a free port]"
 DashboardFlag = Annotated[bool, typer.Option("--dashboard", help="Serve a web page that shows the run.")]
@@ -63,7 +63,7 @@ def optional_dashboard(enabled: bool, listen: str | None) -> Iterator[Dashboard 
 
 def _create(flag: str, listen: str | None, allowed_hosts: Sequence[str]) -> Dashboard:
     from geo_diloco.config.listen import split_listen
-    from geo_diloco.node.admin.dashboard import Dashboard
+    from geo_diloco.tools.admin.dashboard import Dashboard
 
     try:
         address = None if listen is None else split_listen(listen)

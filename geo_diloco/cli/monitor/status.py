@@ -24,8 +24,8 @@ def status(
     """Show a run's health, loss, time left and learners."""
     from geo_diloco.cli.monitor.notices import wait_notices
     from geo_diloco.node import fetch_status, folder_status
-    from geo_diloco.node.admin.status import LIMIT_S
     from geo_diloco.runtime.wire.invite import parse_folder_or_invite
+    from geo_diloco.tools.admin.status import LIMIT_S
 
     place = parse_folder_or_invite(locate(run))
     known = contacts or ()

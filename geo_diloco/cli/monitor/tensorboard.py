@@ -34,8 +34,8 @@ def tensorboard(
 async def _follow(run: str, logdir: Path, contacts: list[str]) -> None:
     from geo_diloco.common.observability import printable
     from geo_diloco.monitoring.tensorboard import TensorBoardLog
-    from geo_diloco.node.admin.watch import StatusWatcher
     from geo_diloco.runtime.wire.invite import parse_folder_or_invite
+    from geo_diloco.tools.admin.watch import StatusWatcher
 
     watcher = StatusWatcher(parse_folder_or_invite(run), contacts, interval_s=INTERVAL_S)
     log = TensorBoardLog(logdir)

@@ -20,8 +20,8 @@ from geo_diloco.cli.monitor.status_text import status_lines, verdict_lines
 from geo_diloco.cli.options import answer
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.monitoring.health import Observation
-from geo_diloco.node.admin.watch import StatusWatcher
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.tools.admin.watch import StatusWatcher
 
 _COLORS = {"healthy": "green", "finished": "green", "stalled": "red"}
 

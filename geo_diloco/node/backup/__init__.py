@@ -1,1 +1,1 @@
-"""Backups of a run at an fsspec location. `roles/backups.py` schedules them and `admin/restore.py` restores them."""
+"""Schedule, write and read the backups of a run at an fsspec location. `tools/admin/restore.py` restores them."""

@@ -9,10 +9,10 @@ import torch
 
 import geo_diloco
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
-from geo_diloco.node.admin.weights import stored_weights
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape.balance import summarize_tokens
+from geo_diloco.tools.admin.weights import stored_weights
 from geo_diloco.training.checkpoint.contents import is_dtensor
 from geo_diloco.training.checkpoint.store import load_learner
 from tests.support.tiny_language import TinyLanguage

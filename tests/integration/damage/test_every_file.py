@@ -15,12 +15,12 @@ import pytest
 
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.node import export
-from geo_diloco.node.admin.access.invites import create_invite
-from geo_diloco.node.admin.access.revocation import revoke
-from geo_diloco.node.admin.status import folder_status
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.startup.repair import spare_base_path
 from geo_diloco.runtime.storage.snapshots import snapshots_in
+from geo_diloco.tools.admin.access.invites import create_invite
+from geo_diloco.tools.admin.access.revocation import revoke
+from geo_diloco.tools.admin.status import folder_status
 from tests.support import damage
 from tests.support.damage import commits_in, crash_image, run_remedy, save_snapshot, train, update_path
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, health_of, tiny_manifest

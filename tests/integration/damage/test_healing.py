@@ -12,11 +12,11 @@ import pytest
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BlobError
 from geo_diloco.node import export, replay
-from geo_diloco.node.admin.status import folder_status
-from geo_diloco.node.doctor.diagnose import Prober, check_network
-from geo_diloco.node.doctor.probes import ProbeLoop
 from geo_diloco.runtime.storage.snapshots import SnapshotStore, snapshots_in
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.tools.admin.status import folder_status
+from geo_diloco.tools.doctor.diagnose import Prober, check_network
+from geo_diloco.tools.doctor.probes import ProbeLoop
 from tests.support import damage
 from tests.support.damage import commits_in, crash_image, run_remedy, save_snapshot, train, update_path
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, health_of, tiny_manifest

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from geo_diloco.node import amend, fetch_status
-from geo_diloco.node.admin.locate import visited_directory
 from geo_diloco.protocol.messages import Commit, Participant
 from geo_diloco.runtime.discovery.contacts import read_contacts
 from geo_diloco.runtime.net.client import fetch_contacts, make_session
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.tools.admin.locate import visited_directory
 from tests.support.process_run import LIMIT_S, Run, check_agreement, check_nothing_left
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]

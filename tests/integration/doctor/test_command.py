@@ -15,16 +15,16 @@ import pytest
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import RunId
-from geo_diloco.node.doctor.bootstraps import BootstrapProbe
-from geo_diloco.node.doctor.capacity import check_capacity
-from geo_diloco.node.doctor.probes import Prober
-from geo_diloco.node.doctor.report import CHECKS, FIXES, Diagnosis, finding
-from geo_diloco.node.doctor.syncer import SyncerSearch
-from geo_diloco.node.doctor.worker import check_machine
 from geo_diloco.node.host.rundir import RunDir
 from geo_diloco.node.host.settings import write_ports
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.tools.doctor.bootstraps import BootstrapProbe
+from geo_diloco.tools.doctor.capacity import check_capacity
+from geo_diloco.tools.doctor.probes import Prober
+from geo_diloco.tools.doctor.report import CHECKS, FIXES, Diagnosis, finding
+from geo_diloco.tools.doctor.syncer import SyncerSearch
+from geo_diloco.tools.doctor.worker import check_machine
 from tests.support.stored_runs import FIXTURES
 
 pytestmark = pytest.mark.integration

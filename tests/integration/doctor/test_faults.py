@@ -23,11 +23,11 @@ from benchmarks.support.namespaces import Namespaces
 from geo_diloco.config import peer_config_from
 from geo_diloco.node import hand_over
 from geo_diloco.node.api.standby import Standby
-from geo_diloco.node.doctor import bootstraps, probes
-from geo_diloco.node.doctor.capacity import check_capacity
-from geo_diloco.node.doctor.diagnose import check_network
-from geo_diloco.node.doctor.probes import ProbeLoop, Prober
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.tools.doctor import bootstraps, probes
+from geo_diloco.tools.doctor.capacity import check_capacity
+from geo_diloco.tools.doctor.diagnose import check_network
+from geo_diloco.tools.doctor.probes import ProbeLoop, Prober
 from tests.fixtures.generate import MANIFEST
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
 from tests.support.owner import Owner, until

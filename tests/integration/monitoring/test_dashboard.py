@@ -16,10 +16,10 @@ from geo_diloco.demo.processes import Child, Children
 from geo_diloco.monitoring.dashboard.server import DashboardServer
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.node import amend
-from geo_diloco.node.admin import dashboard
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.tools.admin import dashboard
 from tests.fixtures.generate import MANIFEST
 from tests.support.browser import check_layout, expect, needs_chromium, open_page
 from tests.support.election_status import election

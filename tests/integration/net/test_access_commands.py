@@ -12,14 +12,14 @@ import geo_diloco
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.errors import ConfigError, RefusedError
 from geo_diloco.node import fetch_status, hand_over, reform, replay
-from geo_diloco.node.admin.access import publisher
-from geo_diloco.node.admin.access.folder import OwnerFolder, owner_folder
 from geo_diloco.node.handlers import policy
 from geo_diloco.node.roles import base, compaction
 from geo_diloco.protocol.access import REVOKED_MAX
 from geo_diloco.protocol.amendments import policy_of
 from geo_diloco.runtime.net import signing
 from geo_diloco.runtime.storage.chain import read_base
+from geo_diloco.tools.admin.access import publisher
+from geo_diloco.tools.admin.access.folder import OwnerFolder, owner_folder
 from tests.support.owner import Owner, roster, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(400)]

@@ -19,7 +19,6 @@ from geo_diloco.node import hand_over, list_snapshots, restore, rollback
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.backup.record import open_record, seal_document
 from geo_diloco.node.backup.repository import BackupRepository
-from geo_diloco.node.doctor import diagnose as doctor
 from geo_diloco.node.handlers import evaluation
 from geo_diloco.node.roles import backups
 from geo_diloco.protocol.messages import is_partly_restored
@@ -28,6 +27,7 @@ from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import open_amendment, seal_amendment
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.tools.doctor import diagnose as doctor
 from tests.support.owner import STEADY_MANIFEST, Owner, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]

@@ -13,12 +13,12 @@ from typer.testing import CliRunner
 from geo_diloco.cli.app import app
 from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import BranchId, PeerId
-from geo_diloco.node.admin.access.folder import owner_folder
 from geo_diloco.protocol import access
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.signed import Order, open_order, seal_amendment, seal_order
+from geo_diloco.tools.admin.access.folder import owner_folder
 from tests.support.stored_runs import copy_run
 
 PEER = PeerId("ab" * 32)
@@ -29,7 +29,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     async def nobody(*args: object) -> None:
         """Other tests run this fixture's peers at the same ports."""
 
-    monkeypatch.setattr("geo_diloco.node.admin.locate.PeerFinder.ask", nobody)
+    monkeypatch.setattr("geo_diloco.tools.admin.locate.PeerFinder.ask", nobody)
     return copy_run("released", tmp_path) / "founder"
 
 

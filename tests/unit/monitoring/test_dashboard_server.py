@@ -16,8 +16,8 @@ from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.monitoring.dashboard import server
 from geo_diloco.monitoring.dashboard.payload import SHOWN_FIELDS, page_json
 from geo_diloco.monitoring.health import Observation
-from geo_diloco.node.admin.dashboard import Dashboard
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.tools.admin.dashboard import Dashboard
 from tests.support.waiting import wait_until
 
 

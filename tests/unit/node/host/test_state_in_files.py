@@ -15,7 +15,6 @@ import torch
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import FragmentId, ModelSpec, RunManifest, SyncSpec
-from geo_diloco.node.doctor import capacity
 from geo_diloco.node.host import preflight, resources, weights
 from geo_diloco.node.host.memory import is_on_ram_disk
 from geo_diloco.node.host.resources import DiskShortageError, check_limits, check_resources, mapped_threads
@@ -23,6 +22,7 @@ from geo_diloco.node.host.weights import parameters_in_files
 from geo_diloco.node.startup.scratch import map_state_if_needed
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.runtime.storage.disk import StoreFullError
+from geo_diloco.tools.doctor import capacity
 from geo_diloco.training.models.bounds import MemoryShortageError
 from geo_diloco.training.models.builder import build_model
 from tests.support.model_folders import LLAMA, save_folder, tiny_model

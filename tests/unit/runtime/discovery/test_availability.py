@@ -15,10 +15,10 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import RunId
 from geo_diloco.node import run_standby
-from geo_diloco.node.doctor.diagnose import check_network
-from geo_diloco.node.doctor.probes import Prober
 from geo_diloco.runtime.discovery import availability
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.tools.doctor.diagnose import check_network
+from geo_diloco.tools.doctor.probes import Prober
 from tests.support.ports import free_port
 
 DHT_ONLY = Invite(run=RunId("ab" * 20), bootstraps=("/unix/none/p2p/Qm",))

@@ -1,0 +1,1 @@
+"""Client tools, which act on a run or examine a machine without being a peer."""

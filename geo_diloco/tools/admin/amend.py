@@ -1,0 +1,281 @@
+"""Change a live run's rules: turn `--set NAME=VALUE` into a signed amendment and wait until it is durable.
+
+The order is signed once and resent to each new syncer. Its number ensures that it applies only once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from geo_diloco import system
+from geo_diloco.common.wording import text_of
+from geo_diloco.config import changed_manifest
+from geo_diloco.config.validation import named as printable
+from geo_diloco.errors import ConfigError, RefusedError, TransferError
+from geo_diloco.manifest import BranchId, CodecSpec, RunManifest
+from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
+from geo_diloco.manifest.codecs import DENSITY_MAX, DENSITY_MIN
+from geo_diloco.node.host.finished import ended_status
+from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.search import POLL_S
+from geo_diloco.protocol.amendments import AMENDABLE, CODECS, SECTIONS, AmendmentOrder, Changes, why_not_changes
+from geo_diloco.protocol.reasons import Why
+from geo_diloco.runtime.wire.signed import seal_amendment
+from geo_diloco.runtime.wire.status import RuleInfo, RunStatus
+from geo_diloco.tools.admin.ejection import declined_error, ejection_warning
+from geo_diloco.tools.admin.owner import (
+    OwnedRun,
+    VerifyingFinder,
+    load_owned_run,
+    open_finder,
+    send_order,
+    wait_syncer,
+)
+
+DURABLE_S = 120.0
+"""How long to wait for an amendment to become durable, allowing for a handover or an election."""
+SWITCHES = {"on": True, "true": True, "off": False, "false": False}
+
+
+def amend(
+    where: str,
+    settings: Sequence[str],
+    *,
+    key: Path | None = None,
+    contacts: Sequence[str] = (),
+    wait: bool = True,
+    limit_s: float | None = None,
+    confirm: Callable[[str], bool] = lambda warning: True,
+) -> dict[str, Any]:
+    """Change settings of a running run, such as its stop rule, quorum or codecs.
+
+    Args:
+        where: The folder of a founder or standby, or the run's invite.
+        settings: The changes, each as `NAME=VALUE`, for example `["quorum=2", "minutes=90"]`.
+        key: The owner's `key.pem`. Defaults to the one in the folder, and is required with an invite.
+        contacts: Addresses of peers, as `HOST:PORT`, to try if no bootstrap answers.
+        wait: Whether to wait until a majority of the electors has stored the amendment.
+        limit_s: How long to search for the syncer, in seconds. The default is two leases, and at least 30.
+        confirm: Called with a warning if the amendment would eject connected peers whose release can't read it. The
+            amendment is sent only if it returns True.
+
+    Returns:
+        A dict with the amendment's `number`, the names of the changed settings (`given`), the `rules` now in force
+        (None without `wait`), and `warnings` about effects that may be unintended.
+
+    Raises:
+        ConfigError: A setting can't be amended, the key is not the owner's, the run is finished, or `confirm` declined.
+        ManifestError: A value is not allowed for this run.
+        InviteError: `where` is neither a folder nor a valid invite.
+        RunDirError: The folder has no readable invite.
+        DirectoryError: No syncer was found within `limit_s`.
+        RefusedError: Another amendment took effect instead, the run finished first, or the server must upgrade.
+        TransferError: The amendment was not delivered or not confirmed in time. It may still take effect.
+    """
+    run = load_owned_run(where, key, contacts)
+    try:
+        return asyncio.run(amend_owned(run, settings, wait=wait, limit_s=limit_s, may_eject=False))
+    except _WouldEject as warning:
+        if not confirm(str(warning)):
+            raise declined_error() from None
+    return asyncio.run(amend_owned(run, settings, wait=wait, limit_s=limit_s, may_eject=True))
+
+
+class _WouldEject(Exception):
+    """Ends the first attempt, because the syncer and the amendment's number may change while the owner decides."""
+
+
+async def amend_owned(
+    run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s: float | None, may_eject: bool
+) -> dict[str, Any]:
+    _parse_settings(settings)
+    if run.folder is not None and (ended := ended_status(run.run, [RunDir(run.folder)])) and ended.end_is_durable:
+        raise _finished_error(run, ended, settings)
+    async with open_finder(run) as finder:
+        syncer = await wait_syncer(finder, limit_s=limit_s)
+        finder.check_owner(run.identity)
+        if syncer.status.finished:
+            raise _finished_error(run, syncer.status, settings)
+        changes = parse_changes(settings, syncer.status.rules, finder.manifest)
+        ejection = ejection_warning(finder.manifest, syncer.status, changes)
+        if ejection and not may_eject:
+            raise _WouldEject(ejection)
+        order = _next_order(run, syncer.status, changes)
+        signed = seal_amendment(order, run.identity)
+        try:
+            await send_order(finder.session, syncer.url, run, "amend", signed)
+        except TransferError:
+            if not wait:  # otherwise `_wait_durable` sends it again
+                raise
+        rules = await _wait_durable(finder, run, order, signed) if wait else None
+    warnings = _warnings(changes, syncer.status)
+    if ejection:
+        warnings.append(ejection)
+    return {"number": order.number, "given": list(changes.given()), "rules": rules, "warnings": warnings}
+
+
+def _finished_error(run: OwnedRun, status: RunStatus, settings: Sequence[str]) -> ConfigError:
+    """Return the error for a finished run, which suggests the equivalent `extend` command."""
+    has_limit = any(name in SECTIONS["stop"] for name, _ in _parse_settings(settings))
+    given = [*settings, *([] if has_limit else [f"tokens={2 * max(1, status.tokens_total)}"])]
+    is_founders = run.folder is not None and RunDir(run.folder).key.exists()
+    command = ["geo-diloco", "extend", str(run.folder) if is_founders else "FOUNDER_DIR"]
+    return ConfigError(
+        f"the run is finished ({status.finish_reason}) and can't be amended any more; reopen it with "
+        f"`{system.command_line(command + [part for each in given for part in ('--set', each)])}`"
+    )
+
+
+# ---- parsing -----------------------------------------------------------------------------------------------------
+
+
+def _parse_settings(settings: Sequence[str]) -> list[tuple[str, str]]:
+    """Split the settings into names and values. Raises ConfigError if there are none or a name repeats."""
+    wanted = [_parse_setting(each) for each in settings]
+    if not wanted:
+        raise ConfigError(f"nothing to amend: give --set NAME=VALUE; what can be amended is {', '.join(AMENDABLE)}")
+    names = [name for name, _ in wanted]
+    if repeated := next((name for name in names if names.count(name) > 1), ""):
+        raise ConfigError(f"--set {repeated}: given {names.count(repeated)} times; set it only once")
+    return wanted
+
+
+def _parse_setting(setting: str) -> tuple[str, str]:
+    """Split `NAME=VALUE`, accepting the name with its section (`sync.quorum`) or without it."""
+    name, equals, text = setting.partition("=")
+    sections = {f"{section}.{each}": each for section, names in SECTIONS.items() for each in names}
+    sections |= {name.replace("_", ".", 1): name for name in CODECS}
+    name = sections.get(name.strip(), name.strip())
+    if name not in AMENDABLE or not equals:
+        raise ConfigError(f"--set {printable(setting)}: only {', '.join(AMENDABLE)} can be amended, as NAME=VALUE")
+    return name, text.strip()
+
+
+def parse_changes(settings: Sequence[str], rules: Mapping[str, RuleInfo], manifest: RunManifest) -> Changes:
+    """Check `NAME=VALUE` settings as if the manifest had been written so. Raises ConfigError or ManifestError."""
+    values = {name: _parse_value(name, text, rules) for name, text in _parse_settings(settings)}
+    if manifest.script is not None and "learning_rate" in values:
+        raise ConfigError(f"--set learning_rate: {text_of(Why.SCRIPT_SETS_RATE())}")
+    if unknown := sorted(values.keys() - rules.keys()):
+        raise ConfigError(
+            f"--set {unknown[0]}: the run's syncer has a release that can't amend it",
+            remedy=f"the syncer must upgrade to {AMENDABLE[unknown[0]].since} or newer; then repeat the command",
+        )
+    in_force = {
+        name: _parse_value(name, _format_value(rule.value), rules) for name, rule in rules.items() if name in AMENDABLE
+    }
+    known = in_force | values
+    sections = {section: {name: known[name] for name in names if name in known} for section, names in SECTIONS.items()}
+    codecs = {name: _codec_json(value) for name, value in (in_force | values).items() if name in CODECS}
+    changed = changed_manifest(manifest, sections | codecs, source="--set")
+    changes = Changes(**(_dependent_changes(changed, in_force["codec_up"]) | values))
+    if why_not := why_not_changes(changes):  # the wire format has narrower limits than a manifest
+        raise ConfigError(f"--set: {text_of(why_not)}")
+    return changes
+
+
+def _dependent_changes(changed: RunManifest, old_codec: CodecSpec) -> dict[str, Any]:
+    """Return new values for the settings that were at the old upload codec's defaults: the new codec's defaults."""
+    fitted = with_codec_defaults(dataclasses.replace(changed, codec_up=old_codec), changed, {"codec.up.density"})
+    implied: dict[str, Any] = {}
+    if fitted.outer != changed.outer:
+        implied["eta"] = fitted.outer.eta
+    if fitted.codec_up_choices != changed.codec_up_choices:
+        implied["codec_up_choices"] = fitted.codec_up_choices
+    return implied
+
+
+def _codec_json(value: CodecSpec | tuple[CodecSpec, ...]) -> Any:
+    return [dataclasses.asdict(each) for each in value] if isinstance(value, tuple) else dataclasses.asdict(value)
+
+
+def _format_value(value: object) -> str:
+    return {True: "on", False: "off"}[value] if isinstance(value, bool) else str(value)
+
+
+def _parse_value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
+    kind = AMENDABLE[name].kind
+    try:
+        if kind is bool:
+            return SWITCHES[text.lower()]
+        if name == "codec_up_choices":
+            current_codec = str(rules["codec_up"].value)
+            return tuple(
+                _parse_codec(each.strip(), current_codec, SPARSE_UP) for each in text.split(",") if each.strip()
+            )
+        if name in CODECS:
+            return _parse_codec(text, str(rules[name].value), SPARSE_UP if name == "codec_up" else SPARSE_DOWN)
+        return kind(text)
+    except (ValueError, KeyError) as exc:
+        wanted = {bool: "on or off", int: "a whole number"}.get(kind, "a number")
+        if name in CODECS:
+            wanted = "a codec, as sparse:16 or int8:64" if name != "codec_up_choices" else "codecs, as bf16,int8:64"
+        raise ConfigError(f"--set {name}={printable(text)}: {wanted} is required") from exc
+
+
+def _parse_codec(text: str, current: str, sparse: CodecSpec) -> CodecSpec:
+    """Parse a codec such as `int8:64` (a block size) or `sparse:16` (one value in 16).
+
+    A missing number is taken from the `current` codec if both codecs are sparse, or neither is.
+    """
+    name, _, number = text.partition(":")
+    if (name == "sparse") == current.startswith("sparse"):
+        number = number or current.partition(":")[2]
+    if name == "sparse":
+        if number and not 1 / DENSITY_MAX <= float(number) <= 1 / DENSITY_MIN:
+            limits = f"{1 / DENSITY_MAX:g} to {1 / DENSITY_MIN:g}"
+            raise ConfigError(f"--set: {printable(text)}: sparse:N sends one value in N; choose N from {limits}")
+        return CodecSpec(name="sparse", density=1 / float(number)) if number else sparse
+    return CodecSpec(name=name, block=int(number or CodecSpec.block))  # type: ignore[arg-type]
+
+
+def _next_order(run: OwnedRun, status: RunStatus, changes: Changes) -> AmendmentOrder:
+    number = status.amended[-1].number + 1 if status.amended else 1
+    return AmendmentOrder(run=run.run, branch=BranchId(status.branch), number=number, changes=changes)
+
+
+def _warnings(changes: Changes, status: RunStatus) -> list[str]:
+    """Return warnings about changes that are valid but probably unintended."""
+    connected = sum(each.connected for each in status.learners)
+    warnings = ["earlier held-out losses were measured on other sequences"] if changes.sequences else []
+    if changes.quorum is None or changes.quorum <= connected:
+        return warnings
+    is_are = "learner is" if connected == 1 else "learners are"
+    return [
+        *warnings,
+        f"the quorum is {changes.quorum}, but {connected} {is_are} connected: nothing is merged until more join; "
+        f"--set quorum={max(1, connected)} undoes this",
+    ]
+
+
+# ---- confirmation ------------------------------------------------------------------------------------------------
+
+
+async def _wait_durable(
+    finder: VerifyingFinder, run: OwnedRun, order: AmendmentOrder, signed: str
+) -> Mapping[str, Any]:
+    """Wait until the amendment is durable, and return the rules in force. Resend it to any new syncer."""
+    limit_s = finder.scaled(DURABLE_S)
+    deadline = time.monotonic() + limit_s
+    while time.monotonic() < deadline:
+        if syncer := await finder.syncer():
+            amended = {each.number: each.order for each in syncer.status.amended}
+            if amended.get(order.number) == signed:
+                return dict(syncer.raw_status["rules"])
+            if max(amended, default=0) >= order.number:
+                raise RefusedError(f"a different amendment {order.number} took effect first; see `geo-diloco status`")
+            if syncer.status.finished:
+                raise RefusedError(f"the run finished before amendment {order.number} was in force")
+            with contextlib.suppress(TransferError):  # it may have the order already, or no longer be the syncer
+                await send_order(finder.session, syncer.url, run, "amend", signed)
+        await asyncio.sleep(POLL_S)
+    raise TransferError(
+        f"amendment {order.number} is not durable after {limit_s:.0f} s: a majority of the electors does not answer, "
+        "see `geo-diloco status`; it may still come into force"
+    )

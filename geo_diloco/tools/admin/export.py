@@ -1,0 +1,340 @@
+"""Export a run's merged model from an invite or from any peer's folder."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from geo_diloco import system
+from geo_diloco.common.observability import EventLog, compared_sizes, stderr_log
+from geo_diloco.config import checked_contacts
+from geo_diloco.errors import (
+    BlobError,
+    ConfigError,
+    DigestMismatch,
+    DirectoryError,
+    FrameError,
+    InviteError,
+    RunDirError,
+)
+from geo_diloco.manifest import RunManifest
+from geo_diloco.monitoring.outlook import sequences_amended_at
+from geo_diloco.monitoring.problems import REMEDIES, unchanged_problem
+from geo_diloco.node.host.evaluators import read_evaluators
+from geo_diloco.node.host.finished import ended_status, folders_of, last_status, newest_folders, recorded_run_end
+from geo_diloco.node.host.memory import available_memory, is_on_ram_disk
+from geo_diloco.node.host.preflight import checked_layout
+from geo_diloco.node.host.registry import known_folders, record_export
+from geo_diloco.node.host.rundir import RunDir, read_manifest
+from geo_diloco.node.host.weights import parameters_in_files
+from geo_diloco.node.startup.consent import is_trusted
+from geo_diloco.protocol.metrics import selected_metric, signed
+from geo_diloco.runtime.storage.assets import file_ref
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
+from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.tools.admin.download import download, model_assets
+from geo_diloco.tools.admin.status import is_under_way
+from geo_diloco.tools.admin.stopped import stopped_status
+from geo_diloco.tools.admin.weights import StoredWeights, from_archive, stored_weights
+from geo_diloco.training.models.buffers import unsynchronised_statistics
+from geo_diloco.training.models.builder import build_model, initial_trainable, run_layout
+from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
+from geo_diloco.training.models.merging import plan_merge
+from geo_diloco.training.models.tokenizer_files import open_tokenizer
+
+READ_ATTEMPTS = 3
+"""How often to try reading the weights, because a running peer may delete them during a read."""
+
+
+def export(
+    run_dir: Path | str | Invite,
+    to: Path,
+    *,
+    dtype: str = "float32",
+    contacts: Sequence[str] = (),
+    snapshot: str | int | None = None,
+    merge: bool = False,
+) -> Path:
+    """Write a run's merged model as a folder that `from_pretrained` loads.
+
+    The exported commit, and whether it is the final one, are printed to stderr and saved in `geo_diloco.json`.
+
+    Args:
+        run_dir: The run's invite, or the folder of any peer. The folder is only read, so its peer may be running.
+        to: The output folder, which must be new or empty.
+        dtype: The type of the saved weights: `"float32"`, `"bfloat16"` or `"float16"`.
+        contacts: Addresses of peers, as `HOST:PORT`, to try if no bootstrap answers.
+        snapshot: `"best"` or a number from `list_snapshots`, to export that snapshot instead of the newest model.
+            Requires the folder of a founder or standby.
+        merge: For a LoRA run, whether to export the base model with the adapter merged in, instead of the adapter.
+
+    Returns:
+        The output folder.
+
+    Raises:
+        ConfigError: An argument is invalid, or `to` is not empty or not writable.
+        InviteError: The invite can't be read.
+        RunDirError: The folder holds no intact model.
+        DirectoryError: No syncer of the invite's run was found.
+        TransferError: The download failed repeatedly.
+        ResourceError: This machine has too little memory or disk space.
+        LayoutError: The installed libraries build a different model from the one that was trained.
+    """
+    if dtype not in DTYPES:
+        raise ConfigError(f"--dtype {dtype}: use one of {', '.join(DTYPES)}")
+    source, contacts, log = _parse_source(run_dir), checked_contacts(contacts), stderr_log(None, level="info")
+    with staged_folder(Path(to)) as draft, ExitStack() as stack:
+        scratch = RunDir(draft.with_name("download"))
+        load = partial(_load, merge=merge, make_room=partial(_use_files_if_needed, stack, draft.parent, log))
+        if snapshot is not None:
+            if isinstance(source, Invite):
+                raise ConfigError("--snapshot reads a local folder; give that of a founder or standby, not an invite")
+            model, weights = _load_newest(lambda: [from_archive(RunDir(source), snapshot)], load)
+        elif isinstance(source, Invite):
+            candidates = _weights_for_invite(source, contacts, scratch, log, merge=merge)
+            model, weights = _load_newest(lambda: candidates, load)
+        else:
+            model, weights = _load_newest(lambda: _weights_in_folder(source), load)
+        manifest = read_manifest(weights.folder)
+        if not model_assets(manifest):
+            _add_local_files(manifest, weights.folder, draft, log)
+        if warning := unsynchronised_statistics(model, manifest):
+            log.note("buffers", warning, level="warning")
+        metadata = {"commit": weights.commit, "final": weights.is_final, **_results(weights, manifest)}
+        if weights.unmerged:
+            metadata |= {"unmerged_fragments": list(weights.unmerged), "fragments": len(weights.digests)}
+        write_model(model, manifest, draft, assets=weights.folder.assets, dtype=dtype, facts=metadata, merge=merge)
+    if weights.folder is not scratch or known_folders():  # for `remove`
+        record_export(manifest.run_id(), weights.commit)
+    if snapshot is None:
+        _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
+    else:
+        log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}")
+    _report_caveats(weights, metadata, log)
+    return Path(to)
+
+
+def _report_caveats(weights: StoredWeights, facts: dict[str, Any], log: EventLog) -> None:
+    if learners := facts.get("heldout_measured_by"):
+        names = ", ".join(peer[:8] for peer in learners)
+        log.note("evaluation", f"held-out loss {facts['heldout_loss']:.4f}, as learners reported it ({names})")
+    if facts.get("weights_unchanged"):
+        text = "the learners' last work changed no weight"
+        if len(weights.unmerged) == len(weights.digests):
+            text = "these are the initial weights: the learners' work changed none"
+        log.note("weights_unchanged", f"{text}. {REMEDIES['weights_unchanged']}", level="warning")
+    elif weights.unmerged:
+        log.note("unmerged", _unmerged_text(weights), level="warning")
+
+
+def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
+    """Return the tokens, losses and metrics of this model, as far as the folder knows them."""
+    last = last_status(weights.folder)
+    status = ended_status(manifest.run_id(), [weights.folder]) or stopped_status(weights.folder) or last
+    curve = status.curve or (status.reported.curve if status.reported else [])
+    rows = [row for row in curve if row[1] <= weights.commit]
+    tokens = {row[1]: row[2] for row in rows} | {status.commits: status.tokens_total}
+    found = _token_facts(weights.tokens or tokens.get(weights.commit), weights.tokens_discarded)
+    if unchanged_problem(status) and status.commits in (None, weights.commit) and weights.heldout_loss is None:
+        found["weights_unchanged"] = True
+    if manifest.script is not None:
+        reported = {selected_metric(manifest.script): value for seq, _, _, value in rows if seq >= weights.rollback}
+        for each in (last, status):
+            if each.commits == weights.commit:
+                reported |= each.reported_values
+        if weights.heldout_loss is not None:
+            reported[selected_metric(manifest.script)] = signed(manifest.script, weights.heldout_loss)
+        return found | {"reported_metrics": reported}
+    losses = [(commit, loss) for seq, commit, _, loss in rows if seq >= weights.rollback]
+    if weights.heldout_loss is not None:
+        losses.append((weights.commit, weights.heldout_loss))
+    if rows and rows[0][1] == 0:
+        has_other_sequences = rows[0][0] < sequences_amended_at(status) <= rows[-1][0]
+        if not has_other_sequences:
+            found["first_heldout_loss"] = rows[0][3]
+        if losses:
+            found["heldout_commit"], found["heldout_loss"] = losses[-1]
+    if losses and (learners := read_evaluators(weights.folder).get(losses[-1][1])):
+        found["heldout_commit"], found["heldout_loss"] = losses[-1]
+        found["heldout_measured_by"] = learners
+    return found | ({"metrics": last.metrics} if weights.is_final and _has_metrics_of(last, weights.commit) else {})
+
+
+def _token_facts(merged: int | None, discarded: int | None) -> dict[str, Any]:
+    """Count the tokens in the weights. If it is unknown how many a rollback discarded, the count is an upper limit."""
+    if not merged:
+        return {}
+    if discarded is None:
+        return {"tokens": merged, "tokens_include_discarded": True}
+    return {"tokens": merged - discarded}
+
+
+def _unmerged_text(weights: StoredWeights) -> str:
+    total = len(weights.digests)
+    problem = f"{len(weights.unmerged)} of {total} fragments hold no merged work, so part of this model is untrained"
+    if len(weights.unmerged) == total:
+        problem = "these are the initial weights: they hold no merged work"
+    if weights.is_final:
+        return f"{problem}; train further with `geo-diloco extend FOUNDER_DIR --set tokens=TOTAL`"
+    return f"{problem}; export a later commit, once the learners' work is merged"
+
+
+def _has_metrics_of(status: RunStatus, commit: int) -> bool:
+    """Whether the status has metrics of this commit. A former syncer keeps those of its last measurement."""
+    is_syncer = status.served_by is None or status.served_by.peer == status.peer
+    return is_syncer and bool(status.metrics and status.curve) and status.curve[-1][1] == commit
+
+
+def _parse_source(source: Path | str | Invite) -> Path | Invite:
+    if isinstance(source, Invite):
+        return source
+    if os.path.isdir(source):
+        return Path(source)
+    if re.match(r"\s*gd\d+-", str(source)) or is_indirect(str(source)):
+        try:
+            text = invite_text(source)
+        except InviteError as exc:
+            if os.path.isfile(source):
+                raise RunDirError(f"{source} is not a folder, and {exc}") from exc
+            raise
+        return Invite.parse(text)
+    raise RunDirError(
+        f"{str(source)[:200]} is not a folder; give a peer's run directory, or the run's invite (gd1-...)"
+    )
+
+
+def _weights_in_folder(root: Path) -> list[StoredWeights]:
+    manifest, companion = read_manifest(RunDir(root)), RunDir(root / "standby")
+    found = stored_weights(RunDir(root))
+    with suppress(RunDirError):
+        if read_manifest(companion) == manifest:
+            found += stored_weights(companion)
+    if not found:
+        raise RunDirError(f"{root} holds no weights; export from the run's invite or another peer's folder")
+    return found
+
+
+def _local_weights(invite: Invite) -> list[StoredWeights]:
+    found: list[StoredWeights] = []
+    for folder in newest_folders(folders_of(invite.run)):
+        with suppress(RunDirError):
+            if read_manifest(folder).run_id() == invite.run:
+                found += stored_weights(folder)
+    return found
+
+
+def _weights_for_invite(
+    invite: Invite, contacts: Sequence[str], scratch: RunDir, log: EventLog, *, merge: bool
+) -> list[StoredWeights]:
+    local = _local_weights(invite) if any(map(recorded_run_end, folders_of(invite.run))) else []
+    if any(each.is_final for each in local) and not is_under_way(invite, contacts):  # it may have been extended
+        return local
+    try:
+        return [asyncio.run(download(invite, contacts, scratch, log, merge=merge))]
+    except DirectoryError as error:
+        local = local or _local_weights(invite)
+        if any(each.run_is_finished for each in local):
+            return local
+        if not local:
+            raise
+        best = max(local, key=_rank)
+        raise DirectoryError(
+            f"{error}, such as {system.quote(str(best.folder.root))} (commit {best.commit})"
+        ) from error
+
+
+def _rank(weights: StoredWeights) -> tuple[bool, int, bool, int]:
+    return weights.is_final, weights.commit, weights.read is not None, -len(weights.updates)
+
+
+def _load_newest(
+    find: Callable[[], list[StoredWeights]], load: Callable[[StoredWeights], nn.Module]
+) -> tuple[nn.Module, StoredWeights]:
+    """Load the newest intact weights that `find` returns. Only the last attempt falls back to an older commit."""
+    problems = []
+    for attempt in range(1, READ_ATTEMPTS + 1):
+        ranked = sorted(find(), key=_rank, reverse=True)
+        for weights in ranked:
+            if weights.commit == ranked[0].commit or (attempt == READ_ATTEMPTS and weights.commit > 0):
+                try:
+                    return load(weights), weights
+                except (BlobError, DigestMismatch, FrameError, OSError) as error:
+                    problems.append(f"{weights.folder.root}: {error}")
+    raise RunDirError(f"{problems[0]}; export from the run's invite or another peer's folder")
+
+
+def _use_files_if_needed(stack: ExitStack, folder: Path, log: EventLog, manifest: RunManifest) -> None:
+    """Keep parameters in scratch files until `stack` closes, if the model does not fit in memory."""
+    if manifest.model.config is None or manifest.model.lora is not None:
+        return
+    sizes = run_layout(manifest).num_elements
+    needed, free = 4 * sum(sizes) + 16 * max(sizes), available_memory()
+    if needed > free and not is_on_ram_disk(folder):
+        need, available = compared_sizes(needed, free)
+        text = (
+            f"the model needs about {need} of memory, and {available} are available, so it is kept in temporary files"
+        )
+        log.note("memory", text)
+        stack.enter_context(parameters_in_files(folder))
+
+
+def _load(weights: StoredWeights, *, merge: bool, make_room: Callable[[RunManifest], None]) -> nn.Module:
+    folder, manifest = weights.folder, read_manifest(weights.folder)
+    for asset in model_assets(manifest, with_base=merge):
+        if file_ref(folder.assets / asset.name).digest != asset.digest:
+            raise BlobError(f"assets/{asset.name} is damaged")
+    make_room(manifest)
+    model = None if manifest.model.lora is None else initial_trainable(manifest.model, assets=folder.assets)
+    if model is None or (merge and plan_merge(model, manifest, folder.assets) is None):
+        if manifest.model.lora is not None:  # the base must then be loaded whole, in float32
+            checked_layout(manifest, compact=False)
+        with_weights = weights.read is None or _may_read(manifest.model.pretrained, manifest, folder)
+        model = build_model(manifest.model, with_weights=with_weights, assets=folder.assets)
+    weights.load_into(model)
+    return model
+
+
+def _may_read(path: str | None, manifest: RunManifest, folder: RunDir) -> bool:
+    """Return whether to read a local folder that the manifest names.
+
+    That requires a trusted manifest, and a run that does not distribute the model's files as assets.
+    """
+    if path is None or model_assets(manifest):
+        return False
+    return is_trusted(manifest.run_id(), folder) and os.path.isdir(os.path.expanduser(path))
+
+
+def _add_local_files(manifest: RunManifest, folder: RunDir, draft: Path, log: EventLog) -> None:
+    """Add the tokenizer of a run without assets, and warn of what this machine lacks."""
+    tokenizer, pretrained, missing = manifest.data.tokenizer, manifest.model.pretrained, []
+    if tokenizer != "bytes" and _may_read(tokenizer, manifest, folder):
+        open_tokenizer(tokenizer).save_pretrained(str(draft))
+    elif tokenizer != "bytes":
+        missing.append(f"the tokenizer {tokenizer!r}")
+    if pretrained is not None and not _may_read(pretrained, manifest, folder):
+        missing.append(f"the generation config and any buffers of {pretrained!r}")
+    for what in missing:
+        log.note("export", f"the export lacks {what}; export on the founder's machine to include it", level="warning")
+
+
+def _report(weights: StoredWeights, manifest: RunManifest, log: EventLog, *, is_downloaded: bool) -> None:
+    which = f"commit {weights.commit} of run {manifest.run_id()[:12]}"
+    if weights.is_final:
+        log.note("export", f"{which} is the final model")
+    elif is_downloaded:
+        log.note("export", f"{which} is not the final model: the run has not finished")
+    else:
+        why = "has no record of the run's end, and the run may have gone on under another peer"
+        if not weights.is_complete:
+            why = "lacks the updates of later commits"
+        remedy = "the invite, or the folder of the peer that served last, may give a newer model"
+        log.note("export", f"{which} is not the final model: {weights.folder.root} {why}; {remedy}", level="warning")

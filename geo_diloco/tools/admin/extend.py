@@ -1,0 +1,135 @@
+"""Reopen a finished run with a new stop rule.
+
+The finished run has no syncer, and its electors may be gone. So the owner's next start appends a reform that makes the
+founder the only elector and carries the amendment. This module checks the request and leaves it in the folder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from geo_diloco import system
+from geo_diloco.common.observability import stderr_log
+from geo_diloco.errors import ConfigError, RefusedError, RunDirError
+from geo_diloco.manifest import RunManifest, StopSpec
+from geo_diloco.node.control.commands import send_command
+from geo_diloco.node.host.extension import Extension, write_extension
+from geo_diloco.node.host.finished import last_status, whole_ledger
+from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, is_held, read_manifest, wait_until_free
+from geo_diloco.protocol.amendments import SECTIONS, Changes, Stretch, newest_number, rules_after, rules_at, stretch_of
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.runtime.storage.chain import read_log, winning_chain
+from geo_diloco.runtime.wire.status import RunStatus, rule_infos
+from geo_diloco.tools.admin.amend import parse_changes
+from geo_diloco.tools.admin.ejection import declined_error, ejection_warning
+from geo_diloco.tools.admin.owner import running_status
+
+LEAVE_S = 600.0
+
+
+def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[str], bool] | None = None) -> StopSpec:
+    """Reopen a finished run with a higher limit, so that `found` or `geo-diloco start` continues it.
+
+    If the founder is still running, it is asked to leave first.
+
+    Args:
+        run_dir: The founder's folder.
+        settings: The changes, each as `NAME=VALUE`, as for `amend`. At least one must raise `tokens`, `minutes` or
+            `commits`. Limits are totals since the start of the run.
+        confirm: Called with a warning if peers of the run have a release that can't follow an extension. The run is
+            extended only if it returns True. By default the warning is printed to stderr.
+
+    Returns:
+        The new stop rule.
+
+    Raises:
+        ConfigError: The run is not finished, a setting can't be amended, no limit is raised, or `confirm` declined.
+        ManifestError: A value is not allowed for this run.
+        RunDirError: The folder is not the founder's, is damaged, or is still in use.
+    """
+    folder = RunDir(Path(run_dir))
+    manifest, quoted = read_manifest(folder), system.quote(str(folder.root))
+    if not folder.key.exists():
+        raise RunDirError(
+            f"{folder.root} is not the founder's folder, which `extend` needs. To begin a new run from this one's "
+            f"model: geo-diloco init --from {quoted} --data FILE"
+        )
+    extension, _ = _plan(folder, manifest, settings)  # validate before stopping the founder
+    if warning := ejection_warning(manifest, _founder_status(folder, manifest), extension.changes):
+        if confirm is None:
+            stderr_log(None, level="info").note("extend", warning, level="warning")
+        elif not confirm(warning):
+            raise declined_error()
+    if is_held(folder.root):
+        with suppress(RunDirError):  # already leaving, or run by a script, which `hold` reports
+            send_command("leave", str(folder.root), wait_s=LEAVE_S)
+            wait_until_free([folder.root], LEAVE_S, lambda: None)
+    held = hold(folder.root)
+    try:
+        extension, stop = _plan(folder, manifest, settings)
+        with disk_failures(folder.root):
+            write_extension(folder, extension)
+    finally:
+        held.release()
+    return stop
+
+
+def _founder_status(folder: RunDir, manifest: RunManifest) -> RunStatus:
+    """Return the founder's current status, or else the one that it wrote when it left."""
+    with suppress(RefusedError):  # a founder that is too old to be asked; `hold` reports that it still runs
+        if status := running_status(folder, manifest.run_id()):
+            return status
+    return last_status(folder)
+
+
+def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> tuple[Extension, StopSpec]:
+    chain, quoted = winning_chain(read_log(folder.chain)), system.quote(str(folder.root))
+    ledger = whole_ledger(manifest.run_id(), folder, chain) if chain else None
+    given = system.command_line(part for each in settings for part in ("--set", each))
+    if ledger is None or ledger.finished is None:
+        resume = "" if is_held(folder.root) else f"resume it with `geo-diloco start {quoted}`, and "
+        raise ConfigError(
+            f"{folder.root} does not record that the run finished. If it is unfinished, {resume}change it with "
+            f"`geo-diloco amend {quoted} {given}`. If it finished without its founder, begin a new run with "
+            "`geo-diloco init --from FOLDER --data FILE`, from the folder of a peer that saw the end"
+        )
+    rules = rules_at(manifest.rules(), ledger.amended, ledger.plan if manifest.script else None)
+    changes = parse_changes(settings, rule_infos(rules, ledger.amended), manifest)
+    used = _amounts_used(ledger, rules.stop)
+    example = f"geo-diloco extend {quoted} --set tokens={2 * max(1, ledger.tokens_total())}"
+    limits = {name: value for name, value in changes.given().items() if name in SECTIONS["stop"]}
+    for name, value in limits.items():
+        if 0 < value <= used[name]:
+            raise ConfigError(
+                f"--set {name}={value:g}: limits are totals, and the run has {used[name]:,g}; try `{example}`"
+            )
+    if not limits:
+        raise ConfigError(f"give a new limit of tokens, minutes or commits, such as `{example}`")
+    changes = _without_reached_limits(changes, rules.stop, used)
+    if manifest.script is None:
+        # Setting the learning rate permanently marks the run as incompatible with releases that lack `extend`.
+        changes = replace(changes, learning_rate=changes.learning_rate or rules.inner.learning_rate)
+    stop = rules_after(rules, changes).stop
+    share = max((used[name] / limit for name in used if (limit := getattr(stop, name))), default=0.0)
+    return Extension(newest_number(ledger.amended) + 1, changes, Stretch(progress=share, share=share)), stop
+
+
+def _amounts_used(ledger: Ledger, stop: StopSpec) -> dict[str, float]:
+    """Return how much of each limit is used. Minutes are known only if the run had a limit on them."""
+    minutes = stop.minutes * stretch_of(ledger.amended).share_at(ledger.progress)
+    return {"tokens": ledger.tokens_total(), "commits": ledger.num_commits, "minutes": minutes}
+
+
+def _without_reached_limits(changes: Changes, stop: StopSpec, used: dict[str, float]) -> Changes:
+    """Remove old limits that would end the run again at once. A limit on minutes is always removed, because the chain
+    does not show whether it was reached.
+    """
+    is_reached = {
+        name: getattr(stop, name) and (name == "minutes" or getattr(stop, name) <= used[name]) for name in used
+    }
+    dropped: dict[str, Any] = {name: 0 for name in used if is_reached[name] and getattr(changes, name) is None}
+    return replace(changes, **dropped)

@@ -1,0 +1,202 @@
+"""List a peer's archived snapshots, and continue the run from one."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
+from geo_diloco.manifest import PeerId, ScriptSpec
+from geo_diloco.node.host.rundir import RunDir, is_held, read_manifest
+from geo_diloco.protocol.metrics import selected_metric, signed
+from geo_diloco.runtime.net.client import TransferRefused
+from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, best_snapshot
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.releases import FIRST_VERSION, is_before
+from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.tools.admin.locate import LocatedPeer
+from geo_diloco.tools.admin.owner import (
+    OwnedRun,
+    VerifyingFinder,
+    load_owned_run,
+    open_finder,
+    running_status,
+    send_order,
+    wait_syncer,
+)
+from geo_diloco.tools.admin.stopped import folder_archive, last_known
+
+POLL_S = 0.5
+ANSWER_S = 10.0
+HANDOVER_S = 90.0
+CANCEL_SINCE = "0.2.0"
+
+
+def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
+    """List the snapshots that `rollback` and `export` can use.
+
+    Args:
+        run_dir: The folder of a founder or standby.
+
+    Returns:
+        One dict for each snapshot, oldest first, with its commit number (`snapshot`), its `heldout_loss` (None if not
+        measured), the time `saved_at`, and whether it is the `best`. Weights that a rollback has discarded are never
+        the best, nor are those measured on other sequences than the newest snapshot. In a script run, `reported` maps
+        the selected metric to the value that the learners reported.
+
+    Raises:
+        RunDirError: The folder has no readable manifest.
+    """
+    folder = RunDir(Path(run_dir))
+    script = read_manifest(folder).script
+    records = folder_archive(folder).records()
+    best = best_snapshot(records)
+    return [
+        {"snapshot": each.commit, **_measures(each.loss, script), "saved_at": each.saved_at, "best": each is best}
+        for each in records
+    ]
+
+
+def _measures(cost: float | None, script: ScriptSpec | None) -> dict[str, Any]:
+    if script is None:
+        return {"heldout_loss": cost}
+    return {"heldout_loss": None, "reported": {} if cost is None else {selected_metric(script): signed(script, cost)}}
+
+
+def rollback(
+    run_dir: Path | str,
+    snapshot: str | int = "best",
+    *,
+    key: Path | None = None,
+    confirm: Callable[[str], bool] = lambda plan: True,
+    cancel: bool = False,
+) -> str:
+    """Continue a run from an earlier snapshot, discarding all training since then.
+
+    The peer that holds the snapshot becomes the syncer. The call returns once a majority of the electors has stored the
+    restored weights.
+
+    Args:
+        run_dir: The folder of a running founder or standby.
+        snapshot: `"best"` or a number from `list_snapshots`.
+        key: The owner's `key.pem`. Defaults to the one in the folder.
+        confirm: Called with the text of the plan. The rollback is applied only if it returns True.
+        cancel: Whether to end an interrupted rollback instead, and continue from the current weights.
+
+    Returns:
+        A message that describes the outcome.
+
+    Raises:
+        ConfigError: The snapshot does not exist, the key is not the owner's, or the run is finished.
+        RunDirError: The folder has no snapshots, or its peer does not answer.
+        DirectoryError: No syncer was found.
+        SlowError: The folder's peer did not become the syncer in time.
+        RefusedError: The syncer refused the rollback, must upgrade, or was replaced before completing it.
+    """
+    folder = RunDir(Path(run_dir))
+    manifest = read_manifest(folder)
+    if cancel and snapshot != "best":
+        raise ConfigError("--cancel keeps the current weights, so it takes no --snapshot; give only one of them")
+    try:
+        record = None if cancel else folder_archive(folder).find(snapshot)
+    except RunDirError as exc:
+        running_status(folder, manifest.run_id())  # raises if the peer's release is too old to keep snapshots
+        raise RunDirError(f"{exc}. To end an interrupted rollback without a snapshot, add --cancel") from exc
+    run = load_owned_run(str(run_dir), key)
+    if run.identity.peer_id != manifest.founder:
+        raise ConfigError(f"the key given is not that of the run's owner, {manifest.founder[:8]}")
+    if record is None:
+        if not confirm("Training continues from the current weights, of which only some fragments are rolled back."):
+            return "the rollback is not cancelled"
+        asyncio.run(_cancel(run))
+        return "the rollback is cancelled, and the run continues from its current weights"
+    peer = Identity.load_or_create(folder.key if folder.key.exists() else folder.identity_key).peer_id
+    name = f"snapshot {record.commit}"
+    if record.loss is not None:
+        name += f" ({selected_metric(manifest.script) or 'held-out loss'} {signed(manifest.script, record.loss):.4f})"
+    pause = "Merging pauses while the standbys and learners download that model."
+    if not confirm(f"{_position(folder)}The model goes back to {name}. All training since then is discarded. {pause}"):
+        return "nothing is rolled back"
+    asyncio.run(_roll_back(run, peer, record.commit))
+    return f"the run continues from {name}"
+
+
+def _position(folder: RunDir) -> str:
+    """Say how far the run is and how old its newest loss is, because evaluation can lag far behind training."""
+    status = last_known(folder).status
+    if status is None or status.commits is None:
+        return ""
+    losses = [(commit, loss) for seq, commit, _, loss in status.curve if seq >= status.rollback]
+    measured = f"; the held-out loss was {losses[-1][1]:.4f} at commit {losses[-1][0]}" if losses else ""
+    return f"The run is at commit {status.commits}{measured}. "
+
+
+async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:
+    async with open_finder(run, uses_dht=False) as finder:  # the local peer knows the syncer
+        if (await _status_of(finder, run, peer, ANSWER_S)).finished:
+            raise ConfigError(f"the run is finished; use `geo-diloco export RUN_DIR --snapshot {commit}`")
+        syncer = await wait_syncer(finder)
+        if syncer.status.peer != peer:
+            await send_order(finder.session, syncer.url, run, "hand_over", to=peer)
+        deadline = time.monotonic() + finder.scaled(HANDOVER_S)
+        while syncer.status.peer != peer:
+            if time.monotonic() > deadline:
+                raise SlowError(
+                    "this folder's peer did not become the syncer; let it catch up, or use the syncer's folder"
+                )
+            await asyncio.sleep(POLL_S)
+            syncer = await wait_syncer(finder)
+        await _order_rollback(finder, syncer, run, str(commit))
+
+
+async def _cancel(run: OwnedRun) -> None:
+    async with open_finder(run) as finder:
+        syncer = await wait_syncer(finder)
+        version = syncer.status.version or FIRST_VERSION
+        if is_before(version, CANCEL_SINCE):
+            raise RefusedError(
+                f"the syncer {syncer.status.peer[:8]} has geo-diloco {version}, and --cancel needs {CANCEL_SINCE}",
+                remedy="the syncer must upgrade: start it again with this release, and repeat the command",
+            )
+        try:
+            await _order_rollback(finder, syncer, run, CANCEL_ROLLBACK)
+        except TransferRefused as exc:
+            raise RefusedError(f"the syncer refused: {exc}") from exc
+
+
+async def _order_rollback(finder: VerifyingFinder, syncer: LocatedPeer, run: OwnedRun, target: str) -> None:
+    """Send the order and wait until all of its commits are durable."""
+    await send_order(finder.session, syncer.url, run, "rollback", signed=target)
+    await asyncio.sleep(POLL_S)  # the status is cached briefly, and may still show an earlier failure
+    while True:
+        status = await _status_of(finder, run, PeerId(syncer.status.peer), HANDOVER_S)
+        if status.rollback > syncer.status.seq:
+            return
+        if status.rollback_error or _elected_term(status) != _elected_term(syncer.status):
+            raise RefusedError(status.rollback_error or "the syncer changed during the rollback; try again")
+        await asyncio.sleep(POLL_S)
+
+
+def _elected_term(status: RunStatus) -> int:
+    """Return the election's term. `status.term` lags behind it until a new syncer's first entry is stored."""
+    return status.election.term if status.election else status.term
+
+
+async def _status_of(finder: VerifyingFinder, run: OwnedRun, peer: PeerId, limit_s: float) -> RunStatus:
+    started = time.monotonic()
+    while time.monotonic() - started < finder.scaled(limit_s) or finder.allow_slow_answers():
+        for each in await finder.answers():
+            if each.status.peer == peer:
+                return each.status
+        await asyncio.sleep(POLL_S)
+    if run.folder is not None and is_held(run.folder):
+        raise RunDirError(
+            f"peer {peer[:8]} does not answer: {finder.why_not}",
+            remedy="it may be starting or busy; repeat the command if `geo-diloco status` shows no rollback",
+        )
+    raise RunDirError(
+        "this folder's peer does not answer; start it and try again, or use `geo-diloco export RUN_DIR --snapshot`"
+    )
