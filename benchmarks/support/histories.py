@@ -18,8 +18,8 @@ from geo_diloco.manifest import BootId, ElectionSpec, FragmentId, ModelSpec, Pee
 from geo_diloco.node import Founder
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.roles import base
-from geo_diloco.node.roles.compaction import Compactor
-from geo_diloco.node.roles.snapshots import SnapshotKeeper
+from geo_diloco.node.services.compaction import Compactor
+from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.found import resume_founder
 from geo_diloco.numerics.fragments import bytes_from_vector
 from geo_diloco.protocol.effects import Effect, Note, Prune

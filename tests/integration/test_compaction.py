@@ -15,7 +15,8 @@ import pytest
 from benchmarks.support.histories import extend_history, found_run
 from geo_diloco.config import PeerConfig
 from geo_diloco.node import Founder, export, replay
-from geo_diloco.node.roles import base, compaction
+from geo_diloco.node.roles import base
+from geo_diloco.node.services import compaction
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.runtime.net.client import TransferRefused, fetch_entries, make_session
@@ -31,7 +32,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900
 
 COMPACT_EARLY = """
 import runpy
-from geo_diloco.node.roles import base, compaction
+from geo_diloco.node.roles import base
+from geo_diloco.node.services import compaction
 from geo_diloco.runtime.storage import snapshots
 base.ENTRIES_KEPT, compaction.COMPACT_FROM, snapshots.SAVE_EVERY_COMMITS = 48, 0, 8
 runpy.run_module("geo_diloco", run_name="__main__")

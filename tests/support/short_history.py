@@ -10,7 +10,8 @@ import time
 
 from geo_diloco.__main__ import main
 from geo_diloco.common import observability
-from geo_diloco.node.roles import base, compaction
+from geo_diloco.node.roles import base
+from geo_diloco.node.services import compaction
 from geo_diloco.runtime.storage import snapshots
 from tests.support.systems import CTRL_CLOSE_EVENT, deliver_console_event
 

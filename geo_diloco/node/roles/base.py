@@ -30,11 +30,11 @@ from geo_diloco.node.host.disk import history_budget, keeps_history
 from geo_diloco.node.host.evaluators import record_evaluators
 from geo_diloco.node.host.hardware import machine_name
 from geo_diloco.node.host.rundir import disk_failure
-from geo_diloco.node.roles.activity import ActivityMeter
-from geo_diloco.node.roles.compaction import Compactor
-from geo_diloco.node.roles.locator import PeerLocator
-from geo_diloco.node.roles.progress import ProgressLogger
-from geo_diloco.node.roles.snapshots import SnapshotKeeper
+from geo_diloco.node.services.activity import ActivityMeter
+from geo_diloco.node.services.compaction import Compactor
+from geo_diloco.node.services.locator import PeerLocator
+from geo_diloco.node.services.progress import ProgressLogger
+from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.numerics.fragments import fragment_digest
 from geo_diloco.protocol.ballots import Need

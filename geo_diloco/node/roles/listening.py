@@ -17,10 +17,13 @@ from typing import Any
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
 from geo_diloco.monitoring.problems import damage_problem
+from geo_diloco.node.backup.scheduler import BackupScheduler
 from geo_diloco.node.backup.takeover import RESTORED_FILE, pending_reform
+from geo_diloco.node.endpoints import Endpoints
 from geo_diloco.node.handlers.dialback import DialBackHandler
 from geo_diloco.node.handlers.evaluation import EvaluationHandler
 from geo_diloco.node.handlers.reconnect import Place
+from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.extension import EXTENSION_FILE
@@ -36,13 +39,10 @@ from geo_diloco.node.host.settings import (
     transfer_context_for,
     write_ports,
 )
-from geo_diloco.node.roles.backups import BackupScheduler
+from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.roles.base import Node
-from geo_diloco.node.roles.endpoints import Endpoints
-from geo_diloco.node.roles.proof import ProofCache
-from geo_diloco.node.roles.rollback import RollbackHandler
+from geo_diloco.node.services.proof import ProofCache
 from geo_diloco.node.startup.contacts import ContactBook
-from geo_diloco.node.startup.data import PeerData
 from geo_diloco.node.startup.found import FounderInfo, state_digests, write_founder_info
 from geo_diloco.node.startup.join import HEAD_START_S, joined_blobs
 from geo_diloco.protocol.effects import RunFinished

@@ -13,7 +13,8 @@ from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.errors import ConfigError, RefusedError
 from geo_diloco.node import fetch_status, hand_over, reform, replay
 from geo_diloco.node.handlers import policy
-from geo_diloco.node.roles import base, compaction
+from geo_diloco.node.roles import base
+from geo_diloco.node.services import compaction
 from geo_diloco.protocol.access import REVOKED_MAX
 from geo_diloco.protocol.amendments import policy_of
 from geo_diloco.runtime.net import signing

@@ -17,10 +17,10 @@ from geo_diloco.errors import BackupError, RefusedError
 from geo_diloco.monitoring.health import assess
 from geo_diloco.node import hand_over, list_snapshots, restore, rollback
 from geo_diloco.node.api.standby import Standby
+from geo_diloco.node.backup import scheduler as backups
 from geo_diloco.node.backup.record import open_record, seal_document
 from geo_diloco.node.backup.repository import BackupRepository
 from geo_diloco.node.handlers import evaluation
-from geo_diloco.node.roles import backups
 from geo_diloco.protocol.messages import is_partly_restored
 from geo_diloco.protocol.syncer.rollback import RollbackQueue
 from geo_diloco.runtime.storage.policy import PolicyStore

@@ -22,7 +22,8 @@ from geo_diloco.errors import ConfigError, RefusedError
 from geo_diloco.node import export, hand_over, list_snapshots, replay, rollback
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import evaluation
-from geo_diloco.node.roles import base, compaction
+from geo_diloco.node.roles import base
+from geo_diloco.node.services import compaction
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.storage import snapshots
 from geo_diloco.runtime.storage.archive import SnapshotArchive

@@ -15,7 +15,7 @@ import geo_diloco
 from geo_diloco.config import manifest_from_toml
 from geo_diloco.errors import DirectoryError
 from geo_diloco.node import export, replay
-from geo_diloco.node.roles import snapshots
+from geo_diloco.node.services import snapshots
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tools.admin import download
 from tests.support.model_folders import checked_export, save_folder, tiny_tokenizer

@@ -12,8 +12,8 @@ import torch
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, RunId, Seq, Term, Version
-from geo_diloco.node.roles import snapshots
-from geo_diloco.node.roles.snapshots import SnapshotKeeper
+from geo_diloco.node.services import snapshots
+from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
 from geo_diloco.protocol.ballots import Opened
 from geo_diloco.protocol.chain.ledger import Ledger

@@ -11,7 +11,7 @@ from geo_diloco import system
 from geo_diloco.errors import BlobError, LocalProtocolError, RemoteProtocolError
 from geo_diloco.node.host.context import NodeContext
 from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.roles.proof import ProofCache
+from geo_diloco.node.services.proof import ProofCache
 from geo_diloco.node.startup.repair import spare_base_path
 from geo_diloco.protocol.chain.base import base_of
 from geo_diloco.protocol.chain.ledger import Ledger

@@ -13,7 +13,7 @@ import pytest
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.manifest import FragmentId, PeerId, RunRules, Version
-from geo_diloco.node.roles.progress import EVERY_S, FIRST_S, NAMED_MAX, ProgressLogger
+from geo_diloco.node.services.progress import EVERY_S, FIRST_S, NAMED_MAX, ProgressLogger
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.protocol.status import Waiting

@@ -14,7 +14,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, Seq
 from geo_diloco.node.api.thread import NodeThread
-from geo_diloco.node.handlers import batches
+from geo_diloco.node.loader import batches
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.events import Disconnected, Event, Received, Saved
 from geo_diloco.protocol.messages import ShareCursor, ShareGrant

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from geo_diloco.errors import LocalProtocolError
-from geo_diloco.node.roles import compaction
+from geo_diloco.node.services import compaction
 from geo_diloco.protocol.chain.base import base_of, ledger_from
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.messages import FragmentHead

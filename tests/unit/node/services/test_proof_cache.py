@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from geo_diloco.node.roles.proof import ProofCache
+from geo_diloco.node.services.proof import ProofCache
 from geo_diloco.protocol.messages import Commit, Found, Open, Reform
 from tests.support.protocol.chains import ChainBuilder
 

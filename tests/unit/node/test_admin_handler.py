@@ -13,8 +13,8 @@ import pytest
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import GeoDilocoError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BranchId, Digest, EvalSpec, PeerId, RunId, RunRules, Seq, Term
+from geo_diloco.node.endpoints import AdminHandler
 from geo_diloco.node.handlers.follower import FollowerHandler
-from geo_diloco.node.roles.endpoints import AdminHandler
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes
 from geo_diloco.protocol.effects import Effect, Evaluate, KeepEntry, Seal
 from geo_diloco.protocol.events import AmendmentAsked, EntryArrived, EntryStored, Evaluated, Event, HandoverAsked

@@ -10,7 +10,6 @@ from contextlib import suppress
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.manifest import WIRE_VERSION, PeerId, Term
 from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.roles.claims import ClaimVerifier
 from geo_diloco.node.search import (
     Candidate,
     contact_candidates,
@@ -19,6 +18,7 @@ from geo_diloco.node.search import (
     non_mirrors,
     try_peer,
 )
+from geo_diloco.node.services.claims import ClaimVerifier
 from geo_diloco.node.startup.contacts import ContactBook, ContactUpdater
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.events import Sighted, Sighting

@@ -22,8 +22,8 @@ from geo_diloco.node.backup.record import BackupRecord, seal_document
 from geo_diloco.node.backup.repository import BackupRepository, DocumentKind
 from geo_diloco.node.host.credentials import INVITES_FILE
 from geo_diloco.node.roles.base import Node
-from geo_diloco.node.roles.compaction import export_base
-from geo_diloco.node.roles.snapshots import PinnedSnapshot
+from geo_diloco.node.services.compaction import export_base
+from geo_diloco.node.services.snapshots import PinnedSnapshot
 from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.protocol.messages import is_partly_restored
 from geo_diloco.runtime.discovery.contacts import Contacts

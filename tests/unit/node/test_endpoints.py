@@ -8,10 +8,10 @@ import pytest
 
 from geo_diloco.common.observability import Counters, EventLog
 from geo_diloco.manifest import BootId, CodecSpec, RunManifest
+from geo_diloco.node.endpoints import Endpoints
 from geo_diloco.node.handlers import links as links_module
 from geo_diloco.node.handlers.links import Links, Sealer
 from geo_diloco.node.handlers.syncer import SyncerHandler
-from geo_diloco.node.roles.endpoints import Endpoints
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Need

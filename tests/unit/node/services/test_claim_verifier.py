@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from geo_diloco.node.roles.claims import ClaimVerifier
+from geo_diloco.node.services.claims import ClaimVerifier
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.runtime.wire.urls import address_from_url
 from tests.support.node.locator_records import OURS

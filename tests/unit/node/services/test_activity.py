@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from geo_diloco.node.roles.activity import HISTORY_MAX, ActivityMeter
+from geo_diloco.node.services.activity import HISTORY_MAX, ActivityMeter
 from geo_diloco.protocol.chain import ledger as ledgers
 from geo_diloco.protocol.chain.base import base_of, ledger_from
 from geo_diloco.protocol.chain.series import CURVE_ROWS_MAX, loss_curve
