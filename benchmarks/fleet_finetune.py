@@ -31,7 +31,7 @@ from tokenizers import Tokenizer
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
 from geo_diloco.bench.harness.relay import Flows, Relay, shaped_flows
-from geo_diloco.node.host.rundir import RunDir, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.numerics.fragments import scatter_
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.runtime.storage.chain import read_log, winning_chain

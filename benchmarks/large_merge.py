@@ -43,7 +43,7 @@ from geo_diloco.bench.harness.usage import cpu_s, machine_busy_s
 from geo_diloco.config.quantities import num_bytes
 from geo_diloco.demo.processes import Children
 from geo_diloco.manifest import EvalSpec, RunManifest
-from geo_diloco.node.host.resources import COMPILER_BYTES, LIBRARY_BYTES, mapped_bytes
+from geo_diloco.node.resources.estimates import COMPILER_BYTES, LIBRARY_BYTES, mapped_bytes
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.codecs.frame import inspect
 from geo_diloco.numerics.fragments import Layout

@@ -44,7 +44,7 @@ from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.demo.processes import Children
 from geo_diloco.manifest import EvalSpec, RunManifest, StopSpec
 from geo_diloco.node import join
-from geo_diloco.node.host.memory import resident_memory
+from geo_diloco.node.machine.memory import resident_memory
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.training.distributed.parallel import shard_model
 from geo_diloco.training.learner import Learner, save_interval_s

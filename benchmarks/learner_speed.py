@@ -26,8 +26,8 @@ import geo_diloco
 from geo_diloco.bench.harness.runs import start_founder
 from geo_diloco.demo.processes import Children
 from geo_diloco.manifest import DataSpec, EvalSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
-from geo_diloco.node.host.memory import resident_memory
-from geo_diloco.node.host.resources import estimate
+from geo_diloco.node.machine.memory import resident_memory
+from geo_diloco.node.resources.estimates import estimate
 from geo_diloco.training.loop import train
 
 

@@ -19,7 +19,7 @@ import psutil
 
 from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.demo.processes import Children
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.wire.signed import Signed, open_entry
 

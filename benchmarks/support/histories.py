@@ -16,7 +16,7 @@ from pathlib import Path
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import BootId, ElectionSpec, FragmentId, ModelSpec, PeerId, Seq, StopSpec, SyncSpec, Version
 from geo_diloco.node import Founder
-from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.context import NodeContext
 from geo_diloco.node.roles import base
 from geo_diloco.node.services.compaction import Compactor
 from geo_diloco.node.services.snapshots import SnapshotKeeper

@@ -394,7 +394,7 @@ def _model_of_run(run: str, manifest: Path) -> Path:
     A LoRA adapter is merged into the base weights.
     """
     from geo_diloco.node import export
-    from geo_diloco.node.host.rundir import RunDir, read_manifest
+    from geo_diloco.node.folder.rundir import RunDir, read_manifest
 
     folder = Path(locate(run, takes_invite=False, newest=True))
     earlier = read_manifest(RunDir(folder))
@@ -444,7 +444,7 @@ def _ask_for_gpus() -> bool:
     """Ask whether the learners have GPUs. Without a terminal, assume that they are like this machine."""
     if sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
         return typer.confirm("Will the learners train on GPUs?", default=True, err=True)
-    from geo_diloco.node.host.hardware import pick_device
+    from geo_diloco.node.machine.hardware import pick_device
 
     if not (has_gpu := pick_device("auto").type not in ("cpu", "mps")):
         say("note: steps are sized for CPUs; if the learners have GPUs, repeat with --force --device cuda", err=True)
@@ -470,8 +470,8 @@ def _link_summary(recipe: Recipe, fleet: _FleetFlags, step_seconds: float) -> st
 
 def _summary(recipe: Recipe, *, private: bool) -> str:
     from geo_diloco.config import PeerConfig
-    from geo_diloco.node.host.fitting import cpu_micro_batch
-    from geo_diloco.node.host.resources import estimate
+    from geo_diloco.node.resources.estimates import estimate
+    from geo_diloco.node.resources.fitting import cpu_micro_batch
     from geo_diloco.training.manifest_text import epochs_text
     from geo_diloco.training.models.builder import run_layout
 
@@ -522,7 +522,7 @@ def _summary(recipe: Recipe, *, private: bool) -> str:
 
 
 def _gpu_summary(manifest: RunManifest, layout: Layout) -> str:
-    from geo_diloco.node.host.training_memory import ModelMemory, Workload
+    from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 
     memory, rows = ModelMemory(manifest, layout), manifest.data.batch_size
     whole = Workload(rows=rows, micro_batch=rows, is_half=True, on_cpu=False)

@@ -85,7 +85,7 @@ def remove(
     It asks first if that would delete the owner's key, or a model that was not exported.
     """
     from geo_diloco.common.observability import printable, size_text
-    from geo_diloco.node.host.rundir import RunDir, read_manifest
+    from geo_diloco.node.folder.rundir import RunDir, read_manifest
     from geo_diloco.tools.admin.runs import check_stopped, find_run, local_runs, remove_run
 
     if os.path.isfile(os.path.join(run, "manifest.json")):

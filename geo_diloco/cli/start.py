@@ -194,7 +194,7 @@ def restore(
 
 
 def _as_files(info: FounderInfo) -> FounderInfo:
-    from geo_diloco.node.host.credentials import LEARNER_INVITE_FILE
+    from geo_diloco.node.folder.credentials import LEARNER_INVITE_FILE
 
     learner = info.learner_invite and str(info.run_dir / LEARNER_INVITE_FILE)
     return dataclasses.replace(info, invite=str(info.run_dir / "invite.txt"), learner_invite=learner)

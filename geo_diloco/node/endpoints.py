@@ -12,15 +12,15 @@ from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq
+from geo_diloco.node.addresses.settings import http_address, listen_host, relay_of
 from geo_diloco.node.backup.scheduler import BackupScheduler
+from geo_diloco.node.folder.corpus_summary import read_summary
+from geo_diloco.node.folder.evaluators import newest_evaluators
+from geo_diloco.node.folder.finished import last_status
 from geo_diloco.node.handlers.evaluation import ANSWERS_KEPT, EvaluationResults
 from geo_diloco.node.handlers.policy import access_status
 from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
-from geo_diloco.node.host.corpus_summary import read_summary
-from geo_diloco.node.host.evaluators import newest_evaluators
-from geo_diloco.node.host.finished import last_status
-from geo_diloco.node.host.settings import http_address, listen_host, relay_of
 from geo_diloco.node.roles.base import Node, directory_status
 from geo_diloco.node.services.history import TrainingHistory, learning_rate
 from geo_diloco.node.services.proof import ProofCache

@@ -26,8 +26,8 @@ from typing import Any, TypeVar
 from geo_diloco.config import default_root
 from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
 from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
 from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT, DirectoryAddresses

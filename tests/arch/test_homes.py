@@ -63,7 +63,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     ),
     "transformers": ("training/",),
     "typer": ("cli/",),
-    "yarl": ("common/proxies.py", "node/host/settings.py", "runtime/", "training/data/sources/"),
+    "yarl": ("common/proxies.py", "node/addresses/settings.py", "runtime/", "training/data/sources/"),
     "zstandard": ("node/", "numerics/codecs/frame.py", "training/"),
 }
 FORBIDDEN = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "yaml", "requests"}

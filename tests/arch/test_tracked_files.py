@@ -15,7 +15,7 @@ TORCH_BUILDS = re.compile(r"--index-ur[l] https://download\.pytorch\.org/whl/")
 ALLOWED = {
     # Most GPU builds of torch are published only there.
     "docs/guides/install.md": TORCH_BUILDS,
-    "geo_diloco/node/host/torch_builds.py": TORCH_BUILDS,
+    "geo_diloco/node/machine/torch_builds.py": TORCH_BUILDS,
     # It passes pip's own setting and a temporary folder to uv.
     ".ci/wheels": re.compile(r"(?:index-ur[l]|find-link[s])(?:=\{|['\"])"),
 }

@@ -11,7 +11,7 @@ import pytest
 import geo_diloco
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.node import amend, export, extend, replay
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape.balance import summarize_tokens
 from tests.support.owner import Owner, until

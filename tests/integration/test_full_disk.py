@@ -14,8 +14,8 @@ from geo_diloco import tape
 from geo_diloco.bench.harness.runs import long_demo
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.demo.processes import PROGRAM, Child, Children
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.net.client import poll_status
 from tests.support.waiting import wait_until
 

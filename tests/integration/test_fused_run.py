@@ -9,7 +9,7 @@ import pytest
 import geo_diloco
 from geo_diloco.manifest import CodecSpec, StopSpec
 from geo_diloco.node import hand_over, replay
-from geo_diloco.node.host import resources
+from geo_diloco.node.resources import estimates as resources
 from geo_diloco.numerics import fused
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.outer_state import OuterState

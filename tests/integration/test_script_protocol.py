@@ -11,8 +11,8 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import SCRIPT_SHARES, AdaptiveSpec, DataSpec, OuterSpec, ScriptSpec
 from geo_diloco.monitoring.metrics import StatusCollector
 from geo_diloco.node import amend, export, hand_over, list_snapshots
-from geo_diloco.node.host.finished import ended_status
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.finished import ended_status
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.tools.admin.extend import extend
 from geo_diloco.tools.admin.finish import finish
 from tests.support.threaded_peers import ThreadedPeer, ThreadedServer, health_of, tiny_manifest

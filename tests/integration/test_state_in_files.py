@@ -10,7 +10,8 @@ import pytest
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import ModelSpec
-from geo_diloco.node.host import resources, weights
+from geo_diloco.node.resources import estimates as resources
+from geo_diloco.node.resources import weights
 from geo_diloco.training.models.builder import run_layout
 from tests.support.model_folders import LLAMA, checked_export
 from tests.support.owner import until

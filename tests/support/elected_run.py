@@ -15,9 +15,9 @@ from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.errors import RunDirError, TransferError
 from geo_diloco.manifest import ElectionSpec
 from geo_diloco.node import amend
-from geo_diloco.node.host.credentials import folder_principal
-from geo_diloco.node.host.rundir import RunDir, read_manifest
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.credentials import folder_principal
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.protocol.messages import Commit, Entry, Found
 from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.net.signing import signed_session

@@ -30,11 +30,11 @@ from geo_diloco.config import PeerConfig, load_peer_config
 from geo_diloco.demo.processes import Children
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
-from geo_diloco.node.host.fitting import fit_learner
-from geo_diloco.node.host.gpus import gpu_problem, platform_text
-from geo_diloco.node.host.hardware import claim_device, device_text, pick_dtype
-from geo_diloco.node.host.memory import resident_memory
-from geo_diloco.node.host.resources import LIBRARY_BYTES, host_bytes
+from geo_diloco.node.machine.gpus import gpu_problem, platform_text
+from geo_diloco.node.machine.hardware import claim_device, device_text, pick_dtype
+from geo_diloco.node.machine.memory import resident_memory
+from geo_diloco.node.resources.estimates import LIBRARY_BYTES, host_bytes
+from geo_diloco.node.resources.fitting import fit_learner
 from geo_diloco.runtime.discovery.availability import absence_text, has_dht
 from geo_diloco.training import loop
 from geo_diloco.training.devices import device_module, free_memory

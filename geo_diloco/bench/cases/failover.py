@@ -22,8 +22,8 @@ from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.demo.processes import Child, ChildFailed, Children
 from geo_diloco.errors import GeoDilocoError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import ElectionSpec, RunManifest
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.driver import now_ms
 from geo_diloco.runtime.net.client import poll_status
 from geo_diloco.runtime.wire.status import RunStatus

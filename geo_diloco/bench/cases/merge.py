@@ -18,7 +18,7 @@ from torch import Tensor
 
 from geo_diloco.bench.harness.usage import check_memory, reset_peak_memory, timed
 from geo_diloco.manifest import Digest, FragmentId, PeerId, RunManifest, Version
-from geo_diloco.node.host.memory import resident_memory
+from geo_diloco.node.machine.memory import resident_memory
 from geo_diloco.numerics.codecs import frame
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.numerics.merge import StreamingMerge

@@ -16,7 +16,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from geo_diloco.bench.harness.relay import Flow, Flows, LinkQueue, Relay
 from geo_diloco.bench.harness.usage import dialer_of
-from geo_diloco.node.host.settings import free_port
+from geo_diloco.node.addresses.settings import free_port
 
 _UNSHAPED_BYTES_PER_S = 1.25e9
 _LAG_PROBE_S = 0.02

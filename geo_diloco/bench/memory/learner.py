@@ -18,8 +18,8 @@ from geo_diloco.bench.harness.usage import reset_peak_memory
 from geo_diloco.config import manifest_from_bytes
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node import join
-from geo_diloco.node.host.memory import resident_memory
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.machine.memory import resident_memory
 from geo_diloco.training.loop import make_optimizer, optimizer_step, training_loss
 from geo_diloco.training.models.builder import build_model
 

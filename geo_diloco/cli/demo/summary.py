@@ -149,8 +149,8 @@ def _chain(root: Path) -> list[Entry]:
 
 def _late_losses(root: Path) -> list[float]:
     """Read the losses that a busy founder measured only after the chain had ended."""
-    from geo_diloco.node.host.finished import late_losses
-    from geo_diloco.node.host.rundir import RunDir
+    from geo_diloco.node.folder.finished import late_losses
+    from geo_diloco.node.folder.rundir import RunDir
 
     return [loss for _, loss in late_losses(RunDir(root))]
 

@@ -129,7 +129,7 @@ def _loss_age(status: RunStatus) -> str:
 
 
 def _export_text(status: RunStatus) -> str:
-    from geo_diloco.node.host.finished import model_text
+    from geo_diloco.node.folder.finished import model_text
 
     return model_text(status)
 

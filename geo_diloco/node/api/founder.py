@@ -13,16 +13,16 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.addresses.settings import with_stored_settings
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.backup.repository import BackupRepository
 from geo_diloco.node.backup.scheduler import BackupScheduler
+from geo_diloco.node.context import NodeContext
 from geo_diloco.node.control.deadline import LeaveDeadline
 from geo_diloco.node.control.supervisor import PeerSupervisor
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.registry import register_folder
-from geo_diloco.node.host.rundir import disk_failures
-from geo_diloco.node.host.settings import with_stored_settings
+from geo_diloco.node.folder.registry import register_folder
+from geo_diloco.node.folder.rundir import disk_failures
 from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
 from geo_diloco.node.startup.relay import check_relay

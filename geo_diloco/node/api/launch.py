@@ -22,7 +22,7 @@ from geo_diloco.node.api.separate import SeparatePeer
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.control.supervisor import PeerSupervisor
-from geo_diloco.node.host.hardware import set_threads
+from geo_diloco.node.machine.hardware import set_threads
 from geo_diloco.node.startup.found import FounderInfo
 from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite import Invite

@@ -27,14 +27,20 @@ from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
-from geo_diloco.node.host.disk import keeps_history
-from geo_diloco.node.host.fitting import TrainingPlan, fit_learner, quantized_plan
-from geo_diloco.node.host.hardware import claim_device, device_text, device_warning, pick_dtype, set_threads
-from geo_diloco.node.host.preflight import checked_layout, learner_layout
-from geo_diloco.node.host.resources import check_limits, check_resources, check_script, fit_data_cache, pause_warning
-from geo_diloco.node.host.rundir import RunDir, disk_failure, disk_failures, hold_slot
+from geo_diloco.node.folder.rundir import RunDir, disk_failure, disk_failures, hold_slot
 from geo_diloco.node.loader.batches import LeasedBatches
 from geo_diloco.node.loader.data import PeerData
+from geo_diloco.node.machine.hardware import claim_device, device_text, device_warning, pick_dtype, set_threads
+from geo_diloco.node.resources.disk import keeps_history
+from geo_diloco.node.resources.estimates import (
+    check_limits,
+    check_resources,
+    check_script,
+    fit_data_cache,
+    pause_warning,
+)
+from geo_diloco.node.resources.fitting import TrainingPlan, fit_learner, quantized_plan
+from geo_diloco.node.resources.preflight import checked_layout, learner_layout
 from geo_diloco.node.roles.outbound import InitialState, OutboundNode
 from geo_diloco.node.startup.consent import record_learner
 from geo_diloco.node.startup.join import enter

@@ -20,10 +20,10 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.control.limits import UsageLimits
 from geo_diloco.node.control.relay import RankRelay
-from geo_diloco.node.host.fitting import CHOICES
-from geo_diloco.node.host.hardware import set_threads
-from geo_diloco.node.host.resources import batches_per_step
-from geo_diloco.node.host.rundir import RunDir, check_joinable_folder, hold_slot, wait_until_free
+from geo_diloco.node.folder.rundir import RunDir, check_joinable_folder, hold_slot, wait_until_free
+from geo_diloco.node.machine.hardware import set_threads
+from geo_diloco.node.resources.estimates import batches_per_step
+from geo_diloco.node.resources.fitting import CHOICES
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.system.processes import lower_priority
 from geo_diloco.training.chat.batch import as_batch, loss_weight

@@ -16,7 +16,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.config.listen import offset_port
 from geo_diloco.errors import UserError
 from geo_diloco.node.api.peer import Peer
-from geo_diloco.node.host.gpus import usable_gpus
+from geo_diloco.node.machine.gpus import usable_gpus
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.devices import accelerator_type
 from geo_diloco.training.integrations.hooks import unwrap_optimizers

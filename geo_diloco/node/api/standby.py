@@ -14,16 +14,16 @@ import torch
 
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import PeerConfig
+from geo_diloco.node.addresses.settings import with_stored_settings
 from geo_diloco.node.api.founder import ListeningPeer
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
+from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold_slot
 from geo_diloco.node.handlers.reconnect import Place
-from geo_diloco.node.host.disk import keeps_history
-from geo_diloco.node.host.preflight import checked_layout
-from geo_diloco.node.host.resources import check_resources, estimate
-from geo_diloco.node.host.rundir import RunDir, disk_failures, hold_slot
-from geo_diloco.node.host.settings import with_stored_settings
+from geo_diloco.node.resources.disk import keeps_history
+from geo_diloco.node.resources.estimates import check_resources, estimate
+from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.startup.assets import check_download
 from geo_diloco.node.startup.corpus import served_blobs

@@ -20,7 +20,7 @@ from geo_diloco.manifest import Seq
 from geo_diloco.node.backup.location import BackupUnavailable
 from geo_diloco.node.backup.record import BackupRecord, seal_document
 from geo_diloco.node.backup.repository import BackupRepository, DocumentKind
-from geo_diloco.node.host.credentials import INVITES_FILE
+from geo_diloco.node.folder.credentials import INVITES_FILE
 from geo_diloco.node.roles.base import Node
 from geo_diloco.node.services.compaction import export_base
 from geo_diloco.node.services.snapshots import PinnedSnapshot

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import MonoMs, Seq, Term
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.extension import read_extension
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.extension import read_extension
 from geo_diloco.protocol.amendments import Amended, AmendmentOrder
 from geo_diloco.protocol.election.machine import Election
 from geo_diloco.protocol.messages import EntryHeader, Reform

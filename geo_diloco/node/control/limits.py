@@ -9,7 +9,7 @@ import psutil
 from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.system.processes import mapped_bytes
 from geo_diloco.training.lifecycle.heap import release_free_memory
 

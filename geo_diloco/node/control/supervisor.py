@@ -18,7 +18,7 @@ from geo_diloco.node.control.channel import CommandServer, PeerState
 from geo_diloco.node.control.conditions import PauseConditions
 from geo_diloco.node.control.deadline import LeaveDeadline
 from geo_diloco.node.control.limits import UsageLimits
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.system.desktop import WakeLock
 from geo_diloco.training.lifecycle.control import TrainingControl
 

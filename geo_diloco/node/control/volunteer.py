@@ -8,8 +8,8 @@ import psutil
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
-from geo_diloco.node.host.memory import total_memory
-from geo_diloco.node.host.resources import disk_space
+from geo_diloco.node.machine.memory import total_memory
+from geo_diloco.node.resources.estimates import disk_space
 from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.system.processes import lower_priority
 

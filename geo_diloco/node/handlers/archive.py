@@ -13,8 +13,8 @@ from torch import Tensor
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.resources import estimate
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.resources.estimates import estimate
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, best_snapshot
 from geo_diloco.runtime.storage.chain import winning_chain

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from geo_diloco.errors import RemoteProtocolError, TransferError
-from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.context import NodeContext
 from geo_diloco.protocol.events import BaseLoaded
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.net.client import fetch_base, fetch_proof

@@ -17,8 +17,8 @@ from pathlib import Path
 from geo_diloco.common.retry import DISK_RETRY_S
 from geo_diloco.errors import RunDirError, TapeError, TransferError
 from geo_diloco.manifest import Digest, PeerId
+from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.links import Links
-from geo_diloco.node.host.context import NodeContext
 from geo_diloco.protocol.ballots import VoteRecord
 from geo_diloco.protocol.effects import PersistVote, SendEntries
 from geo_diloco.protocol.events import VotePersisted

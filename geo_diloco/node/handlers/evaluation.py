@@ -27,12 +27,12 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import BlobError, DataError
 from geo_diloco.manifest import FragmentId, Seq
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.evaluators import record_evaluators
+from geo_diloco.node.folder.finished import LATE_FILE, late_losses
 from geo_diloco.node.handlers.archive import Archiver, HeldWeights
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.evaluators import record_evaluators
-from geo_diloco.node.host.finished import LATE_FILE, late_losses
-from geo_diloco.node.host.hardware import pick_device, pick_dtype
-from geo_diloco.node.host.weights import MappedWeights
+from geo_diloco.node.machine.hardware import pick_device, pick_dtype
+from geo_diloco.node.resources.weights import MappedWeights
 from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.series import loss_curve

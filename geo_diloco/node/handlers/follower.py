@@ -25,9 +25,9 @@ from geo_diloco.errors import (
     TransferError,
 )
 from geo_diloco.manifest import Digest, FragmentId, Version
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.disk import failure_cause
-from geo_diloco.node.host.preflight import check_update
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.resources.disk import failure_cause
+from geo_diloco.node.resources.preflight import check_update
 from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.effects import (
     ApplyUpdate,

@@ -21,10 +21,10 @@ from geo_diloco.common.retry import Backoff
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import BlobError, ExcludedError, RefusedError, RemoteProtocolError, RunDirError, TransferError
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, PeerId
+from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.disk import failure_cause
+from geo_diloco.node.resources.disk import failure_cause
 from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment
 from geo_diloco.numerics.merge import quick_norm
 from geo_diloco.protocol.effects import (

@@ -9,8 +9,8 @@ from dataclasses import asdict
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import PeerId
+from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.links import Links
-from geo_diloco.node.host.context import NodeContext
 from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes, newest_number, policy_of
 from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked, SeatsWithdrawn

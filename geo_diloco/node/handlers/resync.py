@@ -24,7 +24,7 @@ from geo_diloco.errors import (
     TransferError,
 )
 from geo_diloco.manifest import FragmentId, Seq, Version
-from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.context import NodeContext
 from geo_diloco.protocol.effects import ApplyUpdate
 from geo_diloco.protocol.events import FragmentReplaced
 from geo_diloco.protocol.messages import BlobRef, Commit, Snapshot

@@ -15,7 +15,7 @@ from torch import Tensor
 from geo_diloco.common.observability import size_text
 from geo_diloco.errors import GeoDilocoError, RefusedError
 from geo_diloco.manifest import CodecSpec, FragmentId
-from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.context import NodeContext
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.fragments import fragment_digest

@@ -16,8 +16,8 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BlobError, ConsentError, DataError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.host.corpus_summary import has_summary, read_summary
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.corpus_summary import has_summary, read_summary
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources, read_files, read_index
 from geo_diloco.protocol.messages import BlobRef

@@ -18,6 +18,9 @@ from urllib.parse import urlsplit
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import RefusedError, RunDirError
 from geo_diloco.manifest import BootId, FragmentId, PeerId
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.evaluators import record_evaluators
+from geo_diloco.node.folder.rundir import disk_failure
 from geo_diloco.node.handlers.catchup import CatchUpHandler
 from geo_diloco.node.handlers.elector import ElectorHandler, read_vote_record
 from geo_diloco.node.handlers.follower import FollowerHandler
@@ -25,11 +28,8 @@ from geo_diloco.node.handlers.links import Links, Sealer
 from geo_diloco.node.handlers.policy import PolicyHandler
 from geo_diloco.node.handlers.reconnect import Place, Reconnector
 from geo_diloco.node.handlers.resync import ResyncHandler
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.disk import history_budget, keeps_history
-from geo_diloco.node.host.evaluators import record_evaluators
-from geo_diloco.node.host.hardware import machine_name
-from geo_diloco.node.host.rundir import disk_failure
+from geo_diloco.node.machine.hardware import machine_name
+from geo_diloco.node.resources.disk import history_budget, keeps_history
 from geo_diloco.node.services.activity import ActivityMeter
 from geo_diloco.node.services.compaction import Compactor
 from geo_diloco.node.services.locator import PeerLocator

@@ -17,19 +17,7 @@ from typing import Any
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
 from geo_diloco.monitoring.problems import damage_problem
-from geo_diloco.node.backup.scheduler import BackupScheduler
-from geo_diloco.node.backup.takeover import RESTORED_FILE, pending_reform
-from geo_diloco.node.endpoints import Endpoints
-from geo_diloco.node.handlers.dialback import DialBackHandler
-from geo_diloco.node.handlers.evaluation import EvaluationHandler
-from geo_diloco.node.handlers.reconnect import Place
-from geo_diloco.node.handlers.rollback import RollbackHandler
-from geo_diloco.node.handlers.syncer import SyncerHandler
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.extension import EXTENSION_FILE
-from geo_diloco.node.host.finished import LATE_FILE
-from geo_diloco.node.host.hardware import describe_machine
-from geo_diloco.node.host.settings import (
+from geo_diloco.node.addresses.settings import (
     address_warning,
     bootstraps_of,
     dht_warning,
@@ -39,7 +27,19 @@ from geo_diloco.node.host.settings import (
     transfer_context_for,
     write_ports,
 )
+from geo_diloco.node.backup.scheduler import BackupScheduler
+from geo_diloco.node.backup.takeover import RESTORED_FILE, pending_reform
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.endpoints import Endpoints
+from geo_diloco.node.folder.extension import EXTENSION_FILE
+from geo_diloco.node.folder.finished import LATE_FILE
+from geo_diloco.node.handlers.dialback import DialBackHandler
+from geo_diloco.node.handlers.evaluation import EvaluationHandler
+from geo_diloco.node.handlers.reconnect import Place
+from geo_diloco.node.handlers.rollback import RollbackHandler
+from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.loader.data import PeerData
+from geo_diloco.node.machine.hardware import describe_machine
 from geo_diloco.node.roles.base import Node
 from geo_diloco.node.services.proof import ProofCache
 from geo_diloco.node.startup.contacts import ContactBook

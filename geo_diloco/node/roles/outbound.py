@@ -20,12 +20,12 @@ from geo_diloco.common.wording import text_of
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DigestMismatch, RunDirError, TapeError
 from geo_diloco.manifest import FragmentId, PeerId, Seq
+from geo_diloco.node.addresses.settings import limits_text
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.handlers.learner import LearnerHandler, blobs_to_keep
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.evaluators import newest_evaluators
-from geo_diloco.node.host.hardware import describe_machine
-from geo_diloco.node.host.memory import available_memory
-from geo_diloco.node.host.settings import limits_text
+from geo_diloco.node.machine.hardware import describe_machine
+from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.node.roles.base import LEAVE_S, UPDATES_BYTES_KEPT, Node, directory_status
 from geo_diloco.node.startup.abandoned import set_aside_if_abandoned
 from geo_diloco.node.startup.join import (

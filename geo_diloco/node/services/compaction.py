@@ -9,8 +9,8 @@ import time
 
 from geo_diloco import system
 from geo_diloco.errors import BlobError, LocalProtocolError, RemoteProtocolError
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.services.proof import ProofCache
 from geo_diloco.node.startup.repair import spare_base_path
 from geo_diloco.protocol.chain.base import base_of

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.manifest import WIRE_VERSION, PeerId, Term
-from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.context import NodeContext
 from geo_diloco.node.search import (
     Candidate,
     contact_candidates,

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from geo_diloco import system
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import Seq
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.join import JoinContext
 from geo_diloco.protocol.messages import Reform
 from geo_diloco.runtime.net.client import fetch_proof

@@ -11,8 +11,8 @@ from geo_diloco import system
 from geo_diloco.common.observability import EventLog, TaskProgress
 from geo_diloco.common.retry import Backoff
 from geo_diloco.manifest import Asset, RunManifest
-from geo_diloco.node.host.finished import folders_of
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.finished import folders_of
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
 from geo_diloco.runtime.transfer.throttle import Shaper

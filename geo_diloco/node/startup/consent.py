@@ -10,8 +10,8 @@ from contextlib import suppress
 
 from geo_diloco.config import default_root
 from geo_diloco.manifest import RunId
-from geo_diloco.node.host.finished import folders_of
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.finished import folders_of
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.disk import atomic_write
 
 _FILE = "data-consent"

@@ -19,9 +19,9 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import default_root, is_loopback, manifest_from_bytes
 from geo_diloco.errors import ConfigError, ManifestError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId, run_id_from_bytes
-from geo_diloco.node.host.registry import known_folders
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.registry import known_folders
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import all_answers, fetch_authority, first_answer, try_peer
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.net.client import Session, explain_timeout, fetch_contacts, fetch_manifest

@@ -14,8 +14,8 @@ from torch import nn
 from geo_diloco.common.observability import EventLog, TaskProgress, printable, size_text
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
-from geo_diloco.node.host.corpus_summary import CorpusSummary, has_summary, write_summary
-from geo_diloco.node.host.memory import available_memory
+from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, write_summary
+from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.training.chat.template_tokens import untrained_template_tokens

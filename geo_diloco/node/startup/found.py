@@ -29,15 +29,15 @@ from geo_diloco.config import (
 )
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
 from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, RunId, RunManifest, Version
+from geo_diloco.node.addresses.invites import lan_addresses, reachable_maddrs, shareable
+from geo_diloco.node.addresses.settings import bootstraps_of, relay_of
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.credentials import write_invite, write_owner_invites
+from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
 from geo_diloco.node.handlers.elector import read_vote_record
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.credentials import write_invite, write_owner_invites
-from geo_diloco.node.host.disk import keeps_history
-from geo_diloco.node.host.invite_addresses import lan_addresses, reachable_maddrs, shareable
-from geo_diloco.node.host.resources import check_resources, mapped_threads, memory_budget
-from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
-from geo_diloco.node.host.settings import bootstraps_of, relay_of
-from geo_diloco.node.host.weights import parameters_in_files
+from geo_diloco.node.resources.disk import keeps_history
+from geo_diloco.node.resources.estimates import check_resources, mapped_threads, memory_budget
+from geo_diloco.node.resources.weights import parameters_in_files
 from geo_diloco.node.startup.consent import record_founder
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus
 from geo_diloco.node.startup.repair import open_chain, reconnect_chain

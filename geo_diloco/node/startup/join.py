@@ -32,21 +32,21 @@ from geo_diloco.errors import (
     TransferError,
 )
 from geo_diloco.manifest import Digest, PeerId, RunManifest, run_id_from_bytes
-from geo_diloco.node.handlers.reconnect import Place
-from geo_diloco.node.host.context import NEEDED_ROLES, NodeContext
-from geo_diloco.node.host.credentials import save_credential
-from geo_diloco.node.host.finished import finished_message, folders_of
-from geo_diloco.node.host.preflight import check_assets
-from geo_diloco.node.host.registry import register_folder
-from geo_diloco.node.host.resources import Role
-from geo_diloco.node.host.rundir import RunDir, joined_snapshot
-from geo_diloco.node.host.settings import (
+from geo_diloco.node.addresses.settings import (
     bootstraps_of,
     directory_addresses,
     http_address,
     read_ports,
     transfer_context_for,
 )
+from geo_diloco.node.context import NEEDED_ROLES, NodeContext
+from geo_diloco.node.folder.credentials import save_credential
+from geo_diloco.node.folder.finished import finished_message, folders_of
+from geo_diloco.node.folder.registry import register_folder
+from geo_diloco.node.folder.rundir import RunDir, joined_snapshot
+from geo_diloco.node.handlers.reconnect import Place
+from geo_diloco.node.resources.estimates import Role
+from geo_diloco.node.resources.preflight import check_assets
 from geo_diloco.node.search import (
     CANDIDATES_MAX,
     cancel_all,

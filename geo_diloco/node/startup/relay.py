@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.node.host.settings import relay_of
+from geo_diloco.node.addresses.settings import relay_of
 from geo_diloco.runtime.server.relayed import is_final, setting_error, try_relay
 
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import RemoteProtocolError, RunDirError
 from geo_diloco.manifest import Digest, RunId
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.chain import REPAIR, ChainCopy, base_path, read_base
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import ChainStore

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from geo_diloco.common.observability import compared_sizes
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.resources import host_bytes, mapped_threads, memory_budget
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.resources.estimates import host_bytes, mapped_threads, memory_budget
 from geo_diloco.runtime.driver import Worker
 from geo_diloco.runtime.storage.disk import StoreFullError
 from geo_diloco.runtime.storage.scratch import ScratchSpace

@@ -21,8 +21,8 @@ from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, RunManifest
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
 from geo_diloco.manifest.codecs import DENSITY_MAX, DENSITY_MIN
-from geo_diloco.node.host.finished import ended_status
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.finished import ended_status
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.amendments import AMENDABLE, CODECS, SECTIONS, AmendmentOrder, Changes, why_not_changes
 from geo_diloco.protocol.reasons import Why

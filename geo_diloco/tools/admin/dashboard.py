@@ -14,8 +14,8 @@ from geo_diloco.errors import GeoDilocoError, SlowError
 from geo_diloco.monitoring.dashboard.server import DashboardServer
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.node.api.thread import NodeThread
-from geo_diloco.node.host.finished import recorded_run_end
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.finished import recorded_run_end
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tools.admin.watch import StatusWatcher
 

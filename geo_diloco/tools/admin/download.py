@@ -14,9 +14,9 @@ from geo_diloco.common.observability import EventLog, compared_sizes
 from geo_diloco.config import manifest_from_bytes
 from geo_diloco.errors import DirectoryError, RemoteProtocolError, ResourceError, TransferError
 from geo_diloco.manifest import Asset, Digest, RunManifest
-from geo_diloco.node.host.memory import available_memory, is_on_ram_disk
-from geo_diloco.node.host.preflight import can_map, check_assets, check_update, checked_layout
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk
+from geo_diloco.node.resources.preflight import can_map, check_assets, check_update, checked_layout
 from geo_diloco.node.search import fetch_authority, is_findable, known_contacts, no_directory_error
 from geo_diloco.node.startup.base_model import fetch_base
 from geo_diloco.node.startup.download import SnapshotDownload

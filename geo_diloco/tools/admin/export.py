@@ -28,13 +28,13 @@ from geo_diloco.errors import (
 from geo_diloco.manifest import RunManifest
 from geo_diloco.monitoring.outlook import sequences_amended_at
 from geo_diloco.monitoring.problems import REMEDIES, unchanged_problem
-from geo_diloco.node.host.evaluators import read_evaluators
-from geo_diloco.node.host.finished import ended_status, folders_of, last_status, newest_folders, recorded_run_end
-from geo_diloco.node.host.memory import available_memory, is_on_ram_disk
-from geo_diloco.node.host.preflight import checked_layout
-from geo_diloco.node.host.registry import known_folders, record_export
-from geo_diloco.node.host.rundir import RunDir, read_manifest
-from geo_diloco.node.host.weights import parameters_in_files
+from geo_diloco.node.folder.evaluators import read_evaluators
+from geo_diloco.node.folder.finished import ended_status, folders_of, last_status, newest_folders, recorded_run_end
+from geo_diloco.node.folder.registry import known_folders, record_export
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk
+from geo_diloco.node.resources.preflight import checked_layout
+from geo_diloco.node.resources.weights import parameters_in_files
 from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.storage.assets import file_ref

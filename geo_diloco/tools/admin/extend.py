@@ -17,9 +17,9 @@ from geo_diloco.common.observability import stderr_log
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError
 from geo_diloco.manifest import RunManifest, StopSpec
 from geo_diloco.node.control.commands import send_command
-from geo_diloco.node.host.extension import Extension, write_extension
-from geo_diloco.node.host.finished import last_status, whole_ledger
-from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, is_held, read_manifest, wait_until_free
+from geo_diloco.node.folder.extension import Extension, write_extension
+from geo_diloco.node.folder.finished import last_status, whole_ledger
+from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, is_held, read_manifest, wait_until_free
 from geo_diloco.protocol.amendments import SECTIONS, Changes, Stretch, newest_number, rules_after, rules_at, stretch_of
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.runtime.storage.chain import read_log, winning_chain

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from geo_diloco.errors import ConfigError, TransferError
-from geo_diloco.node.host.finished import ended_status
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.finished import ended_status
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import POLL_S
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin.amend import DURABLE_S, amend_owned

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from geo_diloco.errors import ConfigError, GeoDilocoError, RunDirError, TransferError
 from geo_diloco.manifest import PeerId, RunManifest
-from geo_diloco.node.host.credentials import folder_principal
-from geo_diloco.node.host.rundir import RunDir, is_held, read_manifest
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.credentials import folder_principal
+from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest
 from geo_diloco.runtime.net.client import NoTlsError, Session, fetch_status, post_order
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.identity import Identity

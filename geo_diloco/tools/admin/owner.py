@@ -31,9 +31,9 @@ from geo_diloco.errors import (
     TransferError,
 )
 from geo_diloco.manifest import ElectionSpec, PeerId, RunId, RunManifest
-from geo_diloco.node.host.credentials import folder_principal
-from geo_diloco.node.host.rundir import RunDir, is_held
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.credentials import folder_principal
+from geo_diloco.node.folder.rundir import RunDir, is_held
 from geo_diloco.node.search import POLL_S, fetch_authority, known_contacts, likely_urls
 from geo_diloco.protocol.amendments import AMENDABLE, FIRST_VERSION
 from geo_diloco.protocol.ballots import Rank

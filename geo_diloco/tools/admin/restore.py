@@ -14,13 +14,13 @@ from geo_diloco.common.observability import TaskProgress, stderr_log
 from geo_diloco.config import PeerConfig, default_root, peer_config_from
 from geo_diloco.errors import BackupError, BlobError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import PeerId, RunId
+from geo_diloco.node.addresses.settings import with_stored_settings
 from geo_diloco.node.backup.record import VerifiedBackup, open_document, open_record
 from geo_diloco.node.backup.repository import ASSETS, RECORD, BackupRepository, DocumentKind, lineage_of
 from geo_diloco.node.backup.takeover import RESTORED_FILE
-from geo_diloco.node.host.credentials import INVITES_FILE
-from geo_diloco.node.host.registry import register_folder
-from geo_diloco.node.host.rundir import RunDir, disk_failures, hold
-from geo_diloco.node.host.settings import with_stored_settings
+from geo_diloco.node.folder.credentials import INVITES_FILE
+from geo_diloco.node.folder.registry import register_folder
+from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold
 from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.protocol.access import AccessPolicy
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes, newest_number

@@ -10,7 +10,7 @@ from typing import Any
 
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
 from geo_diloco.manifest import PeerId, ScriptSpec
-from geo_diloco.node.host.rundir import RunDir, is_held, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, best_snapshot

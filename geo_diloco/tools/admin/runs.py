@@ -16,8 +16,8 @@ from geo_diloco.common.observability import printable
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import RunId
-from geo_diloco.node.host.registry import export_record, exported_commit, known_folders
-from geo_diloco.node.host.rundir import RunDir, disk_failures, hold, is_held, read_manifest
+from geo_diloco.node.folder.registry import export_record, exported_commit, known_folders
+from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, is_held, read_manifest
 from geo_diloco.protocol.messages import Commit, Reform, ending_of
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
 

@@ -16,10 +16,10 @@ from geo_diloco.errors import DirectoryError, InviteError, RefusedError, RunDirE
 from geo_diloco.manifest import RunId
 from geo_diloco.monitoring.health import stopped_text
 from geo_diloco.monitoring.problems import resume_text
-from geo_diloco.node.host.credentials import folder_principal
-from geo_diloco.node.host.finished import ended_status, folders_of
-from geo_diloco.node.host.rundir import RunDir, read_manifest
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.credentials import folder_principal
+from geo_diloco.node.folder.finished import ended_status, folders_of
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.search import (
     directory_candidates,
     first_answer,

@@ -9,10 +9,10 @@ from dataclasses import asdict
 from geo_diloco.errors import RunDirError
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.monitoring.problems import StoppedRole
-from geo_diloco.node.host.corpus_summary import read_summary
-from geo_diloco.node.host.evaluators import newest_evaluators
-from geo_diloco.node.host.finished import last_status, partial_ledger, whole_ledger
-from geo_diloco.node.host.rundir import RunDir, is_held, joined_snapshot, read_manifest
+from geo_diloco.node.folder.corpus_summary import read_summary
+from geo_diloco.node.folder.evaluators import newest_evaluators
+from geo_diloco.node.folder.finished import last_status, partial_ledger, whole_ledger
+from geo_diloco.node.folder.rundir import RunDir, is_held, joined_snapshot, read_manifest
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.messages import Commit, Open, ending_of

@@ -13,7 +13,7 @@ from typing import Self
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.monitoring.problems import StoppedRole
-from geo_diloco.node.host.finished import ended_status, folders_of, recorded_run_end
+from geo_diloco.node.folder.finished import ended_status, folders_of, recorded_run_end
 from geo_diloco.node.search import cancel_all
 from geo_diloco.runtime.net.client import Session
 from geo_diloco.runtime.net.signing import signed_session

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import DigestMismatch, LayoutError, RunDirError, TapeError
 from geo_diloco.manifest import Digest
-from geo_diloco.node.host.rundir import RunDir, joined_snapshot, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, joined_snapshot, read_manifest
 from geo_diloco.numerics.codecs.fragment import decode_fragment
 from geo_diloco.numerics.fragments import (
     fragment_digest,

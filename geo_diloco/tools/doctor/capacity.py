@@ -13,11 +13,9 @@ from geo_diloco.errors import ConfigError, GeoDilocoError, ManifestError, Resour
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, learner_settings, split_limits
 from geo_diloco.node.control.volunteer import apply_volunteer
-from geo_diloco.node.host.fitting import fit_learner
-from geo_diloco.node.host.gpus import gpu_problem
-from geo_diloco.node.host.hardware import device_text, likely_device, pick_dtype
-from geo_diloco.node.host.preflight import check_assets, checked_layout
-from geo_diloco.node.host.resources import (
+from geo_diloco.node.machine.gpus import gpu_problem
+from geo_diloco.node.machine.hardware import device_text, likely_device, pick_dtype
+from geo_diloco.node.resources.estimates import (
     LIBRARY_BYTES,
     DiskShortageError,
     Role,
@@ -28,6 +26,8 @@ from geo_diloco.node.host.resources import (
     memory_budget,
     role_needs,
 )
+from geo_diloco.node.resources.fitting import fit_learner
+from geo_diloco.node.resources.preflight import check_assets, checked_layout
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.tools.doctor.report import CheckResult, finding, finding_from, passed, skipped
 from geo_diloco.training.devices import uses_main_memory

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from geo_diloco.config import PeerConfig, default_root, state_root
 from geo_diloco.errors import DirectoryError, RunDirError
-from geo_diloco.node.host.credentials import folder_principal
-from geo_diloco.node.host.rundir import RunDir, check_joinable_folder
-from geo_diloco.node.host.settings import bootstraps_of, read_ports, relay_of
+from geo_diloco.node.addresses.settings import bootstraps_of, read_ports, relay_of
+from geo_diloco.node.folder.credentials import folder_principal
+from geo_diloco.node.folder.rundir import RunDir, check_joinable_folder
 from geo_diloco.runtime.discovery.availability import has_dht, require_dht_for_standby
 from geo_diloco.runtime.net.client import Session, fetch_manifest, make_session
 from geo_diloco.runtime.net.signing import sign_requests

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from geo_diloco.config import PeerConfig, is_loopback
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.found import FounderInfo
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.invite import Invite

@@ -11,7 +11,7 @@ import psutil
 
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.config import PeerConfig, is_loopback
-from geo_diloco.node.host.settings import http_address
+from geo_diloco.node.addresses.settings import http_address
 from geo_diloco.runtime.bootstrap.client import check_reachability
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.net.client import Session, read_small

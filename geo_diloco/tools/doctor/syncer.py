@@ -11,9 +11,9 @@ from email.utils import parsedate_to_datetime
 from geo_diloco.config import default_root, is_loopback, manifest_from_bytes
 from geo_diloco.errors import ManifestError, RefusedError
 from geo_diloco.monitoring.health import Problem, assess
-from geo_diloco.node.host.finished import ended_status, folders_of
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.finished import ended_status, folders_of
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import all_answers, directory_candidates, known_contacts, no_directory_error
 from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT
 from geo_diloco.runtime.discovery.availability import has_dht

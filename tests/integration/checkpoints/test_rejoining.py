@@ -9,7 +9,7 @@ import torch
 
 import geo_diloco
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape.balance import summarize_tokens
 from geo_diloco.tools.admin.weights import stored_weights

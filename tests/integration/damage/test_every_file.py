@@ -15,7 +15,7 @@ import pytest
 
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.node import export
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.repair import spare_base_path
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.tools.admin.access.invites import create_invite

@@ -15,8 +15,8 @@ import pytest
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import RunId
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import write_ports
+from geo_diloco.node.addresses.settings import write_ports
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tools.doctor.bootstraps import BootstrapProbe

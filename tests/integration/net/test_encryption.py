@@ -19,8 +19,8 @@ import geo_diloco
 from geo_diloco.bench.harness.relay import Flow, Relay
 from geo_diloco.config import PeerConfig
 from geo_diloco.node import fetch_status, hand_over
+from geo_diloco.node.addresses.settings import free_port
 from geo_diloco.node.api.standby import Standby
-from geo_diloco.node.host.settings import free_port
 from geo_diloco.runtime.discovery.records import tcp_of_maddr
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tools.admin.access.invites import access

@@ -14,9 +14,9 @@ import geo_diloco
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import RefusedError, TransferError
 from geo_diloco.node import export, fetch_status, folder_status, hand_over
+from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.api.standby import Standby
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import read_ports
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.net import signing
 from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.client import poll_status

@@ -9,7 +9,7 @@ import pytest
 
 from geo_diloco.node import Founder
 from geo_diloco.node.control.channel import PeerState, send_request, sockets_of
-from geo_diloco.node.host.rundir import hold_slot
+from geo_diloco.node.folder.rundir import hold_slot
 from geo_diloco.runtime.wire.invite import Invite
 from tests.support.ports import free_port
 from tests.support.torchrun import Torchrun

@@ -29,7 +29,7 @@ ON_DEVICE = ["-m", "tests.support.simulated_device"]
 WITHOUT_RESERVE = """
 import tests.support.simulated_device
 from geo_diloco.__main__ import main
-from geo_diloco.node.host import fitting
+from geo_diloco.node.resources import fitting
 fitting.RESERVE_BYTES = 0  # it exceeds a toy card
 main()
 """

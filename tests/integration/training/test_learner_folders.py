@@ -14,7 +14,7 @@ import geo_diloco
 from geo_diloco.errors import RefusedError, RunDirError
 from geo_diloco.manifest import EvalSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node import Founder
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -26,8 +26,8 @@ from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import Asset, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.node import export
 from geo_diloco.node.api.standby import Standby
-from geo_diloco.node.host import preflight
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.resources import preflight
 from geo_diloco.node.startup import base_model
 from geo_diloco.runtime.storage.store import blob_ref
 from geo_diloco.runtime.transfer.throttle import Shaper

@@ -183,7 +183,7 @@ def test_the_readmes_script_avoids_a_full_card(name, text_run, trains_briefly, m
     free = SIMULATION.Card(capacity=8 * 10**9)
     monkeypatch.setattr(SIMULATION.gpu, "cards", [full, free])
     monkeypatch.setattr(SIMULATION.gpu, "selected", None)
-    monkeypatch.setattr("geo_diloco.node.host.hardware._reserved", set())
+    monkeypatch.setattr("geo_diloco.node.machine.hardware._reserved", set())
     run(name, text_run)
     assert free.peak > 0 == full.peak
 

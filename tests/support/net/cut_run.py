@@ -18,7 +18,7 @@ from geo_diloco.config import load_manifest
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import ElectionSpec, StopSpec
 from geo_diloco.node import replay
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.messages import Commit, Found
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.tape import summarize_tokens

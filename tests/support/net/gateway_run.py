@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.wire.identity import Identity
 from tests.support.elected_run import ElectedRun

@@ -8,9 +8,9 @@ from typing import Any
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.resources import Role
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.resources.estimates import Role
 from geo_diloco.node.startup.repair import open_chain
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.wire.identity import Identity

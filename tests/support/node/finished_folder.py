@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from geo_diloco.manifest import ModelSpec, PeerId, RunManifest, Seq
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.messages import Finished, Record
 from geo_diloco.runtime.storage.store import ChainStore
 from geo_diloco.runtime.wire.identity import Identity

@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 from geo_diloco.cli.app import app
 from geo_diloco.config import load_manifest
 from geo_diloco.errors import ConfigError, RunDirError
-from geo_diloco.node.host.registry import register_folder
-from geo_diloco.node.host.rundir import hold
+from geo_diloco.node.folder.registry import register_folder
+from geo_diloco.node.folder.rundir import hold
 from tests.support.stored_runs import ROLES, copy_run
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from geo_diloco import system
 from geo_diloco.common.rotation import RotatingFile, closed_segments
-from geo_diloco.node.host.registry import known_folders, register_folder
+from geo_diloco.node.folder.registry import known_folders, register_folder
 from geo_diloco.runtime.storage.disk import atomic_write, read_at, write_at
 from geo_diloco.runtime.storage.scratch import ScratchFile
 from geo_diloco.runtime.storage.store import BlobStore

@@ -18,7 +18,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.node.control import supervisor
 from geo_diloco.node.control.conditions import QUIET_S, IdleDetector
 from geo_diloco.node.control.sensors import MachineUse, UseSensor
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.system import desktop, limited, name_lock, shell
 from geo_diloco.system.limited import LimitedProcess, WorkerEnded
 from geo_diloco.system.name_lock import NameLock, NameTaken

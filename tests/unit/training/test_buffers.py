@@ -7,7 +7,7 @@ import torch
 
 from geo_diloco.errors import LayoutError, ModelError
 from geo_diloco.manifest import CodecSpec, ModelSpec, RunManifest, SyncSpec
-from geo_diloco.node.host.weights import MappedWeights
+from geo_diloco.node.resources.weights import MappedWeights
 from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, scatter_
 from geo_diloco.numerics.model_buffers import adopt_buffers

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from geo_diloco.manifest import ModelSpec
-from geo_diloco.node.host.weights import MappedWeights
+from geo_diloco.node.resources.weights import MappedWeights
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable
 from geo_diloco.training import loss
 from geo_diloco.training.evaluate import heldout_loss

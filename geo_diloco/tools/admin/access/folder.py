@@ -14,9 +14,9 @@ from pydantic import TypeAdapter, ValidationError
 from geo_diloco import system
 from geo_diloco.errors import InviteError, RunDirError
 from geo_diloco.manifest import RunId
-from geo_diloco.node.host.credentials import INVITES_FILE, LEARNER_INVITE_FILE, write_owner_invites
-from geo_diloco.node.host.invite_addresses import shareable
-from geo_diloco.node.host.rundir import RunDir, disk_failures, read_manifest
+from geo_diloco.node.addresses.invites import shareable
+from geo_diloco.node.folder.credentials import INVITES_FILE, LEARNER_INVITE_FILE, write_owner_invites
+from geo_diloco.node.folder.rundir import RunDir, disk_failures, read_manifest
 from geo_diloco.protocol.access import AccessPolicy, AccessRole
 from geo_diloco.protocol.ballots import Roster
 from geo_diloco.protocol.messages import Found, Open, Reform, RosterChange

@@ -14,7 +14,7 @@ from typing import Any
 
 from geo_diloco.config.quantities import num_seconds
 from geo_diloco.errors import ConfigError, DirectoryError
-from geo_diloco.node.host.credentials import LEARNER_INVITE_NAME
+from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
 from geo_diloco.protocol.access import KEPT_MAX, AccessPolicy, AccessRole
 from geo_diloco.protocol.ballots import majority
 from geo_diloco.runtime.wire.credentials import NAME_CHARACTERS_MAX, ROLES, issue_grant, token_key

@@ -15,7 +15,7 @@ from typing import Literal
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import ConfigError, DirectoryError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BranchId, PeerId
-from geo_diloco.node.host.rundir import is_held
+from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.access import AccessPolicy, Rights, why_not_policy
 from geo_diloco.protocol.amendments import AmendmentOrder, Changes

@@ -9,7 +9,7 @@ import torch
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.node.api import peer as peer_module
-from geo_diloco.node.host import hardware
+from geo_diloco.node.machine import hardware
 from tests.support.devices import AMD_WITHOUT_BFLOAT16, AMD_WITHOUT_KERNELS, RTX_4090, WITHOUT_BFLOAT16, install_cards
 
 

@@ -17,7 +17,7 @@ from geo_diloco.errors import RunDirError, SlowError, UserError
 from geo_diloco.node.control.channel import sockets_of
 from geo_diloco.node.control.commands import send_command
 from geo_diloco.node.control.supervisor import PeerSupervisor
-from geo_diloco.node.host.rundir import hold
+from geo_diloco.node.folder.rundir import hold
 from tests.support.node.invites import INVITE
 
 Start = Callable[..., PeerSupervisor]

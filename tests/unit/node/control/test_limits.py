@@ -8,9 +8,9 @@ from geo_diloco.config import PeerConfig, load_peer_config, peer_config_from
 from geo_diloco.config.quantities import num_bytes
 from geo_diloco.errors import ConfigError, ResourceError
 from geo_diloco.node.control.limits import GRACE_S, UsageLimits
-from geo_diloco.node.host.fitting import fit_learner
-from geo_diloco.node.host.resources import check_limits, estimate, fit_data_cache
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.resources.estimates import check_limits, estimate, fit_data_cache
+from geo_diloco.node.resources.fitting import fit_learner
 from geo_diloco.node.startup.assets import check_download
 from tests.support.node.large_run import LAYOUT, MANIFEST
 

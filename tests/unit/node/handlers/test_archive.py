@@ -13,7 +13,7 @@ import torch
 
 from geo_diloco.node.handlers import archive
 from geo_diloco.node.handlers.rollback import describe_jump
-from geo_diloco.node.host.resources import estimate
+from geo_diloco.node.resources.estimates import estimate
 from geo_diloco.numerics.fragments import layout_from_module
 from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, thinned
 from geo_diloco.runtime.storage.rollbacks import Rollback, is_discarded

@@ -15,8 +15,8 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig, manifest_from_bytes
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import ChatSpec, DataSpec, ModelSpec, RunManifest, SourceSpec
-from geo_diloco.node.host.corpus_summary import read_summary
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.corpus_summary import read_summary
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus, served_blobs
 from geo_diloco.runtime.storage.assets import AssetStore

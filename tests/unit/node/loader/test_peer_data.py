@@ -18,7 +18,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig, manifest_from_bytes
 from geo_diloco.errors import ConsentError, DataError, ManifestError, RunDirError
 from geo_diloco.manifest import Asset, DataSpec, ModelSpec, RunManifest
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.startup.consent import record_founder, record_learner
 from geo_diloco.node.startup.corpus import INDEX_ASSET, check_served_corpus, prepare_corpus, read_index, served_blobs

@@ -17,7 +17,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import LayoutError
 from geo_diloco.manifest import RunManifest, SyncSpec
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.roles import outbound
 from geo_diloco.node.roles.listening import ListeningNode
 from geo_diloco.node.roles.outbound import OutboundNode

@@ -14,7 +14,7 @@ import pytest
 
 from geo_diloco.errors import RunDirError, TransferError
 from geo_diloco.manifest import BootId
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.services import locator as module
 from geo_diloco.node.services.locator import PeerLocator
 from geo_diloco.protocol.schedule import progress_every_ms

@@ -18,7 +18,7 @@ from geo_diloco.common.retry import Backoff
 from geo_diloco.config import default_root
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BranchId, Digest, RunManifest, Seq, Term
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import directory_or_contacts
 from geo_diloco.node.startup import contacts as contacts_module
 from geo_diloco.node.startup import join

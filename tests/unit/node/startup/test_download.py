@@ -17,7 +17,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq, Term, Version
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.download import should_resume
 from geo_diloco.node.startup.join import JoinContext, _catch_up_from, joined_blobs, reusable_blobs

@@ -11,7 +11,7 @@ from torch import nn
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import LayoutError
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.join import JoinContext, check_same_layout
 from geo_diloco.numerics.fragments import Layout, layout_from_module

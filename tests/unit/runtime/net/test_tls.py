@@ -18,7 +18,7 @@ from yarl import URL
 from geo_diloco.bench.harness.relay import Flow, Relay
 from geo_diloco.config import peer_config_from
 from geo_diloco.errors import ConfigError, RemoteProtocolError, TransferError
-from geo_diloco.node.host.settings import address_warning, http_address
+from geo_diloco.node.addresses.settings import address_warning, http_address
 from geo_diloco.runtime.net import connector, tls
 from geo_diloco.runtime.net.client import fetch_status, read_small, set_authorizer
 from geo_diloco.runtime.net.control import connect_control, greeting

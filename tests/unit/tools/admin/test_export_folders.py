@@ -10,7 +10,7 @@ import pytest
 
 from geo_diloco.errors import ConfigError, InviteError, RunDirError
 from geo_diloco.node import export
-from geo_diloco.node.host.rundir import hold
+from geo_diloco.node.folder.rundir import hold
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from tests.support.model_folders import checked_export

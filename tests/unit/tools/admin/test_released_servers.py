@@ -13,7 +13,7 @@ import pytest
 
 from geo_diloco.errors import ConfigError, DirectoryError, RefusedError, RunDirError
 from geo_diloco.node import amend, hand_over, reform, rollback
-from geo_diloco.node.host.rundir import RunDir, hold, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, hold, read_manifest
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin import locate

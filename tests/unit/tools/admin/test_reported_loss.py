@@ -8,9 +8,9 @@ import pytest
 
 from geo_diloco.monitoring.outlook import loss_trend
 from geo_diloco.node import export, list_snapshots, rollback
+from geo_diloco.node.folder.finished import ended_status
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.handlers.rollback import RollbackHandler
-from geo_diloco.node.host.finished import ended_status
-from geo_diloco.node.host.rundir import RunDir, read_manifest
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus

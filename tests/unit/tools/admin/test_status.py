@@ -16,7 +16,7 @@ from geo_diloco.config import default_root
 from geo_diloco.errors import ConfigError, DirectoryError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node import search
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.discovery.contacts import Contacts, write_contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.storage.store import BlobStore

@@ -9,7 +9,7 @@ import pytest
 
 from geo_diloco.errors import DirectoryError, TransferError
 from geo_diloco.monitoring.dashboard.payload import page_json
-from geo_diloco.node.host.rundir import RunDir, hold
+from geo_diloco.node.folder.rundir import RunDir, hold
 from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo
 from geo_diloco.tools.admin import locate, status, watch
 from geo_diloco.tools.admin.stopped import last_known, stopped_role

@@ -14,7 +14,7 @@ import pytest
 
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import Digest, ElectionSpec, Seq, Term
-from geo_diloco.node.host.rundir import RunDir, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 from geo_diloco.config import manifest_from_bytes
 from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest
-from geo_diloco.node.host.preflight import checked_layout
+from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.training import loss
 from geo_diloco.training.evaluate import heldout_loss

@@ -15,7 +15,7 @@ from transformers import AutoModelForCausalLM
 from geo_diloco.config import manifest_from_toml
 from geo_diloco.errors import ManifestError, ModelError, ResourceError
 from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest, SyncSpec
-from geo_diloco.node.host.resources import LIBRARY_BYTES, estimate
+from geo_diloco.node.resources.estimates import LIBRARY_BYTES, estimate
 from geo_diloco.numerics.fragments import layout_for_run, named_trainable
 from geo_diloco.training.loop import enable_activation_checkpointing, training_loss
 from geo_diloco.training.models.bounds import bounded_skeleton

@@ -12,7 +12,7 @@ import transformers
 from geo_diloco.cli.init import init
 from geo_diloco.config import load_manifest, manifest_from_bytes, manifest_from_toml
 from geo_diloco.errors import ConfigError, ManifestError, ModelError
-from geo_diloco.node.host.preflight import learner_layout
+from geo_diloco.node.resources.preflight import learner_layout
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.wire.releases import oldest_release

@@ -13,8 +13,8 @@ import torch
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.node.control import volunteer
-from geo_diloco.node.host.hardware import set_threads
-from geo_diloco.node.host.memory import available_memory, memory_remedy, total_memory
+from geo_diloco.node.machine.hardware import set_threads
+from geo_diloco.node.machine.memory import available_memory, memory_remedy, total_memory
 from geo_diloco.runtime import cgroups
 
 LIMITED = {

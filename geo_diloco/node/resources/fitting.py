@@ -12,10 +12,10 @@ from geo_diloco.common.observability import compared_sizes, size_text
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, ResourceError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.host import resources
-from geo_diloco.node.host.hardware import pick_device, pick_dtype
-from geo_diloco.node.host.memory import memory_remedy
-from geo_diloco.node.host.training_memory import ModelMemory, Workload
+from geo_diloco.node.machine.hardware import pick_device, pick_dtype
+from geo_diloco.node.machine.memory import memory_remedy
+from geo_diloco.node.resources import estimates as resources
+from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.training.devices import free_memory, has_fused_attention, uses_main_memory
 from geo_diloco.training.models.frozen import has_quantizer

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pydantic import TypeAdapter, ValidationError
 
 from geo_diloco.errors import RunDirError
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.amendments import Changes, Stretch
 from geo_diloco.runtime.storage.disk import atomic_write
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from geo_diloco.errors import InviteError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import RunId
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.access import AccessPolicy
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.authorization import Principal

@@ -15,10 +15,11 @@ import torch
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import FragmentId, ModelSpec, RunManifest, SyncSpec
-from geo_diloco.node.host import preflight, resources, weights
-from geo_diloco.node.host.memory import is_on_ram_disk
-from geo_diloco.node.host.resources import DiskShortageError, check_limits, check_resources, mapped_threads
-from geo_diloco.node.host.weights import parameters_in_files
+from geo_diloco.node.machine.memory import is_on_ram_disk
+from geo_diloco.node.resources import estimates as resources
+from geo_diloco.node.resources import preflight, weights
+from geo_diloco.node.resources.estimates import DiskShortageError, check_limits, check_resources, mapped_threads
+from geo_diloco.node.resources.weights import parameters_in_files
 from geo_diloco.node.startup.scratch import map_state_if_needed
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.runtime.storage.disk import StoreFullError

@@ -17,10 +17,12 @@ from torch.utils._pytree import tree_leaves
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, ResourceError
 from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
-from geo_diloco.node.host import fitting, hardware, resources
-from geo_diloco.node.host.fitting import choose_plan, fit_learner
-from geo_diloco.node.host.preflight import checked_layout
-from geo_diloco.node.host.training_memory import HEAP_OVERHEAD, ModelMemory, Workload
+from geo_diloco.node.machine import hardware
+from geo_diloco.node.resources import estimates as resources
+from geo_diloco.node.resources import fitting
+from geo_diloco.node.resources.fitting import choose_plan, fit_learner
+from geo_diloco.node.resources.preflight import checked_layout
+from geo_diloco.node.resources.training_memory import HEAP_OVERHEAD, ModelMemory, Workload
 from geo_diloco.training import loop, loss
 from geo_diloco.training.devices import device_module
 from geo_diloco.training.models import activations
@@ -169,7 +171,7 @@ def test_precision_follows_the_device(card):
 
 def test_a_lora_base_need_not_fit_the_host_in_float32(monkeypatch):
     manifest, layout = recipe("Llama-3.2-1B", lora=True, layers=4)
-    monkeypatch.setattr("geo_diloco.node.host.preflight.available_memory", lambda: 3 * GB // 2)
+    monkeypatch.setattr("geo_diloco.node.resources.preflight.available_memory", lambda: 3 * GB // 2)
     assert checked_layout(manifest, PeerConfig()) == layout
     with pytest.raises(ResourceError):
         checked_layout(manifest, PeerConfig(), compact=False)

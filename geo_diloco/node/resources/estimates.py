@@ -16,8 +16,8 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.manifest.codecs import CODECS, typical_bits
-from geo_diloco.node.host.memory import available_memory, is_on_ram_disk, memory_remedy
-from geo_diloco.node.host.training_memory import ModelMemory, Workload
+from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk, memory_remedy
+from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.numerics import fused
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.chain.plausibility import CREDIT_FACTOR

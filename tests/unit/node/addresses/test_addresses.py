@@ -10,8 +10,8 @@ import pytest
 
 from geo_diloco.config import PeerConfig, load_peer_config
 from geo_diloco.errors import ConfigError
-from geo_diloco.node.host.rundir import RunDir, hold
-from geo_diloco.node.host.settings import address_warning, http_address, with_stored_settings
+from geo_diloco.node.addresses.settings import address_warning, http_address, with_stored_settings
+from geo_diloco.node.folder.rundir import RunDir, hold
 from geo_diloco.runtime.discovery.p2pd import DaemonOptions
 
 FOUNDED = {

@@ -20,7 +20,7 @@ from geo_diloco.manifest import EvalSpec, ModelSpec, PeerId, RunManifest, SyncSp
 from geo_diloco.node import export, folder_status, found, join, replay
 from geo_diloco.node.api.launch import _settings
 from geo_diloco.node.api.thread import NodeThread
-from geo_diloco.node.host.rundir import IdentityLock, RunDir, disk_failure, hold, hold_slot
+from geo_diloco.node.folder.rundir import IdentityLock, RunDir, disk_failure, hold, hold_slot
 from geo_diloco.node.startup.found import discard_if_never_founded, prepare_founder
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.models.builder import model_factory

@@ -10,7 +10,7 @@ from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import LayoutError, ModelError, RemoteProtocolError, ResourceError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.host.memory import available_memory
+from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.numerics.fragments import Layout, layout_for_run, layout_from_module
 from geo_diloco.numerics.parameters import plain_name, unwrap
 from geo_diloco.protocol.messages import Commit, Entry

@@ -12,9 +12,9 @@ from geo_diloco.common.wording import text_of
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import Digest, RunId, Seq
-from geo_diloco.node.host.corpus_summary import read_summary
-from geo_diloco.node.host.evaluators import newest_evaluators
-from geo_diloco.node.host.rundir import RunDir, read_manifest
+from geo_diloco.node.folder.corpus_summary import read_summary
+from geo_diloco.node.folder.evaluators import newest_evaluators
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.base import ledger_from
 from geo_diloco.protocol.chain.ledger import SERIES_MAX, Ledger

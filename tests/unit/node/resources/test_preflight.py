@@ -18,8 +18,8 @@ from torch import nn
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DataError, RemoteProtocolError, ResourceError
 from geo_diloco.manifest import Asset, DataSpec, ModelSpec, RunManifest, SyncSpec
-from geo_diloco.node.host.preflight import check_assets, check_update, checked_layout
-from geo_diloco.node.host.resources import check_resources
+from geo_diloco.node.resources.estimates import check_resources
+from geo_diloco.node.resources.preflight import check_assets, check_update, checked_layout
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.training.data import chunks
 from geo_diloco.training.data.index import FileList

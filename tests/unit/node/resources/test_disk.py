@@ -10,8 +10,8 @@ import pytest
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import TransferError
-from geo_diloco.node.host.disk import RECOVERY_POLLS, DiskMonitor, failure_cause
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.resources.disk import RECOVERY_POLLS, DiskMonitor, failure_cause
 from geo_diloco.runtime.net.client import BusyError
 from geo_diloco.runtime.storage.disk import DiskQuota, StoreFullError
 from geo_diloco.runtime.storage.partial import BuffersFullError

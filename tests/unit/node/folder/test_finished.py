@@ -12,7 +12,7 @@ import pytest
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import default_root
 from geo_diloco.errors import DirectoryError, RunDirError, RunOverError
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup import join
 from geo_diloco.node.startup.repair import open_chain
 from geo_diloco.runtime.discovery.dht import Directory

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 import psutil
 
 from geo_diloco.config import PeerConfig, is_loopback, split_announce
-from geo_diloco.node.host.settings import is_port_mapped
+from geo_diloco.node.addresses.settings import is_port_mapped
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS
 from geo_diloco.runtime.wire.urls import host_port, is_private
 

@@ -7,9 +7,8 @@ import pytest
 from geo_diloco.config import load_peer_config
 from geo_diloco.errors import ConfigError, hide_invites
 from geo_diloco.manifest import RunId
-from geo_diloco.node.host.invite_addresses import reachable_maddrs, shareable
-from geo_diloco.node.host.rundir import RunDir
-from geo_diloco.node.host.settings import (
+from geo_diloco.node.addresses.invites import reachable_maddrs, shareable
+from geo_diloco.node.addresses.settings import (
     bootstraps_of,
     dht_warning,
     directory_addresses,
@@ -17,6 +16,7 @@ from geo_diloco.node.host.settings import (
     listen_host,
     with_stored_settings,
 )
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.wire.invite import Invite
 
 SECRET = "0123456789abcdefSECRET"

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 
 from geo_diloco.common.observability import EventLog
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.messages import EVALUATORS_MAX, LearnerLoss
 from geo_diloco.runtime.storage.disk import atomic_write
 

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from geo_diloco.errors import ConfigError
-from geo_diloco.node.host import gpus, hardware, torch_builds
-from geo_diloco.node.host.hardware import claim_device, device_text, device_warning, pick_device
+from geo_diloco.node.machine import gpus, hardware, torch_builds
+from geo_diloco.node.machine.hardware import claim_device, device_text, device_warning, pick_device
 from geo_diloco.training import devices
 from tests.support.devices import on_device
 

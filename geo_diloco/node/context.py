@@ -9,9 +9,9 @@ from functools import cached_property
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.host.disk import DiskMonitor
-from geo_diloco.node.host.resources import Role, merge_threads
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.resources.disk import DiskMonitor
+from geo_diloco.node.resources.estimates import Role, merge_threads
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.events import SnapshotLoaded

@@ -1,0 +1,1 @@
+"""The addresses that a peer listens on, announces and puts into invites, and its stored settings."""

@@ -1,1 +1,0 @@
-"""The local machine and its resources."""
