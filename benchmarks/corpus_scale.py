@@ -46,7 +46,7 @@ def write_chats(path: Path, count: int) -> None:
 def learn(invite: str, folder: str, steps: int) -> None:
     began = time.perf_counter()
     import geo_diloco
-    from geo_diloco.training.loop import inner_step, make_optimizer
+    from geo_diloco.training.loop.builtin import inner_step, make_optimizer
 
     with geo_diloco.join(invite, run_dir=folder, elector=False, log_level="error") as peer:
         model = peer.build_model()

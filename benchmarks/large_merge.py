@@ -43,7 +43,6 @@ from geo_diloco.bench.harness.usage import cpu_s, machine_busy_s
 from geo_diloco.config.quantities import num_bytes
 from geo_diloco.demo.processes import Children
 from geo_diloco.manifest import EvalSpec, RunManifest
-from geo_diloco.node.resources.estimates import COMPILER_BYTES, LIBRARY_BYTES, mapped_bytes
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.codecs.frame import inspect
 from geo_diloco.numerics.fragments import Layout
@@ -56,6 +55,11 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.scratch import ScratchSpace
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.urls import url_from_address
+
+try:
+    from geo_diloco.node.resources.estimates import COMPILER_BYTES, LIBRARY_BYTES, mapped_bytes
+except ImportError:  # an older checkout
+    from geo_diloco.node.host.resources import COMPILER_BYTES, LIBRARY_BYTES, mapped_bytes
 
 FRAGMENTS, STEP_S, READY_S = 24, 0.1, 1800.0
 STALL_S = 600.0

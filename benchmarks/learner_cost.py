@@ -47,9 +47,9 @@ from geo_diloco.node import join
 from geo_diloco.node.machine.memory import resident_memory
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.training.distributed.parallel import shard_model
-from geo_diloco.training.learner import Learner, save_interval_s
+from geo_diloco.training.learner.step import Learner, save_interval_s
 from geo_diloco.training.lifecycle.heap import release_free_memory
-from geo_diloco.training.loop import make_optimizer
+from geo_diloco.training.loop.builtin import make_optimizer
 from geo_diloco.training.models.builder import build_skeleton
 
 STEP_SHARE_MAX = 0.02

@@ -28,7 +28,7 @@ from geo_diloco.demo.processes import Children
 from geo_diloco.manifest import DataSpec, EvalSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.node.machine.memory import resident_memory
 from geo_diloco.node.resources.estimates import estimate
-from geo_diloco.training.loop import train
+from geo_diloco.training.loop.builtin import train
 
 
 def run_learner(options: argparse.Namespace, ends: list[float]) -> dict[str, Any]:

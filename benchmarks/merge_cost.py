@@ -29,7 +29,11 @@ from geo_diloco.protocol.effects import ApplyUpdate, CheckContribution, Merge, M
 from geo_diloco.protocol.messages import BlobRef, ContributionId
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.training.lifecycle.divergence import is_finite
-from geo_diloco.training.replica import Replica
+
+try:
+    from geo_diloco.training.learner.replica import Replica
+except ImportError:  # an older baseline
+    from geo_diloco.training.replica import Replica
 
 try:
     from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment

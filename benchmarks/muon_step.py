@@ -13,9 +13,9 @@ from collections.abc import Callable
 import torch
 
 from geo_diloco.manifest import InnerSpec, ModelSpec
-from geo_diloco.training.loop import make_optimizer, training_loss
+from geo_diloco.training.loop.builtin import make_optimizer, training_loss
 from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.presets import demo_model_config
+from geo_diloco.training.planning.presets import demo_model_config
 from geo_diloco.training.state.muon import hidden_matrices
 
 BFLOAT16_WIDTH_MAX = 128

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from geo_diloco.manifest import RunManifest
     from geo_diloco.node import Peer, fetch_status, found, join
     from geo_diloco.runtime.wire.invite import Invite
-    from geo_diloco.training.learner import Learner
+    from geo_diloco.training.learner.step import Learner
     from geo_diloco.training.models.builder import model_factory
 
 __all__ = [
@@ -43,7 +43,7 @@ __all__ = [
 _HOMES = {
     "GeoDilocoError": "errors",
     "Invite": "runtime.wire.invite",
-    "Learner": "training.learner",
+    "Learner": "training.learner.step",
     "Peer": "node",
     "PeerConfig": "config",
     "RunManifest": "manifest",

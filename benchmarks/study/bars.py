@@ -16,7 +16,7 @@ from benchmarks.study.plan import EQUAL, MIXED, PARTS, Cell, Fleet, Part, by_fal
 from benchmarks.study.run import key_of, part_named
 from benchmarks.study.tasks import Rows
 from geo_diloco.sim.train.differences import difference
-from geo_diloco.training.presets import ModelName
+from geo_diloco.training.planning.presets import ModelName
 
 DEFAULT = "decoupled"
 

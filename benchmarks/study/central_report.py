@@ -12,7 +12,7 @@ from benchmarks.study.central import read_trials
 from benchmarks.study.tasks import Row, Rows, loss_text
 from benchmarks.study.trials import REFERENCE, SHARES, UNHARMED, Share, Trial, all_trials, trials_of
 from geo_diloco.sim.train.differences import difference
-from geo_diloco.training.presets import ModelName
+from geo_diloco.training.planning.presets import ModelName
 
 Figure = Callable[[dict[str, Any]], float | None]
 NAMES: dict[str, str] = {

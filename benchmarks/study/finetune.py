@@ -20,8 +20,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from geo_diloco.training.digits import digits
-from geo_diloco.training.evaluate import causal_loss, heldout_loss
+from geo_diloco.training.evaluation.heldout import causal_loss, heldout_loss
+from geo_diloco.training.experiments.digits import digits
 
 STEPS = 50
 WARMUP_STEPS = 5

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from benchmarks.study.settings import joined
-from geo_diloco.training.presets import ModelName
+from geo_diloco.training.planning.presets import ModelName
 
 SEQUENCES = 256
 """Number of held-out sequences, of 128 bytes each."""

@@ -23,7 +23,7 @@ from benchmarks.study.run import jobs_of, key_of, part_named, read_results
 from benchmarks.study.tasks import RESULTS, Rows, loss_text, run_main
 from geo_diloco.cli.options import answer
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.training.presets import ModelName
+from geo_diloco.training.planning.presets import ModelName
 
 TABLES = Path(__file__).parent / "tables.md"
 OTHERS_SCHEDULE = (

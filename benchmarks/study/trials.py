@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from benchmarks.study.plan import FALLS
 from benchmarks.study.settings import joined, written_out
-from geo_diloco.training.presets import ModelName
+from geo_diloco.training.planning.presets import ModelName
 
 LEARNERS = 8
 SEQUENCES = 256

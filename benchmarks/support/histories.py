@@ -31,7 +31,7 @@ from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.signed import seal_entry
 from geo_diloco.sim.protocol.disk import fake_digest
 from geo_diloco.tape import Boot, TapeWriter
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 
 
 def found_run(root: Path, model: ModelSpec) -> None:

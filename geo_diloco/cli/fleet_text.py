@@ -8,10 +8,16 @@ from dataclasses import replace
 from geo_diloco.common.observability import size_text
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.protocol.sharing import STEPS_ENOUGH, is_short
-from geo_diloco.training.capacity import ALONE_SECONDS_MAX, LOAD_MAX, MEASURED_LEARNERS_MAX, SERVER_CORES, ServerPlan
-from geo_diloco.training.evaluation_cost import SLOW_S, evaluation_seconds
-from geo_diloco.training.recipe import STUDIED_INTERVAL_MAX, Recipe
-from geo_diloco.training.schedule import STEPS_MIN
+from geo_diloco.training.evaluation.cost import SLOW_S, evaluation_seconds
+from geo_diloco.training.learner.schedule import STEPS_MIN
+from geo_diloco.training.planning.capacity import (
+    ALONE_SECONDS_MAX,
+    LOAD_MAX,
+    MEASURED_LEARNERS_MAX,
+    SERVER_CORES,
+    ServerPlan,
+)
+from geo_diloco.training.planning.recipe import STUDIED_INTERVAL_MAX, Recipe
 
 _ADD_SERVER = (
     "To add a server, run this on another machine: geo-diloco join INVITE --no-train --host 0.0.0.0 --announce HOST"

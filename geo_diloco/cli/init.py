@@ -22,7 +22,7 @@ from geo_diloco.errors import ConfigError, DataError
 if TYPE_CHECKING:
     from geo_diloco.manifest import RunManifest
     from geo_diloco.numerics.fragments import Layout
-    from geo_diloco.training.recipe import Recipe
+    from geo_diloco.training.planning.recipe import Recipe
 
 _FLAGS = {
     **{key: key for key in ("text_field", "messages_field", "prompt_field", "answer_field", "encoding", "token_dtype")},
@@ -227,7 +227,7 @@ def _write_manifest(path: Path, text: str, *, private: bool) -> None:
     from geo_diloco.runtime.storage.disk import atomic_write
 
     if private:
-        from geo_diloco.training.manifest_text import with_private_admission
+        from geo_diloco.training.planning.manifest_text import with_private_admission
 
         text = with_private_admission(text)
     try:
@@ -345,8 +345,8 @@ def _fitted_manifest(
     from geo_diloco.cli.fleet_text import evaluation_lines, relay_lines, time_lines
     from geo_diloco.config import changed_manifest, manifest_from_toml
     from geo_diloco.manifest import RunManifest
-    from geo_diloco.training.presets import demo_model_config
-    from geo_diloco.training.recipe import RecipeOptions, make_recipe, to_toml
+    from geo_diloco.training.planning.presets import demo_model_config
+    from geo_diloco.training.planning.recipe import RecipeOptions, make_recipe, to_toml
 
     changes = {"model": model or {"config": demo_model_config()}, "data": data}
     asked = changed_manifest(RunManifest(), changes, source="init")
@@ -369,9 +369,9 @@ def _fitted_manifest(
 def _fit_fleet(recipe: Recipe, fleet: _FleetFlags) -> tuple[Recipe, str]:
     """Fit the codecs and the interval to the learners' uplinks and then to the servers, and describe the result."""
     from geo_diloco.cli.fleet_text import capacity_lines, fleet_lines
-    from geo_diloco.training.capacity import ServerPlan, fit_servers
     from geo_diloco.training.models.builder import run_layout
-    from geo_diloco.training.recipe import fit_uplink
+    from geo_diloco.training.planning.capacity import ServerPlan, fit_servers
+    from geo_diloco.training.planning.recipe import fit_uplink
 
     seconds = fleet.step_seconds or recipe.guess_step_seconds()
     if fleet.uplink_mbit:
@@ -428,8 +428,8 @@ def _factory_manifest(factory: str, wishes: dict[str, Any], *, others: bool) -> 
         raise ConfigError(
             "--factory: your script has the data and device; of the other flags, only --learning-rate applies"
         )
-    from geo_diloco.training.manifest_text import script_manifest_text
-    from geo_diloco.training.recipe import factory_recipe
+    from geo_diloco.training.planning.manifest_text import script_manifest_text
+    from geo_diloco.training.planning.recipe import factory_recipe
 
     with keep_talking("building the model"):
         manifest, parameters, measures = factory_recipe(factory, wishes.get("learning_rate"))
@@ -472,8 +472,8 @@ def _summary(recipe: Recipe, *, private: bool) -> str:
     from geo_diloco.config import PeerConfig
     from geo_diloco.node.resources.estimates import estimate
     from geo_diloco.node.resources.fitting import cpu_micro_batch
-    from geo_diloco.training.manifest_text import epochs_text
     from geo_diloco.training.models.builder import run_layout
+    from geo_diloco.training.planning.manifest_text import epochs_text
 
     manifest, layout = recipe.manifest, run_layout(recipe.manifest)
     budget = manifest.stop.tokens

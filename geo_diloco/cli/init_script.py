@@ -16,8 +16,8 @@ def script_manifest(model: dict[str, object], script: dict[str, object]) -> tupl
     changes = {"model": model, "data": {"own": "script"}, "script": script}
     asked = changed_manifest(RunManifest(), changes, source="init")
 
-    from geo_diloco.training.manifest_text import script_run_text
-    from geo_diloco.training.recipe import script_recipe
+    from geo_diloco.training.planning.manifest_text import script_run_text
+    from geo_diloco.training.planning.recipe import script_recipe
 
     manifest, parameters = script_recipe(asked, lambda text: say(f"note: {text}", err=True))
     text = script_run_text(manifest)

@@ -85,7 +85,7 @@ def _train(invite: Invite, settings: PeerConfig, on_training: Callable[[], None]
         from geo_diloco.node import join as join_run
         from geo_diloco.training.distributed.calls import is_shared
         from geo_diloco.training.distributed.group import launched_ranks
-        from geo_diloco.training.loop import train
+        from geo_diloco.training.loop.builtin import train
         from geo_diloco.training.models.hub import one_line
 
     reports = os.environ.get("LOCAL_RANK", "0") == "0"

@@ -45,7 +45,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "pydantic_core": ("config/", "tape/", "runtime/wire/"),
     "rich": ("cli/",),
     "safetensors": ("bench/", "node/", "training/"),
-    "sklearn": ("training/digits.py",),
+    "sklearn": ("training/experiments/digits.py",),
     "tensorboard": ("monitoring/tensorboard.py",),
     "tomli_w": ("bench/", "cli/", "config/", "demo/", "node/", "training/"),
     "torch": (

@@ -18,8 +18,8 @@ from geo_diloco.node.api import founder
 from geo_diloco.node.handlers import evaluation
 from geo_diloco.protocol.syncer import evaluation as measuring
 from geo_diloco.runtime.storage import snapshots
-from geo_diloco.training.evaluate import Evaluator
-from geo_diloco.training.loop import train
+from geo_diloco.training.evaluation.heldout import Evaluator
+from geo_diloco.training.loop.builtin import train
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration

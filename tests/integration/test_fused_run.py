@@ -14,7 +14,7 @@ from geo_diloco.numerics import fused
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.chain import read_log
-from geo_diloco.training.loop import train
+from geo_diloco.training.loop.builtin import train
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, tiny_manifest
 from tests.support.waiting import LIMIT_S, wait_until
 

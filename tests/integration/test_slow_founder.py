@@ -14,8 +14,8 @@ from geo_diloco.errors import ModelError
 from geo_diloco.node import amend, export, list_snapshots
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import evaluation
-from geo_diloco.training.evaluate import heldout_loss
-from geo_diloco.training.loop import train
+from geo_diloco.training.evaluation.heldout import heldout_loss
+from geo_diloco.training.loop.builtin import train
 from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = pytest.mark.slow

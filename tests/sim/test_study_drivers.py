@@ -286,7 +286,7 @@ def test_the_exported_model_has_the_measured_loss(tmp_path: Path, model: Any, ar
     result = run_arm(asked, TrainingFleet(machines=(MACHINE,) * 2), 0, num_points=1, ended=models.append)
     loaded = central.exported(models[0], asked.seeded(0), tmp_path / "export")()
     assert all(torch.equal(ours, theirs) for ours, theirs in zip(models[0].parameters(), loaded.parameters()))  # noqa: B905
-    from geo_diloco.training.evaluate import Evaluator
+    from geo_diloco.training.evaluation.heldout import Evaluator
 
     assert Evaluator(asked.seeded(0)).measure(loaded) == pytest.approx(result.heldout, rel=1e-6)
 

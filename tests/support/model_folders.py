@@ -11,7 +11,7 @@ from geo_diloco.manifest import ChatSpec, DataSpec, LoraSpec, ModelSpec, RunMani
 from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import read_entries
-from geo_diloco.training.corpus import prepare_chat
+from geo_diloco.training.data.corpus import prepare_chat
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.pretrained import prepare_model
 

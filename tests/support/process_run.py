@@ -21,7 +21,7 @@ from geo_diloco.node import amend, replay
 from geo_diloco.protocol.messages import Commit, Entry, Found
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S
 

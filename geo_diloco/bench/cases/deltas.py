@@ -19,10 +19,10 @@ from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, na
 from geo_diloco.numerics.merge import StreamingMerge, outer_gradient
 from geo_diloco.numerics.outer import outer_update
 from geo_diloco.training.data.tokens import TokenStream
-from geo_diloco.training.loop import inner_step, make_optimizer, training_loss
+from geo_diloco.training.loop.builtin import inner_step, make_optimizer, training_loss
 from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.presets import demo_manifest, demo_model_config
-from geo_diloco.training.recipe import make_recipe
+from geo_diloco.training.planning.presets import demo_manifest, demo_model_config
+from geo_diloco.training.planning.recipe import make_recipe
 
 NUM_LEARNERS = 2
 ANCHOR_STEPS = 120

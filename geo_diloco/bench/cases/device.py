@@ -36,9 +36,9 @@ from geo_diloco.node.machine.memory import resident_memory
 from geo_diloco.node.resources.estimates import LIBRARY_BYTES, host_bytes
 from geo_diloco.node.resources.fitting import fit_learner
 from geo_diloco.runtime.discovery.availability import absence_text, has_dht
-from geo_diloco.training import loop
 from geo_diloco.training.devices import device_module, free_memory
 from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
+from geo_diloco.training.loop import builtin as loop
 from geo_diloco.training.models.builder import build_model, run_layout
 from geo_diloco.training.state.streams import add_from_host, copy_to_host, host_buffer
 from geo_diloco.version import __version__

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.manifest import InnerSpec, LoraSpec, ModelSpec, RunManifest
-from geo_diloco.training import loop
 from geo_diloco.training.chat.batch import Batch, MaskedBatch, model_inputs
 from geo_diloco.training.chat.packing import START, TRAINED
 from geo_diloco.training.devices import device_module, has_fused_attention
-from geo_diloco.training.loss_scaling import LoopPrecision
+from geo_diloco.training.loop import builtin as loop
+from geo_diloco.training.loop.loss_scaling import LoopPrecision
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.frozen import has_quantizer
 from geo_diloco.training.models.kernels import fast_kernels

@@ -26,7 +26,7 @@ from geo_diloco.numerics.outer import apply_update, outer_update
 from geo_diloco.protocol.effects import Merge, MergeInput
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.outer_state import OuterState
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 
 WEIGHT = 1024.0
 TENSOR_ELEMENTS = 1 << 20

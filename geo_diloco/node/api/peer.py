@@ -61,12 +61,12 @@ from geo_diloco.training.integrations.hooks import LossGetter, StepHooks, Traini
 from geo_diloco.training.integrations.lightning import lightning_callback_class
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount
 from geo_diloco.training.integrations.rows import LeasedSampler, RowSource
-from geo_diloco.training.learner import Learner, LearnerSetup
+from geo_diloco.training.learner.step import Learner, LearnerSetup
+from geo_diloco.training.learner.step_size import StepSizer, step_clock
 from geo_diloco.training.lifecycle.heap import keep_free_memory
 from geo_diloco.training.models.builder import build_model, load_lora_base
 from geo_diloco.training.models.frozen import Placement
 from geo_diloco.training.state.local import Optimizers, TrainingState, check_model_and_optimizers
-from geo_diloco.training.step_size import StepSizer, step_clock
 
 if TYPE_CHECKING:
     from geo_diloco.training.integrations.trainer import LearnerCallback
@@ -656,7 +656,7 @@ class Peer:
         """Return the held-out sequences of this peer's data.
 
         Returns:
-            Batches for `geo_diloco.training.evaluate.heldout_loss`.
+            Batches for `geo_diloco.training.evaluation.heldout.heldout_loss`.
 
         Raises:
             DataError: If the data cannot be read.

@@ -34,7 +34,7 @@ from geo_diloco.training.distributed.group import RankGroup, is_connection_error
 from geo_diloco.training.distributed.learner import DistributedLearner
 from geo_diloco.training.distributed.state import DistributedState
 from geo_diloco.training.distributed.watchdog import RankWatchdog
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.state.local import Optimizers
 
 T = TypeVar("T")

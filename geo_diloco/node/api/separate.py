@@ -21,7 +21,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.devices import accelerator_type
 from geo_diloco.training.integrations.hooks import unwrap_optimizers
 from geo_diloco.training.integrations.meter import TokenCount
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.state.local import Optimizers
 
 if TYPE_CHECKING:

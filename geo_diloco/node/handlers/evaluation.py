@@ -46,17 +46,17 @@ from geo_diloco.runtime.wire.status import AnswersInfo, SourceLoss
 from geo_diloco.system.processes import lower_thread_priority
 from geo_diloco.training.chat.batch import Batch
 from geo_diloco.training.data.local import source_name
-from geo_diloco.training.evaluate import Evaluator
-from geo_diloco.training.evaluation_cost import SLOW_S, is_slow_on_cpu
+from geo_diloco.training.evaluation.cost import SLOW_S, is_slow_on_cpu
+from geo_diloco.training.evaluation.heldout import Evaluator
+from geo_diloco.training.evaluation.samples import generate_answers
 from geo_diloco.training.lifecycle.heap import release_free_memory
-from geo_diloco.training.loop import mixed_precision
+from geo_diloco.training.loop.builtin import mixed_precision
 from geo_diloco.training.models.attention import use_fast_attention
 from geo_diloco.training.models.buffers import unsynchronised_statistics
 from geo_diloco.training.models.builder import base_layout, build_model
 from geo_diloco.training.models.frozen import Placement
 from geo_diloco.training.models.hub import one_line
 from geo_diloco.training.models.kernels import fast_kernels
-from geo_diloco.training.samples import generate_answers
 
 NICENESS = 10
 MAPPED_BYTES_MIN = 64 << 20

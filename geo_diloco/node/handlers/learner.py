@@ -59,9 +59,16 @@ from geo_diloco.runtime.net.control import check_peer_at
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.tape import to_json
 from geo_diloco.training.checkpoint.store import KEPT
-from geo_diloco.training.port import AdoptOrder, CatchUpOrder, DiscardOrder, ResetOrder, RunSchedule, SampleOrder
-from geo_diloco.training.replica import Merge
-from geo_diloco.training.reports import Report
+from geo_diloco.training.learner.port import (
+    AdoptOrder,
+    CatchUpOrder,
+    DiscardOrder,
+    ResetOrder,
+    RunSchedule,
+    SampleOrder,
+)
+from geo_diloco.training.learner.replica import Merge
+from geo_diloco.training.learner.reports import Report
 
 
 class _CachedMerge:

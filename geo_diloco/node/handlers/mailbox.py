@@ -23,8 +23,8 @@ from geo_diloco.common.observability import EventLog, Level
 from geo_diloco.protocol.events import Saved, StepDone
 from geo_diloco.protocol.messages import EvaluationRequest
 from geo_diloco.training.checkpoint.store import WriteShards, begin_save
-from geo_diloco.training.port import CatchUpOrder, FinishOrder, Order, RunSchedule
-from geo_diloco.training.reports import Report, Reporter
+from geo_diloco.training.learner.port import CatchUpOrder, FinishOrder, Order, RunSchedule
+from geo_diloco.training.learner.reports import Report, Reporter
 
 REPORTS_MAX = 256
 """The queue length from which a new step report replaces a step report at the end of the queue."""
@@ -33,7 +33,7 @@ HOLD_S = 0.2
 
 
 class Mailbox(Reporter):
-    """A `training.learner.NodePort`. `post`, `finish`, `fail` and `set_*` may be called from any thread."""
+    """A `NodePort`. `post`, `finish`, `fail` and `set_*` may be called from any thread."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, receive: Callable[[Report], None], checkpoints: Path, log: EventLog

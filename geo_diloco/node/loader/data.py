@@ -22,9 +22,9 @@ from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources, read_files, read_index
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.training.chat.batch import Batch, as_batch
-from geo_diloco.training.corpus import run_encoder
 from geo_diloco.training.data.cache import TokenCache
 from geo_diloco.training.data.chunks import content_digest, decompress
+from geo_diloco.training.data.corpus import run_encoder
 from geo_diloco.training.data.index import CorpusIndex, FileList, open_reader
 from geo_diloco.training.data.local import chunk_function, open_files, split_pattern
 from geo_diloco.training.data.mixture import Mixture, heldout_sequences

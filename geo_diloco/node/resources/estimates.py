@@ -25,9 +25,9 @@ from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.training.devices import accelerator_type, free_memory, uses_main_memory
 from geo_diloco.training.distributed.group import launched_ranks
+from geo_diloco.training.learner.schedule import MERGES_MIN, STEPS_MIN
 from geo_diloco.training.lifecycle.memory import local_part
 from geo_diloco.training.models.bounds import MemoryShortageError
-from geo_diloco.training.schedule import MERGES_MIN, STEPS_MIN
 
 __all__ = [
     "DiskShortageError",

@@ -10,7 +10,7 @@ from functools import cached_property
 
 from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.fragments import Layout, TensorSpec
-from geo_diloco.training import loss
+from geo_diloco.training.models import loss
 from geo_diloco.training.models.activations import Activations, PassKind, count_activations
 from geo_diloco.training.models.base_weights import base_assets
 from geo_diloco.training.models.builder import base_layout

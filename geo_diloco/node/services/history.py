@@ -6,7 +6,7 @@ import asyncio
 
 from geo_diloco.protocol.status import PeerStatus
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.training.schedule import schedule_factor
+from geo_diloco.training.learner.schedule import schedule_factor
 
 SAMPLE_S = 2.0
 ROWS_MAX = 512

@@ -19,8 +19,8 @@ from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.training.chat.template_tokens import untrained_template_tokens
-from geo_diloco.training.corpus import list_files, prepare_chat, run_encoder
 from geo_diloco.training.data.chunks import compress
+from geo_diloco.training.data.corpus import list_files, prepare_chat, run_encoder
 from geo_diloco.training.data.index import (
     HELDOUT,
     Chunk,

@@ -1,6 +1,6 @@
 """Run each arm and seed on the same data order and token budget.
 
-The baselines compute their updates directly (`training/baselines.py`), without messages. Their virtual time is the cost
+The baselines compute their updates directly (`training/experiments/baselines.py`), without messages. Their virtual time is the cost
 of waiting for the slowest learner, the slowest link and absent learners (`timetable.py`).
 """
 
@@ -27,7 +27,7 @@ from geo_diloco.sim.train.run import CurvePoint, LossCurve, Simulation
 from geo_diloco.sim.train.speedup import speedup
 from geo_diloco.sim.train.timetable import FLOAT32_BYTES, Timetable, Turn
 from geo_diloco.tape.figures import TokenFigures, chain_figures, token_figures
-from geo_diloco.training.baselines import BaselineResult, Watch, elastic_data_parallel, synchronous_diloco
+from geo_diloco.training.experiments.baselines import BaselineResult, Watch, elastic_data_parallel, synchronous_diloco
 from geo_diloco.training.models.builder import build_model
 
 NUM_POINTS = 20

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
-from geo_diloco.training.reports import Report
+from geo_diloco.training.learner.reports import Report
 
 
 @dataclass(frozen=True)

@@ -72,8 +72,8 @@ from geo_diloco.sim.train.world import (
     TrainingWorld,
 )
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
-from geo_diloco.training.port import AdoptOrder, DiscardOrder, ResetOrder, SampleOrder
-from geo_diloco.training.reports import Report
+from geo_diloco.training.learner.port import AdoptOrder, DiscardOrder, ResetOrder, SampleOrder
+from geo_diloco.training.learner.reports import Report
 
 SNAPSHOT_RETRY_MS = 10
 """Pause between two attempts to copy a fragment while the syncer is sealing an entry."""

@@ -31,7 +31,7 @@ from geo_diloco.sim.train.learner import SimLearnerParts, SimLearnerProcess
 from geo_diloco.sim.train.syncer import SyncerProcess
 from geo_diloco.sim.train.world import CUT_NOTICED_MS, TrainingWorld, peer_id_for
 from geo_diloco.tape import TokenSummary, summarize_boots
-from geo_diloco.training.evaluate import Evaluator, heldout_accuracy
+from geo_diloco.training.evaluation.heldout import Evaluator, heldout_accuracy
 from geo_diloco.training.models.buffers import with_buffers
 from geo_diloco.training.models.builder import build_model
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from geo_diloco.training.evaluate import evaluation_mode
+from geo_diloco.training.evaluation.heldout import evaluation_mode
 
 _PACKED_MASK = re.compile(r"""position_ids=position_ids,?\s*(\w+=\w+,?\s*)*\)|["']position_ids["']: """)
 

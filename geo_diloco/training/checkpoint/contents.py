@@ -12,7 +12,7 @@ from torch import Tensor
 
 from geo_diloco.training.checkpoint.nested import flatten
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
-from geo_diloco.training.tensorfile import TensorFile, tensor_bytes
+from geo_diloco.training.checkpoint.tensorfile import TensorFile, tensor_bytes
 
 
 def is_dtensor(value: object) -> bool:

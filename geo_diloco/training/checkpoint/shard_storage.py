@@ -31,7 +31,7 @@ from torch.futures import Future
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.training.checkpoint.shard_files import ShardIndex, StoredShard, StoredTensor, rank_file
-from geo_diloco.training.tensorfile import write_tensors
+from geo_diloco.training.checkpoint.tensorfile import write_tensors
 
 _T = TypeVar("_T")
 _Files = Mapping[int, Mapping[str, Tensor]]

@@ -27,8 +27,8 @@ from torch import Tensor
 from geo_diloco import system
 from geo_diloco.errors import RunDirError
 from geo_diloco.training.checkpoint.shard_files import INDEX, ShardIndex
+from geo_diloco.training.checkpoint.tensorfile import TensorFile, write_tensors
 from geo_diloco.training.models.export import export_model as export_model  # scripts import it from here too
-from geo_diloco.training.tensorfile import TensorFile, write_tensors
 
 KEPT = 2
 """The number of checkpoints kept: the newest, and one to fall back on."""

@@ -11,9 +11,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from geo_diloco.errors import UserError
 from geo_diloco.training.checkpoint.saving import Stateful
-from geo_diloco.training.learner import LOSS_EVERY_STEPS, Learner, checked_tokens
+from geo_diloco.training.learner.port import Accept, Order
+from geo_diloco.training.learner.step import LOSS_EVERY_STEPS, Learner, checked_tokens
 from geo_diloco.training.lifecycle.control import TrainingControl
-from geo_diloco.training.port import Accept, Order
 from geo_diloco.training.state.local import TrainingState
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from geo_diloco.errors import ConfigError, ModelError
 from geo_diloco.training.chat.batch import Batch, loss_weight
 from geo_diloco.training.distributed.group import TIMEOUT
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.step import Learner
 
 LossFunction = Callable[[nn.Module, Batch], Tensor]
 

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from geo_diloco.training.integrations.meter import StepMeter
 from geo_diloco.training.integrations.skips import SkipLimit, register_scaler_hook, was_skipped
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.step import Learner
 
 LossGetter = Callable[[], Tensor | float | None]
 

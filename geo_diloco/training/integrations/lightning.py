@@ -20,7 +20,7 @@ from geo_diloco.numerics.fragments import Layout
 from geo_diloco.training.integrations.rows import TakeRows, divide_loader
 from geo_diloco.training.integrations.skips import SkipLimit, was_skipped
 from geo_diloco.training.integrations.workload import UNDIVIDED, SharedWorkload
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.step import Learner
 
 
 def lightning_callback_class(trainer: object) -> type[LightningHooks] | None:

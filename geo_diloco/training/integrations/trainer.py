@@ -21,7 +21,7 @@ from geo_diloco.training.integrations.meter import StepMeter, TokenCount
 from geo_diloco.training.integrations.rows import TakeRows, divide_loader
 from geo_diloco.training.integrations.skips import SkipLimit, was_skipped
 from geo_diloco.training.integrations.workload import UNDIVIDED, SharedWorkload
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.step import Learner
 
 _NOT_METRICS = ("epoch", "num_tokens", "total_flos", "_runtime", "_per_second")
 """Endings of the logged names that describe one process, not the model."""

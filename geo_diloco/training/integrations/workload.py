@@ -11,7 +11,7 @@ import torch
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from geo_diloco.manifest import ScriptSpec
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.step import Learner
 
 MILESTONES_MIN = 5
 """A learner of a large fleet may never complete an epoch, so it also evaluates after each such part of the run."""

@@ -18,8 +18,8 @@ from torch.overrides import TorchFunctionMode
 
 from geo_diloco.manifest import LoraSpec, ModelSpec
 from geo_diloco.training.lifecycle.interrupts import layers_of
-from geo_diloco.training.loss import replaced_forward
 from geo_diloco.training.models.builder import build_skeleton
+from geo_diloco.training.models.loss import replaced_forward
 
 CALLS_MAX = 60_000
 """A forward pass with more calls, such as one that loops over the positions, is not counted."""

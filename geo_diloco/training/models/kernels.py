@@ -14,8 +14,8 @@ from typing import Any
 from torch import nn
 
 from geo_diloco.training.devices import compute_dtype
-from geo_diloco.training.loss import replaced_forward
 from geo_diloco.training.models.attention import use_fast_attention
+from geo_diloco.training.models.loss import replaced_forward
 
 _GPU_ONLY_PACKAGES = ("causal_conv1d", "fla", "mamba_ssm")
 _current_layer = threading.local()

@@ -25,7 +25,7 @@ from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.training.chat.template import add_template_tokens
 from geo_diloco.training.chat.template_tokens import untrained_template_tokens
-from geo_diloco.training.evaluate import evaluation_mode
+from geo_diloco.training.evaluation.heldout import evaluation_mode
 from geo_diloco.training.models.base_files import store_originals
 from geo_diloco.training.models.base_weights import NEW_WEIGHTS, read_base, stored_dtype, write_base
 from geo_diloco.training.models.buffers import with_buffers

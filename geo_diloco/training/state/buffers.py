@@ -13,10 +13,10 @@ from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.numerics.model_buffers import adopt_buffers
 from geo_diloco.numerics.parameters import persistent_buffers, plain_buffers, plain_modules
+from geo_diloco.training.checkpoint.tensorfile import tensor_bytes
 from geo_diloco.training.lifecycle.memory import local_part
 from geo_diloco.training.state.streams import Wait
 from geo_diloco.training.state.weights import Weights
-from geo_diloco.training.tensorfile import tensor_bytes
 
 
 class ModelBuffers:

@@ -16,9 +16,9 @@ from geo_diloco.numerics.fragments import Layout, plain_buffers
 from geo_diloco.training.checkpoint.nested import tensors_in
 from geo_diloco.training.checkpoint.saving import SavedState, Stateful
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
+from geo_diloco.training.learner.schedule import LearningRates
 from geo_diloco.training.lifecycle.divergence import is_finite
 from geo_diloco.training.lifecycle.memory import Offload
-from geo_diloco.training.schedule import LearningRates
 from geo_diloco.training.state.buffers import ModelBuffers, WeightsWithBuffers
 from geo_diloco.training.state.fsdp import reshard
 from geo_diloco.training.state.masters import MasterWeights

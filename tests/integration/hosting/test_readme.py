@@ -23,7 +23,7 @@ from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.hosting import KIT
 from tests.support.net.systemctl import SERVICE_UID
 from tests.support.net.virtual_host import VirtualHost, require_virtual_hosts

@@ -31,7 +31,7 @@ from geo_diloco.manifest import (
 )
 from geo_diloco.node import export
 from geo_diloco.training.distributed.group import RankGroup
-from geo_diloco.training.loop import inner_step, make_optimizer, train
+from geo_diloco.training.loop.builtin import inner_step, make_optimizer, train
 from tests.support.model_folders import LLAMA, tiny_model
 from tests.support.ranks.models import wrap
 from tests.support.torchrun import run_ranks

@@ -20,9 +20,9 @@ from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.node.roles import outbound
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
-from geo_diloco.training import executor
 from geo_diloco.training.checkpoint import store as checkpoint
-from geo_diloco.training.port import CatchUpOrder, Order
+from geo_diloco.training.learner import executor
+from geo_diloco.training.learner.port import CatchUpOrder, Order
 from tests.support.node.busy_learner import invite as invite
 from tests.support.node.busy_learner import make_learner, train_until
 

@@ -17,7 +17,7 @@ from geo_diloco.manifest import DataSpec, EvalSpec, InnerSpec, LoraSpec, ModelSp
 from geo_diloco.node import amend
 from geo_diloco.training.checkpoint.store import load_learner
 from geo_diloco.training.data.tokens import heldout_batches
-from geo_diloco.training.evaluate import heldout_loss
+from geo_diloco.training.evaluation.heldout import heldout_loss
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.model_folders import tiny_model
 from tests.support.torchrun import REPOSITORY, Torchrun

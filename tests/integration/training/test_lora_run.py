@@ -31,7 +31,7 @@ from geo_diloco.node.resources import preflight
 from geo_diloco.node.startup import base_model
 from geo_diloco.runtime.storage.store import blob_ref
 from geo_diloco.runtime.transfer.throttle import Shaper
-from geo_diloco.training.loop import inner_step, train, training_loss
+from geo_diloco.training.loop.builtin import inner_step, train, training_loss
 from geo_diloco.training.models.builder import build_model
 from tests.support.commands import CLI, ONLINE, spawn
 from tests.support.corpus_servers import COMMIT, file_server

@@ -20,7 +20,7 @@ from transformers import DistilBertConfig, DistilBertForMaskedLM, Trainer, Train
 
 import geo_diloco
 from geo_diloco.manifest import DataSpec, EvalSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.step import Learner
 from tests.support.chats import chat_tokenizer, numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.devices import ACCELERATOR
 from tests.support.examples import snippets

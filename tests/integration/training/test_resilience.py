@@ -23,9 +23,9 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.tape import summarize_tokens
 from geo_diloco.training.checkpoint import store as checkpoint
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle import deadline
-from geo_diloco.training.loop import inner_step, training_loss
+from geo_diloco.training.loop.builtin import inner_step, training_loss
 from tests.support.node.busy_learner import invite as invite
 from tests.support.node.busy_learner import make_learner, train_until
 from tests.support.process_run import Run, check_agreement

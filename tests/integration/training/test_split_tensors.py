@@ -16,7 +16,7 @@ from geo_diloco.node import export, replay
 from geo_diloco.node.handlers import evaluation
 from geo_diloco.numerics import fragments
 from geo_diloco.runtime.storage.chain import read_entries
-from geo_diloco.training.evaluate import Evaluator
+from geo_diloco.training.evaluation.heldout import Evaluator
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 MANIFEST = """

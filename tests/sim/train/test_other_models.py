@@ -9,7 +9,7 @@ from geo_diloco.sim.train import arms as arms_module
 from geo_diloco.sim.train.arms import Arm, arms_from, base_manifest
 from geo_diloco.sim.train.comparison import run_arm
 from geo_diloco.sim.train.results import summarize
-from geo_diloco.training.presets import ModelName
+from geo_diloco.training.planning.presets import ModelName
 from tests.support.simulated_training import fleet
 
 

@@ -25,7 +25,7 @@ from geo_diloco.protocol.reasons import Why
 from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.sim.train.run import RunOutcome, Simulation
 from geo_diloco.tape.figures import chain_figures
-from geo_diloco.training.baselines import synchronous_diloco
+from geo_diloco.training.experiments.baselines import synchronous_diloco
 from tests.support.simulated_training import TOKENS_PER_STEP, fleet, lockstep_manifest, small_manifest, transformer
 
 SPEEDS_MS = (70, 100, 130, 90)

@@ -128,7 +128,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
     fake = FakeNode()
     monkeypatch.setattr("geo_diloco.cli.start._warn_if_unreachable", lambda info: None)
     module = importlib.import_module("geo_diloco.node")
-    loop = types.ModuleType("geo_diloco.training.loop")
+    loop = types.ModuleType("geo_diloco.training.loop.builtin")
     for name in (
         "run_founder",
         "run_follower",
@@ -144,7 +144,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
     ):
         monkeypatch.setitem(vars(module), name, getattr(fake, name))  # setattr would import the real one
     loop.train = lambda peer, on_start: fake.calls.append(("train", peer))  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "geo_diloco.training.loop", loop)
+    monkeypatch.setitem(sys.modules, "geo_diloco.training.loop.builtin", loop)
     return fake
 
 

@@ -17,8 +17,8 @@ from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.training.data.tokens import batches_for
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.pretrained import prepare_model
-from geo_diloco.training.presets import demo_model_config
-from geo_diloco.training.recipe import Recipe, RecipeOptions, choose_settings, to_toml
+from geo_diloco.training.planning.presets import demo_model_config
+from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings, to_toml
 from tests.support.model_folders import save_folder
 
 CORPUS = 'my "corpus" \U0001f30a.txt'

@@ -52,9 +52,9 @@ class Seen:
 @pytest.fixture(autouse=True)
 def preset(monkeypatch: pytest.MonkeyPatch) -> None:
     """The real preset lives beside torch."""
-    stand_in = types.ModuleType("geo_diloco.training.presets")
+    stand_in = types.ModuleType("geo_diloco.training.planning.presets")
     stand_in.demo_manifest = RunManifest  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "geo_diloco.training.presets", stand_in)
+    monkeypatch.setitem(sys.modules, "geo_diloco.training.planning.presets", stand_in)
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from geo_diloco.runtime.wire.releases import newest_feature
 from geo_diloco.training.chat.packing import PADDING, TOKEN, TRAINED
 from geo_diloco.training.data import index
 from geo_diloco.training.data.chunks import content_digest
-from geo_diloco.training.evaluate import Evaluator, heldout_loss
+from geo_diloco.training.evaluation.heldout import Evaluator, heldout_loss
 from geo_diloco.training.models.pretrained import prepare_model
 from tests.support.chats import WORDS, chat_tokenizer, numbered_chats, save_chat_model, write_chats
 from tests.support.model_folders import tiny_model
@@ -94,7 +94,7 @@ def test_a_text_run_refuses_a_learners_chats(tmp_path):
 
 
 def test_a_model_that_cannot_isolate_examples_is_padded(tmp_path, monkeypatch):
-    monkeypatch.setattr("geo_diloco.training.corpus.isolates", lambda model: False)
+    monkeypatch.setattr("geo_diloco.training.data.corpus.isolates", lambda model: False)
     source = str(write_chats(tmp_path / "a.jsonl", numbered_chats(100)))
     assert [len(numbers(row)) for row in Run(tmp_path / "unset", source=source).epochs()] == [1] * 95
     with pytest.raises(ModelError, match=r"data\.chat\.packing = false"):

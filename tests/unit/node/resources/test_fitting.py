@@ -23,15 +23,15 @@ from geo_diloco.node.resources import fitting
 from geo_diloco.node.resources.fitting import choose_plan, fit_learner
 from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.node.resources.training_memory import HEAP_OVERHEAD, ModelMemory, Workload
-from geo_diloco.training import loop, loss
 from geo_diloco.training.devices import device_module
-from geo_diloco.training.models import activations
+from geo_diloco.training.loop import builtin as loop
+from geo_diloco.training.models import activations, loss
 from geo_diloco.training.models.builder import base_layout, build_model, build_skeleton, run_layout
 from geo_diloco.training.models.frozen import Placement, expand_on_use, place_
 from geo_diloco.training.models.kernels import fast_kernels
 from geo_diloco.training.models.lora import base_name
 from geo_diloco.training.models.pretrained import prepare_model
-from geo_diloco.training.recipe import choose_settings
+from geo_diloco.training.planning.recipe import choose_settings
 from tests.support.devices import ACCELERATOR, on_device
 from tests.support.families import REAL_SIZES
 

@@ -41,7 +41,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.signed import Signed, seal_entry
 from geo_diloco.runtime.wire.urls import address_from_url
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.node.directories import UnreachableDirectory
 from tests.support.runtime.samples import BOOT, D1, PEER, RememberingPort, served
 

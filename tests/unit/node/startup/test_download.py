@@ -34,7 +34,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority, read_proof
 from geo_diloco.runtime.wire.signed import seal_snapshot
 from geo_diloco.runtime.wire.urls import address_from_url
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.node.directories import UnreachableDirectory
 from tests.support.runtime.samples import RUN, Served, served
 from tests.support.runtime.signed_chain import BOOTS, FOUNDER, SECOND, THIRD, Chain

@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import ChatSpec, LoraSpec, ModelSpec
-from geo_diloco.training import evaluate
 from geo_diloco.training.chat.batch import loss_weight
 from geo_diloco.training.chat.isolation import isolates, may_isolate
 from geo_diloco.training.chat.packing import START, TRAINED, plan_rows, split_examples
 from geo_diloco.training.chat.sizing import choose_length
+from geo_diloco.training.evaluation import heldout as evaluate
 from geo_diloco.training.integrations.dataset import PeerDataset
-from geo_diloco.training.loop import accumulate_gradients
+from geo_diloco.training.loop.builtin import accumulate_gradients
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.lora import add_adapters
 from tests.support.chats import chat_tokenizer
@@ -52,7 +52,7 @@ def test_loss_and_gradient_equal_those_of_the_examples_alone(together, micro_bat
 def test_the_sliced_loss_of_packed_examples_is_that_of_each_alone(monkeypatch, micro_batch):
     model = tiny_model(initializer_range=0.3)
     loss, gradients = alone(model, EXAMPLES)
-    monkeypatch.setattr("geo_diloco.training.loss.VOCABULARY_MIN", 1)
+    monkeypatch.setattr("geo_diloco.training.models.loss.VOCABULARY_MIN", 1)
     options = {"micro_batch": micro_batch, "dtype": torch.float32, "should_stop": lambda: False}
     assert accumulate_gradients(model, packed(EXAMPLES), **options).item() == pytest.approx(loss, abs=1e-5)
     assert_gradients(model, gradients)
@@ -60,7 +60,7 @@ def test_the_sliced_loss_of_packed_examples_is_that_of_each_alone(monkeypatch, m
 
 @pytest.mark.parametrize("sliced_from", [1, 1 << 22])
 def test_the_heldout_loss_is_weighted_by_labels(monkeypatch, sliced_from):
-    monkeypatch.setattr("geo_diloco.training.loss.VOCABULARY_MIN", sliced_from)
+    monkeypatch.setattr("geo_diloco.training.models.loss.VOCABULARY_MIN", sliced_from)
     model, batch = add_adapters(tiny_model(initializer_range=0.3), LoraSpec(rank=2)), packed(EXAMPLES)
     assert evaluate.heldout_loss(model, [batch[:1], batch[1:]]) == pytest.approx(alone(model, EXAMPLES)[0], abs=1e-5)
 

@@ -18,7 +18,7 @@ from geo_diloco.training.integrations.dataset import PeerDataset
 from geo_diloco.training.integrations.hooks import StepHooks, TrainingFinished, unwrap_optimizers
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount, count_tokens
 from geo_diloco.training.integrations.skips import SKIPS_MAX
-from geo_diloco.training.port import FinishOrder
+from geo_diloco.training.learner.port import FinishOrder
 from tests.support.training.learners import toy_learner
 from tests.support.training.toy import ScriptedPort
 

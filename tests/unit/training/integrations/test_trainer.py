@@ -10,7 +10,7 @@ from unittest.mock import MagicMock
 import pytest
 import torch
 
-from geo_diloco.training.learner import Learner, LearnerSetup
+from geo_diloco.training.learner.step import Learner, LearnerSetup
 from tests.support.training.toy import ScriptedPort, Toy, layout_of, make_manifest, vectors_of
 
 

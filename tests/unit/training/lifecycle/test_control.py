@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from geo_diloco.protocol.events import Paused, StopRequested, Unpaused
-from geo_diloco.training.learner import PAUSED_SAVE_S
+from geo_diloco.training.learner.port import AdoptOrder, FinishOrder, SampleOrder
+from geo_diloco.training.learner.step import PAUSED_SAVE_S
 from geo_diloco.training.lifecycle.control import TrainingControl
 from geo_diloco.training.lifecycle.memory import training_tensors
-from geo_diloco.training.port import AdoptOrder, FinishOrder, SampleOrder
 from tests.support.devices import ACCELERATOR, on_device
 from tests.support.training.learners import take_step, toy_learner
 from tests.support.training.toy import ScriptedPort

@@ -12,9 +12,9 @@ import torch
 from geo_diloco.errors import ModelError
 from geo_diloco.protocol.events import WorkDiscarded
 from geo_diloco.training.checkpoint.store import load_learner, save_learner
-from geo_diloco.training.learner import Learner
+from geo_diloco.training.learner.port import AdoptOrder, SampleOrder
+from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle.divergence import BAD_LOSSES_MAX, RESETS_MAX, STABLE_STEPS, is_finite
-from geo_diloco.training.port import AdoptOrder, SampleOrder
 from tests.support.training.learners import take_step, toy_learner
 from tests.support.training.toy import ScriptedPort, vectors_of
 

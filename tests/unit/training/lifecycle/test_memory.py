@@ -8,7 +8,7 @@ from torch import nn
 
 from geo_diloco.errors import ResourceError
 from geo_diloco.training.lifecycle.memory import training_tensors
-from geo_diloco.training.loop import train
+from geo_diloco.training.loop.builtin import train
 from tests.support.training.hooked_peer import HookedPeer
 
 TOO_MUCH = 1 << 60

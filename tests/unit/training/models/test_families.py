@@ -16,9 +16,9 @@ from geo_diloco.config import manifest_from_bytes
 from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.numerics.fragments import named_trainable
-from geo_diloco.training import loss
-from geo_diloco.training.evaluate import heldout_loss
-from geo_diloco.training.loop import accumulate_gradients, enable_activation_checkpointing, training_loss
+from geo_diloco.training.evaluation.heldout import heldout_loss
+from geo_diloco.training.loop.builtin import accumulate_gradients, enable_activation_checkpointing, training_loss
+from geo_diloco.training.models import loss
 from geo_diloco.training.models.builder import FIXED_TENSORS, build_model, build_skeleton, initial_trainable
 from geo_diloco.training.models.export import write_model
 from geo_diloco.training.models.families import auto_class

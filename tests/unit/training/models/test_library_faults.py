@@ -13,8 +13,8 @@ from transformers import LlamaConfig, PreTrainedModel
 
 from geo_diloco.errors import ConfigError, ModelError
 from geo_diloco.manifest import ModelSpec
-from geo_diloco.training.capacity import ServerPlan
 from geo_diloco.training.models import activations, builder, export, frozen, hub
+from geo_diloco.training.planning.capacity import ServerPlan
 
 
 def test_an_unreachable_hub_is_not_taken_for_missing_weights():

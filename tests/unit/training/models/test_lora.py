@@ -17,12 +17,12 @@ from geo_diloco.errors import ManifestError, ModelError, ResourceError
 from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.resources.estimates import LIBRARY_BYTES, estimate
 from geo_diloco.numerics.fragments import layout_for_run, named_trainable
-from geo_diloco.training.loop import enable_activation_checkpointing, training_loss
+from geo_diloco.training.loop.builtin import enable_activation_checkpointing, training_loss
 from geo_diloco.training.models.bounds import bounded_skeleton
 from geo_diloco.training.models.builder import FIXED_TENSORS, build_model, load_lora_base, run_layout
 from geo_diloco.training.models.export import write_model
 from geo_diloco.training.models.pretrained import prepare_model
-from geo_diloco.training.recipe import make_recipe, to_toml
+from geo_diloco.training.planning.recipe import make_recipe, to_toml
 from tests.support.model_folders import LLAMA, save_folder, tiny_model
 
 TOKENS = torch.arange(16).view(2, 8)

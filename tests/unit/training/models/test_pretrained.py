@@ -20,7 +20,7 @@ from geo_diloco.training.models import pretrained
 from geo_diloco.training.models.builder import build_model, model_factory, run_layout
 from geo_diloco.training.models.pretrained import load_tokenizer, open_tokenizer, prepare_model
 from geo_diloco.training.models.tokenizer_files import save_tokenizer
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.model_folders import LLAMA, save_folder, tiny_model, tiny_tokenizer
 
 TOKENS = torch.arange(3, 15)[None]

@@ -9,8 +9,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from geo_diloco.errors import ModelError
 from geo_diloco.numerics.fragments import layout_for_run, named_trainable
-from geo_diloco.training import loss
-from geo_diloco.training.loop import accumulate_gradients
+from geo_diloco.training.loop.builtin import accumulate_gradients
+from geo_diloco.training.models import loss
 from geo_diloco.training.models.builder import build_model, initial_trainable, run_layout
 from geo_diloco.training.models.export import write_model
 from geo_diloco.training.models.frozen import Placement

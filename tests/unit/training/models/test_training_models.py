@@ -15,7 +15,7 @@ from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.training.models.builder import build_model, model_factory, with_config
-from geo_diloco.training.presets import demo_model_config
+from geo_diloco.training.planning.presets import demo_model_config
 from tests.support.training.tiny_config import TINY
 
 

@@ -16,10 +16,10 @@ from torch import Tensor
 from geo_diloco.errors import ModelError
 from geo_diloco.training.checkpoint.store import load_learner, save_learner
 from geo_diloco.training.distributed.parallel import ParallelPasses, shard_model
-from geo_diloco.training.learner import Learner, LearnerSetup
+from geo_diloco.training.learner.port import AdoptOrder, SampleOrder
+from geo_diloco.training.learner.step import Learner, LearnerSetup
 from geo_diloco.training.lifecycle.memory import local_part
-from geo_diloco.training.loop import training_loss
-from geo_diloco.training.port import AdoptOrder, SampleOrder
+from geo_diloco.training.loop.builtin import training_loss
 from geo_diloco.training.state.local import check_model_and_optimizers
 from tests.support.tiny_language import tiny_language
 from tests.support.training.toy import ScriptedPort, layout_of, make_manifest, make_toy, vectors_of

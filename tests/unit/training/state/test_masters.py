@@ -12,8 +12,8 @@ from torch import nn
 
 from geo_diloco.errors import UserError
 from geo_diloco.training.checkpoint.store import load_learner, save_learner
-from geo_diloco.training.learner import Learner, LearnerSetup
-from geo_diloco.training.port import CatchUpOrder, SampleOrder
+from geo_diloco.training.learner.port import CatchUpOrder, SampleOrder
+from geo_diloco.training.learner.step import Learner, LearnerSetup
 from geo_diloco.training.state.local import check_model_and_optimizers
 from tests.support.training.toy import ScriptedPort, layout_of, make_manifest
 

@@ -12,8 +12,8 @@ from torch import nn
 
 from geo_diloco.manifest import InnerSpec
 from geo_diloco.training.checkpoint.store import load_learner, save_learner
-from geo_diloco.training.learner import Learner, LearnerSetup
-from geo_diloco.training.loop import inner_step, make_optimizer
+from geo_diloco.training.learner.step import Learner, LearnerSetup
+from geo_diloco.training.loop.builtin import inner_step, make_optimizer
 from geo_diloco.training.state import muon
 from tests.support.model_folders import tiny_model
 from tests.support.training.toy import ScriptedPort, layout_of, make_manifest

@@ -1,0 +1,1 @@
+"""Measure a model: its held-out loss and its answers to the manifest's prompts."""

@@ -1,0 +1,119 @@
+"""Measure the run's model on a learner: on its own held-out data, or on the run's for a syncer that is too slow."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any
+
+import torch
+
+from geo_diloco.errors import DataError
+from geo_diloco.protocol.events import EvaluationOffered, RequestEvaluated
+from geo_diloco.protocol.messages import EvaluationOffer, EvaluationRequest
+from geo_diloco.training.chat.batch import Batch, split_batch
+from geo_diloco.training.evaluation.cost import is_slow_on_cpu
+from geo_diloco.training.evaluation.heldout import Evaluator, heldout_loss
+from geo_diloco.training.learner.step import Learner
+from geo_diloco.training.lifecycle.interrupts import StepInterrupted
+from geo_diloco.training.lifecycle.memory import empty_caches
+from geo_diloco.training.models.hub import one_line
+
+TIME_SHARE = 0.1
+"""Measuring takes at most this share of a learner's time."""
+
+
+class SiteEvaluation:
+    """Measures between two steps of the built-in loop."""
+
+    def __init__(
+        self,
+        learner: Learner,
+        read: Callable[[], Sequence[Batch]],
+        precision: Callable[[], AbstractContextManager[object]],
+    ) -> None:
+        self._learner, self._read, self._precision = learner, read, precision
+        self._batches: list[Batch] | None = None
+        self._last_s = self._ended_at = 0.0
+
+    def measure_if_due(self, every_seconds: float) -> None:
+        """Measure if the interval has passed. The first call always measures; with an interval of 0, only that one."""
+        waited_s = time.monotonic() - self._ended_at
+        if self._batches is None or 0 < every_seconds <= waited_s >= self._last_s / TIME_SHARE:
+            self.measure()
+
+    def measure(self) -> None:
+        if self._batches is None:
+            try:
+                self._batches = [row for batch in self._read() for row in split_batch(batch, 1)]
+            except DataError as error:
+                self._batches = []
+                self._learner.warn("evaluation", f"this site's held-out loss can't be measured: {error}")
+        if self._batches:
+            began = time.monotonic()
+            with self._learner.run_weights(), self._precision():
+                loss = heldout_loss(self._learner.model, self._batches)
+            self._learner.report_heldout(loss)
+            self._ended_at = time.monotonic()
+            self._last_s = self._ended_at - began
+
+
+class RequestedEvaluation:
+    """Answers the syncer's requests inside `Learner.step`."""
+
+    def __init__(self, peer: Any, learner: Learner, precision: Callable[[], AbstractContextManager[object]]) -> None:
+        self._peer = peer
+        self._learner = learner
+        self._precision = precision
+        self._sequences = peer.manifest.evaluation.sequences
+        self._evaluator = Evaluator(peer.manifest, batches=lambda: peer._data.heldout(self._sequences))
+        self._port = learner._answer_requests_with(self._answer)
+
+    def offer(self) -> None:
+        offer: EvaluationOffer = "quantized" if self._peer.config.quantize_base else "exact"
+        self._port.send(EvaluationOffered(offer))
+
+    def _answer(self, request: EvaluationRequest) -> None:
+        def yield_to_closing() -> None:
+            if self._port.token_limit == 0 and not request.is_final:
+                raise StepInterrupted
+
+        if request.sequences != self._sequences:
+            self._sequences = request.sequences
+            self._evaluator.read_again()
+        self.offer()  # the base may have gone to 4 bits since the last offer
+        try:
+            with self._learner.run_weights(), self._precision():
+                loss = self._evaluator.measure(self._learner.model, before_pass=yield_to_closing)
+                kind = self._peer.device.type
+                is_float16 = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == torch.float16
+            if loss is None and is_float16:  # the syncer would take this for divergence
+                raise OverflowError("it is not finite in float16")
+        except StepInterrupted:
+            return
+        except (DataError, RuntimeError, MemoryError, OverflowError) as error:
+            self._learner.warn("evaluation", f"this learner stops measuring the held-out loss: {one_line(error)}")
+            self._port.send(EvaluationOffered("none"))
+        else:
+            self._port.note("evaluation", f"measured the held-out loss at commit {request.commits} for the syncer")
+            self._port.send(RequestEvaluated(request.seq, loss))
+            return
+        empty_caches([self._peer.device])
+
+
+def site_evaluation(
+    peer: Any, learner: Learner, precision: Callable[[], AbstractContextManager[object]]
+) -> SiteEvaluation | None:
+    """Return the evaluation of a site with its own data. In a run with a corpus, offer to measure for the syncer."""
+    manifest = peer.manifest
+    if getattr(peer, "world_size", 1) > 1:
+        return None
+    if manifest.data.own == "files":
+        return SiteEvaluation(learner, peer.heldout_batches, precision)
+    has_corpus = manifest.data.own is None and manifest.model.factory is None and hasattr(peer, "_data")
+    if has_corpus and not manifest.sync.lockstep:
+        trained = sum(learner.replica.layout.num_elements)
+        if peer.device.type != "cpu" or not is_slow_on_cpu(manifest, trained):
+            RequestedEvaluation(peer, learner, precision).offer()
+    return None

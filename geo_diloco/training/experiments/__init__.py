@@ -1,0 +1,1 @@
+"""Baselines and a toy model, which only the simulators and benchmarks use."""

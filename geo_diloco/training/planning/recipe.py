@@ -1,0 +1,492 @@
+"""Choose starting settings for a model and a corpus, and write them as a short manifest.
+
+These are rules of thumb, not tuned values.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from urllib.parse import unquote
+
+from geo_diloco.errors import DataError
+from geo_diloco.manifest import (
+    ADAPTIVE_SECTIONS,
+    AdaptiveSpec,
+    ChatSpec,
+    CodecSpec,
+    DataSpec,
+    EvalSpec,
+    InnerSpec,
+    ModelSpec,
+    OuterSpec,
+    RunManifest,
+    StopSpec,
+    SyncSpec,
+)
+from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, fallbacks, with_codec_defaults
+from geo_diloco.manifest.codecs import typical_bits
+from geo_diloco.numerics.fragments import named_trainable
+from geo_diloco.protocol.sharing import INTERVAL_MIN, MERGES_ENOUGH, STEPS_ENOUGH, is_short, step_share, total_steps
+from geo_diloco.protocol.syncer.delegation import PERIOD_FACTOR
+from geo_diloco.training.chat.sizing import choose_length
+from geo_diloco.training.chat.template import BUILT_IN
+from geo_diloco.training.data.corpus import list_files
+from geo_diloco.training.data.index import BYTES_PER_TOKEN, FileList
+from geo_diloco.training.data.mixture import epoch_size, leading
+from geo_diloco.training.data.sources import is_remote
+from geo_diloco.training.data.sources.formats.fields import NoTextError
+from geo_diloco.training.data.stdlib import STDLIB_BYTES
+from geo_diloco.training.evaluation.cost import CPU_FLOPS, GPU_FLOPS, SLOW_S, forward_seconds
+from geo_diloco.training.learner.schedule import MERGES_MIN, STEPS_MIN
+from geo_diloco.training.models.builder import base_layout, build_model, build_skeleton, run_layout
+from geo_diloco.training.models.hub import is_hub_name
+from geo_diloco.training.models.pretrained import context_length, resolve_manifest
+from geo_diloco.training.planning.inspection import Inspection, SampledSource, Segments, epoch_tokens, inspect
+from geo_diloco.training.planning.manifest_text import MUON_RATE_FACTOR, manifest_text
+from geo_diloco.training.state.muon import hidden_matrices
+
+TOKENS_PER_PARAMETER = 20
+SMALL_PARAMETERS = 10_000_000
+LORA_RATE_FACTOR = 10
+MUON_PARAMETERS_MAX = 1_000_000
+"""The largest model that CPUs train from scratch with Muon, whose cost grows with the width. GPUs use it for all."""
+SHORT_RUN_STEPS = 1000
+SHORT_RUN_RATE_FACTOR = 5 / 3
+"""With Muon, a run of fewer steps per learner starts at a higher rate, which makes up for its decay to zero."""
+FRAGMENT_PARAMETERS = 1_000_000
+"""A model gets one fragment for this many trained parameters, because every round has a fixed cost for each learner."""
+INTERVAL_MAX = 500
+"""The longest interval that is chosen for a learner's uplink, which no number of servers can relieve."""
+STUDIED_INTERVAL_MAX = 96
+"""The longest interval whose loss the quality study has measured."""
+UPLINK_SHARE = 0.5
+"""Plan for this share of an uplink, because both its rate and the step time are uncertain."""
+GPU_STEP_TOKENS = 8192
+MUON_SHARE = 0.1
+"""A GPU step with Muon has enough tokens that the optimizer adds at most this share to the passes' operations."""
+MUON_ITERATIONS = 5
+HELDOUT_SEQUENCES_MIN = 2
+STEP_SECONDS_MIN = 0.05
+CHAT_EXAMPLES_SEEN = 30_000
+"""A chat run takes one to three epochs, aiming at this many examples."""
+CHAT_LENGTH_MAX = {True: 4096, False: 1024}
+"""The longest sequence length that is chosen for chats: on GPUs, and on CPUs."""
+SCRIPT_SAMPLES = 256
+"""The assumed number of samples in one step of a user's script. The syncer also accepts much larger steps."""
+SCRIPT_INTERVAL = 32
+SCRIPT_OUTER = OuterSpec(eta=1.0, mu=0.0)
+"""The settings with which a run from `init --script` begins."""
+LORA_OUTER = OuterSpec(eta=1.0, mu=0.5)
+"""The outer optimizer's settings for LoRA, chosen by `benchmarks/chat_tuning.py`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecipeOptions:
+    """The settings that the user has fixed. The other settings are chosen to suit them."""
+
+    epochs: float | None = None
+    learning_rate: float | None = None
+    sequence_length: int | None = None
+    has_weights: bool = False
+    """The weights of a mixture were given. Otherwise they follow the sources' sizes."""
+    own_data: bool = False
+    """Each learner brings its data. A source is then only a sample to choose the settings by."""
+    learners: int = 1
+    """The number of learners that share the token budget."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recipe:
+    """A resolved manifest and the sizes that it was chosen for."""
+
+    manifest: RunManifest
+    parameters: int
+    corpus_bytes: int
+    corpus_tokens: int
+    """The number of tokens in one epoch."""
+    on_gpu: bool
+    sources: Sequence[SampledSource] = ()
+    example: Segments = field(default_factory=list)
+    learners: int = 1
+    has_own_rate: bool = False
+    """Whether the user chose the learning rate."""
+
+    @property
+    def is_fine_tune(self) -> bool:
+        return self.manifest.model.pretrained is not None and not self.manifest.model.from_scratch
+
+    def adaptive_manifest(self) -> RunManifest:
+        """Return the manifest with the settings that adapt: to the links, and in a fine-tune also to the learners."""
+        manifest = self.manifest
+        if not self.is_fine_tune:
+            return replace(manifest, adaptive=_link_settings(manifest))
+        values = {name: getattr(getattr(manifest, section), name) for name, section in ADAPTIVE_SECTIONS.items()}
+        del values["mu"]
+        if self.has_own_rate:
+            del values["learning_rate"]
+        if manifest.codec_up.name == "sparse":  # learners send different positions, so a mean is too short
+            del values["merge"]
+        return replace(manifest, adaptive=replace(_link_settings(manifest), **values))
+
+    @property
+    def steps_per_learner(self) -> int:
+        return self.manifest.stop.tokens // (self.manifest.rules().tokens_per_step * self.learners)
+
+    @property
+    def base_bytes(self) -> int:
+        """Estimate the size of a LoRA run's base model files, from the dtype in its config."""
+        model = self.manifest.model
+        is_half = (model.config or {}).get("dtype") in ("float16", "bfloat16")
+        return (2 if is_half else 4) * sum(base_layout(model).num_elements) if model.lora else 0
+
+    def guess_step_seconds(self) -> float:
+        """Assume 6 operations per token and trained parameter, and 4 per frozen one. Add those of Muon."""
+        model = self.manifest.model
+        frozen = sum(base_layout(model).num_elements) if model.lora else 0
+        operations = (6 * self.parameters + 4 * frozen) * self.manifest.rules().tokens_per_step
+        if self.manifest.inner.optimizer == "muon":
+            operations += muon_operations(model)
+        return _rounded(max(STEP_SECONDS_MIN, operations / (GPU_FLOPS if self.on_gpu else CPU_FLOPS)), 2)
+
+    def guess_seconds(self, learners: int, step_seconds: float) -> float:
+        """Estimate how long equal learners take to train the budget."""
+        return total_steps(self.manifest.rules()) * step_seconds / learners
+
+    def guess_merge_speedup(self, learners: int) -> float:
+        """Estimate how much more often equal learners merge than one does, if their links are fast enough."""
+        rules = self.manifest.rules()
+        if not self.is_fine_tune or not is_short(rules, learners):
+            return 1.0
+        step = max(step_share(rules, 1 / learners), 1 / self.manifest.data.batch_size)
+        steps = total_steps(rules) / (learners * step)
+        longest = self.manifest.sync.interval_steps
+        interval = min(longest, max(INTERVAL_MIN, round(steps / MERGES_ENOUGH)))
+        return longest / (interval * step)
+
+    def mbit(self, codec: CodecSpec, step_seconds: float) -> float:
+        """Estimate one learner's traffic in the direction that uses `codec`, in Mbit/s."""
+        bits = self.parameters * typical_bits(codec.name, codec.density)
+        return bits / (self.manifest.sync.interval_steps * step_seconds) / 1e6
+
+    def longest_interval(self, limit: int) -> int:
+        """Return the longest interval up to `limit` that leaves enough merges, or the current one if it is longer."""
+        return max(self.manifest.sync.interval_steps, min(limit, self.steps_per_learner // MERGES_MIN))
+
+    def with_interval(self, steps: int) -> Recipe:
+        return replace(self, manifest=replace(self.manifest, sync=replace(self.manifest.sync, interval_steps=steps)))
+
+    def with_sparse_codecs(self) -> Recipe:
+        sparse = replace(self.manifest, codec_up=SPARSE_UP, codec_down=SPARSE_DOWN)
+        return replace(self, manifest=with_codec_defaults(self.manifest, sparse, ()))
+
+
+def make_recipe(
+    model: ModelSpec, data: DataSpec, *, on_gpu: bool, note: Callable[[str], None], wishes: RecipeOptions | None = None
+) -> Recipe:
+    """Read the model's config and sample the corpus. Loads no weights. Raises ModelError or DataError.
+
+    `data.chat` is dropped if the corpus holds no instruction data.
+    """
+    wishes = wishes or RecipeOptions()
+    recipe = replace(_corpus_recipe(model, data, wishes, on_gpu=on_gpu, note=note), learners=wishes.learners)
+    recipe = replace(recipe, has_own_rate=wishes.learning_rate is not None)
+    return _without_corpus(recipe, data) if wishes.own_data else recipe
+
+
+def _corpus_recipe(
+    model: ModelSpec, data: DataSpec, wishes: RecipeOptions, *, on_gpu: bool, note: Callable[[str], None]
+) -> Recipe:
+    if model.pretrained is not None:
+        name = model.pretrained if is_hub_name(model.pretrained) else _absolute(model.pretrained)
+        model, data = replace(model, pretrained=name), replace(data, tokenizer=name)
+    elif data.chat == ChatSpec():  # without a tokenizer, a text column is better than a refusal
+        data = replace(data, chat=None)
+    data = replace(_with_absolute_paths(data), sequence_length=wishes.sequence_length or data.sequence_length)
+    manifest = resolve_manifest(RunManifest(model=model, data=data), note)
+    parameters = sum(run_layout(manifest).num_elements)
+    total = parameters + (sum(base_layout(manifest.model).num_elements) if model.lora else 0)
+    if data.source == "stdlib" and not data.mix:
+        tokens = STDLIB_BYTES // (1 if manifest.data.tokenizer == "bytes" else BYTES_PER_TOKEN)
+        manifest = choose_settings(manifest, total, tokens, on_gpu=on_gpu, wishes=wishes, trained=parameters)
+        return Recipe(
+            manifest=manifest, parameters=parameters, corpus_bytes=STDLIB_BYTES, corpus_tokens=tokens, on_gpu=on_gpu
+        )
+    manifest, files = _list_sources(manifest, note)
+    longest = wishes.sequence_length or min(CHAT_LENGTH_MAX[on_gpu], context_length(manifest.model) or 1 << 20)
+    with inspect(manifest, note, files=files, length=longest) as found:
+        manifest, tokens, wishes = _fit_data(found, longest, wishes, on_gpu=on_gpu)
+        manifest = choose_settings(manifest, total, tokens, on_gpu=on_gpu, wishes=wishes, trained=parameters)
+        shown = max(found.sources, key=lambda source: source.files.is_chat)
+        examples = found.examples(shown, 1, manifest.data.sequence_length)
+    return Recipe(
+        manifest=manifest,
+        parameters=parameters,
+        corpus_bytes=sum(file.weight for each in files for file in each.train),
+        corpus_tokens=tokens,
+        on_gpu=on_gpu,
+        sources=found.sources,
+        example=examples[0] if examples else [],
+    )
+
+
+def _without_corpus(recipe: Recipe, asked: DataSpec) -> Recipe:
+    """Remove the sample corpus from the recipe of a run whose learners bring their own data.
+
+    If the run has a tokenizer, it gets chat settings, so that each learner's data may be conversations or text.
+    """
+    data = recipe.manifest.data
+    chat = None if data.tokenizer == "bytes" else data.chat or asked.chat or ChatSpec()
+    own = replace(data, source="stdlib", serve=False, mix=(), chat=chat, own="files")
+    return replace(recipe, manifest=replace(recipe.manifest, data=own), sources=(), corpus_bytes=0)
+
+
+def factory_recipe(factory: str, learning_rate: float | None) -> tuple[RunManifest, int, bool]:
+    """Build the model once. Return a manifest for scripts, its parameters, and whether the model can measure itself."""
+    spec = ModelSpec(factory=factory)
+    model = build_model(spec)
+    trained = named_trainable(model)
+    manifest = RunManifest(
+        name=factory.partition(":")[2][:80],
+        model=spec,
+        data=DataSpec(own="script", batch_size=SCRIPT_SAMPLES // DataSpec.sequence_length),
+        inner=InnerSpec(learning_rate=learning_rate or 1e-3, schedule="constant"),
+        sync=SyncSpec(num_fragments=min(4, len(trained)), overlap_steps=0),
+        stop=StopSpec(minutes=60.0),
+    )
+    manifest = replace(manifest, adaptive=_link_settings(manifest))
+    measures = any(callable(getattr(model, name, None)) for name in ("heldout_loss", "heldout_metrics"))
+    return manifest, sum(each.numel() for each in trained.values()), measures
+
+
+def script_recipe(asked: RunManifest, note: Callable[[str], None]) -> tuple[RunManifest, int]:
+    """Return the resolved manifest of a run with `[script]`, and the number of its trained parameters."""
+    if (name := asked.model.pretrained) is not None:
+        name = name if is_hub_name(name) else _absolute(name)
+        asked = replace(asked, model=replace(asked.model, pretrained=name), data=replace(asked.data, tokenizer=name))
+    manifest = resolve_manifest(asked, note)
+    trained = named_trainable(build_skeleton(manifest.model))
+    parameters = sum(each.numel() for each in trained.values())
+    fragments = min(len(trained), SyncSpec.num_fragments, max(4, math.ceil(parameters / FRAGMENT_PARAMETERS)))
+    manifest = replace(
+        manifest,
+        sync=SyncSpec(interval_steps=SCRIPT_INTERVAL, num_fragments=fragments, merge="mean", overlap_steps=0),
+        outer=SCRIPT_OUTER,
+        codec_up_choices=fallbacks(manifest.codec_up),
+        adaptive=AdaptiveSpec(
+            betas=manifest.inner.betas, interval_steps=SCRIPT_INTERVAL, eta=SCRIPT_OUTER.eta, mu=SCRIPT_OUTER.mu
+        ),
+    )
+    return manifest, parameters
+
+
+def _link_settings(manifest: RunManifest) -> AdaptiveSpec:
+    """Let the interval and the dense codecs follow the links."""
+    up = manifest.codec_up.name
+    down = manifest.codec_down.name
+    return AdaptiveSpec(
+        interval_steps=manifest.sync.interval_steps,
+        codec_up=None if up == "sparse" else up,
+        codec_down=None if down == "sparse" else down,
+    )
+
+
+def _with_absolute_paths(data: DataSpec) -> DataSpec:
+    """Make local sources absolute, and have the run serve them to learners."""
+    if data.chat and data.chat.template not in (None, *BUILT_IN):
+        data = replace(data, chat=replace(data.chat, template=_absolute(data.chat.template or "")))
+    if data.source != "stdlib" and not is_remote(data.source):
+        return replace(data, source=_absolute(data.source), serve=True)
+    mix = (
+        each if is_remote(each.source) else replace(each, source=_absolute(each.source), serve=True)
+        for each in data.mix
+    )
+    return replace(data, mix=tuple(mix))
+
+
+def _list_sources(manifest: RunManifest, note: Callable[[str], None]) -> tuple[RunManifest, list[FileList]]:
+    """List the files of each source. In a mixture, column names apply to the sources that have those columns."""
+    data, files, missing = manifest.data, [], []
+    for place, part in enumerate(data.parts()):
+        try:
+            files.append(list_files(part.source, part, manifest, note))
+        except DataError as error:
+            if not (data.mix and isinstance(error.__cause__, NoTextError)):
+                raise
+            missing.append(error)
+            plain = replace(
+                data.mix[place],
+                text_field=None,
+                messages_field=None,
+                prompt_field=None,
+                answer_field=None,
+                keep_rows=None,
+            )
+            data = replace(data, mix=(*data.mix[:place], plain, *data.mix[place + 1 :]))
+            files.append(list_files(part.source, data.parts()[place], manifest, note))
+    if len(missing) == len(files):
+        raise missing[0]
+    if not any(each.is_chat for each in files):
+        if data.chat and (data.chat.template or data.chat.train_on != "assistant"):
+            raise DataError("--chat-template and --train-on need instruction data, and this is text; leave them out")
+        data = replace(data, chat=None)
+    return replace(manifest, data=data), files
+
+
+def _fit_data(
+    found: Inspection, longest: int, wishes: RecipeOptions, *, on_gpu: bool
+) -> tuple[RunManifest, int, RecipeOptions]:
+    """Set a mixture's weights, and a chat run's sequence length and epochs. Also return the tokens of an epoch."""
+    data, surveys = found.manifest.data, [each.survey for each in found.sources]
+    for source in found.sources:
+        source.survey.check_usable(source.name, longest)
+    sizes = [max(1, each.tokens * each.training_share) for each in surveys]
+    lengths = [len(example) for each in surveys for example in each.examples]
+    if data.chat is not None and lengths:
+        epochs = wishes.epochs
+        if epochs is None:
+            lead = surveys[leading(data) if wishes.has_weights else sizes.index(max(sizes))]
+            epochs = round(min(3.0, max(1.0, CHAT_EXAMPLES_SEEN / max(1, lead.rows)))) if lead.examples else 1
+        least = min(1024 if on_gpu else 256, round(epochs * sum(sizes) / STEPS_MIN))
+        packing = bool(data.chat.packing)
+        length = wishes.sequence_length or choose_length(lengths, least=least, most=longest, packing=packing)
+        data, wishes = replace(data, sequence_length=length), replace(wishes, epochs=epochs, sequence_length=length)
+        sizes = [each.sequences(data) for each in found.sources]
+    if not wishes.has_weights:
+        weights = [max(1e-6, _rounded(size / sum(sizes), 3)) for size in sizes]
+        data = replace(data, mix=tuple(replace(each, weight=w) for each, w in zip(data.mix, weights, strict=False)))
+    tokens = epoch_tokens(data, found.sources) if data.chat else epoch_size(data, sizes)
+    return replace(found.manifest, data=data), tokens, wishes
+
+
+def choose_settings(
+    base: RunManifest,
+    parameters: int,
+    corpus_tokens: int,
+    *,
+    on_gpu: bool,
+    wishes: RecipeOptions | None = None,
+    trained: int | None = None,
+) -> RunManifest:
+    """Set step size, learning rate, synchronisation, stop rule and evaluation of a resolved manifest.
+
+    `trained` is the number of trained parameters, if some of `parameters` are frozen.
+    """
+    wishes = wishes or RecipeOptions()
+    continues = base.model.pretrained is not None and not base.model.from_scratch
+    is_small = parameters < SMALL_PARAMETERS
+    length, step_tokens = (1024, GPU_STEP_TOKENS) if on_gpu else (128, 1024) if is_small else (256, 512)
+    budget = _token_budget(parameters, corpus_tokens, step_tokens, wishes, continues=continues)
+    use_muon = not continues and (on_gpu or parameters <= MUON_PARAMETERS_MAX)
+    if use_muon and on_gpu:
+        step_tokens = _muon_step_tokens(base.model, parameters, budget // wishes.learners)
+    while length > 16 and 4 * length > corpus_tokens * base.data.heldout_share:
+        length //= 2
+    length = wishes.sequence_length or min(length, context_length(base.model) or length)
+    sized_for = 1 if continues else wishes.learners  # a fine-tune fits itself to its learners
+    batch = max(1, min(step_tokens, budget // (STEPS_MIN * sized_for)) // length)
+    run_steps = max(STEPS_MIN if wishes.epochs is None else 1, round(budget / (batch * length)))
+    steps = run_steps // sized_for
+    rate = min(2e-3, 6e-4 * (125e6 / parameters) ** (1 / 3))
+    if continues:
+        rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
+    if base.model.lora is not None:
+        rate *= LORA_RATE_FACTOR
+    if use_muon:
+        rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if steps < SHORT_RUN_STEPS else 1)
+    interval = max(1, min(96 if on_gpu else 24, steps // MERGES_MIN))
+    fragments = 4 if is_small else min(interval, max(4, math.ceil((trained or parameters) / FRAGMENT_PARAMETERS)))
+    return replace(
+        base,
+        data=replace(base.data, sequence_length=length, batch_size=batch),
+        inner=replace(
+            base.inner,
+            optimizer="muon" if use_muon else "adamw",
+            learning_rate=wishes.learning_rate or _rounded(rate, 1),
+            warmup_steps=min(steps // 10, 100 if on_gpu else 5 if continues else 20),
+            schedule="linear" if use_muon else base.inner.schedule,
+            final_share=0.0 if use_muon else 0.5 if steps < 2000 else 0.1,
+        ),
+        sync=replace(
+            base.sync,
+            interval_steps=interval,
+            num_fragments=min(base.sync.num_fragments, fragments),
+            overlap_steps=0,
+        ),
+        outer=base.outer if base.model.lora is None else LORA_OUTER,
+        codec_up_choices=fallbacks(base.codec_up),
+        stop=replace(base.stop, tokens=int(_rounded(run_steps * batch * length, 2 if wishes.epochs is None else 3))),
+        evaluation=_choose_evaluation(base, parameters, length, on_gpu=on_gpu),
+    )
+
+
+def muon_operations(model: ModelSpec) -> int:
+    """Count the operations of one Muon step. Each iteration takes two products with a matrix and squares its Gram."""
+    if model.config is None:
+        return 0
+    shapes = [sorted(matrix.shape) for matrix in hidden_matrices(build_skeleton(model))]
+    return MUON_ITERATIONS * sum(4 * short**2 * long + 2 * short**3 for short, long in shapes)
+
+
+def _muon_step_tokens(model: ModelSpec, parameters: int, learner_tokens: int) -> int:
+    """Double a GPU's step until Muon's share is small, as long as a learner still takes enough steps."""
+    wanted = muon_operations(model) / (MUON_SHARE * 6 * parameters)
+    tokens = GPU_STEP_TOKENS
+    while tokens < wanted and 2 * tokens * STEPS_ENOUGH <= learner_tokens:
+        tokens *= 2
+    return tokens
+
+
+def _choose_evaluation(base: RunManifest, parameters: int, length: int, *, on_gpu: bool) -> EvalSpec:
+    """Size a measurement so that a machine like the learners' makes it within `SLOW_S`."""
+    is_small = parameters < SMALL_PARAMETERS
+    is_chat = base.data.chat is not None
+    wanted = 64 if is_small else 16 if on_gpu or is_chat or parameters < 50_000_000 else 4
+    sequence_s = forward_seconds(parameters, length, on_gpu=on_gpu)
+    sequences = max(HELDOUT_SEQUENCES_MIN, min(wanted, int(SLOW_S / sequence_s)))
+    minutes = max(1, min(round(parameters / 150e6), math.ceil(PERIOD_FACTOR * sequences * sequence_s / 60)))
+    return replace(base.evaluation, every_seconds=10.0 if is_small else 60.0 * minutes, sequences=sequences)
+
+
+def _token_budget(
+    parameters: int, corpus_tokens: int, step_tokens: int, wishes: RecipeOptions, *, continues: bool
+) -> int:
+    """Return the tokens of all learners together. With own data, each is assumed to have as much as the sample."""
+    corpus_tokens *= wishes.learners if wishes.own_data else 1
+    if wishes.epochs is not None:
+        return round(wishes.epochs * corpus_tokens)
+    alone = TOKENS_PER_PARAMETER * parameters
+    fleet = wishes.learners * min(alone, STEPS_ENOUGH * step_tokens)
+    return min(corpus_tokens * (1 if continues else 4), max(alone, fleet))
+
+
+def fit_uplink(recipe: Recipe, mbit: float, step_seconds: float) -> Recipe:
+    """Reduce traffic until it fits an uplink: by the sparse codec first, then by a longer interval.
+
+    The interval is bounded, so the result may still need more. Learners then lower their own density.
+    """
+    budget = UPLINK_SHARE * mbit
+    if recipe.mbit(recipe.manifest.codec_up, step_seconds) <= budget:
+        return recipe
+    recipe = recipe.with_sparse_codecs()
+    manifest = recipe.manifest
+    needed = math.ceil(manifest.sync.interval_steps * recipe.mbit(manifest.codec_up, step_seconds) / budget)
+    return recipe.with_interval(recipe.longest_interval(min(needed, INTERVAL_MAX)))
+
+
+def to_toml(recipe: Recipe) -> str:
+    """Return the manifest's text, with comments."""
+    heading = f"Starting values for {recipe.parameters:,} parameters, trained on {'GPUs' if recipe.on_gpu else 'CPUs'}."
+    return manifest_text(recipe.adaptive_manifest(), heading, recipe.corpus_tokens)
+
+
+def _absolute(path: str) -> str:
+    if path.startswith("file://"):
+        path = unquote(path.removeprefix("file://"))
+    return os.path.abspath(os.path.expanduser(path))
+
+
+def _rounded(value: float, digits: int) -> float:
+    return float(f"{value:.{digits}g}")

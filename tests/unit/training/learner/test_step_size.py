@@ -1,0 +1,38 @@
+"""A learner follows the planned batch size down to where its device would lose a fifth of its throughput."""
+
+import pytest
+
+from geo_diloco.training.learner.step_size import StepSizer
+
+
+def sizes_taken(step_seconds, planned, steps=60):
+    now, floors, sizes = [0.0], [], []
+    sizer = StepSizer(8, lambda: now[0], lambda *pair: floors.append(pair))
+    for step in range(steps):
+        sizes.append(sizer.next_size(planned))
+        now[0] += step_seconds(sizes[-1]) + 50 * (step == 0)  # the first step loads kernels
+        sizer.step_done()
+    return sizes, floors
+
+
+@pytest.mark.parametrize(
+    ("step_seconds", "size"),
+    [(lambda n: 0.1 + n, 1), (lambda n: 0.5 + n, 2), (lambda n: max(4, n), 4), (lambda n: 1, 7)],
+)
+def test_the_step_is_the_smallest_efficient_one(step_seconds, size):
+    sizes, floors = sizes_taken(step_seconds, planned=1)
+    assert set(sizes[25:]) == {size}
+    assert floors == ([] if size == 1 else [(1, size)])
+
+
+@pytest.mark.parametrize("planned", [None, 8])
+def test_full_steps_are_never_timed(planned):
+    sizer = StepSizer(8, lambda: pytest.fail("an accelerator would be synchronised"), print)
+    assert sizer.next_size(planned) == 8
+    sizer.step_done()
+
+
+def test_a_load_that_comes_and_goes_does_not_change_the_step():
+    slowdowns = iter([1, 1, 1.6, 1, 1.6, 1.6, 1, 1.6, 1, 1, *[1] * 50])
+    sizes, _ = sizes_taken(lambda n: next(slowdowns) * (0.5 + n), planned=1)
+    assert set(sizes[10:]) == {2}
