@@ -1,7 +1,7 @@
 """`bench quality`: compare a demo's loss with synchronous DiLoCo and with lone learners, at equal tokens.
 
-The demo runs first, in real processes. The baselines (`training/experiments/baselines.py`) then take as many inner steps as each
-learner's tape shows. All use the same held-out sequences.
+The demo runs first, in real processes. The baselines (`training/experiments/baselines.py`) then take as many inner
+steps as each learner's tape shows. All use the same held-out sequences.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Run each arm and seed on the same data order and token budget.
 
-The baselines compute their updates directly (`training/experiments/baselines.py`), without messages. Their virtual time is the cost
-of waiting for the slowest learner, the slowest link and absent learners (`timetable.py`).
+The baselines compute their updates directly (`training/experiments/baselines.py`), without messages. Their virtual time
+is the cost of waiting for the slowest learner, the slowest link and absent learners (`timetable.py`).
 """
 
 from __future__ import annotations
