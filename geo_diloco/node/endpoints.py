@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from geo_diloco.common.observability import Counters
 from geo_diloco.common.proxies import ConnectError
@@ -14,26 +14,36 @@ from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq
 from geo_diloco.node.addresses.settings import http_address, listen_host, relay_of
 from geo_diloco.node.backup.scheduler import BackupScheduler
+from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.finished import last_status
 from geo_diloco.node.handlers.evaluation import ANSWERS_KEPT, EvaluationResults
+from geo_diloco.node.handlers.follower import FollowerHandler
+from geo_diloco.node.handlers.links import Links
 from geo_diloco.node.handlers.policy import access_status
+from geo_diloco.node.handlers.reconnect import Reconnector
 from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
-from geo_diloco.node.roles.base import Node, directory_status
+from geo_diloco.node.services.activity import ActivityMeter
+from geo_diloco.node.services.compaction import Compactor
 from geo_diloco.node.services.history import TrainingHistory, learning_rate
-from geo_diloco.node.services.proof import ProofCache
+from geo_diloco.node.services.locator import PeerLocator, directory_status
+from geo_diloco.node.services.snapshots import SnapshotKeeper
+from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.protocol.chain.ledger import SERIES_MAX
 from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
 from geo_diloco.protocol.messages import BlobRef, Envelope, Record, Reform
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.protocol.reasons import all_of
+from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
 from geo_diloco.runtime.discovery.contacts import Contacts
-from geo_diloco.runtime.driver import LagProbe
+from geo_diloco.runtime.driver import Driver, LagProbe
 from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
-from geo_diloco.runtime.wire.releases import newest_feature
+from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.wire.releases import RunFeature, newest_feature
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import build_status, epoch_of
 from geo_diloco.version import __version__
@@ -41,11 +51,31 @@ from geo_diloco.version import __version__
 UPLOADS_WAIT_S = 30.0
 
 
+class ServedNode(Protocol):
+    """What the routes need of a `ListeningNode`."""
+
+    ctx: NodeContext
+    core: PeerMachine
+    driver: Driver
+    directory: PeerDirectory
+    links: Links
+    reconnector: Reconnector
+    follower: FollowerHandler
+    syncer: SyncerHandler
+    rollback: RollbackHandler
+    locator: PeerLocator
+    compactor: Compactor
+    keeper: SnapshotKeeper
+    meter: ActivityMeter
+    backups: BackupScheduler | None
+
+
 class AdminHandler:
     """Carries out the owner's handover, amend and reform orders, which the HTTP server has authenticated."""
 
-    def __init__(self, node: Node) -> None:
-        self._node, self._ctx = node, node.ctx
+    def __init__(self, node: ServedNode) -> None:
+        self._node = node
+        self._ctx = node.ctx
 
     def handle(self, order: Order) -> str:
         """Return the outcome as text for the owner. Raises RefusedError or TransferError."""
@@ -92,9 +122,11 @@ class Endpoints:
     chain requests return nothing and control connections are closed.
     """
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._ctx = ctx = node.ctx
+    def __init__(self, ctx: NodeContext, transfers: TransferContext, book: ContactBook) -> None:
+        self._ctx = ctx
+        self._transfers = transfers
+        self._book = book
+        self._begun: ServedNode | None = None
         self.run = ctx.run
         self.manifest = ctx.manifest.canonical_bytes()
         self.layout = ctx.layout.to_json().encode()
@@ -102,30 +134,41 @@ class Endpoints:
         """The address that other peers dial. Empty until `listen` returns."""
         self.counters = Counters()
         self.lag = LagProbe()
-        self.backups: BackupScheduler | None = None
-        self.rollback: RollbackHandler | None = None
         self.disk_bytes = 0
         self.late_heldout: list[tuple[Seq, float]] = []
         """Losses measured after the chain ended."""
         self.evaluation = EvaluationResults()
         earlier = last_status(ctx.run_dir)
-        self.history, self.evaluation.answers = TrainingHistory(earlier.training), earlier.answers[-ANSWERS_KEPT:]
+        self.history = TrainingHistory(earlier.training)
+        self.evaluation.answers = earlier.answers[-ANSWERS_KEPT:]
         self._epoch_tokens = read_summary(ctx.run_dir.assets).epoch_tokens
         self._heldout_at: dict[int, float] = {}
         self._server = HttpServer(
             self,
             ctx.identity,
             ctx.store,
-            bandwidth=node.transfers.bandwidth,
+            bandwidth=transfers.bandwidth,
             assets=ctx.assets.blobs,
             access=ctx.access,
             kept_free=8 * sum(ctx.layout.num_elements),  # a snapshot: weights and momentum in float32
         )
-        self.has_begun = False
-        self._server.versions.feature = lambda: newest_feature(
-            ctx.manifest,
-            *((node.core.rules, node.core.ledger.amended) if self.has_begun else (ctx.manifest.rules(), ())),
-        )
+        self._server.versions.feature = self._newest_feature
+
+    @property
+    def has_begun(self) -> bool:
+        return self._begun is not None
+
+    @property
+    def _node(self) -> ServedNode:
+        assert self._begun is not None
+        return self._begun
+
+    def _newest_feature(self) -> RunFeature | None:
+        manifest = self._ctx.manifest
+        if not self.has_begun:
+            return newest_feature(manifest, manifest.rules(), ())
+        core = self._node.core
+        return newest_feature(manifest, core.rules, core.ledger.amended)
 
     async def listen(self, port: int) -> int:
         """Start the HTTP server and return its port. If `port` is taken and the user did not choose it, use any."""
@@ -154,9 +197,9 @@ class Endpoints:
         else:
             self._ctx.log.note("relay", f"{endpoint}: {failure}; trying again", level="warning")
 
-    def begin(self, syncer: SyncerHandler, proof: ProofCache) -> None:
-        self._syncer, self._proof = syncer, proof
-        self.has_begun = True
+    def begin(self, node: ServedNode) -> None:
+        """Answer requests from `node`, whose state machine has loaded the chain."""
+        self._begun = node
 
     async def stop(self) -> None:
         await self._server.stop()
@@ -164,7 +207,7 @@ class Endpoints:
     def sealed(self, entry: object) -> None:
         """Record the time of a held-out loss when this peer seals its entry."""
         if isinstance(entry, Record):
-            if len(self._heldout_at) > 2 * SERIES_MAX:
+            if self.has_begun and len(self._heldout_at) > 2 * SERIES_MAX:
                 kept = dict(self._node.core.ledger.heldout)
                 self._heldout_at = {seq: at for seq, at in self._heldout_at.items() if seq in kept}
             self._heldout_at[entry.measured_seq] = self.counters.uptime_s
@@ -191,7 +234,7 @@ class Endpoints:
         return await self._node.compactor.base_for(next_seq, state_seq) if self.has_begun else None
 
     def proof(self, first: int, limit: int) -> list[Signed]:
-        return self._proof.entries(first, limit) if self.has_begun else []
+        return self._node.compactor.proof.entries(first, limit) if self.has_begun else []
 
     async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None:
         return await self._node.keeper.newest() if self.has_begun else None
@@ -199,7 +242,7 @@ class Endpoints:
     # ---- this peer
 
     def status(self) -> dict[str, Any]:
-        ctx, served, asked = self._ctx, self._server.counters, self._node.transfers.counters
+        ctx, served, asked = self._ctx, self._server.counters, self._transfers.counters
         self.counters.bytes_in = served.blob_in + served.control_in + asked.blob_in + asked.control_in
         self.counters.bytes_out = served.blob_out + served.control_out + asked.blob_out + asked.control_out
         if not self.has_begun:
@@ -238,15 +281,15 @@ class Endpoints:
             lease_ms=None if lease_until is None else lease_until - now,
             mirror=self.why_no_mirror() or None,
             access=access_status(ctx, node.links),
-            backup=self.backups.status() if self.backups else None,
+            backup=node.backups.status() if node.backups else None,
             relay=self._server.relay_status(),
             loop=self.lag.status(),
             version=__version__,
             refused=self._server.versions.refused(),
             older_peers=self._server.versions.older_peers({each.peer for each in node.links.rights()}),
-            **(self.rollback.status() if self.rollback else {}),
+            **node.rollback.status(),
             **directory_status(node.directory, ctx.invite),
-            **node.transfers.bandwidth.status(),
+            **self._transfers.bandwidth.status(),
         ).to_json()
 
     def _why_full(self, idle_s: float) -> str:
@@ -256,9 +299,9 @@ class Endpoints:
 
     def contacts(self) -> Contacts:
         if not self.has_begun:
-            return Contacts((self.address,) if self.address else ()).before(self._node.book.known)
+            return Contacts((self.address,) if self.address else ()).before(self._book.known)
         locator = self._node.locator
-        return locator.own_contacts().before(Contacts(locator.named())).before(self._node.book.known)
+        return locator.own_contacts().before(Contacts(locator.named())).before(self._book.known)
 
     @property
     def owner(self) -> PeerId:
@@ -267,8 +310,8 @@ class Endpoints:
     def order(self, order: Order) -> str:
         if not self.has_begun:
             raise TransferError("this peer is still starting")
-        if order.wish == "rollback" and self.rollback is not None:
-            return self.rollback.order(order.signed)
+        if order.wish == "rollback":
+            return self._node.rollback.order(order.signed)
         return AdminHandler(self._node).handle(order)
 
     # ---- blobs
@@ -282,22 +325,20 @@ class Endpoints:
             return None
         if (update := self._node.follower.accepts(digest)) is not None:
             return update if uploader is None or self._node.links.was_asked(uploader) else None
-        return self._syncer.accepts(digest, uploader)
+        return self._node.syncer.accepts(digest, uploader)
 
     def must_sync(self, digest: Digest) -> bool:
         return not self.has_begun or self._node.follower.accepts(digest) is not None
 
     def blob_arrived(self, ref: BlobRef) -> None:
         if self.has_begun:
-            self._syncer.blob_arrived(ref)
+            self._node.syncer.blob_arrived(ref)
             self._node.follower.blob_arrived(ref)
 
     def why_no_mirror(self) -> str:
         if self.has_begun and self._node.core.serves:
             return ""  # the syncer always serves updates
-        return (
-            self._node.transfers.bandwidth.quota.why_used_up() if self._ctx.config.mirror else "mirroring is turned off"
-        )
+        return self._transfers.bandwidth.quota.why_used_up() if self._ctx.config.mirror else "mirroring is turned off"
 
     # ---- connections
 

@@ -17,13 +17,12 @@ from geo_diloco.node.addresses.settings import with_stored_settings
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.backup.repository import BackupRepository
-from geo_diloco.node.backup.scheduler import BackupScheduler
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.control.deadline import LeaveDeadline
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.folder.registry import register_folder
 from geo_diloco.node.folder.rundir import disk_failures
-from geo_diloco.node.roles.listening import ListeningNode
+from geo_diloco.node.roles.listening import ListeningLauncher, ListeningNode
 from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.discovery.availability import require_dht
@@ -40,13 +39,13 @@ SLOW_DISK_BYTES_PER_S = 5e6
 class ListeningPeer:
     """Controls a `ListeningNode` from the caller's thread. A context manager."""
 
-    _node: ListeningNode
     metrics_url: str | None = None
     """Where this process serves Prometheus metrics, if the `metrics` setting is given."""
 
     def __init__(self, thread: NodeThread) -> None:
         self._thread = thread
         self._is_closed = False
+        self._launcher: ListeningLauncher | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -55,6 +54,11 @@ class ListeningPeer:
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+    @property
+    def _node(self) -> ListeningNode:
+        assert self._launcher is not None and self._launcher.node is not None
+        return self._launcher.node
 
     @property
     def failure(self) -> BaseException | None:
@@ -121,19 +125,16 @@ class ListeningPeer:
             return
         self._is_closed = True
         try:
-            node = getattr(self, "_node", None)
-            if node is not None:
-                node.is_notice_short = LeaveDeadline.is_half_over
-                check = _stall_check(
-                    node.ctx, node.backups, lambda: node.is_waiting_for_merge or node.is_giving_up_seat
-                )
-                self._thread.wait(node.leave(), check=check)
+            launcher = self._launcher
+            if launcher is not None:
+                check = _stall_check(launcher.ctx, lambda: launcher.is_waiting_to_leave)
+                self._thread.wait(launcher.leave(is_notice_short=LeaveDeadline.is_half_over), check=check)
         finally:
             self._thread.stop()
             self._release_folder()
 
     def _serve_metrics(self, config: PeerConfig, run: str, log: EventLog) -> None:
-        self.metrics_url = serve_metrics(self._thread, config.metrics, run, lambda: getattr(self, "_node", None), log)
+        self.metrics_url = serve_metrics(self._thread, config.metrics, run, lambda: self._launcher, log)
 
     def _release_folder(self) -> None:
         """Close the log and unlock the run directory."""
@@ -192,8 +193,8 @@ class Founder(ListeningPeer):
                 self._serve_metrics(self._ctx.config, self._ctx.run, self._ctx.log)
                 if supervisor is not None:
                     supervisor.start(self._ctx.run, self._ctx.run_dir, self._ctx.config, self._ctx.log)
-                self._node = self._thread.call(lambda: ListeningNode(self._ctx))
-                self.info = self._thread.wait(self._node.start(), check=check)
+                self._launcher = self._thread.call(lambda: ListeningLauncher(self._ctx))
+                self.info = self._thread.wait(self._launcher.start(), check=check)
         except BaseException:
             self.close()
             raise
@@ -209,7 +210,7 @@ class Founder(ListeningPeer):
         return self.info.run_dir
 
     def _release_folder(self) -> None:
-        self._ctx.chain.close()  # needed only if the start failed before the node was built
+        self._ctx.chain.close()  # needed only if the start failed before the launcher was built
         self._ctx.log.close()
         discard_if_never_founded(self._ctx)
         self._ctx.run_dir.release()
@@ -223,17 +224,14 @@ def _check_relay(config: PeerConfig, check: Callable[[], None], *, must_answer: 
         thread.stop()
 
 
-def _stall_check(
-    ctx: NodeContext, backups: BackupScheduler | None = None, is_waiting: Callable[[], bool] = lambda: False
-) -> Callable[[], None]:
+def _stall_check(ctx: NodeContext, is_waiting: Callable[[], bool] = lambda: False) -> Callable[[], None]:
     """Return a function that raises SlowError once the last snapshot has stopped making progress."""
     limit_s = LEAVE_S + 4 * max(ctx.layout.num_elements) / SLOW_DISK_BYTES_PER_S
     seen, since = ctx.snapshots.num_stored, time.monotonic()
 
     def check() -> None:
         nonlocal seen, since
-        is_backing_up = backups is not None and backups.is_closing  # which has its own limit
-        if ctx.snapshots.num_stored != seen or is_backing_up or is_waiting():
+        if ctx.snapshots.num_stored != seen or is_waiting():
             seen, since = ctx.snapshots.num_stored, time.monotonic()
         elif time.monotonic() - since > limit_s:
             raise SlowError(

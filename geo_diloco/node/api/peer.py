@@ -41,7 +41,7 @@ from geo_diloco.node.resources.estimates import (
 )
 from geo_diloco.node.resources.fitting import TrainingPlan, fit_learner, quantized_plan
 from geo_diloco.node.resources.preflight import checked_layout, learner_layout
-from geo_diloco.node.roles.outbound import InitialState, OutboundNode
+from geo_diloco.node.roles.outbound import InitialState, OutboundLauncher, OutboundNode
 from geo_diloco.node.startup.consent import record_learner
 from geo_diloco.node.startup.join import enter
 from geo_diloco.node.startup.relay import check_relay
@@ -129,7 +129,7 @@ class Peer:
         self._batches: LeasedBatches | None = None
         self._rows: RowSource | None = None
         self._is_checked = self._is_fitted = False
-        self._node: OutboundNode | None = None
+        self._launcher: OutboundLauncher | None = None
         self._open()
         self.dtype = pick_dtype(config.dtype, self.device, self.manifest.model)
 
@@ -150,13 +150,15 @@ class Peer:
             self._check_device()
             self._thread.wait(check_relay(config), check=self._signals.check)
             own = self._own_config()
-            self.metrics_url = serve_metrics(self._thread, config.metrics, invite.run, lambda: self._node, self._log)
+            self.metrics_url = serve_metrics(
+                self._thread, config.metrics, invite.run, lambda: self._launcher, self._log
+            )
             self._supervisor.start(invite.run, self._run_dir, own, self._log, cuda=self.device.type == "cuda")
             with self._signals.raising():
                 load_library()
             with disk_failures(self._run_dir.root):
                 join = self._thread.wait(enter(invite, self._run_dir, own, self._log, serves=False), check=self._check)
-                self._node = self._thread.call(lambda: OutboundNode(join, own, self.control))
+                self._launcher = self._thread.call(lambda: OutboundLauncher(join, own, self.control))
                 record_learner(self._run_dir)
                 self._supervisor.unit = "samples" if join.manifest.script else "tokens"
                 self._downloader = join.downloader()
@@ -196,10 +198,19 @@ class Peer:
     # ---- properties
 
     @property
-    def _joined(self) -> OutboundNode:
-        if self._node is None or self._is_closed:
+    def _node(self) -> OutboundNode | None:
+        return None if self._launcher is None else self._launcher.node
+
+    @property
+    def _started(self) -> OutboundNode:
+        assert self._joined.node is not None
+        return self._joined.node
+
+    @property
+    def _joined(self) -> OutboundLauncher:
+        if self._launcher is None or self._is_closed:
             raise UserError("this peer has left the run; call geo_diloco.join() again to get a new peer")
-        return self._node
+        return self._launcher
 
     @property
     def manifest(self) -> RunManifest:
@@ -220,14 +231,14 @@ class Peer:
     def layout(self) -> Layout:
         """The division of the model's tensors into fragments."""
         if self._layout is None:
-            known = None if self._node is None else self._node.join.layout
+            known = None if self._launcher is None else self._launcher.join.layout
             self._layout = known or checked_layout(self.manifest, self._own_config())
         return self._layout
 
     @property
     def finished(self) -> bool:
         """Whether the run has finished."""
-        return self._joined.finished.is_set()
+        return self._joined.is_finished
 
     @property
     def loss_scale(self) -> float:
@@ -376,7 +387,6 @@ class Peer:
         sets_learning_rate: bool,
         state: TrainingState | None = None,
     ) -> Learner:
-        node = self._joined
         device = next(model.parameters()).device
         self._check_device(device)
         self._check_resources(layout)
@@ -387,7 +397,7 @@ class Peer:
             with disk_failures(self._run_dir.root):
                 folder = self._run_dir.root / "standby"
                 self._sidecar = Sidecar(self._invite, folder, self._config, self._log)
-        handler = node.learner
+        handler = self._started.learner
         assert handler is not None
         if self.finished or handler.allotment is None:
             handler.mailbox.set_resume(*_counts(initial))
@@ -578,7 +588,7 @@ class Peer:
         if self._rows is None or self._batches is None:
             spec = self.manifest.data
             self._rows = RowSource(num_rows, spec)
-            self._batches = self._thread.wait(LeasedBatches.open(self._joined.driver, self._rows, spec, self._log))
+            self._batches = self._thread.wait(LeasedBatches.open(self._started.driver, self._rows, spec, self._log))
         if num_rows != self._rows.num_rows:
             raise UserError(
                 f"the run divides one data set, of {self._rows.num_rows:,} rows, but this one has {num_rows:,}; "
@@ -710,11 +720,10 @@ class Peer:
         self.control.leave(reason)
 
     def _begin(self, layout: Layout, device: str) -> InitialState:
-        node = self._joined
         self._check_arithmetic(layout)
         with disk_failures(self._run_dir.root):
-            initial = self._thread.wait(node.start(layout, trains=True, device=device), check=self._check)
-        handler = node.learner
+            initial = self._thread.wait(self._joined.start(layout, trains=True, device=device), check=self._check)
+        handler = self._started.learner
         assert handler is not None
         self._thread.wait(handler.started.wait(), check=self._check)
         self._check()
@@ -764,13 +773,13 @@ class Peer:
         self._is_checked = True
 
     def _next_batch(self, sizer: StepSizer | None = None) -> Tensor | None:
-        handler, spec = self._joined.learner, self.manifest.data
+        handler, spec = self._started.learner, self.manifest.data
         if handler is None or (allotment := handler.allotment) is None:
             return None
         size = None if sizer is None else sizer.next_size(handler.mailbox.schedule.batch_size)
         if spec.leased_shares:
             if self._batches is None:
-                opening = LeasedBatches.open(self._joined.driver, self._open_source(), spec, self._log)
+                opening = LeasedBatches.open(self._started.driver, self._open_source(), spec, self._log)
                 self._batches = self._thread.wait(opening)
             return self._batches.next_batch(self._check, size)
         if self._stream is None or allotment is not self._stream_allotment:
@@ -814,7 +823,7 @@ class Peer:
         check_resources(self.manifest, self.layout, "follower", self._config, self._run_dir.root)
         with disk_failures(self._run_dir.root):
             self._thread.wait(self._joined.start(self.layout, trains=False), check=self._check)
-        self._thread.wait(self._joined.finished.wait(), check=self._check)
+        self._thread.wait(self._started.finished.wait(), check=self._check)
 
     # ---- shutdown
 
@@ -852,11 +861,11 @@ class Peer:
             sidecar.request_leave()
         try:
             self._close_data()
-            if node is not None:
-                last_save = self._save_last(node) if save else None
+            if self._launcher is not None:
+                last_save = self._save_last(node) if save and node is not None else None
                 limit_s = LEAVE_S if last_save is None else None  # a checkpoint may take as long as it makes progress
-                self._thread.wait(node.leave(last_save=last_save), timeout_s=limit_s, doing="shut down")
-                if node.learner is not None:
+                self._thread.wait(self._launcher.leave(last_save=last_save), timeout_s=limit_s, doing="shut down")
+                if node is not None and node.learner is not None:
                     node.learner.mailbox.finish("this peer has left")  # in case the script calls `step` again
         finally:
             if sidecar is not None:

@@ -180,7 +180,7 @@ class DistributedPeer(Peer):
             for part in (self._relay, self._averager, self._files):
                 if part is not None:
                     part.close()
-            if self._node is not None:
+            if self._launcher is not None:
                 self._close_node(save=False)
             self._signals.restore()
 

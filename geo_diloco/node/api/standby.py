@@ -24,7 +24,7 @@ from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.resources.disk import keeps_history
 from geo_diloco.node.resources.estimates import check_resources, estimate
 from geo_diloco.node.resources.preflight import checked_layout
-from geo_diloco.node.roles.listening import ListeningNode
+from geo_diloco.node.roles.listening import ListeningLauncher
 from geo_diloco.node.startup.assets import check_download
 from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.node.startup.found import FounderInfo, restore_state
@@ -65,8 +65,8 @@ class Standby(ListeningPeer):
                 self._serve_metrics(config, invite.run, self._log)
                 if supervisor is not None:
                     supervisor.start(invite.run, self._held, config, self._log)
-                self._node = self._thread.wait(_join(invite, self._held, config, self._log), check=check)
-                self.info: FounderInfo = self._thread.wait(self._node.start(), check=check)
+                self._launcher = self._thread.wait(_join(invite, self._held, config, self._log), check=check)
+                self.info: FounderInfo = self._thread.wait(self._launcher.start(), check=check)
             ready = f"listening at {self.info.http}, which the syncer will check; its files: {self._held.root}"
             self._log.note("standby", ready)
         except BaseException:
@@ -82,7 +82,7 @@ class Standby(ListeningPeer):
         self._held.release()
 
 
-async def _join(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog) -> ListeningNode:
+async def _join(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog) -> ListeningLauncher:
     """Find the run, then restore or download its state. Raises LayoutError or RunDirError."""
     await check_relay(config)
     join = await enter(invite, run_dir, config, log)
@@ -98,7 +98,7 @@ async def _join(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventL
             place = await catch_up(join, ctx)
         on_failure.pop_all()
     await join.transfers.close()
-    return ListeningNode(ctx, directory=join.directory, first=place)
+    return ListeningLauncher(ctx, directory=join.directory, first=place)
 
 
 async def _copy_corpus(join: JoinContext, assets: AssetStore, config: PeerConfig, state_bytes: int) -> None:

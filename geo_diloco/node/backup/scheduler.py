@@ -20,12 +20,14 @@ from geo_diloco.manifest import Seq
 from geo_diloco.node.backup.location import BackupUnavailable
 from geo_diloco.node.backup.record import BackupRecord, seal_document
 from geo_diloco.node.backup.repository import BackupRepository, DocumentKind
+from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.credentials import INVITES_FILE
-from geo_diloco.node.roles.base import Node
-from geo_diloco.node.services.compaction import export_base
-from geo_diloco.node.services.snapshots import PinnedSnapshot
+from geo_diloco.node.services.compaction import Compactor, export_base
+from geo_diloco.node.services.locator import PeerLocator
+from geo_diloco.node.services.snapshots import PinnedSnapshot, SnapshotKeeper
 from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.protocol.messages import is_partly_restored
+from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.storage.assets import ref_of
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -40,11 +42,36 @@ CHECKED_FILE = "backup-location"
 """The file that records the last backup URL that worked. An outage of that URL does not prevent a restart."""
 
 
-class BackupScheduler:
-    """Schedules backups on the event loop and uploads them on other threads. Only `check` raises on failure."""
+async def check_backup_location(ctx: NodeContext) -> None:
+    """Raise BackupError if the location is unusable."""
+    url = ctx.config.backup
+    checked = ctx.run_dir.root / CHECKED_FILE
+    repository = BackupRepository(url)
+    try:
+        await asyncio.wrap_future(_in_thread(partial(repository.check, ctx.run)))
+    except BackupUnavailable as exc:
+        if not checked.exists() or checked.read_bytes() != url.encode():
+            raise
+        ctx.log.note("backup", f"starting anyway: {exc}", level="warning", cause=exc)
+    else:
+        atomic_write(checked, url.encode())
+        ctx.log.note("backup", f"while this peer is the syncer, it backs up the run to {url}")
+    if ctx.identity.peer_id == ctx.manifest.founder:
+        ctx.log.note("backup", f"keep a copy of {ctx.run_dir.key} elsewhere: restoring needs it")
 
-    def __init__(self, node: Node) -> None:
-        self._node, self._ctx, self._url = node, node.ctx, node.ctx.config.backup
+
+class BackupScheduler:
+    """Schedules backups on the event loop and uploads them on other threads. A failed backup raises nothing."""
+
+    def __init__(
+        self, ctx: NodeContext, core: PeerMachine, keeper: SnapshotKeeper, compactor: Compactor, locator: PeerLocator
+    ) -> None:
+        self._ctx = ctx
+        self._core = core
+        self._keeper = keeper
+        self._compactor = compactor
+        self._locator = locator
+        self._url = ctx.config.backup
         self._repository = BackupRepository(self._url)
         self._documents: dict[DocumentKind, bytes] = {}
         self._saved = ""
@@ -71,26 +98,12 @@ class BackupScheduler:
         )
 
     def _is_pending(self) -> bool:
-        core = self._node.core
+        core = self._core
         return core.serves and core.ledger.head_digest != self._saved and not is_partly_restored(core.ledger.heads)
 
-    async def check(self) -> None:
-        """Raise BackupError if the location is unusable."""
-        ctx, checked = self._ctx, self._ctx.run_dir.root / CHECKED_FILE
-        try:
-            await asyncio.wrap_future(_in_thread(partial(self._repository.check, ctx.run)))
-        except BackupUnavailable as exc:
-            if not checked.exists() or checked.read_bytes() != self._url.encode():
-                raise
-            ctx.log.note("backup", f"starting anyway: {exc}", level="warning", cause=exc)
-        else:
-            atomic_write(checked, self._url.encode())
-            ctx.log.note("backup", f"while this peer is the syncer, it backs up the run to {self._url}")
-        if ctx.identity.peer_id == ctx.manifest.founder:
-            ctx.log.note("backup", f"keep a copy of {ctx.run_dir.key} elsewhere: restoring needs it")
-
     async def run(self) -> None:
-        core, every_s = self._node.core, self._ctx.config.backup_every
+        core = self._core
+        every_s = self._ctx.config.backup_every
         due_at, saved_phase = -math.inf, None
         while True:
             await asyncio.sleep(POLL_S)
@@ -103,7 +116,7 @@ class BackupScheduler:
             if began < due_at and phase == saved_phase:
                 continue
             try:
-                if pinned := await self._node.keeper.pin(self._ctx.store):
+                if pinned := await self._keeper.pin(self._ctx.store):
                     await asyncio.wrap_future(self._start(pinned))
                     now, saved_phase = time.monotonic(), phase
                     self._pending_since, self._failures = began, 0  # entries added during the upload are not saved
@@ -132,12 +145,12 @@ class BackupScheduler:
         self.is_closing = True
         try:
             await self._finish(_in_thread(partial(self._write_documents, self._changed_documents())))
-            head = self._node.core.ledger.head_digest
+            head = self._core.ledger.head_digest
             if has_served and self._upload is not None and self._wanted == head:
                 with suppress(GeoDilocoError):
                     await self._finish(self._upload)
             if has_served and self._saved != head:
-                await self._finish(self._start(self._node.keeper.pin_last(self._ctx.store)))
+                await self._finish(self._start(self._keeper.pin_last(self._ctx.store)))
         except (GeoDilocoError, OSError) as exc:
             self._ctx.log.note(
                 "backup", f"the last backup failed, so keep this peer's folder: {exc}", level="warning", cause=exc
@@ -154,15 +167,15 @@ class BackupScheduler:
         work.result()
 
     def _changed_documents(self) -> dict[DocumentKind, tuple[int, bytes]]:
-        ctx, node = self._ctx, self._node
+        ctx = self._ctx
         current: dict[DocumentKind, tuple[int, bytes]] = {}
         if ctx.policy.signed:
             current["policy"] = ctx.policy.current.serial, ctx.policy.signed.encode()
         with suppress(FileNotFoundError):
             invites = (ctx.run_dir.root / INVITES_FILE).read_bytes()
             current["invites"] = len(invites), invites  # the list only grows
-        if node.core.serves:
-            addresses = Contacts(node.locator.named()).addresses
+        if self._core.serves:
+            addresses = Contacts(self._locator.named()).addresses
             current["contacts"] = time.time_ns(), Contacts(tuple(sorted(addresses))).to_json()
         return {kind: each for kind, each in current.items() if each[1] != self._documents.get(kind)}
 
@@ -174,21 +187,21 @@ class BackupScheduler:
 
     def _start(self, pinned: PinnedSnapshot) -> Future[None]:
         """Read the chain on the event loop, then hand the snapshot to a thread, which closes it."""
-        seq, end = pinned.ledger.seq, self._node.core.ledger.before_finish
+        seq, end = pinned.ledger.seq, self._core.ledger.before_finish
         try:
             if is_partly_restored(pinned.ledger.heads):
                 raise BackupError("a rollback has reached only some of the model's fragments")
-            proof = self._node.compactor.proof.up_to(seq)
+            proof = self._compactor.proof.up_to(seq)
             entries = tuple(map(self._entry, (seq, seq + 1) if end is not None and end.seq == seq else (seq,)))
         except BaseException:
             pinned.close()
             raise
-        self._wanted = self._node.core.ledger.head_digest if len(entries) > 1 else pinned.ledger.head_digest
+        self._wanted = self._core.ledger.head_digest if len(entries) > 1 else pinned.ledger.head_digest
         self._upload = _in_thread(partial(self._write, pinned, proof, entries, self._wanted))
         return self._upload
 
     def _entry(self, seq: int) -> Signed:
-        digest = self._node.core.election.digest_at(Seq(seq))
+        digest = self._core.election.digest_at(Seq(seq))
         if digest is None or (signed := self._ctx.chain.signed(digest)) is None:
             raise BlobError(f"entry {seq} can't be read")
         return signed

@@ -13,7 +13,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
-from urllib.parse import urlsplit
 
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import RefusedError, RunDirError
@@ -63,8 +62,6 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, Commit, Hello, Message, RoundOpen, Welcome
 from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
-from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
-from geo_diloco.runtime.discovery.records import tcp_of_maddr
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import ControlLink, connect_control
 from geo_diloco.runtime.net.signing import sign_requests
@@ -73,8 +70,6 @@ from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
-from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.runtime.wire.urls import url_from_address
 from geo_diloco.tape import Boot, TapeWriter
 from geo_diloco.tape.writer import TAPE_BYTES_KEPT
 
@@ -91,62 +86,42 @@ STRANDED_S = 60.0
 
 
 class Node(ABC):
-    """Connects a state machine to its handlers, connections and background tasks, and shuts them down in order."""
+    """Connects a state machine to its handlers, connections and background tasks, and shuts them down in order.
 
-    def __init__(self, transfers: TransferContext, book: ContactBook, directory: PeerDirectory | None) -> None:
-        self.transfers, self.book = transfers, book
-        self._directory = directory
-        self._ctx: NodeContext | None = None
+    Each subclass has a launcher, which does the slow work that must precede the state machine. A node takes over the
+    launcher's resources, and `leave` closes them.
+    """
+
+    def __init__(
+        self,
+        ctx: NodeContext,
+        hello: HelloInfo,
+        transfers: TransferContext,
+        book: ContactBook,
+        directory: PeerDirectory,
+        relay_problem: Callable[[], str] = lambda: "",
+    ) -> None:
+        """Create the state machine and the shared handlers. This begins a new section of the tape."""
+        self.ctx = ctx
+        self.transfers = transfers
+        self.directory = directory
         self._tasks: list[asyncio.Task[None]] = []
         self._ready_to_leave = asyncio.Event()
-        self._is_built = self._is_merge_abandoned = False
+        self._is_merge_abandoned = False
         self._followed: PeerId | None = None
         """The syncer that admitted this peer last."""
-        self.is_notice_short: Callable[[], bool] = lambda: False
-        """Returns whether the process will be killed so soon that it must not wait for a merge."""
         self.is_giving_up_seat = False
         self.is_waiting_for_merge = False
         self.finished = asyncio.Event()
         self.failure: BaseException | None = None
-
-    @property
-    def ctx(self) -> NodeContext:
-        assert self._ctx is not None
-        return self._ctx
-
-    @property
-    def directory(self) -> PeerDirectory:
-        assert self._directory is not None
-        return self._directory
-
-    @abstractmethod
-    def status(self) -> dict[str, Any]:
-        """Return this peer's view of the run."""
-
-    # ---- start
-
-    def _build(self, hello: HelloInfo) -> None:
-        """Create the state machine and its handlers. This begins a new section of the tape."""
-        ctx, peer = self.ctx, self.ctx.identity.peer_id
-        boot = Boot(
-            peer=peer,
-            boot=BootId(secrets.token_hex(8)),
-            role="learner" if ctx.trains else "follower",
-            run=ctx.run,
-            layout_digest=ctx.layout.digest,
-            hello=hello,
-            seat=_local_peer(ctx),
-            rules=ctx.manifest.rules(),
-        )
+        peer = ctx.identity.peer_id
+        boot = _boot(ctx, hello)
         tape_bytes = None if keeps_history(ctx.config) else history_budget(ctx.config, TAPE_BYTES_KEPT)
         tape = TapeWriter(ctx.run_dir.tape, boot, bytes_kept=tape_bytes)
         self.driver = driver = Driver(boot.fresh_core(), log=ctx.log, tape=tape)
         self.core = driver.core
-        self.locator = PeerLocator(ctx, driver, self.directory, self.book, self.transfers, hello.address)
-        self.sources = sources = SourcePool(self.transfers, ctx.store, own=peer, is_mirror=ctx.may_serve)
-        sources.roster_addresses = self.locator.by_chain
-        sources.directory_addresses = self.locator.by_directory
-        sources.no_mirrors = self.locator.no_mirrors
+        self.locator = PeerLocator(ctx, driver, directory, book, transfers, hello.address)
+        self.sources = sources = _source_pool(ctx, transfers, self.locator)
         self.follower = FollowerHandler(ctx, driver, sources, ResyncHandler(ctx, driver, sources))
         self.links = Links(
             driver,
@@ -175,29 +150,34 @@ class Node(ABC):
             may_serve=ctx.may_serve,
             is_connected=lambda: self.reconnector.connection != 0,
             why_full=ctx.store.why_full,
+            relay_problem=relay_problem,
         )
         self.meter = ActivityMeter(driver.now() / 1000)
         self.compactor = Compactor(ctx, driver)
         save_ledger = self.compactor.save_spare_base if ctx.may_serve else None
         self.keeper = SnapshotKeeper(driver, ctx.worker, ctx.snapshots, log=ctx.log, save_ledger=save_ledger)
         ctx.store.on_damaged = self._blob_damaged
-        self._is_built = True
         self._elector = ElectorHandler(ctx, driver, self.links, sources)
+
+    @abstractmethod
+    def status(self) -> dict[str, Any]:
+        """Return this peer's view of the run."""
+
+    # ---- start
+
+    def _interpret(self, own: Mapping[type, Interpreter]) -> None:
+        """Register all interpreters. A subclass's constructor ends with this, and its `own` override the defaults."""
         for handler in (self.follower, self.links, self._elector, self.reconnector):
-            driver.interpret(handler.interpreters())
+            self.driver.interpret(handler.interpreters())
         defaults: dict[type, Interpreter] = {
-            UseCollectors: lambda effect: sources.set_collectors(effect.collectors),
-            KeepLearnerLoss: lambda effect: record_evaluators(ctx.run_dir, effect.result, ctx.log),
+            UseCollectors: lambda effect: self.sources.set_collectors(effect.collectors),
+            KeepLearnerLoss: lambda effect: record_evaluators(self.ctx.run_dir, effect.result, self.ctx.log),
             TokensMerged: self.progress.merged,
             RunFinished: lambda effect: self.finished.set(),
             ReadyToLeave: self._on_ready_to_leave,
             RefusedForGood: lambda effect: self._fail(RefusedError(text_of(effect.reason))),
         }
-        driver.interpret({**defaults, **self._build_role()})
-
-    @abstractmethod
-    def _build_role(self) -> Mapping[type, Interpreter]:
-        """Create this role's handlers. Their interpreters take precedence over the defaults in `_build`."""
+        self.driver.interpret({**defaults, **own})
 
     def _load(self, *, away_ms: int, resumed: Resumed | None = None) -> None:
         """Feed the state machine the loaded position, the stored chain and a learner's resumed accounts."""
@@ -331,18 +311,19 @@ class Node(ABC):
 
     # ---- end
 
-    async def leave(self) -> None:
-        """Finish pending work, close the network side, then close storage. Also valid after a failed start."""
-        if self._is_built:
-            await self._finish_merges()
-            await self._drain()
+    async def leave(self, *, is_notice_short: Callable[[], bool] = lambda: False) -> None:
+        """Finish pending work, close the network side, then close storage. Also valid after a failed start.
+
+        `is_notice_short` returns whether the process will be killed so soon that it must not wait for a merge.
+        """
+        await self._finish_merges(is_notice_short)
+        await self._drain()
         try:
             await self._close()
         finally:
-            if self._ctx is not None:
-                await self._ctx.close()
+            await self.ctx.close()
 
-    async def _finish_merges(self) -> None:
+    async def _finish_merges(self, is_notice_short: Callable[[], bool]) -> None:
         """Let a syncer commit its running merges, while it keeps its lease and begins no others.
 
         The wait ends after `MERGE_S`, or if the notice period runs short, the node fails or the disk is full.
@@ -354,17 +335,19 @@ class Node(ABC):
         if is_over():
             return
         self.driver.feed(DrainAsked())
-        self.is_waiting_for_merge, has_noted = True, False
+        self.is_waiting_for_merge = True
+        has_noted = False
         with suppress(TimeoutError):
             async with asyncio.timeout(MERGE_S):
-                while not (is_over() or self.is_notice_short() or self.ctx.store.why_full()):
+                while not (is_over() or is_notice_short() or self.ctx.store.why_full()):
                     with suppress(TimeoutError):
                         async with asyncio.timeout(LEAVE_S / 3):
                             await self.driver.wait_until(is_over)
                     if not is_over() and not has_noted:
                         has_noted = True
                         self.ctx.log.note("leave", "finishing the running merge first; Ctrl-C stops waiting for it")
-        self.is_waiting_for_merge, self._is_merge_abandoned = False, self.core.is_committing
+        self.is_waiting_for_merge = False
+        self._is_merge_abandoned = self.core.is_committing
 
     @abstractmethod
     async def _drain(self) -> None:
@@ -395,8 +378,7 @@ class Node(ABC):
 
         async with asyncio.TaskGroup() as group:
             group.create_task(disconnect())
-            if self._directory is not None:
-                group.create_task(self._directory.close())
+            group.create_task(self.directory.close())
             for step in concurrently:
                 group.create_task(step)
 
@@ -405,8 +387,7 @@ class Node(ABC):
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=LEAVE_S)
-        if self._is_built:
-            await self.driver.close()
+        await self.driver.close()
 
     def _write_summary(self, status: dict[str, Any]) -> None:
         """Write `summary.json`: the final status, with the version and digest of each fragment."""
@@ -422,20 +403,25 @@ class Node(ABC):
             ctx.log.note("leave", f"the summary could not be written: {exc}", level="warning")
 
 
-def directory_status(directory: PeerDirectory, invite: Invite | None) -> dict[str, Any]:
-    """Return the status fields on how many bootstraps this peer knows, and since when they have not answered."""
-    count = directory.num_bootstraps
-    if invite is not None and not isinstance(directory, HttpDirectory):
-        count -= len(_author_maddrs(invite))
-    return {"bootstraps": {"count": count, "silent_since": directory.silent_since}}
+def _boot(ctx: NodeContext, hello: HelloInfo) -> Boot:
+    return Boot(
+        peer=ctx.identity.peer_id,
+        boot=BootId(secrets.token_hex(8)),
+        role="learner" if ctx.trains else "follower",
+        run=ctx.run,
+        layout_digest=ctx.layout.digest,
+        hello=hello,
+        seat=_local_peer(ctx),
+        rules=ctx.manifest.rules(),
+    )
 
 
-def _author_maddrs(invite: Invite) -> set[str]:
-    """Return the DHT addresses of the peer that wrote the invite. They come last, and one is on a contact's host."""
-    identities = {maddr: maddr.rpartition("/")[2] for maddr in invite.bootstraps}
-    last = {maddr for maddr, identity in identities.items() if identity == identities[invite.bootstraps[-1]]}
-    hosts = {urlsplit(url_from_address(each)).hostname for each in invite.contacts}
-    return last if any(place and place[0] in hosts for place in map(tcp_of_maddr, last)) else set()
+def _source_pool(ctx: NodeContext, transfers: TransferContext, locator: PeerLocator) -> SourcePool:
+    sources = SourcePool(transfers, ctx.store, own=ctx.identity.peer_id, is_mirror=ctx.may_serve)
+    sources.roster_addresses = locator.by_chain
+    sources.directory_addresses = locator.by_directory
+    sources.no_mirrors = locator.no_mirrors
+    return sources
 
 
 def _local_peer(ctx: NodeContext) -> LocalPeer:

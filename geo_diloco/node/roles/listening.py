@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +27,7 @@ from geo_diloco.node.addresses.settings import (
     transfer_context_for,
     write_ports,
 )
-from geo_diloco.node.backup.scheduler import BackupScheduler
+from geo_diloco.node.backup.scheduler import BackupScheduler, check_backup_location
 from geo_diloco.node.backup.takeover import RESTORED_FILE, pending_reform
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.endpoints import Endpoints
@@ -50,8 +50,8 @@ from geo_diloco.protocol.events import FoundRun, StopRequested
 from geo_diloco.protocol.messages import Commit, Finished
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
 from geo_diloco.runtime.discovery.dht import Directory
-from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.net.signing import sign_requests
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.lifecycle.heap import release_free_memory
 
@@ -63,32 +63,32 @@ FIND_S = 3.0
 """How long a restarted peer waits to learn who the syncer is, so that `start` can report it."""
 
 
-class ListeningNode(Node):
-    """Adds the syncer's handler, held-out evaluation and the HTTP server to `Node`."""
+class ListeningLauncher:
+    """Opens the port and joins the directory, then builds and starts a `ListeningNode`. Create it on the event loop."""
 
     def __init__(self, ctx: NodeContext, *, directory: PeerDirectory | None = None, first: Place | None = None) -> None:
         """A standby passes the `directory` that it has already joined, and where it found the syncer."""
-        book = ContactBook(ctx.run, ctx.log, own=ctx.run_dir.contacts, given=ctx.config.contacts)
-        super().__init__(transfer_context_for(ctx.config, ctx.run_dir), book, directory)
-        self._ctx = ctx
+        self.ctx = ctx
+        self.node: ListeningNode | None = None
+        self._directory = directory
         self._first = first
-        self._endpoints = Endpoints(self)
+        self._book = ContactBook(ctx.run, ctx.log, own=ctx.run_dir.contacts, given=ctx.config.contacts)
+        self._transfers = transfer_context_for(ctx.config, ctx.run_dir)
+        self._endpoints = Endpoints(ctx, self._transfers, self._book)
         self._data = PeerData(ctx.manifest, ctx.run_dir, ctx.config, ctx.log, ctx.assets.blobs.get)
         self._evaluation = EvaluationHandler(ctx, self._data.heldout, self._endpoints.evaluation)
-        self._is_drained = self._has_served = self._has_started = False
-        self.backups = self._endpoints.backups = BackupScheduler(self) if ctx.config.backup else None
 
     def status(self) -> dict[str, Any]:
         """Return the body of `GET /v1/status`."""
         return self._endpoints.status()
 
-    # ---- start
-
     async def start(self) -> FounderInfo:
-        ctx, config = self.ctx, self.ctx.config
-        sign_requests(self.transfers.session, ctx.access.own)
-        if self.backups is not None:
-            await self.backups.check()
+        """Return once the run can be joined. Call `leave` even if this fails or is cancelled."""
+        ctx = self.ctx
+        config = ctx.config
+        sign_requests(self._transfers.session, ctx.access.own)
+        if config.backup:
+            await check_backup_location(ctx)
         await self._evaluation.prepare()
         earlier = read_ports(ctx.run_dir)
         port = await self._endpoints.listen(config.port or earlier.http)
@@ -100,19 +100,125 @@ class ListeningNode(Node):
             self._directory = await self._join_directory(config.dht_port or earlier.dht)
         maddrs = self._directory.visible_maddrs
         write_ports(ctx.run_dir, http=port, host=listen_host(config), maddrs=maddrs, peer=ctx.identity.peer_id)
-        self._build(describe_machine(self._endpoints.address))
-        self.progress.relay_problem = self._endpoints.relay_problem
+        self.node = ListeningNode(
+            ctx, self._transfers, self._book, self._directory, self._endpoints, self._data, self._evaluation
+        )
+        return await self.node.start(self._first, port)
+
+    async def _join_directory(self, port: int) -> Directory:
+        """Join the directory on the previous port if possible, so that the addresses in invites stay valid."""
+        try:
+            return await self._start_directory(port)
+        except DirectoryError:
+            if self.ctx.config.dht_port or not port:
+                raise
+        return await self._start_directory(0)
+
+    async def _start_directory(self, port: int) -> Directory:
+        """Start the directory client. Only a new run without a relay waits for it; others join it in the background."""
+        ctx, config = self.ctx, self.ctx.config
+        where = directory_addresses(config.model_copy(update={"dht_port": port}))
+        directory = await FallbackDirectory.start(
+            initial_peers=bootstraps_of(config),
+            addresses=where,
+            identity=ctx.identity,
+            identity_path=ctx.run_dir.root / "dht.key",
+            client_mode=bool(config.relay),  # the DHT port is not relayed
+            state_dir=ctx.run_dir.directory,
+            on_status=lambda status: ctx.log.note("directory", status),
+        )
+        try:
+            directory.learn((await self._book.read()).maddrs)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if ctx.loaded is None and not config.relay else HEAD_START_S):
+                    await directory.wait_joined()
+        except BaseException:
+            await directory.close()
+            raise
+        return directory
+
+    @property
+    def is_waiting_to_leave(self) -> bool:
+        """Whether `leave` is in a step that has its own time limit."""
+        node = self.node
+        if node is None:
+            return False
+        is_backing_up = node.backups is not None and node.backups.is_closing
+        return is_backing_up or node.is_waiting_for_merge or node.is_giving_up_seat
+
+    async def leave(self, *, is_notice_short: Callable[[], bool]) -> None:
+        """Shut the node down. If the start ended before there was one, close what has been opened."""
+        if self.node is not None:
+            await self.node.leave(is_notice_short=is_notice_short)
+            return
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._stop_serving())
+                if self._directory is not None:
+                    group.create_task(self._directory.close())
+        finally:
+            await self.ctx.close()
+
+    async def _stop_serving(self) -> None:
+        await self._endpoints.stop()
+        self._data.cancel()
+        self._evaluation.close()
+        await self._transfers.close()
+
+
+class ListeningNode(Node):
+    """Adds the syncer's handler, held-out evaluation and the HTTP server to `Node`."""
+
+    def __init__(
+        self,
+        ctx: NodeContext,
+        transfers: TransferContext,
+        book: ContactBook,
+        directory: PeerDirectory,
+        endpoints: Endpoints,
+        data: PeerData,
+        evaluation: EvaluationHandler,
+    ) -> None:
+        """`endpoints` must be listening, because the state machine's first messages contain its address."""
+        super().__init__(ctx, describe_machine(endpoints.address), transfers, book, directory, endpoints.relay_problem)
+        self._endpoints = endpoints
+        self._data = data
+        self._evaluation = evaluation
+        self._is_drained = False
+        self._has_served = False
+        self._has_started = False
+        driver = self.driver
+        self.syncer = SyncerHandler(ctx, driver, self.links, endpoints.counters, endpoints.sealed, self.sources)
+        self.rollback = RollbackHandler(ctx, driver, self.syncer.put_update, lambda: evaluation.has_diverged)
+        self.backups: BackupScheduler | None = None
+        if ctx.config.backup:
+            self.backups = BackupScheduler(ctx, self.core, self.keeper, self.compactor, self.locator)
+        self._interpret(
+            {
+                **self.syncer.interpreters(),
+                **evaluation.interpreters(driver),
+                **DialBackHandler(driver, ctx.access, ctx.log).interpreters(),
+                RunFinished: lambda effect: driver.start(self._finish(), name="finish"),
+            }
+        )
+
+    def status(self) -> dict[str, Any]:
+        """Return the body of `GET /v1/status`."""
+        return self._endpoints.status()
+
+    # ---- start
+
+    async def start(self, first: Place | None, port: int) -> FounderInfo:
+        """Found or resume the run, which is served on `port`. The search for the syncer begins at `first`."""
+        ctx = self.ctx
         await self._begin()
-        proof = self.compactor.proof
-        rollback = RollbackHandler(ctx, self.driver, self._syncer.put_update, lambda: self._evaluation.has_diverged)
-        self._endpoints.rollback = rollback
-        self._endpoints.begin(self._syncer, proof)
-        self._spawn(rollback.watch(), name="loss")
+        self._endpoints.begin(self)
+        self._spawn(self.rollback.watch(), name="loss")
         self._spawn(self._evaluation.archive_periodically(self.driver), name="archive")
         self._spawn(self._evaluation.follow_rollbacks(self.driver), name="rollbacks")
         self._spawn(self._follow_extensions(), name="extensions")
-        self._start_tasks(self._first)
-        self._spawn(self._maintain(proof), name="maintenance")
+        self._start_tasks(first)
+        self._spawn(self._maintain(self.compactor.proof), name="maintenance")
         self._spawn(self._endpoints.lag.run(), name="lag")
         self._spawn(self._endpoints.history.run(self.driver), name="history")
         await self._wait_open()
@@ -126,7 +232,7 @@ class ListeningNode(Node):
         self._has_started = True
         self._spawn(self._log_progress(), name="progress")
         self._spawn(self._report_damage(), name="damage")
-        info = write_founder_info(ctx, maddrs=self._directory.visible_maddrs, http=self._endpoints.address, port=port)
+        info = write_founder_info(ctx, maddrs=self.directory.visible_maddrs, http=self._endpoints.address, port=port)
         return replace(info, **self._syncer_info())
 
     async def _save_initial_state(self) -> None:
@@ -154,48 +260,6 @@ class ListeningNode(Node):
             self._endpoints.disk_bytes = await asyncio.to_thread(self.ctx.run_dir.num_bytes)
             await asyncio.to_thread(release_free_memory)
             await asyncio.sleep(MAINTENANCE_S)
-
-    async def _join_directory(self, port: int) -> Directory:
-        """Join the directory on the previous port if possible, so that the addresses in invites stay valid."""
-        try:
-            return await self._start_directory(port)
-        except DirectoryError:
-            if self.ctx.config.dht_port or not port:
-                raise
-        return await self._start_directory(0)
-
-    async def _start_directory(self, port: int) -> Directory:
-        """Start the directory client. Only a new run without a relay waits for it; others join it in the background."""
-        ctx, config = self.ctx, self.ctx.config
-        where = directory_addresses(config.model_copy(update={"dht_port": port}))
-        directory = await FallbackDirectory.start(
-            initial_peers=bootstraps_of(config),
-            addresses=where,
-            identity=ctx.identity,
-            identity_path=ctx.run_dir.root / "dht.key",
-            client_mode=bool(config.relay),  # the DHT port is not relayed
-            state_dir=ctx.run_dir.directory,
-            on_status=lambda status: ctx.log.note("directory", status),
-        )
-        try:
-            directory.learn((await self.book.read()).maddrs)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None if ctx.loaded is None and not config.relay else HEAD_START_S):
-                    await directory.wait_joined()
-        except BaseException:
-            await directory.close()
-            raise
-        return directory
-
-    def _build_role(self) -> Mapping[type, Interpreter]:
-        driver, endpoints = self.driver, self._endpoints
-        self._syncer = SyncerHandler(self.ctx, driver, self.links, endpoints.counters, endpoints.sealed, self.sources)
-        return {
-            **self._syncer.interpreters(),
-            **self._evaluation.interpreters(driver),
-            **DialBackHandler(driver, self.ctx.access, self.ctx.log).interpreters(),
-            RunFinished: lambda effect: driver.start(self._finish(), name="finish"),
-        }
 
     async def _begin(self) -> None:
         """Feed the core its first events: found the run, or load the stored state and chain."""

@@ -1,14 +1,14 @@
 """Runs a learner or follower: a node that only makes outbound connections.
 
-It is created once the run is found, and started once the script has supplied the model's layout. A learner resumes from
-the anchors and accounts in its checkpoint; its tape tells how many later steps were lost.
+Its launcher is created once the run is found, and builds the node once the script has supplied the model's layout. A
+learner resumes from the anchors and accounts in its checkpoint; its tape tells how many later steps were lost.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,9 +24,11 @@ from geo_diloco.node.addresses.settings import limits_text
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.handlers.learner import LearnerHandler, blobs_to_keep
+from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.machine.hardware import describe_machine
 from geo_diloco.node.machine.memory import available_memory
-from geo_diloco.node.roles.base import LEAVE_S, UPDATES_BYTES_KEPT, Node, directory_status
+from geo_diloco.node.roles.base import LEAVE_S, UPDATES_BYTES_KEPT, Node
+from geo_diloco.node.services.locator import directory_status
 from geo_diloco.node.startup.abandoned import set_aside_if_abandoned
 from geo_diloco.node.startup.join import (
     JoinContext,
@@ -62,23 +64,29 @@ class InitialState:
     checkpoint: LearnerCheckpoint | None
 
 
-class OutboundNode(Node):
-    """Adds resuming, joining and, if it trains, the learner's handler to `Node`."""
+class OutboundLauncher:
+    """Holds a run that has been found. Given a layout, it loads the state, and builds and starts an `OutboundNode`."""
 
-    def __init__(self, join: JoinContext, config: PeerConfig, control: TrainingControl | None = None) -> None:
-        super().__init__(join.transfers, join.book, join.directory)
+    def __init__(self, join: JoinContext, config: PeerConfig, control: TrainingControl) -> None:
         self.join = join
-        self.control = control or TrainingControl()
-        self.control.host_has_room = lambda num_bytes: num_bytes <= available_memory()
+        self.node: OutboundNode | None = None
         self._config = config
-        self._last_save: int | None = None
-        self.learner: LearnerHandler | None = None
+        self._control = control
+        control.host_has_room = lambda num_bytes: num_bytes <= available_memory()
 
-    # ---- start
+    @property
+    def is_finished(self) -> bool:
+        return self.node is not None and self.node.finished.is_set()
+
+    def status(self) -> dict[str, Any]:
+        if self.node is not None:
+            return self.node.status()
+        return RunStatus(connected=False, **_join_status(self.join, self._config)).to_json()
 
     async def start(self, layout: Layout, *, trains: bool, device: str | None = None) -> InitialState:
         """Restore or download the state, then connect. Raises RefusedError, RunDirError or LayoutError."""
-        join, place = self.join, None
+        join = self.join
+        place = None
         remove_checkpoint_drafts(join.run_dir.checkpoint)
         warn = partial(join.log.note, "damage", level="warning")
         saved = load_learner(join.run_dir.checkpoint, warn) if trains else None
@@ -86,7 +94,9 @@ class OutboundNode(Node):
         kept = [] if trains else snapshots_in(join.run_dir.state)
         at = accounts.resume_at if accounts is not None else kept[-1] if kept else None
         if at is not None and await set_aside_if_abandoned(join, at.lineage, at.seq):
-            saved, accounts, kept = None, None, []
+            saved = None
+            accounts = None
+            kept = []
         ctx = join.open_node("learner" if trains else "follower", layout, self._config)
         try:
             _sweep(ctx, accounts, kept)
@@ -96,30 +106,19 @@ class OutboundNode(Node):
                 await self._restore_snapshot(ctx, kept[-1])
             if ctx.loaded is None:
                 place = await catch_up(join, ctx)
+            theta = [ctx.outer.theta(FragmentId(p)) for p in range(layout.num_fragments)]
+            resumed = None if accounts is None else _resumed(ctx, accounts)  # reads the tape before the node writes
+            # If the checkpoint was removed, only a syncer knows which step numbers this peer has used.
+            knows_step_number = saved is not None or not ctx.run_dir.tape.exists()
+            node = self.node = OutboundNode(ctx, join, self._control, device)
         except BaseException:
             await ctx.close()  # a script may try again with another model
             raise
-        self._ctx = ctx
-        theta = [ctx.outer.theta(FragmentId(p)) for p in range(layout.num_fragments)]
-        resumed = None if accounts is None else self._resumed(accounts)  # reads the tape before this process writes
-        # If the checkpoint was removed, only a syncer knows which step numbers this peer has used.
-        knows_step_number = saved is not None or not ctx.run_dir.tape.exists()
-        pace_ms = ctx.config.pace_ms if trains else 0
-        self._build(describe_machine(device=device, pace_ms=pace_ms, limits=limits_text(ctx.config)))
-        if self.learner is not None and saved is not None and accounts is not None:
-            self.learner.restore(accounts, saved.accounts_json)
-        self._load(away_ms=0, resumed=resumed)
-        self._start_tasks(place or ((None, join.url) if join.url else None))
-        self._update_work()
-        if self.learner is not None and knows_step_number:
-            self._spawn(self._start_without_syncer(self.learner), name="start training")
-        self._spawn(self.progress.run(), name="progress")
+        if node.learner is not None and saved is not None and accounts is not None:
+            node.learner.restore(accounts, saved.accounts_json)
+        first = place or ((None, join.url) if join.url else None)
+        node.start(first, resumed, knows_step_number=knows_step_number)
         return InitialState(theta=theta, checkpoint=None if saved is None else replace(saved, anchors=theta))
-
-    async def _start_without_syncer(self, learner: LearnerHandler) -> None:
-        await asyncio.sleep(WELCOME_WAIT_S)
-        if not learner.started.is_set():
-            self.driver.feed(StartRequested())
 
     async def _restore_snapshot(self, ctx: NodeContext, newest: Snapshot) -> None:
         """Load a follower's own snapshot, if one is usable, so that only later updates are downloaded."""
@@ -147,29 +146,54 @@ class OutboundNode(Node):
             raise RunDirError(f"the checkpoint in {folder} is damaged ({exc}); remove it to start afresh") from exc
         ctx.loaded = at
 
-    def _resumed(self, accounts: PersistAccounts) -> Resumed:
-        """Build the `Resumed` event. The tape shows how many steps after the checkpoint were lost."""
-        steps, tokens = accounts.step, accounts.tokens
-        try:
-            lost_steps, lost_tokens = tokens_lost_after(self.ctx.run_dir.tape, steps, tokens)
-        except TapeError as exc:
-            self.ctx.log.note("resume", f"lost steps can't be counted from the tape: {exc}", level="warning")
-            lost_steps = lost_tokens = 0
-        self.ctx.log.note(
-            "resume", f"resuming after step {steps} from this peer's own checkpoint, {lost_steps} steps were lost"
-        )
-        return Resumed(steps, tokens, accounts.accounts, lost_steps, lost_tokens, accounts.holds, accounts.shares)
+    async def leave(self, *, last_save: int | None = None) -> None:
+        """Shut the node down once checkpoint number `last_save` is on disk. Without a node, only disconnect."""
+        if self.node is None:
+            await self.join.close()
+        else:
+            await self.node.leave_after(last_save)
 
-    def _build_role(self) -> Mapping[type, Interpreter]:
-        if not self.ctx.trains:
-            return {}
-        self.learner = LearnerHandler(
-            self.ctx, self.driver, self.sources, self.follower, lambda: self.reconnector.connection
-        )
-        self.control.on_leave(self.learner.mailbox.finish)
-        self.finished = self.learner.finished
-        self.learner.on_report = self._update_work
-        return {**self.learner.interpreters(), TokensMerged: self._count_merged}
+
+class OutboundNode(Node):
+    """Adds the learner's handler to `Node`, if the peer trains."""
+
+    def __init__(self, ctx: NodeContext, join: JoinContext, control: TrainingControl, device: str | None) -> None:
+        pace_ms = ctx.config.pace_ms if ctx.trains else 0
+        hello = describe_machine(device=device, pace_ms=pace_ms, limits=limits_text(ctx.config))
+        super().__init__(ctx, hello, join.transfers, join.book, join.directory)
+        self.join = join
+        self.control = control
+        self._last_save: int | None = None
+        self.learner: LearnerHandler | None = None
+        own: dict[type, Interpreter] = {}
+        if ctx.trains:
+            self.learner = LearnerHandler(
+                ctx, self.driver, self.sources, self.follower, lambda: self.reconnector.connection
+            )
+            control.on_leave(self.learner.mailbox.finish)
+            self.finished = self.learner.finished
+            self.learner.on_report = self._update_work
+            own = {**self.learner.interpreters(), TokensMerged: self._count_merged}
+        self._interpret(own)
+
+    # ---- start
+
+    def start(self, first: Place | None, resumed: Resumed | None, *, knows_step_number: bool) -> None:
+        """Load the chain and look for the syncer, at `first` to begin with.
+
+        A learner that `knows_step_number` starts to train even if no syncer admits it.
+        """
+        self._load(away_ms=0, resumed=resumed)
+        self._start_tasks(first)
+        self._update_work()
+        if self.learner is not None and knows_step_number:
+            self._spawn(self._start_without_syncer(self.learner), name="start training")
+        self._spawn(self.progress.run(), name="progress")
+
+    async def _start_without_syncer(self, learner: LearnerHandler) -> None:
+        await asyncio.sleep(WELCOME_WAIT_S)
+        if not learner.started.is_set():
+            self.driver.feed(StartRequested())
 
     def _count_merged(self, effect: TokensMerged) -> None:
         assert self.learner is not None
@@ -195,10 +219,10 @@ class OutboundNode(Node):
 
     # ---- end
 
-    async def leave(self, *, last_save: int | None = None) -> None:
+    async def leave_after(self, last_save: int | None) -> None:
         """Leave once checkpoint number `last_save` is on disk. That is the only wait without a time limit."""
         self._last_save = last_save
-        await super().leave()
+        await self.leave()
 
     def _on_ready_to_leave(self, effect: ReadyToLeave) -> None:
         super()._on_ready_to_leave(effect)
@@ -218,8 +242,7 @@ class OutboundNode(Node):
 
     async def _stop_tasks(self) -> None:
         await super()._stop_tasks()
-        if self._is_built:
-            self._write_summary(self.status())
+        self._write_summary(self.status())
 
     async def _wait_saved(self) -> None:
         if self.learner is None or not self._last_save:
@@ -240,19 +263,8 @@ class OutboundNode(Node):
             saving.cancel()
 
     def status(self) -> dict[str, Any]:
-        join = self.join
-        fields: dict[str, Any] = {
-            "run": join.invite.run,
-            "name": join.manifest.name,
-            "peer": join.identity.peer_id,
-            "connected": self._is_built and self.reconnector.connection != 0,
-            "bytes_in": join.counters.blob_in + join.counters.control_in,
-            "bytes_out": join.counters.blob_out + join.counters.control_out,
-        }
-        fields |= {"pace_ms": self._config.pace_ms} if self._config.pace_ms else {}
-        fields |= join.transfers.bandwidth.status() | directory_status(join.directory, join.invite)
-        if not self._is_built:
-            return RunStatus(**fields).to_json()
+        fields = _join_status(self.join, self.ctx.config)
+        fields["connected"] = self.reconnector.connection != 0
         self.driver.before_event()
         status = self.core.status(self.driver.now())
         if status.training is not None:
@@ -283,6 +295,32 @@ class OutboundNode(Node):
             **fields,
         )
         return with_reported(run_status, status.rules.script, {}).to_json()
+
+
+def _join_status(join: JoinContext, config: PeerConfig) -> dict[str, Any]:
+    """Return the status fields that need no state machine."""
+    fields: dict[str, Any] = {
+        "run": join.invite.run,
+        "name": join.manifest.name,
+        "peer": join.identity.peer_id,
+        "bytes_in": join.counters.blob_in + join.counters.control_in,
+        "bytes_out": join.counters.blob_out + join.counters.control_out,
+    }
+    fields |= {"pace_ms": config.pace_ms} if config.pace_ms else {}
+    return fields | join.transfers.bandwidth.status() | directory_status(join.directory, join.invite)
+
+
+def _resumed(ctx: NodeContext, accounts: PersistAccounts) -> Resumed:
+    """Build the `Resumed` event. The tape shows how many steps after the checkpoint were lost."""
+    steps = accounts.step
+    tokens = accounts.tokens
+    try:
+        lost_steps, lost_tokens = tokens_lost_after(ctx.run_dir.tape, steps, tokens)
+    except TapeError as exc:
+        ctx.log.note("resume", f"lost steps can't be counted from the tape: {exc}", level="warning")
+        lost_steps = lost_tokens = 0
+    ctx.log.note("resume", f"resuming after step {steps} from this peer's own checkpoint, {lost_steps} steps were lost")
+    return Resumed(steps, tokens, accounts.accounts, lost_steps, lost_tokens, accounts.holds, accounts.shares)
 
 
 def _sweep(ctx: NodeContext, accounts: PersistAccounts | None, kept: Sequence[Snapshot]) -> None:

@@ -6,6 +6,8 @@ import asyncio
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import Any
+from urllib.parse import urlsplit
 
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.manifest import WIRE_VERSION, PeerId, Term
@@ -23,11 +25,13 @@ from geo_diloco.node.startup.contacts import ContactBook, ContactUpdater
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.events import Sighted, Sighting
 from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
+from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
 from geo_diloco.runtime.discovery.contacts import Contacts
-from geo_diloco.runtime.discovery.records import MIRROR, PeerRecord, rank_candidates
+from geo_diloco.runtime.discovery.records import MIRROR, PeerRecord, rank_candidates, tcp_of_maddr
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import url_from_address
 
@@ -206,6 +210,22 @@ class PeerLocator:
 
     def _role(self) -> str:
         return "syncer" if self._core.serves else "standby"
+
+
+def directory_status(directory: PeerDirectory, invite: Invite | None) -> dict[str, Any]:
+    """Return the status fields on how many bootstraps this peer knows, and since when they have not answered."""
+    count = directory.num_bootstraps
+    if invite is not None and not isinstance(directory, HttpDirectory):
+        count -= len(_author_maddrs(invite))
+    return {"bootstraps": {"count": count, "silent_since": directory.silent_since}}
+
+
+def _author_maddrs(invite: Invite) -> set[str]:
+    """Return the DHT addresses of the peer that wrote the invite. They come last, and one is on a contact's host."""
+    identities = {maddr: maddr.rpartition("/")[2] for maddr in invite.bootstraps}
+    last = {maddr for maddr, identity in identities.items() if identity == identities[invite.bootstraps[-1]]}
+    hosts = {urlsplit(url_from_address(each)).hostname for each in invite.contacts}
+    return last if any(place and place[0] in hosts for place in map(tcp_of_maddr, last)) else set()
 
 
 def _claimed_term(record: PeerRecord) -> Term | None:

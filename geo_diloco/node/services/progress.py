@@ -38,6 +38,7 @@ class ProgressLogger:
         may_serve: bool,
         is_connected: Callable[[], bool],
         why_full: Callable[[], str] = lambda: "",
+        relay_problem: Callable[[], str] = lambda: "",
     ) -> None:
         """Create a logger.
 
@@ -58,7 +59,7 @@ class ProgressLogger:
         self._commits = -1
         """The commit count at the last periodic line."""
         self._has_logged_first_commit = False
-        self.relay_problem: Callable[[], str] = lambda: ""
+        self.relay_problem = relay_problem
         """Returns why this peer is not registered at its relay, if it has one."""
         self.num_rounds = 0
         """The rounds that merged this learner's work since this process started."""

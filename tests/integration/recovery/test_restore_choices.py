@@ -63,7 +63,7 @@ def interrupt_rollback(owner, founder, monkeypatch):
     take, node = RollbackQueue.take_drafts, founder._node
     with monkeypatch.context() as patch:
         patch.setattr(RollbackQueue, "take_drafts", lambda queue: take(queue)[:1])
-        founder._thread.call(lambda: node._endpoints.rollback.order(str(list_snapshots(owner.folder)[0]["snapshot"])))
+        founder._thread.call(lambda: node.rollback.order(str(list_snapshots(owner.folder)[0]["snapshot"])))
         until(lambda: is_partly_restored(node.core.ledger.heads))
 
 

@@ -99,9 +99,9 @@ class Site:
 def serve(tmp_path):
     async def main(scenario):
         site = Site(tmp_path)
-        site.endpoints = endpoints = Endpoints(site)
+        site.endpoints = endpoints = Endpoints(site.ctx, site.transfers, None)
         site.url = url_from_host("127.0.0.1", await endpoints.listen(0))
-        endpoints.begin(site.syncer, None)
+        endpoints.begin(site)
         async with site.stack:
             site.stack.push_async_callback(site.ctx.close)
             site.stack.push_async_callback(endpoints.stop)

@@ -9,6 +9,7 @@ import weakref
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
@@ -17,23 +18,18 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import LayoutError
 from geo_diloco.manifest import RunManifest, SyncSpec
+from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.node.roles import outbound
-from geo_diloco.node.roles.listening import ListeningNode
-from geo_diloco.node.roles.outbound import OutboundNode
+from geo_diloco.node.roles import base, outbound
+from geo_diloco.node.roles.listening import ListeningLauncher, ListeningNode
+from geo_diloco.node.roles.outbound import OutboundLauncher, OutboundNode
 from geo_diloco.numerics.fragments import fragment_digest, layout_from_module
-from geo_diloco.protocol.identity import HelloInfo
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.training.lifecycle.control import TrainingControl
 from tests.support.node.contexts import node_context
 
 MANIFEST = RunManifest(sync=SyncSpec(num_fragments=1))
 LAYOUT = layout_from_module(torch.nn.ParameterList([torch.zeros(8)]), num_fragments=1)
-
-
-def outbound_node(**join: Any) -> OutboundNode:
-    return OutboundNode(
-        SimpleNamespace(transfers=None, book=None, directory=None, log=EventLog(), **join), PeerConfig()
-    )
 
 
 @pytest.mark.parametrize(
@@ -69,9 +65,15 @@ def test_shutdown_order(tmp_path: Path, kind: str, expected: list[str]) -> None:
     async def leave() -> None:
         ctx = node_context(kind, tmp_path, MANIFEST, LAYOUT)
         ctx.outer.start_fragment(0, torch.ones(8))
-        node = ListeningNode(ctx) if ctx.may_serve else outbound_node()
-        node._ctx, node._directory = ctx, SimpleNamespace(close=step("directory"))
-        node._build(HelloInfo())
+        directory = SimpleNamespace(close=step("directory"))
+        if ctx.may_serve:
+            parts = ListeningLauncher(ctx)
+            node = ListeningNode(
+                ctx, parts._transfers, parts._book, directory, parts._endpoints, parts._data, parts._evaluation
+            )
+        else:
+            join = SimpleNamespace(transfers=None, book=None, directory=directory)
+            node = OutboundNode(ctx, join, TrainingControl(), None)
         node._ready_to_leave.set()
         node.transfers = SimpleNamespace(close=step("transfers", then=node.transfers and node.transfers.close))
         node.driver.close = step("driver", 20, node.driver.close)
@@ -88,6 +90,27 @@ def test_shutdown_order(tmp_path: Path, kind: str, expected: list[str]) -> None:
     assert summary == {"versions": [0], "state_digests": [fragment_digest(torch.ones(8))]}
 
 
+def test_a_start_that_fails_before_the_node_exists_closes_everything(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_and_leave() -> None:
+        ctx = node_context("syncer", tmp_path, MANIFEST, LAYOUT, host="127.0.0.1", port=0)
+        ctx.close = AsyncMock(wraps=ctx.close)
+        directory = SimpleNamespace(visible_maddrs=(), close=AsyncMock())
+        launcher = ListeningLauncher(ctx, directory=directory)
+        launcher._evaluation = Mock(prepare=AsyncMock())
+        with pytest.raises(OSError, match="no space"):
+            await launcher.start()
+        await launcher.leave(is_notice_short=lambda: False)
+        assert launcher.node is None and launcher._transfers.session.closed
+        assert directory.close.await_count == ctx.close.await_count == launcher._evaluation.close.call_count == 1
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection("127.0.0.1", read_ports(ctx.run_dir).http)
+
+    monkeypatch.setattr(base, "TapeWriter", Mock(side_effect=OSError("no space")))
+    asyncio.run(fail_and_leave())
+
+
 def test_a_failed_start_keeps_no_tensors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     states = []
 
@@ -96,12 +119,14 @@ def test_a_failed_start_keeps_no_tensors(tmp_path: Path, monkeypatch: pytest.Mon
         raise LayoutError("another model")
 
     monkeypatch.setattr(outbound, "catch_up", catch_up)
-    node = outbound_node(
+    join = SimpleNamespace(
+        log=EventLog(),
         run_dir=RunDir(tmp_path),
         identity=Identity.generate(),
         open_node=lambda kind, layout, config: node_context(kind, tmp_path, MANIFEST, layout),
     )
+    launcher = OutboundLauncher(join, PeerConfig(), TrainingControl())
     with pytest.raises(LayoutError):
-        asyncio.run(node.start(LAYOUT, trains=True))
+        asyncio.run(launcher.start(LAYOUT, trains=True))
     gc.collect()
     assert [state() for state in states] == [None]

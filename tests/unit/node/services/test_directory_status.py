@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from geo_diloco.node.roles.base import directory_status
+from geo_diloco.node.services.locator import directory_status
 from geo_diloco.runtime.wire.invite import Invite
 
 HOSTED = "/dns4/bootstrap.example/tcp/31330/p2p/Qm1"

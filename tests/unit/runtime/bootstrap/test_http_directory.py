@@ -7,7 +7,7 @@ import asyncio
 from aiohttp import test_utils, web
 
 from geo_diloco.manifest import RunId
-from geo_diloco.node.roles.base import directory_status
+from geo_diloco.node.services.locator import directory_status
 from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
 from geo_diloco.runtime.wire.bootstrap import RecordListing
 from geo_diloco.runtime.wire.invite import Invite
