@@ -52,19 +52,20 @@ class DistributedPeer(Peer):
         self._files: RankFiles | None = None
         self._masked_scale: float | None = None
         self._averager: GradientAverager | None = None
-        self._is_finished = self._has_left = False
-        self._console = stderr_log(None, level=self._config.log_level)
+        self._is_finished = False
+        self._has_left = False
+        self._console = stderr_log(None, level=self.config.log_level)
         group = self._group = RankGroup.connect(self.device, lambda text: self._console.note("ranks", text))
         self.rank, self.world_size = group.rank, group.size
         self._calls = RankCalls(group)
         self._watchdog = RankWatchdog(group)
-        self._relay = RankRelay(group, self._supervisor, self.status)
+        self._relay = RankRelay(group, self._session.supervisor, self.status)
         try:
-            self._signals.install()
+            self._session.signals.install()
             group.forget_addresses()
             self._manifest, root, config = self._call("geo_diloco.join", self._open_node, lambda: self._invite.run)
             if not group.is_leader:
-                self._run_dir = RunDir((self._config.run_dir or self._default_folder(root)).absolute())
+                self._run_dir = RunDir((self.config.run_dir or self._default_folder(root)).absolute())
                 self._apply_settings(config)
             self._files = RankFiles(self._calls, root, self._run_dir.root)
             with rank_failures():
@@ -112,16 +113,16 @@ class DistributedPeer(Peer):
         def prepare(_: object) -> tuple[Layout, dict[str, Any]]:
             Peer.prepare(self, fit=fit)
             if fit and self.device.type != "cpu" and self._batches_per_step > 1:
-                self._log.note("ranks", f"each step takes {self._batches_per_step} of the manifest's batches")
-            return self.layout, {name: getattr(self._config, name) for name in CHOICES}
+                self._session.log.note("ranks", f"each step takes {self._batches_per_step} of the manifest's batches")
+            return self.layout, {name: getattr(self.config, name) for name in CHOICES}
 
-        if fit and self._config.parallel == "fsdp":
+        if fit and self.config.parallel == "fsdp":
             from geo_diloco.training.distributed.parallel import check_fsdp_support  # slow to import
 
             check_fsdp_support()
         self._layout, settings = self._call("peer.prepare", prepare)
         if fit:
-            self._use_plan(settings)
+            self._fitting.use(settings)
 
     def learner(self, model: nn.Module, optimizer: Optimizers, *, sets_learning_rate: bool = True) -> Learner:
         def start(_: object) -> None:
@@ -142,16 +143,22 @@ class DistributedPeer(Peer):
         self._layout, self._learner = layout, learner
         return learner
 
-    def _rank_batches(self) -> Iterator[Tensor]:
-        """This rank's rows of each batch."""
-        batches = self._whole_batches()
+    def _rank_batches(self, *, adaptive: bool) -> Iterator[Tensor]:
+        """Return this rank's rows of each batch. Only a single rank follows the plan's batch size."""
+        if adaptive and self.world_size == 1:
+            return super()._rank_batches(adaptive=True)
+        return self._divided_batches()
+
+    def _divided_batches(self) -> Iterator[Tensor]:
+        batches = self._reader.batches(self._learner) if self._group.is_leader else iter(())
 
         def read(_: object) -> NDArray[Any] | None:
             parts = list(islice(batches, self._batches_per_step))
             return torch.cat(parts).numpy() if len(parts) == self._batches_per_step else None
 
         while (batch := self._call("peer.data", read)) is not None:
-            whole, spec = torch.from_numpy(batch), self.manifest.data
+            whole = torch.from_numpy(batch)
+            spec = self.manifest.data
             own = whole.tensor_split(self.world_size)[self.rank]
             if spec.chat is not None:
                 share = loss_weight(as_batch(own, spec)) / loss_weight(as_batch(whole, spec))
@@ -159,7 +166,7 @@ class DistributedPeer(Peer):
             yield own
 
     def _take_rows(self, num_rows: int, count: int) -> list[int]:
-        return self._call("peer.sampler", lambda _: Peer._take_rows(self, num_rows, count))
+        return self._call("peer.sampler", lambda _: self._reader.take_rows(num_rows, count))
 
     def follow(self) -> None:
         self._call("peer.follow", lambda _: Peer.follow(self))
@@ -171,8 +178,8 @@ class DistributedPeer(Peer):
         self._watchdog.close()  # rank 0 may still complete a checkpoint alone
         try:
             if save:
-                self._signals.is_saving = True
-                self._call("peer.close", lambda _: self._close_node(save=True))
+                self._session.signals.is_saving = True
+                self._call("peer.close", lambda _: self._session.close(self._learner))
         finally:
             self._has_left = True
             if self._learner is not None:
@@ -180,13 +187,15 @@ class DistributedPeer(Peer):
             for part in (self._relay, self._averager, self._files):
                 if part is not None:
                     part.close()
-            if self._launcher is not None:
-                self._close_node(save=False)
-            self._signals.restore()
+            if self._session.launcher is not None:
+                self._session.close()
+            self._session.signals.restore()
 
     @property
     def _batches_per_step(self) -> int:
-        return batches_per_step(self.manifest, self.world_size, scaled=self._is_fitted and self.device.type != "cpu")
+        return batches_per_step(
+            self.manifest, self.world_size, scaled=self._fitting.is_fitted and self.device.type != "cpu"
+        )
 
     def _call(self, name: str, function: Callable[[list[Any]], T], argument: Callable[[], object] = lambda: None) -> T:
         """Implements `LeaderCall`."""
@@ -196,7 +205,8 @@ class DistributedPeer(Peer):
         def lead() -> tuple[T, bool]:
             self._relay.receive(max(change for change, _ in reports))
             result = function([value for _, value in reports])
-            return result, self._node is not None and self._node.finished.is_set()
+            launcher = self._session.launcher
+            return result, launcher is not None and launcher.is_finished
 
         result, self._is_finished = self._calls.lead(lead)
         return result
@@ -208,22 +218,22 @@ class DistributedPeer(Peer):
     def _open_node(self, runs: list[str]) -> tuple[RunManifest, Path, PeerConfig]:
         if len(set(runs)) > 1:
             raise ConfigError('the ranks have invites to different runs; give all the same one, or pass parallel="off"')
-        if self._config.when_idle:
+        if self.config.when_idle:
             raise ConfigError(
                 "--when-idle would mistake the other ranks for other programs; leave it out under torchrun"
             )
-        self._config = self._config.model_copy(update={"when_idle": False})  # overrides --volunteer
+        self._fitting.config = self.config.model_copy(update={"when_idle": False})  # overrides --volunteer
         super()._open()
-        return super().manifest, self._run_dir.root, self._config
+        return super().manifest, self._run_dir.root, self.config
 
     def _hold_folder(self) -> RunDir:
         """Lock and return the run folder. After a restart, reuse the previous folder even if another is now free."""
         store, key = self._group.job_store, f"geo_diloco/folder/{self._invite.run}"
-        folder = self._config.run_dir or (Path(os.fsdecode(store.get(key))) if store.check([key]) else None)
+        folder = self.config.run_dir or (Path(os.fsdecode(store.get(key))) if store.check([key]) else None)
 
         def on_wait() -> None:
             self._console.note("ranks", f"waiting for another process to release {folder}")
-            self._check()
+            self._session.check()
 
         if folder is not None:
             check_joinable_folder(RunDir(folder), self._invite.run)
@@ -237,8 +247,8 @@ class DistributedPeer(Peer):
 
     def _apply_settings(self, config: PeerConfig) -> None:
         """Take rank 0's settings, which include the choices of `--volunteer`."""
-        self._config = config.model_copy(update={"run_dir": self._config.run_dir, "device": self._config.device})
-        self._signals.has_deadline = config.leave_within > 0
+        self._fitting.config = config.model_copy(update={"run_dir": self.config.run_dir, "device": self.config.device})
+        self._session.signals.has_deadline = config.leave_within > 0
         self.control.over_memory = UsageLimits(config, self._run_dir).over_memory
         set_threads(config.threads)
         if config.volunteer:
@@ -250,4 +260,4 @@ class DistributedPeer(Peer):
             text += f"; each step takes {self._batches_per_step} batches, so that every rank has a row"
         if files.remote_ranks:
             text += f"; checkpoints of {len(files.remote_ranks)} rank(s) without this folder pass through rank 0"
-        self._log.note("ranks", text)
+        self._session.log.note("ranks", text)

@@ -43,7 +43,9 @@ class SeparatePeer(Peer):
         super()._open()
         if self._is_fallback:
             advice = 'pass parallel="off" to join if that is intended, or "ddp" or "fsdp" to make all ranks one peer'
-            self._log.note("ranks", f"this rank is a separate peer, because {self._reason}; {advice}", level="warning")
+            self._session.log.note(
+                "ranks", f"this rank is a separate peer, because {self._reason}; {advice}", level="warning"
+            )
 
     def learner(self, model: nn.Module, optimizer: Optimizers, *, sets_learning_rate: bool = True) -> Learner:
         if isinstance(model, nn.Module) and _spans_ranks(model):  # first, because no other remedy would help
@@ -60,7 +62,7 @@ class SeparatePeer(Peer):
 
     def _check_wrappers(self, model: nn.Module) -> None:
         """Before the first optimizer step, look for wrappers that were added later or hidden, as Trainer does."""
-        if self._is_closed or not dist.is_initialized():
+        if self._session.is_closed or not dist.is_initialized():
             return
         if _spans_ranks(model):
             raise self._refusal()
@@ -71,7 +73,7 @@ class SeparatePeer(Peer):
         if self._has_trainer or (self._is_fallback and (dist.get_rank() != 0 or self._hooks is not None)):
             raise self._refusal()
         text = "the run updates only this rank's copy of a DDP model; broadcast its weights after every learner.step"
-        self._log.note("ranks", text, level="warning")
+        self._session.log.note("ranks", text, level="warning")
 
     def _refusal(self) -> UserError:
         return UserError(

@@ -67,7 +67,7 @@ class RequestedEvaluation:
         self._learner = learner
         self._precision = precision
         self._sequences = peer.manifest.evaluation.sequences
-        self._evaluator = Evaluator(peer.manifest, batches=lambda: peer._data.heldout(self._sequences))
+        self._evaluator = Evaluator(peer.manifest, batches=lambda: peer._heldout(self._sequences))
         self._port = learner._answer_requests_with(self._answer)
 
     def offer(self) -> None:
@@ -111,7 +111,7 @@ def site_evaluation(
         return None
     if manifest.data.own == "files":
         return SiteEvaluation(learner, peer.heldout_batches, precision)
-    has_corpus = manifest.data.own is None and manifest.model.factory is None and hasattr(peer, "_data")
+    has_corpus = manifest.data.own is None and manifest.model.factory is None and hasattr(peer, "_heldout")
     if has_corpus and not manifest.sync.lockstep:
         trained = sum(learner.replica.layout.num_elements)
         if peer.device.type != "cpu" or not is_slow_on_cpu(manifest, trained):

@@ -14,8 +14,7 @@ import torch
 
 import geo_diloco
 from geo_diloco.node import replay
-from geo_diloco.node.api import peer as peer_module
-from geo_diloco.node.api import signals
+from geo_diloco.node.api import session, signals
 from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.node.roles import outbound
 from geo_diloco.runtime.storage.chain import read_entries
@@ -84,7 +83,7 @@ def test_sigterm_waits_for_a_slow_disk(invite: str, tmp_path: Path, monkeypatch:
         monkeypatch.setattr(checkpoint, "COPY_BYTES_MAX", 0)
         monkeypatch.setattr(checkpoint, "_write_draft", watched_write)
         monkeypatch.setattr(checkpoint, "_publish", slow_publish)
-        monkeypatch.setattr(peer_module, "LEAVE_S", 0.01)
+        monkeypatch.setattr(session, "LEAVE_S", 0.01)
         monkeypatch.setattr(outbound, "SAVE_NOTE_S", 0.01)
         monkeypatch.setattr(signals, "DUPLICATE_S", 0.0)
         train_until(lambda: learner.num_steps == 3, learner)

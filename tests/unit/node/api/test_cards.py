@@ -8,12 +8,13 @@ import torch
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import ModelSpec, RunManifest
-from geo_diloco.node.api import peer as peer_module
+from geo_diloco.node.api import fitting
+from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.machine import hardware
 from tests.support.devices import AMD_WITHOUT_BFLOAT16, AMD_WITHOUT_KERNELS, RTX_4090, WITHOUT_BFLOAT16, install_cards
 
 
-class OfflinePeer(peer_module.Peer):
+class OfflinePeer(Peer):
     manifest = None
     layout = None
 
@@ -22,7 +23,7 @@ class OfflinePeer(peer_module.Peer):
         super().__init__(Mock(), PeerConfig(**settings))
 
     def _open(self):
-        self._log = Mock()
+        self._session.log = Mock()
 
 
 @pytest.mark.parametrize(
@@ -47,12 +48,12 @@ def test_a_refit_starts_from_the_users_settings_and_happens_once(monkeypatch):
         return SimpleNamespace(settings=lambda: {"quantize_base": quantized}, work=SimpleNamespace(on_cpu=False))
 
     quantized_plan = Mock(side_effect=[None, plan(True)])
-    monkeypatch.setattr(peer_module, "fit_learner", lambda *_: plan(False))
-    monkeypatch.setattr(peer_module, "quantized_plan", quantized_plan)
-    monkeypatch.setattr(peer_module, "pause_warning", lambda *_: None)
+    monkeypatch.setattr(fitting, "fit_learner", lambda *_: plan(False))
+    monkeypatch.setattr(fitting, "quantized_plan", quantized_plan)
+    monkeypatch.setattr(fitting, "pause_warning", lambda *_: None)
     peer = OfflinePeer(device="cpu")
-    peer._fit()
+    peer._fitting.fit(peer.manifest, peer.layout, 1)
     assert [peer._refit() for _ in range(3)] == [False, True, False]
     assert peer.config.quantize_base
     assert "quantize_base" not in quantized_plan.call_args.args[2].model_fields_set
-    assert [call.args[0] for call in peer._log.note.call_args_list] == ["fit", "fit"]
+    assert [call.args[0] for call in peer._session.log.note.call_args_list] == ["fit", "fit"]

@@ -20,7 +20,7 @@ CPU = torch.device("cpu")
 def answer(model, dtype, **later_settings):
     """Return the events that a request causes."""
     peer = MagicMock(manifest=RunManifest(model=ModelSpec(config=LLAMA)), device=CPU, config=PeerConfig())
-    peer._data.heldout = lambda count: [torch.arange(16)[None]]
+    peer._heldout = lambda count: [torch.arange(16)[None]]
     learner = MagicMock(model=model)
     RequestedEvaluation(peer, learner, partial(mixed_precision, CPU, dtype)).offer()
     events = []

@@ -1,0 +1,103 @@
+"""A `Peer`'s device, precision and settings: checks them against the run, and changes them until it fits."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.api.session import PeerSession
+from geo_diloco.node.api.sidecar import STANDBY_PERCENT, learner_settings, split_limits
+from geo_diloco.node.machine.hardware import claim_device, device_text, device_warning, pick_dtype
+from geo_diloco.node.resources.estimates import (
+    check_limits,
+    check_resources,
+    check_script,
+    fit_data_cache,
+    pause_warning,
+)
+from geo_diloco.node.resources.fitting import TrainingPlan, fit_learner, quantized_plan
+from geo_diloco.numerics.fragments import Layout
+from geo_diloco.numerics.selfcheck import check_arithmetic, check_kernels
+from geo_diloco.training.lifecycle.heap import keep_free_memory
+
+
+class PeerFitting:
+    """Holds the settings that are in force. `node/resources` makes the estimates that it acts on."""
+
+    def __init__(self, config: PeerConfig, session: PeerSession) -> None:
+        self.config = config
+        self.device = claim_device(config.device)
+        self.dtype = pick_dtype(config.dtype, self.device)
+        self.is_fitted = False
+        self._session = session
+        self._config_before_fit: PeerConfig | None = None
+        self._are_resources_checked = False
+
+    @property
+    def own_config(self) -> PeerConfig:
+        """The settings without the part that goes to this peer's standby."""
+        return learner_settings(self.config) if self.config.can_serve else self.config
+
+    def fit(self, manifest: RunManifest, layout: Layout, world_size: int) -> None:
+        """Choose the settings that the user left open, as the built-in learner needs them on this device."""
+        self._config_before_fit = self._config_before_fit or self.own_config
+        self._adopt(fit_learner(manifest, layout, self.own_config), manifest, layout, world_size)
+
+    def refit(self, manifest: RunManifest, layout: Layout, world_size: int) -> bool:
+        """Change the settings to those for a 4-bit base. Return False if they have one already, or cannot."""
+        if self.config.quantize_base:
+            return False
+        plan = quantized_plan(manifest, layout, self._config_before_fit or self.own_config)
+        if plan is None:
+            return False
+        self._adopt(plan, manifest, layout, world_size)
+        return True
+
+    def use(self, settings: dict[str, Any]) -> None:
+        """Put the settings of a plan into force."""
+        self.config = self.config.model_copy(update=settings)
+        self.is_fitted = True
+        self.dtype = pick_dtype(self.config.dtype, self.device)
+
+    def _adopt(self, plan: TrainingPlan, manifest: RunManifest, layout: Layout, world_size: int) -> None:
+        self.use(plan.settings())
+        if plan.work.on_cpu:
+            keep_free_memory()
+        self._session.log.note("fit", f"on {device_text(self.device, world_size)}: {plan}")
+        self._warn("memory", pause_warning(manifest, layout, self.own_config, plan.work))
+
+    def check_device(self, used: torch.device | None = None) -> None:
+        self._warn("device", device_warning(self.config.device, self.device, used))
+
+    def check_resources(self, manifest: RunManifest, layout: Layout) -> None:
+        """Raise ResourceError if the run does not fit. May shrink `data_cache`. After a success, do nothing."""
+        if self._are_resources_checked:
+            return
+        config = self.config
+        check_resources(manifest, layout, "learner", self.own_config, self._session.run_dir.root)
+        if config.can_serve:
+            check_limits(manifest, layout, "syncer", config.model_copy(update=split_limits(config, STANDBY_PERCENT)))
+        cache = fit_data_cache(manifest, layout, self.own_config)
+        if cache < config.data_cache:
+            self.config = config.model_copy(update={"data_cache": cache})
+            self._session.log.note("limits", f"using --data-cache {cache / 1e6:.0f}MB to fit --max-disk")
+        self._are_resources_checked = True
+
+    def check_script(self, manifest: RunManifest, layout: Layout, model: nn.Module) -> None:
+        """Check the memory for a script's own model, unless the settings were fitted."""
+        if not self.is_fitted:
+            self._warn("memory", check_script(manifest, layout, self.own_config, model))
+
+    def check_arithmetic(self, manifest: RunManifest, layout: Layout) -> None:
+        check_arithmetic()
+        if not check_kernels((manifest.codec_up, manifest.codec_down), max(layout.num_elements)):
+            text = "the compiled kernels give wrong results on this machine, so this learner uses slower NumPy code"
+            self._warn("arithmetic", text)
+
+    def _warn(self, topic: str, text: str | None) -> None:
+        if text:
+            self._session.log.note(topic, text, level="warning")

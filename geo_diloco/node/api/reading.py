@@ -1,0 +1,155 @@
+"""Reads a `Peer`'s batches on the script's thread, from the loaders in `node/loader`."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+from torch import Tensor
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import UserError
+from geo_diloco.node.api.session import PeerSession
+from geo_diloco.node.loader.batches import LeasedBatches, SequenceSource
+from geo_diloco.node.loader.data import PeerData
+from geo_diloco.protocol.effects import StartTraining
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.training.chat.batch import Batch
+from geo_diloco.training.data.streaming import DataSource
+from geo_diloco.training.data.tokens import TokenStream
+from geo_diloco.training.integrations.rows import RowSource
+from geo_diloco.training.learner.step import Learner
+from geo_diloco.training.learner.step_size import StepSizer, step_clock
+
+
+class PeerReader:
+    """Opens the data on first use, and closes it when the session ends. Its batches are not yet divided among ranks."""
+
+    def __init__(self, session: PeerSession, config: PeerConfig) -> None:
+        join = session.joined.join
+        self._session = session
+        self._manifest = join.manifest
+        self._downloader = join.downloader()
+        self._downloads = BlobStore(session.run_dir.cache / "downloads")
+        self._downloads.sweep(())
+        self._data = self._data_for(config)
+        self._source: DataSource | None = None
+        self._leased: LeasedBatches | None = None
+        self._rows: RowSource | None = None
+        self._stream: TokenStream | None = None
+        """The data of a run without leased shares."""
+        self._stream_allotment: StartTraining | None = None
+        session.before_leaving(self._close)
+
+    def use_settings(self, config: PeerConfig) -> None:
+        """Apply `config` to the data that is opened from now on."""
+        self._data = self._data_for(config)
+
+    def check(self) -> None:
+        """Raise DataError if the training data is missing or unreadable."""
+        if self._manifest.data.leased_shares:
+            self._open_source()
+        else:
+            self._data.check()
+
+    def heldout(self, count: int | None = None) -> list[Batch]:
+        return self._data.heldout(count)
+
+    def batches(self, learner: Learner | None, *, adaptive: bool = False) -> Iterator[Tensor]:
+        """Yield sequences as [batch, sequence] until the peer is asked to stop."""
+        if learner is None:
+            raise UserError(
+                "call peer.learner(model, optimizer) before peer.data() or peer.batches(): only learners get data"
+            )
+        sizer = self._step_sizer(learner) if adaptive else None
+        while True:
+            try:
+                with self._session.signals.raising():  # reading a share may take long
+                    batch = self._next_batch(sizer)
+            except SystemExit:
+                return
+            if batch is None:
+                return
+            yield batch
+
+    def take_rows(self, num_rows: int, count: int) -> list[int]:
+        """Return the indices of the next `count` rows of a script's own data set."""
+        if self._rows is None or self._leased is None:
+            self._rows = RowSource(num_rows, self._manifest.data)
+            self._leased = self._lease(self._rows)
+        if num_rows != self._rows.num_rows:
+            raise UserError(
+                f"the run divides one data set, of {self._rows.num_rows:,} rows, but this one has {num_rows:,}; "
+                "concatenate them before training"
+            )
+        try:
+            return self._leased.next_batch(self._session.check, count).flatten().tolist()
+        except SystemExit:  # the peer is leaving, and the loader must still complete its batch
+            return random.choices(range(num_rows), k=count)
+
+    def cursor(self) -> int:
+        """Return the position in the share of a run without leased shares."""
+        if self._stream is not None:
+            return self._stream.cursor
+        node = self._session.node
+        handler = None if node is None else node.learner
+        return 0 if handler is None or handler.allotment is None else handler.allotment.cursor
+
+    def _next_batch(self, sizer: StepSizer | None) -> Tensor | None:
+        node = self._session.joined.node
+        handler = None if node is None else node.learner
+        if handler is None or (allotment := handler.allotment) is None:
+            return None
+        size = None if sizer is None else sizer.next_size(handler.mailbox.schedule.batch_size)
+        if self._manifest.data.leased_shares:
+            if self._leased is None:
+                self._leased = self._lease(self._open_source())
+            return self._leased.next_batch(self._session.check, size)
+        if self._stream is None or allotment is not self._stream_allotment:
+            self._stream = self._data.looping_stream(
+                share=allotment.share, cursor=allotment.cursor, pass_number=allotment.pass_number
+            )
+            self._stream_allotment = allotment
+        return self._stream.next_batch(size)
+
+    def _step_sizer(self, learner: Learner) -> StepSizer:
+        def on_floor(planned: int, used: int) -> None:
+            text = f"taking steps of {used} sequences, since the planned {planned} would leave this device partly idle"
+            self._session.log.note("plan", text)
+
+        clock = step_clock(next(learner.model.parameters()).device)
+        sizer = StepSizer(self._manifest.data.batch_size, clock, on_floor)
+        learner._follow_step_size(sizer)
+        return sizer
+
+    def _lease(self, source: SequenceSource) -> LeasedBatches:
+        session = self._session
+        node = session.joined.node
+        assert node is not None
+        return session.thread.wait(LeasedBatches.open(node.driver, source, self._manifest.data, session.log))
+
+    def _data_for(self, config: PeerConfig) -> PeerData:
+        return PeerData(self._manifest, self._session.run_dir, config, self._session.log, self._fetch_chunk)
+
+    def _open_source(self) -> DataSource:
+        if self._source is None:
+            self._source = self._data.open()
+        return self._source
+
+    def _fetch_chunk(self, ref: BlobRef) -> bytes:
+        """Download a chunk of a served corpus. Only its tokens are cached."""
+        download = self._downloader.fetch(ref, self._downloads, "the corpus")
+        self._session.thread.wait(download, check=self._data.check_open)
+        try:
+            return self._downloads.get(ref)
+        finally:
+            self._downloads.delete(ref)
+
+    def _close(self) -> None:
+        if self._source is not None:
+            self._data.cancel()
+        if self._leased is not None:
+            self._leased.close()
+        if self._source is not None:
+            self._source.close()
