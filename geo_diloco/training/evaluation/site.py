@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Protocol
 
 import torch
 
 from geo_diloco.errors import DataError
+from geo_diloco.manifest import RunManifest
 from geo_diloco.protocol.events import EvaluationOffered, RequestEvaluated
 from geo_diloco.protocol.messages import EvaluationOffer, EvaluationRequest
 from geo_diloco.training.chat.batch import Batch, split_batch
@@ -22,6 +23,34 @@ from geo_diloco.training.models.hub import one_line
 
 TIME_SHARE = 0.1
 """Measuring takes at most this share of a learner's time."""
+
+
+class EvaluationSettings(Protocol):
+    """The fields of `PeerConfig` that evaluation reads."""
+
+    @property
+    def quantize_base(self) -> bool: ...
+
+
+class EvaluatingPeer(Protocol):
+    """What evaluation needs of a peer."""
+
+    @property
+    def manifest(self) -> RunManifest: ...
+
+    @property
+    def config(self) -> EvaluationSettings: ...
+
+    @property
+    def device(self) -> torch.device: ...
+
+    @property
+    def world_size(self) -> int: ...
+
+    def heldout_batches(self) -> Sequence[Batch]: ...
+
+    def _heldout(self, count: int) -> Sequence[Batch]:
+        """Return up to `count` held-out sequences."""
 
 
 class SiteEvaluation:
@@ -62,7 +91,9 @@ class SiteEvaluation:
 class RequestedEvaluation:
     """Answers the syncer's requests inside `Learner.step`."""
 
-    def __init__(self, peer: Any, learner: Learner, precision: Callable[[], AbstractContextManager[object]]) -> None:
+    def __init__(
+        self, peer: EvaluatingPeer, learner: Learner, precision: Callable[[], AbstractContextManager[object]]
+    ) -> None:
         self._peer = peer
         self._learner = learner
         self._precision = precision
@@ -103,15 +134,15 @@ class RequestedEvaluation:
 
 
 def site_evaluation(
-    peer: Any, learner: Learner, precision: Callable[[], AbstractContextManager[object]]
+    peer: EvaluatingPeer, learner: Learner, precision: Callable[[], AbstractContextManager[object]]
 ) -> SiteEvaluation | None:
     """Return the evaluation of a site with its own data. In a run with a corpus, offer to measure for the syncer."""
     manifest = peer.manifest
-    if getattr(peer, "world_size", 1) > 1:
+    if peer.world_size > 1:
         return None
     if manifest.data.own == "files":
         return SiteEvaluation(learner, peer.heldout_batches, precision)
-    has_corpus = manifest.data.own is None and manifest.model.factory is None and hasattr(peer, "_heldout")
+    has_corpus = manifest.data.own is None and manifest.model.factory is None
     if has_corpus and not manifest.sync.lockstep:
         trained = sum(learner.replica.layout.num_elements)
         if peer.device.type != "cpu" or not is_slow_on_cpu(manifest, trained):

@@ -19,10 +19,10 @@ from torch import Tensor, nn
 from torch.amp import GradScaler
 
 from geo_diloco.errors import ConfigError, ModelError, ResourceError
-from geo_diloco.manifest import InnerSpec, RunManifest
+from geo_diloco.manifest import InnerSpec
 from geo_diloco.training.chat.batch import Batch, MaskedBatch, at_full_length, loss_weight, split_batch
 from geo_diloco.training.devices import accelerator_type
-from geo_diloco.training.evaluation.site import site_evaluation
+from geo_diloco.training.evaluation.site import EvaluatingPeer, EvaluationSettings, site_evaluation
 from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers, layers_of
 from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from geo_diloco.training.distributed.parallel import ParallelPasses
 
 
-class LoopSettings(Protocol):
+class LoopSettings(EvaluationSettings, Protocol):
     """The fields of `PeerConfig` that the loop reads."""
 
     @property
@@ -53,17 +53,11 @@ class LoopSettings(Protocol):
     def parallel(self) -> str | None: ...
 
 
-class TrainingPeer(Protocol):
-    """What the loop needs of a peer."""
-
-    @property
-    def manifest(self) -> RunManifest: ...
+class TrainingPeer(EvaluatingPeer, Protocol):
+    """What the loop needs of a peer. An underscore keeps a method out of the public API of `Peer`."""
 
     @property
     def config(self) -> LoopSettings: ...
-
-    @property
-    def device(self) -> torch.device: ...
 
     @property
     def dtype(self) -> torch.dtype:
@@ -76,6 +70,12 @@ class TrainingPeer(Protocol):
     def learner(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> Learner: ...
 
     def data(self) -> Iterable[Tensor]: ...
+
+    def _training_batches(self, *, adaptive: bool) -> Iterable[Batch]:
+        """Like `data`, but also for a chat run."""
+
+    def _refit(self) -> bool:
+        """Change the settings to those for a 4-bit base. Return False if that is not possible."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -165,14 +165,14 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     )
 
 
-def _batches(peer: Any) -> Iterable[Batch]:
+def _batches(peer: TrainingPeer) -> Iterable[Batch]:
     is_plain = peer.manifest.data.chat is None and peer.manifest.adaptive is None
     batches: Iterable[Batch] = peer.data() if is_plain else peer._training_batches(adaptive=True)
     return map(at_full_length, batches) if peer.config.compile else batches
 
 
 def _is_parallel(peer: TrainingPeer) -> bool:
-    return getattr(peer, "world_size", 1) > 1
+    return peer.world_size > 1
 
 
 def _is_compile_failure(error: BaseException) -> bool:
@@ -192,14 +192,9 @@ def _build_fitting_model(peer: TrainingPeer) -> nn.Module:
             raise
         failure = error.with_traceback(None)  # the traceback keeps the weights alive
     empty_caches([peer.device])
-    if not _refit(peer):
+    if not peer._refit():
         raise failure
     return _build_model(peer)
-
-
-def _refit(peer: Any) -> bool:
-    """Change the peer's settings to those for a 4-bit base. Return False if that is not possible."""
-    return hasattr(peer, "_refit") and bool(peer._refit())
 
 
 def _build_model(peer: TrainingPeer) -> nn.Module:
@@ -282,7 +277,7 @@ class _GradientPasses:
             remedy = f"--micro-batch {self._micro_batch}"
         elif self._start_recomputing():
             remedy = "--micro-batch 1 --activation-checkpointing"
-        elif _refit(self._peer):
+        elif self._peer._refit():
             quantize_base_(self._learner.model, self._precision.dtype)
             remedy = "--micro-batch 1 --quantize-base"
         else:

@@ -16,6 +16,8 @@ from tests.support.training.toy import ScriptedPort, layout_of, make_manifest, m
 class OnePeer:
     """A peer whose run ends after a number of steps."""
 
+    world_size = 1
+
     def __init__(self, num_steps: int, dtype: torch.dtype = torch.float32) -> None:
         self.manifest = make_manifest()
         self.device = torch.device("cpu")
@@ -32,6 +34,9 @@ class OnePeer:
         layout = layout_of(model)
         setup = LearnerSetup(manifest=self.manifest, layout=layout, theta=vectors_of(model, layout), save_every_s=0.0)
         return Learner(model, optimizer, self.port, setup)
+
+    def _refit(self) -> bool:
+        return False
 
     def data(self) -> Iterator[Tensor]:
         row = torch.arange(11).repeat(4, 1)
