@@ -88,7 +88,7 @@ class Peer:
     def __init__(self, invite: Invite, config: PeerConfig) -> None:
         invite.check_role(serves=config.can_serve)
         self._invite = invite
-        self._session = PeerSession()
+        self._session = PeerSession(self)
         self._fitting = PeerFitting(config, self._session)
         self.device: torch.device = self._fitting.device
         """The device to train on, chosen by the `device` setting."""

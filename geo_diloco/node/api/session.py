@@ -32,7 +32,9 @@ class PeerSession:
     Under torchrun, only rank 0 calls `open`. The other ranks use just `supervisor` and `signals`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, peer: object) -> None:
+        self._peer = peer
+        """Keeps the peer alive while its threads run, so that a notebook's next `join` can find and close it."""
         self.supervisor = PeerSupervisor("learner", self._stop_sidecar)
         self.signals = StopSignals(self.supervisor.leave)
         self.launcher: OutboundLauncher | None = None

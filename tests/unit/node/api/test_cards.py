@@ -1,5 +1,7 @@
 """A script's peer gets a device and a precision that work on the card."""
 
+import gc
+import weakref
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -41,6 +43,15 @@ def test_the_device_and_the_precision_suit_the_card(monkeypatch, cards, model_ty
     monkeypatch.setattr(hardware, "_reserved", set())
     peer = OfflinePeer(model_type, dtype="auto")
     assert (str(peer.device), peer.dtype) == (device, dtype)
+
+
+def test_a_peer_lives_as_long_as_its_supervisor():
+    peer = OfflinePeer(device="cpu")
+    supervisor = peer._session.supervisor
+    reference = weakref.ref(peer)
+    del peer
+    gc.collect()
+    assert reference().control is supervisor.control
 
 
 def test_a_refit_starts_from_the_users_settings_and_happens_once(monkeypatch):
