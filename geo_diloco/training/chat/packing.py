@@ -1,7 +1,12 @@
 """Pack whole examples into sequences of equal length.
 
 A packed sequence is one uint32 array. Its high bits hold flags, so it passes through the token cache and the data
-loader like any other sequence.
+loader like any other sequence. Bits 0 to 28 are the token id. This row holds two conversations and padding:
+
+    token     <user>  Hi  <asst>  Hello  <end>  <user>  Bye  <asst>  Bye  <end>  <pad>  <pad>
+    START       1     .     .       .      .      1      .     .      .     .      1      .
+    TRAINED     .     .     .       1      1      .      .     .      1     1      .      .
+    PADDING     .     .     .       .      .      .      .     .      .     .      1      1
 """
 
 from __future__ import annotations

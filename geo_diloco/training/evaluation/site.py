@@ -62,14 +62,18 @@ class SiteEvaluation:
         read: Callable[[], Sequence[Batch]],
         precision: Callable[[], AbstractContextManager[object]],
     ) -> None:
-        self._learner, self._read, self._precision = learner, read, precision
+        self._learner = learner
+        self._read = read
+        self._precision = precision
         self._batches: list[Batch] | None = None
         self._last_s = self._ended_at = 0.0
 
     def measure_if_due(self, every_seconds: float) -> None:
         """Measure if the interval has passed. The first call always measures; with an interval of 0, only that one."""
         waited_s = time.monotonic() - self._ended_at
-        if self._batches is None or 0 < every_seconds <= waited_s >= self._last_s / TIME_SHARE:
+        is_due = every_seconds > 0 and waited_s >= every_seconds
+        is_affordable = waited_s >= self._last_s / TIME_SHARE
+        if self._batches is None or (is_due and is_affordable):
             self.measure()
 
     def measure(self) -> None:

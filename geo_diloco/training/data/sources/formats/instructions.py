@@ -228,7 +228,7 @@ def _pair(columns: Columns, row: Any, extras: Mapping[str, Any]) -> list[Message
 
 def lists_alternatives(column: str) -> bool:
     """Return whether the name of a column says that it has several answers, of which the first is used."""
-    return key_of(column).partition(".")[0] in messages.ANSWER_NAMES[-5:]
+    return key_of(column).partition(".")[0] in messages.PLURAL_ANSWER_NAMES
 
 
 def _answer(column: str, answer: Any) -> list[Message]:

@@ -18,10 +18,12 @@ from geo_diloco.training.data.sources.streams import FormatError
 
 Message = dict[str, Any]
 
+PLURAL_ANSWER_NAMES = ("outputs", "completions", "responses", "answers", "targets")
+"""The names of columns that list several answers."""
 PROMPT_NAMES = ("instruction", "prompt", "question", "query", "problem", "user", "human", "input", "inputs", "request")
 ANSWER_NAMES = (
     *("output", "completion", "response", "solution", "answer", "assistant", "gpt", "bot", "reply", "target"),
-    *("outputs", "completions", "responses", "answers", "targets"),
+    *PLURAL_ANSWER_NAMES,
 )
 """The usual names of prompt and answer columns, each in order of preference."""
 IMAGES = "has images, audio or video, and only text can be trained on; remove those rows or parts"
