@@ -1,1 +1,1 @@
-"""Benchmarks."""
+"""The benchmarks of `geo-diloco bench`."""

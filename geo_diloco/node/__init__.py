@@ -1,7 +1,7 @@
-"""The composition root: builds the adapters and the state machine, supervises them and shuts them down.
+"""A running peer: connects the core to the network, the disk and the training code, and shuts them down.
 
-This is the only layer that knows both the runtime and the training code. Its public names are imported on first use,
-because `fetch_status` and `hand_over` do not need torch, which takes seconds to import.
+Its public names include the owner's operations, which live in `tools/admin`. All are imported on first use, because
+`fetch_status` and `hand_over` do not need torch, which takes seconds to import.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The synchronous API that scripts and commands call."""
+"""What scripts and commands call to run a peer: `join`, `found`, `Peer`, `Founder` and `Standby`."""

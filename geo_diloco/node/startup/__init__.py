@@ -1,1 +1,1 @@
-"""Steps that prepare a peer before its state machine starts."""
+"""Found, join or resume a run: the steps before a peer's state machine starts."""

@@ -1,1 +1,1 @@
-"""Commands that act on an existing run."""
+"""The commands that inspect or change an existing run, such as `status`, `export`, `amend` and `restore`."""

@@ -1,1 +1,1 @@
-"""Model construction, hub access and export."""
+"""Build, load and export models, with their LoRA adapters, fast kernels and loss."""
