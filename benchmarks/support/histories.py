@@ -16,10 +16,10 @@ from pathlib import Path
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import BootId, ElectionSpec, FragmentId, ModelSpec, PeerId, Seq, StopSpec, SyncSpec, Version
 from geo_diloco.node import Founder
-from geo_diloco.node.host.context import NodeContext
+from geo_diloco.node.context import NodeContext
 from geo_diloco.node.roles import base
-from geo_diloco.node.roles.compaction import Compactor
-from geo_diloco.node.roles.snapshots import SnapshotKeeper
+from geo_diloco.node.services.compaction import Compactor
+from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.found import resume_founder
 from geo_diloco.numerics.fragments import bytes_from_vector
 from geo_diloco.protocol.effects import Effect, Note, Prune
@@ -31,7 +31,7 @@ from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.signed import seal_entry
 from geo_diloco.sim.protocol.disk import fake_digest
 from geo_diloco.tape import Boot, TapeWriter
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 
 
 def found_run(root: Path, model: ModelSpec) -> None:

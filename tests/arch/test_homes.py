@@ -30,7 +30,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "peft": ("training/models/",),
     "platformdirs": ("config/peer.py", "demo/files.py"),
     "prometheus_client": ("monitoring/", "runtime/bootstrap/"),
-    "psutil": ("bench/", "node/", "system/", "training/"),
+    "psutil": ("bench/", "node/", "system/", "tools/", "training/"),
     "pyarrow": ("training/data/",),
     "pydantic": (
         "common/machine_settings.py",
@@ -39,12 +39,13 @@ HOMES: dict[str, tuple[str, ...]] = {
         "node/",
         "runtime/storage/archive.py",
         "runtime/wire/",
+        "tools/",
         "training/",
     ),
     "pydantic_core": ("config/", "tape/", "runtime/wire/"),
     "rich": ("cli/",),
     "safetensors": ("bench/", "node/", "training/"),
-    "sklearn": ("training/digits.py",),
+    "sklearn": ("training/experiments/digits.py",),
     "tensorboard": ("monitoring/tensorboard.py",),
     "tomli_w": ("bench/", "cli/", "config/", "demo/", "node/", "training/"),
     "torch": (
@@ -57,11 +58,12 @@ HOMES: dict[str, tuple[str, ...]] = {
         "runtime/storage/archive.py",
         "runtime/storage/snapshots.py",
         "sim/train/",
+        "tools/",
         "training/",
     ),
     "transformers": ("training/",),
     "typer": ("cli/",),
-    "yarl": ("common/proxies.py", "node/host/settings.py", "runtime/", "training/data/sources/"),
+    "yarl": ("common/proxies.py", "node/addresses/settings.py", "runtime/", "training/data/sources/"),
     "zstandard": ("node/", "numerics/codecs/frame.py", "training/"),
 }
 FORBIDDEN = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "yaml", "requests"}

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from geo_diloco.bench.harness.usage import check_memory, reset_peak_memory, timed
 from geo_diloco.manifest import Digest, FragmentId, PeerId, RunManifest, Version
-from geo_diloco.node.host.memory import resident_memory
+from geo_diloco.node.machine.memory import resident_memory
 from geo_diloco.numerics.codecs import frame
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.numerics.merge import StreamingMerge
@@ -26,7 +26,7 @@ from geo_diloco.numerics.outer import apply_update, outer_update
 from geo_diloco.protocol.effects import Merge, MergeInput
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.outer_state import OuterState
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 
 WEIGHT = 1024.0
 TENSOR_ELEMENTS = 1 << 20

@@ -27,12 +27,12 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import BlobError, DataError
 from geo_diloco.manifest import FragmentId, Seq
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.evaluators import record_evaluators
+from geo_diloco.node.folder.finished import LATE_FILE, late_losses
 from geo_diloco.node.handlers.archive import Archiver, HeldWeights
-from geo_diloco.node.host.context import NodeContext
-from geo_diloco.node.host.evaluators import record_evaluators
-from geo_diloco.node.host.finished import LATE_FILE, late_losses
-from geo_diloco.node.host.hardware import pick_device, pick_dtype
-from geo_diloco.node.host.weights import MappedWeights
+from geo_diloco.node.machine.hardware import pick_device, pick_dtype
+from geo_diloco.node.resources.weights import MappedWeights
 from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.series import loss_curve
@@ -46,17 +46,17 @@ from geo_diloco.runtime.wire.status import AnswersInfo, SourceLoss
 from geo_diloco.system.processes import lower_thread_priority
 from geo_diloco.training.chat.batch import Batch
 from geo_diloco.training.data.local import source_name
-from geo_diloco.training.evaluate import Evaluator
-from geo_diloco.training.evaluation_cost import SLOW_S, is_slow_on_cpu
+from geo_diloco.training.evaluation.cost import SLOW_S, is_slow_on_cpu
+from geo_diloco.training.evaluation.heldout import Evaluator
+from geo_diloco.training.evaluation.samples import generate_answers
 from geo_diloco.training.lifecycle.heap import release_free_memory
-from geo_diloco.training.loop import mixed_precision
+from geo_diloco.training.loop.builtin import mixed_precision
 from geo_diloco.training.models.attention import use_fast_attention
 from geo_diloco.training.models.buffers import unsynchronised_statistics
 from geo_diloco.training.models.builder import base_layout, build_model
 from geo_diloco.training.models.frozen import Placement
 from geo_diloco.training.models.hub import one_line
 from geo_diloco.training.models.kernels import fast_kernels
-from geo_diloco.training.samples import generate_answers
 
 NICENESS = 10
 MAPPED_BYTES_MIN = 64 << 20

@@ -17,17 +17,17 @@ from geo_diloco.errors import BackupError, RefusedError
 from geo_diloco.monitoring.health import assess
 from geo_diloco.node import hand_over, list_snapshots, restore, rollback
 from geo_diloco.node.api.standby import Standby
+from geo_diloco.node.backup import scheduler as backups
 from geo_diloco.node.backup.record import open_record, seal_document
 from geo_diloco.node.backup.repository import BackupRepository
-from geo_diloco.node.doctor import diagnose as doctor
 from geo_diloco.node.handlers import evaluation
-from geo_diloco.node.roles import backups
 from geo_diloco.protocol.messages import is_partly_restored
 from geo_diloco.protocol.syncer.rollback import RollbackQueue
 from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import open_amendment, seal_amendment
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.tools.doctor import diagnose as doctor
 from tests.support.owner import STEADY_MANIFEST, Owner, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
@@ -63,7 +63,7 @@ def interrupt_rollback(owner, founder, monkeypatch):
     take, node = RollbackQueue.take_drafts, founder._node
     with monkeypatch.context() as patch:
         patch.setattr(RollbackQueue, "take_drafts", lambda queue: take(queue)[:1])
-        founder._thread.call(lambda: node._endpoints.rollback.order(str(list_snapshots(owner.folder)[0]["snapshot"])))
+        founder._thread.call(lambda: node.rollback.order(str(list_snapshots(owner.folder)[0]["snapshot"])))
         until(lambda: is_partly_restored(node.core.ledger.heads))
 
 

@@ -22,7 +22,8 @@ from geo_diloco.errors import ConfigError, RefusedError
 from geo_diloco.node import export, hand_over, list_snapshots, replay, rollback
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import evaluation
-from geo_diloco.node.roles import base, compaction
+from geo_diloco.node.roles import base
+from geo_diloco.node.services import compaction
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.storage import snapshots
 from geo_diloco.runtime.storage.archive import SnapshotArchive
@@ -181,7 +182,7 @@ def test_rollback_after_compaction_restart_and_handover(tmp_path: Path, monkeypa
 
 
 def test_a_loss_that_is_not_finite_is_reported_and_not_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geo_diloco.training.evaluate.heldout_loss", lambda *_: float("nan"))
+    monkeypatch.setattr("geo_diloco.training.evaluation.heldout.heldout_loss", lambda *_: float("nan"))
     with found(tmp_path) as founder:
         wait_until(lambda: founder.status().get("loss_warning"), "the warning")
         assert "the held-out loss is not finite" in status_text(founder.status())

@@ -18,7 +18,7 @@ from geo_diloco.common.retry import Backoff
 from geo_diloco.config import default_root
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import WIRE_VERSION, BranchId, Digest, RunManifest, Seq, Term
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import directory_or_contacts
 from geo_diloco.node.startup import contacts as contacts_module
 from geo_diloco.node.startup import join
@@ -41,7 +41,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.signed import Signed, seal_entry
 from geo_diloco.runtime.wire.urls import address_from_url
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.node.directories import UnreachableDirectory
 from tests.support.runtime.samples import BOOT, D1, PEER, RememberingPort, served
 

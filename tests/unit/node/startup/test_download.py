@@ -17,7 +17,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq, Term, Version
-from geo_diloco.node.host.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.download import should_resume
 from geo_diloco.node.startup.join import JoinContext, _catch_up_from, joined_blobs, reusable_blobs
@@ -34,7 +34,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority, read_proof
 from geo_diloco.runtime.wire.signed import seal_snapshot
 from geo_diloco.runtime.wire.urls import address_from_url
-from geo_diloco.training.presets import demo_manifest
+from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.node.directories import UnreachableDirectory
 from tests.support.runtime.samples import RUN, Served, served
 from tests.support.runtime.signed_chain import BOOTS, FOUNDER, SECOND, THIRD, Chain

@@ -1,1 +1,0 @@
-"""Diagnose a machine and its path to a run. Only child processes import torch."""

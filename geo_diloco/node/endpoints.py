@@ -1,0 +1,358 @@
+"""Supplies a listening node's responses to the HTTP routes in `runtime/server/app.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any, Protocol
+
+from geo_diloco.common.observability import Counters
+from geo_diloco.common.proxies import ConnectError
+from geo_diloco.common.wording import text_of
+from geo_diloco.errors import ConfigError, RefusedError, TransferError
+from geo_diloco.manifest import Digest, PeerId, Seq
+from geo_diloco.node.addresses.settings import http_address, listen_host, relay_of
+from geo_diloco.node.backup.scheduler import BackupScheduler
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.corpus_summary import read_summary
+from geo_diloco.node.folder.evaluators import newest_evaluators
+from geo_diloco.node.folder.finished import last_status
+from geo_diloco.node.handlers.evaluation import ANSWERS_KEPT, EvaluationResults
+from geo_diloco.node.handlers.follower import FollowerHandler
+from geo_diloco.node.handlers.links import Links
+from geo_diloco.node.handlers.policy import access_status
+from geo_diloco.node.handlers.reconnect import Reconnector
+from geo_diloco.node.handlers.rollback import RollbackHandler
+from geo_diloco.node.handlers.syncer import SyncerHandler
+from geo_diloco.node.services.activity import ActivityMeter
+from geo_diloco.node.services.compaction import Compactor
+from geo_diloco.node.services.history import TrainingHistory, learning_rate
+from geo_diloco.node.services.locator import PeerLocator, directory_status
+from geo_diloco.node.services.snapshots import SnapshotKeeper
+from geo_diloco.node.startup.contacts import ContactBook
+from geo_diloco.protocol.chain.ledger import SERIES_MAX
+from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
+from geo_diloco.protocol.messages import BlobRef, Envelope, Record, Reform
+from geo_diloco.protocol.peer import PeerMachine
+from geo_diloco.protocol.reasons import all_of
+from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
+from geo_diloco.runtime.discovery.contacts import Contacts
+from geo_diloco.runtime.driver import Driver, LagProbe
+from geo_diloco.runtime.net.control import ControlLink
+from geo_diloco.runtime.server.app import HttpServer
+from geo_diloco.runtime.server.responses import Refusal
+from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.wire.releases import RunFeature, newest_feature
+from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
+from geo_diloco.runtime.wire.status import build_status, epoch_of
+from geo_diloco.version import __version__
+
+UPLOADS_WAIT_S = 30.0
+
+
+class ServedNode(Protocol):
+    """What the routes need of a `ListeningNode`."""
+
+    ctx: NodeContext
+    core: PeerMachine
+    driver: Driver
+    directory: PeerDirectory
+    links: Links
+    reconnector: Reconnector
+    follower: FollowerHandler
+    syncer: SyncerHandler
+    rollback: RollbackHandler
+    locator: PeerLocator
+    compactor: Compactor
+    keeper: SnapshotKeeper
+    meter: ActivityMeter
+    backups: BackupScheduler | None
+
+
+class AdminHandler:
+    """Carries out the owner's handover, amend and reform orders, which the HTTP server has authenticated."""
+
+    def __init__(self, node: ServedNode) -> None:
+        self._node = node
+        self._ctx = node.ctx
+
+    def handle(self, order: Order) -> str:
+        """Return the outcome as text for the owner. Raises RefusedError or TransferError."""
+        if order.wish == "reform":
+            return self._reform(Signed.from_line(order.signed))
+        if order.wish == "amend" and open_amendment(order.signed)[0].changes.access:
+            self._ctx.policy.offer(order.signed)
+            if not self._node.core.serves:
+                return "policy stored"
+        if not self._node.core.serves:
+            raise TransferError("this peer is not the syncer now")
+        if order.wish == "amend":
+            return self._amend(order.signed)
+        self._ctx.log.note("handover", "the run's owner requested a handover")
+        self._node.driver.feed(HandoverAsked(order.to))
+        return "handing over"
+
+    def _reform(self, signed: Signed) -> str:
+        entry = self._ctx.chain.verify(signed)
+        if not isinstance(entry, Reform) or signed.signer != self._ctx.manifest.founder:
+            raise RefusedError("not a reform that the run's owner signed")
+        self._ctx.log.note("reform", f"the run's owner replaced the electors: reform {entry.lineage}")
+        self._node.follower.take_entry(signed)
+        if not self._node.core.election.knows(signed.digest):
+            raise RefusedError(f"reform {entry.lineage} was rejected: see this peer's log")
+        return f"reform {entry.lineage} is accepted"
+
+    def _amend(self, signed: str) -> str:
+        asked = AmendmentAsked(*open_amendment(signed), signed)
+        core, number = self._node.core, asked.order.number
+        if any(each.order == signed for each in core.ledger.amended):
+            return f"amendment {number} is in force"
+        if why_not := core.why_not_amend(asked):
+            raise RefusedError(f"amendment {number} is refused: {text_of(why_not)}")
+        self._ctx.log.note("amend", f"the run's owner requested amendment {number}")
+        self._node.driver.feed(asked)
+        return f"amendment {number} is being appended"
+
+
+class Endpoints:
+    """Owns the HTTP server and implements its `ServerPort` on the event loop.
+
+    The port is bound before the state machine is built, because its first messages contain the address. Until `begin`,
+    chain requests return nothing and control connections are closed.
+    """
+
+    def __init__(self, ctx: NodeContext, transfers: TransferContext, book: ContactBook) -> None:
+        self._ctx = ctx
+        self._transfers = transfers
+        self._book = book
+        self._begun: ServedNode | None = None
+        self.run = ctx.run
+        self.manifest = ctx.manifest.canonical_bytes()
+        self.layout = ctx.layout.to_json().encode()
+        self.address = ""
+        """The address that other peers dial. Empty until `listen` returns."""
+        self.counters = Counters()
+        self.lag = LagProbe()
+        self.disk_bytes = 0
+        self.late_heldout: list[tuple[Seq, float]] = []
+        """Losses measured after the chain ended."""
+        self.evaluation = EvaluationResults()
+        earlier = last_status(ctx.run_dir)
+        self.history = TrainingHistory(earlier.training)
+        self.evaluation.answers = earlier.answers[-ANSWERS_KEPT:]
+        self._epoch_tokens = read_summary(ctx.run_dir.assets).epoch_tokens
+        self._heldout_at: dict[int, float] = {}
+        self._server = HttpServer(
+            self,
+            ctx.identity,
+            ctx.store,
+            bandwidth=transfers.bandwidth,
+            assets=ctx.assets.blobs,
+            access=ctx.access,
+            kept_free=8 * sum(ctx.layout.num_elements),  # a snapshot: weights and momentum in float32
+        )
+        self._server.versions.feature = self._newest_feature
+
+    @property
+    def has_begun(self) -> bool:
+        return self._begun is not None
+
+    @property
+    def _node(self) -> ServedNode:
+        assert self._begun is not None
+        return self._begun
+
+    def _newest_feature(self) -> RunFeature | None:
+        manifest = self._ctx.manifest
+        if not self.has_begun:
+            return newest_feature(manifest, manifest.rules(), ())
+        core = self._node.core
+        return newest_feature(manifest, core.rules, core.ledger.amended)
+
+    async def listen(self, port: int) -> int:
+        """Start the HTTP server and return its port. If `port` is taken and the user did not choose it, use any."""
+        config = self._ctx.config
+        host = listen_host(config)
+        relay = relay_of(config)
+        try:
+            bound = await self._server.start(host, port)
+        except ConfigError:
+            is_any_port_fine = relay is not None and "port" not in config.model_fields_set
+            if config.port and not is_any_port_fine:
+                raise
+            bound = await self._server.start(host, 0)
+        self.address = self._server.auth.address = http_address(config, bound, self._ctx.identity.peer_id)
+        if relay is not None:
+            await self._server.register(relay, partial(self._log_relay, relay.endpoint))
+        return bound
+
+    def relay_problem(self) -> str:
+        relay = self._server.relay_status()
+        return relay.problem if relay else ""
+
+    def _log_relay(self, endpoint: str, failure: ConnectError | None) -> None:
+        if failure is None:
+            self._ctx.log.note("relay", f"accepting connections through the relay at {endpoint}")
+        else:
+            self._ctx.log.note("relay", f"{endpoint}: {failure}; trying again", level="warning")
+
+    def begin(self, node: ServedNode) -> None:
+        """Answer requests from `node`, whose state machine has loaded the chain."""
+        self._begun = node
+
+    async def stop(self) -> None:
+        await self._server.stop()
+
+    def sealed(self, entry: object) -> None:
+        """Record the time of a held-out loss when this peer seals its entry."""
+        if isinstance(entry, Record):
+            if self.has_begun and len(self._heldout_at) > 2 * SERIES_MAX:
+                kept = dict(self._node.core.ledger.heldout)
+                self._heldout_at = {seq: at for seq, at in self._heldout_at.items() if seq in kept}
+            self._heldout_at[entry.measured_seq] = self.counters.uptime_s
+
+    # ---- the chain
+
+    def signed_entries(self, from_seq: int, limit: int) -> Iterator[Signed]:
+        """Yield the stored entries of the current chain from `from_seq` on. The newest may not be durable yet."""
+        if not self.has_begun:
+            return
+        election, base = self._node.core.election, self._ctx.chain.base
+        for seq in range(from_seq, from_seq + limit):
+            digest = election.digest_at(Seq(seq))
+            signed = None if digest is None else self._ctx.chain.signed(digest)
+            if signed is not None:
+                yield signed
+            elif seq == from_seq and base is not None and seq <= base.seq:
+                detail = f"the chain continues at entry {base.seq + 1}; /v1/base replaces the rest"
+                raise Refusal(410, "compacted", detail)
+            else:
+                return
+
+    async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
+        return await self._node.compactor.base_for(next_seq, state_seq) if self.has_begun else None
+
+    def proof(self, first: int, limit: int) -> list[Signed]:
+        return self._node.compactor.proof.entries(first, limit) if self.has_begun else []
+
+    async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None:
+        return await self._node.keeper.newest() if self.has_begun else None
+
+    # ---- this peer
+
+    def status(self) -> dict[str, Any]:
+        ctx, served, asked = self._ctx, self._server.counters, self._transfers.counters
+        self.counters.bytes_in = served.blob_in + served.control_in + asked.blob_in + asked.control_in
+        self.counters.bytes_out = served.blob_out + served.control_out + asked.blob_out + asked.control_out
+        if not self.has_begun:
+            return {"run": ctx.run, "name": ctx.manifest.name, "peer": ctx.identity.peer_id}
+        node = self._node
+        now = node.driver.now()
+        status = node.core.status(now)
+        status = replace(status, heldout=(*status.heldout, *self.late_heldout))
+        activity = node.meter.activity(now / 1000)
+        if why := self._why_full(activity.idle_s):
+            waiting = tuple(replace(each, reason=all_of(why, each.reason), due_ms=None) for each in status.waiting)
+            status = replace(status, waiting=waiting)
+        lease_until = node.core.election.lease_until(now)
+        return build_status(
+            status,
+            self.counters,
+            run=ctx.run,
+            name=ctx.manifest.name,
+            peer=ctx.identity.peer_id,
+            heldout_at=self._heldout_at,
+            heldout_measured_by=newest_evaluators(ctx.run_dir, status.heldout),
+            heldout_sources=self.evaluation.by_source,
+            metrics=self.evaluation.metrics,
+            is_language_model=ctx.manifest.model.factory is None,
+            prompts=list(ctx.manifest.evaluation.prompts),
+            answers=self.evaluation.answers,
+            training=list(self.history.rows),
+            learning_rate=learning_rate(status),
+            epoch=epoch_of(status.tokens_total, self._epoch_tokens),
+            commit_ages=node.meter.commit_ages(now / 1000),
+            activity=activity,
+            throughput=node.meter.throughput(now / 1000),
+            connected=node.core.serves or node.reconnector.connection != 0,
+            disk_full=why,
+            disk_bytes=self.disk_bytes,
+            lease_ms=None if lease_until is None else lease_until - now,
+            mirror=self.why_no_mirror() or None,
+            access=access_status(ctx, node.links),
+            backup=node.backups.status() if node.backups else None,
+            relay=self._server.relay_status(),
+            loop=self.lag.status(),
+            version=__version__,
+            refused=self._server.versions.refused(),
+            older_peers=self._server.versions.older_peers({each.peer for each in node.links.rights()}),
+            **node.rollback.status(),
+            **directory_status(node.directory, ctx.invite),
+            **self._transfers.bandwidth.status(),
+        ).to_json()
+
+    def _why_full(self, idle_s: float) -> str:
+        """Return why the disk is full, or "". Uploads refused for lack of space count only if commits have stalled."""
+        waiting = self._server.reservations.why_refusing() if idle_s >= UPLOADS_WAIT_S else ""
+        return self._ctx.store.why_full() or waiting
+
+    def contacts(self) -> Contacts:
+        if not self.has_begun:
+            return Contacts((self.address,) if self.address else ()).before(self._book.known)
+        locator = self._node.locator
+        return locator.own_contacts().before(Contacts(locator.named())).before(self._book.known)
+
+    @property
+    def owner(self) -> PeerId:
+        return self._ctx.manifest.founder
+
+    def order(self, order: Order) -> str:
+        if not self.has_begun:
+            raise TransferError("this peer is still starting")
+        if order.wish == "rollback":
+            return self._node.rollback.order(order.signed)
+        return AdminHandler(self._node).handle(order)
+
+    # ---- blobs
+
+    def accepts(self, digest: Digest, uploader: PeerId | None) -> BlobRef | None:
+        """Return the blob that `uploader` may upload under this digest, or None.
+
+        That is a missing update if this node asked the uploader for entries, or a contribution that it announced.
+        """
+        if not self.has_begun:
+            return None
+        if (update := self._node.follower.accepts(digest)) is not None:
+            return update if uploader is None or self._node.links.was_asked(uploader) else None
+        return self._node.syncer.accepts(digest, uploader)
+
+    def must_sync(self, digest: Digest) -> bool:
+        return not self.has_begun or self._node.follower.accepts(digest) is not None
+
+    def blob_arrived(self, ref: BlobRef) -> None:
+        if self.has_begun:
+            self._node.syncer.blob_arrived(ref)
+            self._node.follower.blob_arrived(ref)
+
+    def why_no_mirror(self) -> str:
+        if self.has_begun and self._node.core.serves:
+            return ""  # the syncer always serves updates
+        return self._transfers.bandwidth.quota.why_used_up() if self._ctx.config.mirror else "mirroring is turned off"
+
+    # ---- connections
+
+    def opened(self, link: ControlLink, envelope: Envelope) -> None:
+        if not self.has_begun:
+            link.close("this peer is still starting")
+            return
+        self._server.versions.admitted(link.peer, link.release)
+        self._node.links.opened(link, envelope)
+
+    def received(self, link: ControlLink, item: Envelope | Signed) -> None:
+        if self.has_begun:
+            self._node.links.received(link, item)
+
+    def closed(self, link: ControlLink, reason: str) -> None:
+        if self.has_begun:
+            self._node.links.closed(link, reason)

@@ -1,0 +1,184 @@
+"""Read the status of a finished run from local folders, since no peer may be left to ask."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+
+from geo_diloco import system
+from geo_diloco.common.wording import text_of
+from geo_diloco.config import default_root
+from geo_diloco.errors import RunDirError
+from geo_diloco.manifest import Digest, RunId, Seq
+from geo_diloco.node.folder.corpus_summary import read_summary
+from geo_diloco.node.folder.evaluators import newest_evaluators
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.protocol.amendments import rules_at
+from geo_diloco.protocol.chain.base import ledger_from
+from geo_diloco.protocol.chain.ledger import SERIES_MAX, Ledger
+from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS, loss_curve, round_of
+from geo_diloco.protocol.events import Totals
+from geo_diloco.protocol.messages import Commit, Entry, Found, Record, Reform, ending_of
+from geo_diloco.runtime.storage.chain import read_base, read_log, winning_chain
+from geo_diloco.runtime.wire.status import (
+    RunStatus,
+    TimedRoundInfo,
+    epoch_of,
+    rule_infos,
+    schedule_info,
+    top_contributors,
+    with_reported,
+)
+
+LATE_FILE = "heldout.json"
+_MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training")
+"""The status fields that are not in the chain, and so come from the peer's last saved status."""
+
+
+def folders_of(run: RunId) -> list[RunDir]:
+    """Return a run's folders in this user's state directory: the founder's, the peers' and their standbys'."""
+    root = default_root(run)
+    peers = sorted(root.glob("peer-*"))
+    found = [root, *peers, *(peer / "standby" for peer in peers)]
+    return [RunDir(each) for each in found if each.is_dir()]
+
+
+def ended_status(run: RunId, folders: Iterable[RunDir]) -> RunStatus | None:
+    """Return the status from the best folder that recorded the end of the run, or None.
+
+    Unless `end_is_durable` is set, the peer may have been cut off, and a reform may have abandoned that end.
+    """
+    found: list[RunStatus] = []
+    for folder in newest_folders(folders):
+        with suppress(RunDirError, OSError):  # skip a folder that is damaged or belongs to another user
+            if status := _folder_status(run, folder):
+                found.append(status)
+    return max(found, key=lambda each: (each.end_is_durable, each.holds_model), default=None)
+
+
+def newest_folders(folders: Iterable[RunDir]) -> list[RunDir]:
+    """Drop the folders whose chain ends before an extension that another folder has recorded."""
+    ends = [(each, *_extended_at(each)) for each in folders]
+    newest = max((extended for _, extended, _ in ends), default=-1)
+    return [each for each, _, last in ends if last >= newest]
+
+
+def _extended_at(folder: RunDir) -> tuple[int, int]:
+    """Return the seq of the folder's last extension and of its last entry, each -1 if there is none."""
+    try:
+        entries = [entry for _, entry in winning_chain(read_log(folder.chain))] if folder.chain.exists() else []
+    except (RunDirError, OSError):
+        entries = []
+    extensions = [each.header.seq for each in entries if isinstance(each, Reform) and each.extension]
+    return max(extensions, default=-1), entries[-1].header.seq if entries else -1
+
+
+def finished_message(run: RunId, folders: Iterable[RunDir]) -> str:
+    """Explain that the run can no longer be joined. Empty unless a folder holds its durable end."""
+    status = ended_status(run, folders)
+    if status is None or not status.end_is_durable:
+        return ""
+    return f"the run is finished ({status.finish_reason}), and nobody serves it any more; {model_text(status)}"
+
+
+def model_text(status: RunStatus) -> str:
+    """Return the command that exports the model."""
+    return f"the model: geo-diloco export {system.quote(status.from_folder)} --to my-model"
+
+
+def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
+    if not folder.chain.exists():
+        return None
+    manifest = read_manifest(folder)
+    chain = winning_chain(read_log(folder.chain))
+    finished = ending_of([entry for _, entry in chain])
+    if manifest.run_id() != run or finished is None:
+        return None
+    whole, last = whole_ledger(run, folder, chain), last_status(folder)
+    ledger = whole or partial_ledger([entry for _, entry in chain])
+    measured = max((seq for seq, _ in ledger.heldout), default=-1)
+    late = {Seq(seq): loss for seq, loss, _ in last.heldout if last.finished} | dict(late_losses(folder))
+    heldout = [*ledger.heldout, *sorted(row for row in late.items() if row[0] > measured)]
+    ages = {each.seq: each.age_s for each in last.timeline}
+    sites = {each.peer for each in last.learners if each.heldout is not None}
+    status = RunStatus(
+        run=run,
+        name=manifest.name,
+        role="",
+        term=finished.header.term,
+        seq=finished.header.seq,
+        finished=True,
+        finish_reason=text_of(finished.reason),
+        heldout=[(seq, loss, 0.0) for seq, loss in heldout],
+        heldout_measured_by=newest_evaluators(folder, heldout),
+        curve=loss_curve(heldout, ledger.totals) if whole or ledger.totals else [],
+        rollback=next((each.rollback for _, each in reversed(chain) if isinstance(each, Commit)), 0),
+        throughput=last.throughput,
+        timeline=[TimedRoundInfo(**asdict(each), age_s=ages.get(each.seq)) for each in ledger.timeline],
+        contributors=top_contributors(
+            [each for each in ledger.contributors.values() if each.peer not in sites],
+            {each.peer: each.host for each in last.learners},
+        ),
+        schedule=schedule_info(rules_at(manifest.rules(), whole.amended, whole.plan)) if whole else last.schedule,
+        rules=rule_infos(rules_at(manifest.rules(), whole.amended, whole.plan), whole.amended) if whole else last.rules,
+        **{name: getattr(last, name) for name in _MEASURED},
+        is_language_model=manifest.model.factory is None,
+        tokens_total=finished.tokens_total,
+        epoch=epoch_of(finished.tokens_total, read_summary(folder.assets).epoch_tokens),
+        commits=whole.num_commits if whole else None,
+        progress=1.0,
+        served_by=None,
+        learners=[each.model_copy(update={"connected": False}) for each in last.learners if each.heldout is not None],
+        rounds=[],
+        waiting=[],
+        from_folder=str(folder.root),
+        end_is_durable=last.finished,
+        holds_model=folder.key.exists() or folder.state.is_dir(),
+    )
+    return with_reported(status, manifest.script, last.reported_values)
+
+
+def whole_ledger(run: RunId, folder: RunDir, chain: Sequence[tuple[Digest, Entry]]) -> Ledger | None:
+    """Replay the chain, or return None if the folder has neither its start nor a base."""
+    stored = read_base(folder.chain, run)
+    if stored is None and not isinstance(chain[0][1], Found):
+        return None
+    ledger = Ledger() if stored is None else ledger_from(stored.base, gain_max=0.0, only=None)
+    for digest, entry in chain:
+        if entry.header.seq > ledger.seq:
+            ledger.apply(entry, digest)
+    return ledger
+
+
+def partial_ledger(entries: Sequence[Entry]) -> Ledger:
+    """Build a ledger of only losses, totals and recent rounds from the newest entries, which are all a learner has."""
+    commits = [each for each in entries if isinstance(each, Commit)]
+    first = sum({each.fragment: each.version for each in commits}.values()) - len(commits) + 1
+    return Ledger(
+        heldout=[(each.measured_seq, each.heldout_loss) for each in entries if isinstance(each, Record)][-SERIES_MAX:],
+        totals=[Totals(each.header.seq, n, each.tokens_total, each.progress) for n, each in enumerate(commits, first)],
+        timeline=tuple(map(round_of, commits[-TIMELINE_ROUNDS:])),
+    )
+
+
+def last_status(folder: RunDir) -> RunStatus:
+    """Read the status that the peer wrote when it left. It has what the chain lacks: times and host names."""
+    with suppress(OSError, ValueError, RecursionError):
+        if isinstance(summary := json.loads(folder.summary.read_bytes()), dict):
+            return RunStatus.parse(summary)
+    return RunStatus()
+
+
+def late_losses(folder: RunDir) -> list[tuple[Seq, float]]:
+    """Read the held-out losses that a syncer measured after the chain had ended."""
+    try:
+        return [(Seq(int(seq)), float(loss)) for seq, loss in json.loads((folder.root / LATE_FILE).read_bytes())]
+    except (OSError, ValueError, TypeError, OverflowError, RecursionError):
+        return []
+
+
+def recorded_run_end(folder: RunDir) -> bool:
+    """Whether the run had finished when the folder's peer last left."""
+    return last_status(folder).finished

@@ -1,0 +1,265 @@
+"""Choose where a peer reads its tokens from, and enforce what a manifest may read."""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from geo_diloco.common.observability import EventLog
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import BlobError, ConsentError, DataError
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.folder.corpus_summary import has_summary, read_summary
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.startup.consent import is_trusted
+from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources, read_files, read_index
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.training.chat.batch import Batch, as_batch
+from geo_diloco.training.data.cache import TokenCache
+from geo_diloco.training.data.chunks import content_digest, decompress
+from geo_diloco.training.data.corpus import run_encoder
+from geo_diloco.training.data.index import CorpusIndex, FileList, open_reader
+from geo_diloco.training.data.local import chunk_function, open_files, split_pattern
+from geo_diloco.training.data.mixture import Mixture, heldout_sequences
+from geo_diloco.training.data.sources import Location, SourceUnavailable, is_remote
+from geo_diloco.training.data.sources.stores.retries import Retries
+from geo_diloco.training.data.stdlib import StdlibSource
+from geo_diloco.training.data.streaming import ChunkSource, DataSource
+from geo_diloco.training.data.survey import survey
+from geo_diloco.training.data.tokenizer import Encoder
+from geo_diloco.training.data.tokens import TokenStream, evaluation_batches, share_tokens, whole_share
+
+RETRY_S = 10.0
+
+
+class _PartContext(NamedTuple):
+    """The index of a source that is being opened, with the encoder and cache that all sources share."""
+
+    part: int
+    encoder: Encoder
+    cache: TokenCache | None
+
+
+class PeerData:
+    """One peer's access to the run's data. Calls block, and raise DataError."""
+
+    def __init__(
+        self,
+        manifest: RunManifest,
+        folder: RunDir,
+        config: PeerConfig,
+        log: EventLog,
+        fetch: Callable[[BlobRef], bytes],
+    ) -> None:
+        """`fetch` must return a blob of the served corpus, downloading it if necessary."""
+        self._manifest, self._spec = manifest, manifest.data
+        self._folder, self._config, self._log, self._fetch = folder, config, log, fetch
+        self._cancelled = threading.Event()
+
+    def cancel(self) -> None:
+        """End reads that wait for the network. Thread-safe."""
+        self._cancelled.set()
+
+    def check_open(self) -> None:
+        if self._cancelled.is_set():
+            raise DataError("this peer has left the run")
+
+    def open(self, *, training: bool = True) -> DataSource:
+        """Return the source of a run with leased shares or an index. The caller closes it.
+
+        A source for `training` caches its tokens and waits for a server that is down.
+        """
+        self._check_own_data()
+        spec, own = self._spec, own_sources(self._spec, self._config.data_dir)
+        cache = TokenCache(self._folder.cache / "tokens", self._config.data_cache) if training else None
+        if spec.source == "stdlib" and not (spec.mix or own[0]):
+            return StdlibSource(spec, self._encoder())
+        if self._index is None and not own[0]:
+            self._require_trust("data.source", spec.parts()[0].source)  # before the tokenizer is refused
+        with ExitStack() as stack:
+            encoder, sources = stack.enter_context(closing(self._encoder())), []
+            for part, source in enumerate(own):
+                sources.append(
+                    stack.enter_context(closing(self._open_part(_PartContext(part, encoder, cache), source)))
+                )
+                sources[-1].cache_prefix += f"{part}" if part else ""
+            opened = Mixture(spec, sources, self._sequences(sources)) if spec.mix else sources[0]
+            stack.pop_all()
+        return opened
+
+    def _check_own_data(self) -> None:
+        if self._spec.own == "script":
+            raise DataError("this run has no corpus: its learners are scripts that load their own data")
+        if self._spec.own == "files" and self._config.data_dir is None:
+            raise DataError("each learner of this run trains on its own data; name yours with --data-dir PATH")
+
+    def _open_part(self, context: _PartContext, own: str | None) -> ChunkSource:
+        spec = self._spec.parts()[context.part]
+        index = read_index(self._manifest, self._folder.assets, context.part) if context.part else self._index
+        if index is None and not own:
+            self._require_trust("data.source", spec.source)
+        if own or index is None:
+            return self._open_own(context, own or spec.source, index)
+        if spec.serve:
+            read = functools.partial(self._served, index)
+            return ChunkSource(spec, index, read, context.encoder, cache=context.cache)
+        return self._open_named(context, index)
+
+    def _sequences(self, sources: list[ChunkSource]) -> list[int]:
+        """Return the sequences of each source: as the founder estimated them, except for this machine's own data."""
+        sizes = read_summary(self._folder.assets).sequences
+        if len(sizes) != len(sources):
+            raise DataError("the run's files do not give the size of each source; tell the run's owner")
+        return [source.own_sequences or size for source, size in zip(sources, sizes, strict=True)]
+
+    def check(self) -> None:
+        """Raise ConsentError early, before the state is downloaded, if `looping_stream` would raise it."""
+        if self._index is None and self._spec.source != "stdlib":
+            self._require_trust("data.source", self._spec.source)
+
+    def looping_stream(self, *, share: int, cursor: int, pass_number: int) -> TokenStream:
+        """Return the stream of a run without leased shares. It holds its share in memory."""
+        self.check()
+        self._check_own_data()
+        self._log.note("data", f"tokenising share {share}")
+        if self._index is None:
+            tokens = share_tokens(self._spec, share, data_dir=self._config.data_dir, encoder=self._encoder())
+        else:
+            with closing(self.open()) as source:
+                tokens = whole_share(source, share)
+        return TokenStream(self._spec, share=share, cursor=cursor, pass_number=pass_number, tokens=tokens)
+
+    def heldout(self, count: int | None = None) -> list[Batch]:
+        """Return up to `count` held-out sequences, by default the manifest's. A mixture has a batch for each source."""
+        spec, count = self._spec, count or self._manifest.evaluation.sequences
+        if spec.leased_shares or self._index is not None:
+            with closing(self.open(training=False)) as source:
+                if isinstance(source, Mixture):
+                    return self._heldout_by_source(source, -(-count // len(spec.mix)))
+                tokens = source.heldout()
+        else:
+            self.check()
+            tokens = share_tokens(spec, "heldout", data_dir=self._config.data_dir, encoder=self._encoder())
+        return [as_batch(rows, spec) for rows in evaluation_batches(tokens, spec, count)]
+
+    def _heldout_by_source(self, mixture: Mixture, count: int) -> list[Batch]:
+        spec, parts = self._spec, [source.heldout() for source in mixture.sources]
+        empty = evaluation_batches(max(parts, key=len), spec, 1)[0][:0]  # raises if no source has any
+        picked = (torch.cat(evaluation_batches(tokens, spec, count)) if len(tokens) else empty for tokens in parts)
+        return [as_batch(rows, spec) for rows in picked]
+
+    @functools.cached_property
+    def _index(self) -> CorpusIndex | None:
+        return read_index(self._manifest, self._folder.assets)
+
+    @functools.cached_property
+    def _is_trusted(self) -> bool:
+        return is_trusted(self._manifest.run_id(), self._folder)
+
+    def _require_trust(self, key: str, path: str) -> None:
+        if self._config.data_dir is None and not self._is_trusted:
+            raise ConsentError(
+                f"the run's manifest has {key} = {path!r} and no digests for it, so it is not read on this machine; "
+                "choose the data to train on with --data-dir PATH"
+            )
+
+    def _encoder(self) -> Encoder:
+        has_asset = any(asset.name.startswith("tokenizer/") for asset in self._manifest.assets)
+        if self._spec.tokenizer != "bytes" and not has_asset:
+            self._require_trust("data.tokenizer", self._spec.tokenizer)
+        encoder = run_encoder(self._manifest, self._folder.assets if has_asset else None)
+        encoder.on_progress = functools.partial(self._log.note, "data")
+        return encoder
+
+    def _served(self, index: CorpusIndex, number: int) -> bytes:
+        try:
+            return decompress(self._fetch(chunk_ref(index.chunk(number))))
+        except BlobError as error:
+            raise DataError(f"a chunk of the run's corpus can't be read: {error}; start this peer again") from error
+
+    def _open_own(self, context: _PartContext, source: str, index: CorpusIndex | None) -> ChunkSource:
+        """Open data that the user chose. A copy of the run's corpus is split exactly like the original."""
+        (part, encoder, cache), spec = context, self._spec
+        files = find_files(source, self._manifest, self._log, part)
+        if index is not None and _sizes(files) == _sizes(original := read_files(self._folder.assets, part)):
+            reader = open_reader(original, Location(files.root), index, spec)
+            read = chunk_function(reader, index)
+            return ChunkSource(spec, index, read, encoder, close=reader.close, cache=cache, mutable=True)
+        if files.is_chat and spec.chat is None:
+            raise DataError(f"{source}: holds conversations, and this run trains on plain text; give text instead")
+        size = 0
+        if has_summary(self._manifest) or spec.chat is not None:
+            found = survey(files, spec, encoder, length=spec.sequence_length)
+            found.check_usable(source, spec.sequence_length)
+            for line in found.loss_lines(spec.sequence_length):
+                self._log.note("data", f"{source}: {line}")
+            size = found.sequences(spec.sequence_length, packing=bool(spec.chat and spec.chat.packing))
+        heldout = heldout_sequences(self._manifest, files, size)
+        opened = open_files(files, spec, encoder, heldout_sequences=heldout, cache=cache, sequences=size)
+        opened.own_sequences = size
+        return opened
+
+    def _open_named(self, context: _PartContext, index: CorpusIndex) -> ChunkSource:
+        """Open the path or URL that the run names. A local chunk is used only if it has the run's digest."""
+        part, encoder, cache = context
+        files, source = read_files(self._folder.assets, part), self._spec.parts()[part].source
+        remote = is_remote(files.root)
+        if remote:
+            restricted = not (self._config.allow_private_urls or self._is_trusted)
+            location = Location(files.root, restricted=restricted, retries=Retries(self._log, self._cancelled.is_set))
+        else:
+            location = Location(str(self._find_copy(files, source)))
+        reader = open_reader(files, location, index, self._spec)
+
+        def read(number: int) -> bytes:
+            data, digest = chunk_function(reader, index)(number), index.chunk(number).digest
+            if content_digest(data) == digest or (remote and not digest):
+                return data
+            if remote or self._is_trusted:
+                remedy = "restore it, or choose other data with --data-dir PATH"
+                raise DataError(f"{files.root!r} has changed since the run was founded; {remedy}")
+            raise _no_copy(source)
+
+        try:
+            read(0)
+        except BaseException:
+            reader.close()
+            raise
+        retrying_read = read if cache is None else functools.partial(self._retry, read)
+        return ChunkSource(self._spec, index, retrying_read, encoder, close=reader.close, cache=cache)
+
+    def _retry(self, read: Callable[[int], bytes], number: int) -> bytes:
+        """Read a chunk, retrying for as long as the corpus server is unavailable."""
+        while True:
+            try:
+                return read(number)
+            except SourceUnavailable as error:
+                self._log.note("data", f"waiting for the corpus: {error}", level="warning", cause=error)
+                if self._cancelled.wait(RETRY_S):
+                    raise
+
+    def _find_copy(self, files: FileList, source: str) -> Path:
+        """Return the folder with regular files of the run's names and sizes. No file is opened."""
+        named, sizes = split_pattern(source)[0].absolute(), _sizes(files)
+        for root in (named, named.parent, Path(files.root)):
+            if all(os.path.isfile(root / name) and os.path.getsize(root / name) == size for name, size in sizes):
+                return root
+        raise _no_copy(source)
+
+
+def _no_copy(source: str) -> ConsentError:
+    return ConsentError(
+        f"the run does not serve its corpus, and data.source = {source!r} is not an identical copy of it on this "
+        "machine; give a copy, or your own data, with --data-dir PATH"
+    )
+
+
+def _sizes(files: FileList) -> list[tuple[str, int]]:
+    return [(file.name, file.size) for file in (*files.train, *files.heldout)]

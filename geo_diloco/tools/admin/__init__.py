@@ -1,0 +1,1 @@
+"""The commands that inspect or change an existing run, such as `status`, `export`, `amend` and `restore`."""

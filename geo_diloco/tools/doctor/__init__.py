@@ -1,0 +1,1 @@
+"""The checks of `doctor`, on a machine and its path to a run. Only child processes import torch."""
