@@ -100,7 +100,7 @@ def test_failing_checkpoints_are_reported_once(invite: str, tmp_path: Path, monk
     with geo_diloco.join(invite, run_dir=tmp_path / "learner") as peer:
         learner = make_learner(peer)
         with monkeypatch.context() as patch:
-            patch.setattr(checkpoint, "_sync_to_disk", no_space)
+            patch.setattr(checkpoint.system, "sync_file", no_space)
             for _ in range(5):
                 learner.save()
     records = map(json.loads, (tmp_path / "learner" / "log.jsonl").read_text().splitlines())
