@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import ast
-import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
 import pytest
+
+from tests.support.project_files import project_files
 
 
 @dataclass(frozen=True)
@@ -49,14 +50,4 @@ def sources(package: Path) -> list[Source]:
 
 @pytest.fixture(scope="session")
 def tracked(repository: Path) -> list[Path]:
-    """Files that are, or may be, committed; all text files outside ignored folders if this is no git checkout."""
-    ran = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
-        cwd=repository,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if ran.returncode == 0 and ran.stdout:
-        return [repository / name for name in ran.stdout.splitlines() if (repository / name).is_file()]
-    return [p for p in repository.rglob("*.*") if p.is_file() and not any(part.startswith(".") for part in p.parts)]
+    return project_files(repository)

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+from tests.support.project_files import project_files
 
 # Written so that this file does not contain what it looks for.
 OF_ONE_MACHINE = re.compile(r"/(?:home|Users|root)/\w|/wor[k]/|/opt/\w|file:/{2}/")
@@ -43,6 +47,29 @@ def test_no_tracked_file_names_a_package_index(texts: list[tuple[str, str]]) -> 
     texts = [(name, ALLOWED[name].sub("", text) if name in ALLOWED else text) for name, text in texts]
     found = [f"{name}: {m[0]}" for name, text in texts for m in PACKAGE_INDEX.finditer(text)]
     assert not found
+
+
+@pytest.mark.parametrize("state", ["checkout", "unpacked", "without git"])
+def test_stray_files_are_not_checked(
+    repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    def write(names: set[str]) -> None:
+        for name in names:
+            (tmp_path / name).parent.mkdir(exist_ok=True)
+            (tmp_path / name).touch()
+
+    own = {"pyproject.toml", "README.md", "docs/a page.md", ".ci/run"}
+    write(own)
+    shutil.copy(repository / "pyproject.toml", tmp_path)
+    if state == "checkout":
+        if shutil.which("git") is None:
+            pytest.skip("needs git")
+        subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+        subprocess.run(["git", "add", "."], cwd=tmp_path, check=True)
+    if state == "without git":
+        monkeypatch.setenv("PATH", str(tmp_path))
+    write({"test.log", "nohup.out", "docs/build.log", "my-model/README.md"})
+    assert set(project_files(tmp_path)) == {tmp_path / name for name in own}
 
 
 def test_ci_runs_the_demo(repository: Path) -> None:
