@@ -98,6 +98,7 @@ nav:
       - reference/threat-model.md
       - reference/limits.md
       - reference/bootstrap.md
+      - reference/maintainer-tools.md
       - reference/glossary.md
   - Measurements:
       - reference/benchmarks.md

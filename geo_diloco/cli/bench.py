@@ -1,6 +1,7 @@
 """`geo-diloco bench`: parse each benchmark's flags and print its results.
 
 A benchmark reports figures and never fails on them. Methods and results are in docs/reference/benchmarks.md.
+The help lists only the benchmarks for users; docs/reference/maintainer-tools.md describes the others.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ app = typer.Typer(
     add_completion=False,
     rich_markup_mode=None,
     no_args_is_help=True,
-    help="Benchmark speed, memory, failures and slow links on this machine.",
+    help="Check this machine's GPU, or measure a run over slow links.",
 )
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object, on the last line.")]
@@ -49,7 +50,7 @@ def device_(
     _print(result, as_json=as_json)
 
 
-@app.command()
+@app.command(hidden=True)
 def overhead(
     pairs: Annotated[int, typer.Option(min=1, help="Pairs of measurements, with and without the run.")] = 7,
     seconds: Annotated[float, typer.Option(min=1.0, help="Seconds of each measurement.")] = 10.0,
@@ -70,7 +71,7 @@ def overhead_window(seconds: float, invite: str = "", run_dir: Path | None = Non
     typer.echo(json.dumps(measure_window(seconds=seconds, invite=invite, run_dir=run_dir)))
 
 
-@app.command()
+@app.command(hidden=True)
 def memory(
     size: Annotated[str, typer.Option(help="Parameters of the model: 1M, 10M, 135M or 500M.")] = "135M",
     commits: Annotated[int, typer.Option(min=1, help="Length of the run; snapshots are 64 commits apart.")] = 80,
@@ -98,7 +99,7 @@ def memory(
     _print(measure_memory(plan, keep=keep, say=typer.echo), as_json=as_json)
 
 
-@app.command()
+@app.command(hidden=True)
 def kill(
     runs: Annotated[int, typer.Option(min=1, help="How many runs; the median is reported.")] = 5,
     learners: Annotated[int, typer.Option(min=2, max=PROCESSES_MAX, help="Learners in each run.")] = 4,
@@ -114,7 +115,7 @@ def kill(
     _print(result, as_json=as_json)
 
 
-@app.command()
+@app.command(hidden=True)
 def failover(
     kills: Annotated[int, typer.Option(min=0, help="Number of times to kill the syncer.")] = 20,
     handovers: Annotated[int, typer.Option(min=0, help="Number of planned handovers.")] = 5,
@@ -141,7 +142,7 @@ def failover_learner(
     train_measured(invite=invite, run_dir=run_dir, record=record)
 
 
-@app.command()
+@app.command(hidden=True)
 def quality(
     minutes: Annotated[float, typer.Option(min=0.2, help="Length of the run.")] = 2.0,
     learners: Annotated[int, typer.Option(min=1, max=PROCESSES_MAX, help="Learners.")] = 4,
@@ -154,7 +155,7 @@ def quality(
     _print(measure_quality(minutes=minutes, num_learners=learners, say=typer.echo), as_json=as_json)
 
 
-@app.command()
+@app.command(hidden=True)
 def transfer(
     relay: Annotated[
         str, typer.Option(help="Rate and round-trip time of the emulated link.", metavar="RATE,RTT")
@@ -287,7 +288,7 @@ def star_learner(
     train_paced(invite=invite, run_dir=run_dir, records=record, pace=pacer, congestion=congestion)
 
 
-@app.command(name="codec")
+@app.command(name="codec", hidden=True)
 def codec_(
     rounds: Annotated[int, typer.Option(min=1, help="Repetitions; the median is reported.")] = 7,
     hidden_size: Annotated[int, typer.Option(min=32, help="Width of the model whose deltas are encoded.")] = 256,
@@ -315,7 +316,7 @@ def codec_(
     _print(result, as_json=as_json)
 
 
-@app.command()
+@app.command(hidden=True)
 def merge(
     elements: Annotated[int, typer.Option(min=1024, help="Parameters in the fragment.")] = 16 << 20,
     contributions: Annotated[
@@ -331,7 +332,7 @@ def merge(
     _print(result, as_json=as_json)
 
 
-@app.command()
+@app.command(hidden=True)
 def syncer(
     learners: Annotated[
         str | None,
@@ -368,7 +369,7 @@ def syncer(
     _print({"seconds": seconds or 60.0, "rows": rows}, as_json=as_json)
 
 
-@app.command()
+@app.command(hidden=True)
 def donor(
     pairs: Annotated[int, typer.Option(min=1, help="Pairs of measurements, with and without a joiner.")] = 5,
     seconds: Annotated[float, typer.Option(min=1.0, help="Seconds of each measurement.")] = 10.0,

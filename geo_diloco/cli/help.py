@@ -38,12 +38,6 @@ SECTIONS = {
         "Advanced": "--keep-contributions --keep-history --resource-check",
     },
     "join": {"Sharing this machine": "", "Memory and speed": "", "Data": "", **_SERVING, "Advanced": ""},
-    "bench": {
-        "Training": "device memory overhead quality donor",
-        "Network": "transfer star fleet",
-        "Failures": "kill failover",
-        "Components": "codec merge syncer",
-    },
     "bench star": {
         "Links": "--rate --rtt --slow-one --mirrors --congestion",
         "Run settings": "--quorum --fragments --interval --choices",
@@ -56,7 +50,6 @@ SECTIONS = {
         "Your own machines": "--fleet --from-tape --hold-out",
         "Failure model": "--mtbi-days --slice-chips --downscale-s --upscale-s --return-s --lost-s --step-spread",
         "Bandwidth estimate": "--bandwidth --params --step-s --sites --interval --codec --utilisation",
-        "Comparison with the paper": "--paper --calibrate --scavenge",
         "Fault plans": "--write-plan --plan-seconds --plan-scale",
     },
 }

@@ -36,7 +36,9 @@ def option(name: str) -> Any:
     flag = flag_of(name)
     if SETTING_TYPES[name] is bool and not setting.flag:
         flag += f"/--no-{flag.removeprefix('--')}"
-    return typer.Option(flag, help=setting.help, metavar=setting.metavar, rich_help_panel=setting.group)
+    return typer.Option(
+        flag, help=setting.help, metavar=setting.metavar, rich_help_panel=setting.group, hidden=setting.hidden
+    )
 
 
 Contacts = Annotated[list[str] | None, option("contacts")]

@@ -45,6 +45,8 @@ class Setting(NamedTuple):
     flag: str = ""
     """The flag, if it is not the name with dashes. A switch otherwise also gets a `--no-` form."""
     metavar: str | None = None
+    hidden: bool = False
+    """Whether `--help` leaves the flag out, because only maintainers use it."""
 
 
 def _group(declare: Callable[Concatenate[str, _Arguments], Setting], heading: str) -> Callable[_Arguments, Any]:
@@ -326,6 +328,7 @@ class MachineSettings(_Model):
         within=(0, 3_600_000),
         flag="--pace",
         metavar="MS",
+        hidden=True,
     )
     log_level: Literal["debug", "info", "warning", "error"] = _advanced(
         "info", "Verbosity: debug, info, warning or error. [default: info]", commands=("start",), scope="both"

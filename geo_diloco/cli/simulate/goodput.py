@@ -53,8 +53,9 @@ DownscaleS = Annotated[float | None, typer.Option(help="Seconds of stall to drop
 UpscaleS = Annotated[float | None, typer.Option(help="Seconds of stall to restore a slice. [default: fitted]")]
 ReturnS = Annotated[float | None, typer.Option(help="Mean seconds until a slice is back. [default: fitted]")]
 StepSpread = Annotated[float, typer.Option(help="Coefficient of variation of the slices' step times.")]
-Calibrate = Annotated[bool, typer.Option("--calibrate", help="Fit the constants to the paper's baselines.")]
-Scavenge = Annotated[bool, typer.Option("--scavenge", help="Estimate the time saved by temporary extra compute.")]
+Paper = Annotated[bool, typer.Option("--paper", hidden=True, help="Compare with the paper's goodput table.")]
+Calibrate = Annotated[bool, typer.Option("--calibrate", hidden=True, help="Fit the constants to the paper.")]
+Scavenge = Annotated[bool, typer.Option("--scavenge", hidden=True, help="Estimate the gain of temporary compute.")]
 FleetFile = Annotated[Path | None, typer.Option(help="Predict throughput for this file, such as examples/fleet.toml.")]
 FromTape = Annotated[Path | None, typer.Option(help="Predict throughput from a syncer's tape.jsonl.")]
 HoldOut = Annotated[float, typer.Option(help="Predict this final fraction of the tape from the rest, such as 0.5.")]
@@ -79,7 +80,7 @@ def goodput(
     days: Annotated[float, typer.Option(help="Days that are simulated for each seed.")] = 30.0,
     seeds: Annotated[int, typer.Option(help="Run this many seeds, from --seed on.")] = 5,
     seed: Annotated[int, typer.Option(help="The first seed.")] = 0,
-    paper: Annotated[bool, typer.Option("--paper", help="Compare with the paper's goodput table.")] = False,
+    paper: Paper = False,
     calibrate: Calibrate = False,
     scavenge: Scavenge = False,
     bandwidth: Annotated[bool, typer.Option("--bandwidth", help="Estimate the Gbit/s that a site needs.")] = False,

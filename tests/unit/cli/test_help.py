@@ -2,14 +2,31 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
+import typer
+from typer.testing import CliRunner
 
 from geo_diloco.cli import app as cli
 from geo_diloco.cli.help import EXAMPLES, SECTIONS
 from geo_diloco.common.machine_settings import SETTINGS, flag_of
+
+HIDDEN_BENCHMARKS = "codec donor failover kill memory merge overhead quality syncer transfer"
+FOR_MAINTAINERS = [
+    *(f"bench {name}" for name in HIDDEN_BENCHMARKS.split()),
+    "join --pace",
+    *(f"simulate goodput {flag}" for flag in ("--calibrate", "--paper", "--scavenge")),
+]
+CHILD_PROCESSES = [
+    f"bench {name}"
+    for name in ("crowd-learners", "donor-joiner", "failover-learner", "overhead-window", "star-learner")
+]
 
 
 def help_of(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *arguments: str) -> str:
@@ -38,11 +55,45 @@ def test_help_takes_the_width_there_is(capsys: pytest.CaptureFixture[str], monke
     assert widths[0] <= 80 < widths[1] <= cli.WIDTH_MAX
 
 
-def test_help_does_not_show_commands_that_are_for_other_commands(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def hidden_in(command: Any, path: str = "") -> Iterator[str]:
+    """Yield each hidden subcommand and flag below `command`, after the names of the commands that lead to it."""
+    yield from (f"{path}{each.opts[0]}" for each in command.params if getattr(each, "hidden", False))
+    for name in command.list_commands(None) if hasattr(command, "list_commands") else ():
+        below = command.get_command(None, name)
+        if below.hidden:
+            yield f"{path}{name}"
+        elif name != "doctor":  # it lists only some of the flags that it shares with `join`
+            yield from hidden_in(below, f"{path}{name} ")
+
+
+def test_everything_hidden_is_on_the_page_for_maintainers(repository: Path) -> None:
+    assert sorted(hidden_in(typer.main.get_command(cli.app))) == sorted(FOR_MAINTAINERS + CHILD_PROCESSES)
+    page = (repository / "docs/reference/maintainer-tools.md").read_text("utf-8")
+    assert not [each for each in FOR_MAINTAINERS + CHILD_PROCESSES if f"`{each}" not in page]
+
+
+@pytest.mark.parametrize("tool", FOR_MAINTAINERS + CHILD_PROCESSES)
+def test_a_hidden_tool_is_accepted_but_not_listed(
+    tool: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said = help_of(capsys, monkeypatch, "bench")
-    assert "  syncer " in said and "crowd-learners" not in said
+    *parent, name = tool.split()
+    assert f"\n  {name} " not in help_of(capsys, monkeypatch, *parent)
+    value = ["5"] if name == "--pace" else []
+    assert "Usage: " in help_of(capsys, monkeypatch, *parent, name, *value)
+
+
+def test_a_hidden_flag_takes_effect() -> None:
+    result = CliRunner().invoke(cli.app, ["simulate", "goodput", "--scavenge", "--json"])
+    assert result.exit_code == 0, result.output
+    assert json.loads(result.stdout)
+
+
+def test_no_guide_depends_on_a_hidden_tool(repository: Path) -> None:
+    pages = [repository / "README.md", *repository.glob("docs/*.md"), *repository.glob("docs/guides/*.md")]
+    text = "".join(page.read_text("utf-8") for page in pages)
+    text = re.sub(r"bench star .*", "", text)  # it has a --pace of its own
+    names = [each if each.startswith("bench") else each.split()[-1] for each in FOR_MAINTAINERS]
+    assert not [name for name in names if name in text]
 
 
 @pytest.mark.parametrize("command", SECTIONS)
