@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.support.histories import extend_history, found_run
 from geo_diloco.config import PeerConfig
 from geo_diloco.node import Founder, export, replay
 from geo_diloco.node.admin.owner import _first_kept, check_head
@@ -22,6 +21,7 @@ from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.runtime.net.client import TransferRefused, fetch_entries, make_session
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.snapshots import snapshots_in
+from tests.support.histories import extend_history, found_run
 from tests.support.stored_runs import copy_run
 from tests.support.threaded_peers import tiny_manifest
 from tests.support.tiny_language import TINY_MODEL
