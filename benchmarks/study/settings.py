@@ -1,7 +1,7 @@
 """Spell out an arm's settings, so that stored results stay valid when a default changes.
 
 A result's key includes its arm. The key always names the settings that the study searches, even where the arm leaves
-them at the default. The exception is a learning rate that decays to a tenth, which stored keys omit.
+them at the default.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ DEFAULTS: dict[str, str] = {
 }
 _OF_KIND: dict[str, tuple[str, ...]] = {"decoupled": ("H", "eta", "mu", "kappa"), "diloco": ("H", "eta", "mu")}
 """Data-parallel training has none of them."""
-OMITTED_FINAL_SHARE = "0.1"
 
 
 def split_arm(arm: str) -> tuple[str, dict[str, str], dict[str, str]]:
@@ -42,7 +41,5 @@ def format_arm(kind: str, *settings: dict[str, str]) -> str:
 def written_out(arm: str) -> str:
     """Return the arm in a form that does not depend on the defaults."""
     kind, values, others = split_arm(arm)
-    fall = f"{float(others.pop('final_share', DEFAULTS['final_share'])):g}"
-    if fall != OMITTED_FINAL_SHARE and others.get("schedule") != "constant":
-        others["final_share"] = fall
+    others["final_share"] = f"{float(others.get('final_share', DEFAULTS['final_share'])):g}"
     return format_arm(kind, values, dict(sorted(others.items())))

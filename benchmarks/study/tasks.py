@@ -55,7 +55,7 @@ def run_main(main: Callable[[], None]) -> None:
 
 
 def parse_options(parser: argparse.ArgumentParser) -> argparse.Namespace:
-    """Add the options that `run` and `central` share, and parse the command line."""
+    """Add the options that control the workers, and parse the command line."""
     parser.add_argument("--list", action="store_true", help="list the runs and whether they are done")
     parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
     parser.add_argument("--minutes", type=float, default=9.0)

@@ -38,8 +38,6 @@ TURNS_MAX = 5_000_000
 Training this many would take days.
 """
 
-ModelCallback = Callable[[nn.Module], None]
-"""A callback that receives the final model and must not modify it."""
 Progress = Callable[[float], None]
 """A callback that receives the share of an arm's budget that is spent, from 0 to 1."""
 
@@ -51,7 +49,6 @@ def run_arm(
     progress: Progress = lambda share: None,
     *,
     num_points: int = NUM_POINTS,
-    ended: ModelCallback = lambda theta: None,
 ) -> ArmResult:
     """Train one arm with one seed, on one thread. The result is deterministic except for `wall_s`.
 
@@ -59,17 +56,14 @@ def run_arm(
     """
     arm_fleet = (fleet if arm.under_faults else fleet.without_faults()).with_links(arm.links)
     try:
-        return (_decoupled if arm.kind == "decoupled" else _baseline)(arm, arm_fleet, seed, progress, num_points, ended)
+        return (_decoupled if arm.kind == "decoupled" else _baseline)(arm, arm_fleet, seed, progress, num_points)
     except ConfigError as exc:
         raise ConfigError(f"--arm {arm.text}, seed {seed}: {exc}") from exc
 
 
-def _decoupled(
-    arm: Arm, fleet: TrainingFleet, seed: int, progress: Progress, num_points: int, ended: ModelCallback
-) -> ArmResult:
+def _decoupled(arm: Arm, fleet: TrainingFleet, seed: int, progress: Progress, num_points: int) -> ArmResult:
     simulation = Simulation(arm.seeded(seed), fleet, seed, num_points, progress)
     outcome = simulation.run()
-    ended(simulation.trained_model())
     num_elements = simulation.world.layout.num_elements
     chain = chain_figures(stored.entry for stored in outcome.syncer.chain)
     excluded = {row.peer for row in outcome.syncer.core.ledger.standings if row.state == "excluded"}
@@ -94,9 +88,7 @@ def _decoupled(
     )
 
 
-def _baseline(
-    arm: Arm, fleet: TrainingFleet, seed: int, progress: Progress, num_points: int, ended: ModelCallback
-) -> ArmResult:
+def _baseline(arm: Arm, fleet: TrainingFleet, seed: int, progress: Progress, num_points: int) -> ArmResult:
     began = time.perf_counter()
     torch.set_num_threads(1)  # with more threads, sums depend on the machine
     manifest = arm.seeded(seed)
@@ -124,7 +116,6 @@ def _baseline(
 
     result = _train(arm, manifest, fleet, turns, watch)
     loss_curve.add_point(result.num_tokens, now, newest)
-    ended(newest)
     exchanged = FLOAT32_BYTES * num_elements * sum(len(turn.learners) for turn in turns)
     return _result(
         arm,

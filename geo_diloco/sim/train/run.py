@@ -227,10 +227,6 @@ class Simulation:
         """Return the syncer's weights, one vector per fragment."""
         return [self.syncer.outer.theta(FragmentId(p)) for p in range(self.world.layout.num_fragments)]
 
-    def trained_model(self) -> nn.Module:
-        """Return a model with the syncer's weights."""
-        return self._with_theta(self.syncer.outer)
-
     # ---- faults
 
     def _schedule_next_fault(self, upcoming: Iterator[tuple[int, int, Fault]]) -> None:
