@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
+import typer
+
 import geo_diloco
 import geo_diloco.node
+from geo_diloco.cli.app import app
 
 DEMO_COMMAND = "python3 -m venv .venv && .venv/bin/pip install -c constraints.txt . && .venv/bin/geo-diloco demo"
 TEST_COMMAND = (
@@ -27,6 +31,22 @@ FIGURE = re.compile(r"\|\s*[-+]?\d[\d.,]*\s*(?:%|\w{1,2})?\s*\||\d(?:%| times\b)
 def test_the_readme_has_both_commands_word_for_word(repository: Path) -> None:
     readme = (repository / "README.md").read_text(encoding="utf-8")
     assert readme.index(DEMO_COMMAND) < readme.index(TEST_COMMAND)
+
+
+def test_the_readmes_example_uses_real_flags_and_files(repository: Path) -> None:
+    readme = (repository / "README.md").read_text(encoding="utf-8")
+    commands = [shlex.split(line) for line in re.findall(r"^geo-diloco (.+)", readme, re.M)]
+    assert [name for name, *_ in commands] == ["bootstrap", "init", "start", "join", "export"]
+    for name, *arguments in commands:
+        typer.main.get_command(app).get_command(None, name).make_context(name, arguments)
+    files = set(re.findall(r"examples/[\w.]+\w", readme))
+    assert "examples/chats.jsonl" in files
+    assert not [name for name in files if not (repository / name).is_file()]
+
+
+def test_the_readme_needs_only_three_roles(repository: Path) -> None:
+    prose = re.sub(r"\]\([^)]*\)", "]", CODE.sub("", (repository / "README.md").read_text(encoding="utf-8")))
+    assert not re.findall(r"syncer|standby|bootstrap|elector|follower|collector", prose, re.I)
 
 
 def _links(page: str) -> Iterator[str]:

@@ -55,7 +55,7 @@ def covers(*names):
 
 
 def test_every_example_and_snippet_has_a_test():
-    assert {*SNIPPETS, *(path.name for path in EXAMPLES.glob("[0-9]*.py"))} == COVERED
+    assert {*SNIPPETS, "talk.py", *(path.name for path in EXAMPLES.glob("[0-9]*.py"))} == COVERED
 
 
 def run(name, *arguments, **given):
@@ -317,7 +317,6 @@ def exports(chat_run, tmp_path_factory):
     root = tmp_path_factory.mktemp("exports")
     command("export", chat_run, "--to", root / "my-adapter")
     command("export", chat_run, "--to", root / "my-model", "--merge")
-    (root / "my-chat-model").symlink_to(root / "my-model")
     return root
 
 
@@ -325,11 +324,12 @@ def exports(chat_run, tmp_path_factory):
     "use-the-model: transformers",
     "use-the-model: transformers 2",
     "tutorial: 8. Load the model",
-    "tutorial: 9. Train a model that you can talk to",
+    "talk.py",
 )
 def test_an_export_is_used(name, exports, monkeypatch, capsys):
     monkeypatch.chdir(exports)
     monkeypatch.setattr("transformers.pipeline", partial(pipeline, device=DEVICE))  # its default on a GPU that it knows
     typed = iter(["Hi", ""])
-    run(name, input=lambda prompt: next(typed))
+    monkeypatch.setattr("builtins.input", lambda prompt: next(typed))
+    run(name, *(["my-model"] if name == "talk.py" else []))
     assert capsys.readouterr().out
