@@ -215,7 +215,7 @@ class BlobRoutes:
             if at >= wanted.end:
                 return
             i = at // PIECE_BYTES
-            data = store.recent.piece(ref, i) or await self._read(store.read_piece, ref, i)
+            data = store.recent.piece(ref, i) or memoryview(await self._read(store.read_piece, ref, i))
 
     async def _send(
         self,

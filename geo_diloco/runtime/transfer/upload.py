@@ -185,8 +185,8 @@ class _UploadChannel:
         for i in sent.pieces():
             begin, end = piece_range(ref.size, i)
             with _translate_store_errors():
-                data = store.recent.piece(ref, i) or await asyncio.to_thread(store.read_piece, ref, i)
-            yield memoryview(data)[max(begin, sent.begin) - begin : min(end, sent.end) - begin]
+                data = store.recent.piece(ref, i) or memoryview(await asyncio.to_thread(store.read_piece, ref, i))
+            yield data[max(begin, sent.begin) - begin : min(end, sent.end) - begin]
 
 
 @contextmanager
