@@ -11,8 +11,7 @@ import json
 import threading
 import weakref
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from torch import Tensor
@@ -368,6 +367,14 @@ class LearnerHandler:
         self._pinned.append(blobs_to_keep(set(), accounts))
         self.tokens_merged.update({int(p): n for p, n in json.loads(accounts_json).get("merged", {}).items()})
 
+    async def _sync_contributions(self, digests: Collection[Digest]) -> None:
+        """A failure does not stop the checkpoint, which can be resumed by resetting these contributions' fragments."""
+        try:
+            await asyncio.to_thread(self._ctx.store.sync, digests)
+        except BlobError as exc:
+            text = f"unmerged work may not survive a crash of this machine: {exc}"
+            self._ctx.log.note("contribution", text, level="warning", cause=exc)
+
     async def _persist(self, effect: PersistAccounts, merged: dict[int, int]) -> None:
         report = self._saves.pop(effect.save)
         assert report.finish_save is not None
@@ -376,8 +383,7 @@ class LearnerHandler:
         is_written, was_failing = False, self._not_saved[0] > self._newest_saved
         needed = blobs_to_keep(set(), effect)
         try:
-            with suppress(BlobError):  # without its contribution, a fragment is reset
-                await asyncio.to_thread(self._ctx.store.sync, needed)
+            await self._sync_contributions(needed)
             await asyncio.to_thread(report.finish_save, accounts_json)
             is_written = True
             self._pinned.append(needed)

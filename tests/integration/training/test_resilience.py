@@ -16,10 +16,12 @@ from typing import Any
 import pytest
 
 import geo_diloco
+from geo_diloco.errors import BlobError
 from geo_diloco.node import replay
 from geo_diloco.node.roles import outbound
 from geo_diloco.node.startup.join import catch_up
 from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.tape import summarize_tokens
 from geo_diloco.training.checkpoint import store as checkpoint
@@ -105,6 +107,18 @@ def test_failing_checkpoints_are_reported_once(invite: str, tmp_path: Path, monk
                 learner.save()
     records = map(json.loads, (tmp_path / "learner" / "log.jsonl").read_text().splitlines())
     assert sum(each["level"] != "info" and each["topic"] in ("save", "disk") for each in records) == 1
+
+
+@pytest.mark.slow
+def test_a_checkpoint_is_written_with_a_warning_if_contributions_cannot_be_synced(invite, tmp_path, monkeypatch):
+    def fail(store, digests):
+        raise BlobError("Input/output error")
+
+    with geo_diloco.join(invite, run_dir=tmp_path / "learner") as peer, monkeypatch.context() as patch:
+        patch.setattr(BlobStore, "sync", fail)
+        make_learner(peer).save()
+    assert "may not survive a crash" in (tmp_path / "learner" / "log.jsonl").read_text()
+    assert checkpoint.load_learner(tmp_path / "learner" / "checkpoint").step == 0
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from geo_diloco.protocol.learner.machine import LearnerMachine
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.protocol.syncer import entries as amending_module
-from geo_diloco.protocol.syncer import lifecycle as serving_module
+from geo_diloco.protocol.syncer import machine as serving_module
 from geo_diloco.protocol.syncer import open_rounds as open_rounds_module
 from geo_diloco.protocol.syncer import rounds as rounds_module
 from geo_diloco.protocol.syncer.entries import AmendmentQueue
@@ -265,7 +265,8 @@ def never_seeks_a_new_syncer(patch: Patch) -> None:
 
 
 def forgets_amendments_in_the_next_term(patch: Patch) -> None:
-    patch.setattr(serving_module, "rules_at", lambda rules, amended: rules)
+    for module in (serving_module, amending_module):
+        patch.setattr(module, "rules_at", lambda rules, amended, plan: rules)
 
 
 def ignores_the_amendments_in_a_snapshot(patch: Patch) -> None:
