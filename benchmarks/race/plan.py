@@ -109,7 +109,6 @@ _THIN_TRIALS: Trials = {
         ("steady", {"adaptive": {}, "sync.interval_steps": 108}),
         ("steady", {"adaptive": {}, "sync.interval_steps": 36} | _QUARTER),
         ("steady", {}),
-        ("unequal", {}),
     ],
     "hivemind": [
         ("steady", _THIN_HIVEMIND),
