@@ -119,7 +119,7 @@ class Recipe:
         return self.manifest.model.pretrained is not None and not self.manifest.model.from_scratch
 
     def adaptive_manifest(self) -> RunManifest:
-        """Return the manifest with the settings that adapt: to the links, and in a fine-tune also to the learners."""
+        """Return the manifest with the settings that adapt: H, and a fine-tune's steps or another run's codecs."""
         manifest = self.manifest
         if not self.is_fine_tune:
             return replace(manifest, adaptive=_link_settings(manifest))
@@ -129,7 +129,7 @@ class Recipe:
             del values["learning_rate"]
         if manifest.codec_up.name == "sparse":  # learners send different positions, so a mean is too short
             del values["merge"]
-        return replace(manifest, adaptive=replace(_link_settings(manifest), **values))
+        return replace(manifest, adaptive=AdaptiveSpec(**values))
 
     @property
     def steps_per_learner(self) -> int:

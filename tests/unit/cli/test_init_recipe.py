@@ -53,6 +53,14 @@ def test_only_private_runs_need_an_invite(flags):
     assert init(*flags, "--private")[0].admission == "token"
 
 
+def test_only_a_run_from_scratch_may_change_its_codecs():
+    from_scratch = init("--data", CORPUS)[0].adaptive
+    assert set(from_scratch.names()) == {"interval_steps", "codec_up", "codec_down"}
+    fine_tune = init("--model", "tiny", "--data", CORPUS)[0].adaptive
+    assert {"interval_steps", "batch_size"} <= set(fine_tune.names())
+    assert (fine_tune.codec_up, fine_tune.codec_down) == (None, None)
+
+
 def test_either_flag_works_alone_and_no_weights_are_read() -> None:
     Path("tiny/model.safetensors").write_bytes(b"unreadable")
     continued, said = init("--model", "tiny")
