@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -290,7 +291,10 @@ def record_size(wire):
 
 
 @pytest.mark.parametrize(("kbit_per_s", "record"), [(64, 4096), (1000, 4096), (5000, 16384)])
-def test_only_a_fast_connection_gets_large_records_and_writes(kbit_per_s, record):
+def test_only_a_fast_connection_gets_large_records_and_writes(monkeypatch, kbit_per_s, record):
+    clock = SimpleNamespace(now=1000.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(tls, "time", clock)
+
     async def scenario():
         server, _, sent = connected_pair()
         for _ in range(40):
@@ -298,13 +302,13 @@ def test_only_a_fast_connection_gets_large_records_and_writes(kbit_per_s, record
             server.write(bytes(size))
             wire = sent()
             server.pause_writing()
-            await asyncio.sleep(8 * size / 1000 / kbit_per_s)
+            clock.now += 8 * size / 1000 / kbit_per_s
             server.resume_writing()
         assert record_size(wire) == record
         assert size == 16 * record
 
         server.pause_writing()
-        await asyncio.sleep(tls.FAST_S + 1)
+        clock.now += tls.FAST_S + 1
         server.resume_writing()
         server.write(bytes(tls.write_size(server)))
         assert record_size(sent()) == 4096
