@@ -91,6 +91,8 @@ def run(tmp_path: Path) -> Iterator[CompactingRun]:
         made.stop(name)
 
 
+@pytest.mark.ci
+@pytest.mark.extra
 def test_a_learner_returns_from_behind_the_compacted_part(run: CompactingRun) -> None:
     run.start("away", *LEARNER)
     run.wait_merged("founder", 2)
@@ -125,6 +127,7 @@ def test_a_download_that_outlasts_the_entries_ends_in_training(run: CompactingRu
 
 
 @pytest.mark.ci
+@pytest.mark.extra
 def test_a_new_standby_takes_over_and_the_founder_returns(run: CompactingRun) -> None:
     def has_three_electors(name: str) -> bool:
         assert run.entries(name)

@@ -32,7 +32,7 @@ def run(tmp_path: Path) -> Iterator[CutRun]:
     made.close()
 
 
-@pytest.fixture(params=["namespaces", "relays"])
+@pytest.fixture(params=["namespaces", pytest.param("relays", marks=pytest.mark.extra)])
 def network(request: pytest.FixtureRequest) -> Iterator[Network]:
     if request.param == "relays":
         with RelayNetwork[int]() as relays:
@@ -60,6 +60,8 @@ def check_succession(run: CutRun, first: Commit, living: Sequence[str] = REACHAB
     assert all(each.header.term >= first.header.term for each in commits[commits.index(first) :])
 
 
+@pytest.mark.ci
+@pytest.mark.extra
 def test_a_paused_syncer_commits_nothing_after_it_resumes(run: CutRun) -> None:
     run.begin()
     old, _, term = run.roles()

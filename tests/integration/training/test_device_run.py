@@ -23,7 +23,7 @@ from tests.support.model_folders import tiny_model
 from tests.support.torchrun import REPOSITORY, Torchrun
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
 CLI = [sys.executable, "-m", "geo_diloco"]
 ON_DEVICE = ["-m", "tests.support.simulated_device"]
 WITHOUT_RESERVE = """
@@ -72,7 +72,7 @@ def check_export(folder, base, manifest):
     assert heldout_loss(trained.float(), batches) < heldout_loss(base, batches) - 0.5
 
 
-@pytest.mark.ci
+@pytest.mark.extra
 def test_a_learner_fits_a_small_card_pauses_resumes_and_returns_with_another_precision(tmp_path):
     base, manifest = lora_run(tmp_path, layers=5)
     folder, log = tmp_path / "learner", tmp_path / "learner.log"
@@ -98,6 +98,7 @@ def test_a_learner_fits_a_small_card_pauses_resumes_and_returns_with_another_pre
 
 
 @pytest.mark.parametrize(("parallel", "dtype"), [("fsdp", "auto"), ("ddp", "float16")])
+@pytest.mark.extra
 def test_two_gpus_take_two_batches_in_half_precision(tmp_path, parallel, dtype):
     base, manifest = lora_run(tmp_path, stop=StopSpec(commits=12))
     with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder:
@@ -109,7 +110,6 @@ def test_two_gpus_take_two_batches_in_half_precision(tmp_path, parallel, dtype):
     check_export(tmp_path, base, manifest)
 
 
-@pytest.mark.ci
 def test_one_command_trains_the_default_lora_chat_run_on_all_gpus(tmp_path):
     base = save_chat_model(tmp_path / "base", published_template("smollm2"), initializer_range=0.3)
     chats = write_chats(tmp_path / "chats.jsonl", numbered_chats(600))
@@ -125,7 +125,6 @@ def test_one_command_trains_the_default_lora_chat_run_on_all_gpus(tmp_path):
         assert founder.status()["commits"] >= 4
 
 
-@pytest.mark.ci
 def test_bench_device_checks_the_accelerator():
     line = [sys.executable, *ON_DEVICE, "bench", "device", "--size", "1M", "--seconds", "0.1", "--json"]
     result = json.loads(

@@ -21,7 +21,7 @@ _LOSS = re.compile(r"held-out (?:loss|.*?) of Theta ([0-9.]+)")
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param("02_dense.py", marks=pytest.mark.slow),
+        pytest.param("02_dense.py", marks=[pytest.mark.slow, pytest.mark.ci, pytest.mark.extra]),
         pytest.param("03_mixture_of_experts.py", marks=pytest.mark.slow),
         pytest.param("04_vision.py", marks=pytest.mark.slow),
     ],

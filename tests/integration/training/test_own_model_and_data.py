@@ -15,7 +15,7 @@ from geo_diloco.demo.files import toml_from_manifest
 from tests.support.chats import WORDS, numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.releases import Peers
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci, pytest.mark.extra]
 
 
 def command(*arguments):
@@ -26,7 +26,6 @@ def edit(path, **sections):
     path.write_text(toml_from_manifest(changed_manifest(load_manifest(path), sections, source="test")))
 
 
-@pytest.mark.ci
 def test_a_cnn_script_joins_with_five_changed_lines(tmp_path, monkeypatch, repository):
     guide = (repository / "docs/guides/own-model.md").read_text()
     diff, metrics = (re.findall(rf"```{kind}\n(.*?)```", guide, re.DOTALL)[0] for kind in ("diff", "python"))

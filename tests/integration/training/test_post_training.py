@@ -19,7 +19,7 @@ from geo_diloco.training.learner.step import Learner
 from tests.support.script_runs import command, script_run
 from tests.support.torchrun import run_ranks
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
 
 ROWS = [{"input_ids": [row, 5, 6], "labels": [row, 5, 6]} for row in range(78)]
 """A row's first token is its number."""
@@ -53,7 +53,6 @@ def rates(trainer):
     return [each["learning_rate"] for each in trainer.state.log_history if "learning_rate" in each]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("flags", "epochs"), [((), 1), (("--epochs", 2), 2)])
 def test_one_learner_trains_each_row_at_the_scripts_own_rates(tmp_path, flags, epochs):
     with script_run(tmp_path, *flags) as invite:
@@ -66,7 +65,6 @@ def test_one_learner_trains_each_row_at_the_scripts_own_rates(tmp_path, flags, e
     assert rates(trainer) == pytest.approx([1e-3 * (1 - step // epochs / 20) for step in range(20 * epochs)])
 
 
-@pytest.mark.ci
 def test_a_second_learner_continues_the_rows_and_the_schedule_of_one_that_left(tmp_path):
     with script_run(tmp_path) as invite:
         first = plain_trainer(tmp_path)
@@ -96,6 +94,7 @@ def train_rank(root, invite):
         json.dump(seen, file)
 
 
+@pytest.mark.extra
 def test_the_ranks_of_a_learner_divide_its_rows(tmp_path):
     with script_run(tmp_path) as invite:
         run_ranks(train_rank, tmp_path, invite)
@@ -103,7 +102,6 @@ def test_the_ranks_of_a_learner_divide_its_rows(tmp_path):
     assert sorted(seen) == list(range(len(ROWS)))
 
 
-@pytest.mark.ci
 def test_an_own_loop_reads_its_rows_until_the_run_ends(tmp_path):
     with script_run(tmp_path, "--epochs", 1) as invite, geo_diloco.join(invite) as peer:
         model = peer.build_model()
@@ -121,7 +119,6 @@ def test_an_own_loop_reads_its_rows_until_the_run_ends(tmp_path):
     assert sorted(seen) == list(range(len(ROWS)))
 
 
-@pytest.mark.ci
 def test_a_merge_is_adopted_only_before_new_completions_are_sampled(tmp_path, repository, monkeypatch):
     events = []
     step = Learner.step
@@ -140,6 +137,7 @@ def test_a_merge_is_adopted_only_before_new_completions_are_sampled(tmp_path, re
     assert events == ["sample", prompts] * 3
 
 
+@pytest.mark.extra
 def test_a_collapsed_reward_is_reported_and_its_remedy_works(tmp_path):
     chance = random.Random(0)
     with script_run(tmp_path, "--maximize", "reward") as invite, geo_diloco.join(invite, pace_ms=20) as peer:
@@ -164,7 +162,6 @@ def test_a_collapsed_reward_is_reported_and_its_remedy_works(tmp_path):
         assert "loss_rising" not in train(0.8, 2)
 
 
-@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore")  # Lightning's advice on workers and loggers
 @pytest.mark.parametrize("workers", [0, 1])
 def test_lightning_stops_properly_resumes_and_ends_with_the_run(tmp_path, workers):
@@ -211,7 +208,6 @@ def test_lightning_stops_properly_resumes_and_ends_with_the_run(tmp_path, worker
     assert len(before + after) == 2 * len(ROWS)
 
 
-@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("fused", [False, True])
 def test_lightning_makes_up_for_the_steps_that_the_scaler_skips(tmp_path, fused):

@@ -33,6 +33,8 @@ def machine(root):
 
 @pytest.mark.timeout(900)
 @pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.extra
 def test_a_hub_model_trains_on_a_served_corpus_and_its_export_generates_text(tmp_path):
     probe = f"import huggingface_hub; huggingface_hub.hf_hub_download({MODEL!r}, 'model.safetensors')"
     if subprocess.run([sys.executable, "-c", probe], env=ONLINE, capture_output=True, check=False).returncode:

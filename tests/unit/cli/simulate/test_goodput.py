@@ -325,6 +325,8 @@ def test_different_machines_with_the_same_name_get_separate_rows(
 
 
 @pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.extra
 def test_a_machine_that_is_on_for_an_hour_affects_only_that_shift(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
