@@ -23,7 +23,7 @@ MANIFEST = """
 factory = "geo_diloco.bench.star.learner:noise"
 factory_arguments = { num_parameters = 48000 }
 [sync]
-interval_steps = 8
+interval_steps = INTERVAL
 num_fragments = 4
 carry_cap = 100.0  # a busy machine delays an adoption by many steps, and the default would then shrink that work
 [outer]
@@ -40,11 +40,11 @@ name = "none"
 class ShortRun:
     """Trains a run to its end with learners that start together, and exports it."""
 
-    def __init__(self, folder, stop, *, num_learners):
+    def __init__(self, folder, stop, *, num_learners, interval_steps=8):
         self._barrier = threading.Barrier(num_learners)
         self.steps = []
         """The learner that took each step, in order."""
-        (folder / "run.toml").write_text(MANIFEST + stop)
+        (folder / "run.toml").write_text(MANIFEST.replace("INTERVAL", str(interval_steps)) + stop)
         with geo_diloco.found(folder / "run.toml", run_dir=folder / "founder", port=0, port_mapping=False) as founder:
             with ThreadPoolExecutor(num_learners) as pool:
                 folders = [folder / f"learner{index}" for index in range(num_learners)]
@@ -80,8 +80,11 @@ def test_every_step_of_a_short_run_is_in_the_export(tmp_path, stop):
 
 @pytest.mark.ci
 def test_eight_learners_stop_at_a_budget_of_100_steps_and_their_work_is_in_the_export(tmp_path):
-    run = ShortRun(tmp_path, f"tokens = {100 * STEP_TOKENS}", num_learners=8)
-    """How far they overshoot depends on the machine's load, so tests/sim/protocol/test_closing.py checks that."""
+    run = ShortRun(tmp_path, f"tokens = {100 * STEP_TOKENS}", num_learners=8, interval_steps=1000)
+    """Only closing rounds merge here. On a busy machine, an ordinary round misses learners and estimates their share.
+
+    How far the learners overshoot also depends on the load, so tests/sim/protocol/test_closing.py checks that.
+    """
     merged = run.status["tokens_total"] / STEP_TOKENS
     print(f"{len(run.steps)} steps trained, {merged} merged; export: {8 * min(run.exported_steps):.1f}")
     assert merged >= max(100, 0.98 * len(run.steps))
