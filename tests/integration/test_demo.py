@@ -233,6 +233,8 @@ def test_ctrl_c_ends_a_demo_cleanly_with_the_summary_so_far(tmp_path: Path) -> N
     assert summary["tokens_trained"] == trained_by_the_tape(run_dir / "learner-1")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_child_that_dies_ends_the_demo_with_the_place_of_its_log(tmp_path: Path) -> None:
     run_dir = tmp_path / "demo"
     with Demo(run_dir, "--learners", "1") as demo:

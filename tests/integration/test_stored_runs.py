@@ -58,6 +58,8 @@ def test_export_has_the_committed_weights(root: Path, role: str) -> None:
     assert exported == {commit.fragment: commit.state_digest for commit in commits}
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @on_fixed_ports
 def test_resume_with_the_stored_invite(root: Path) -> None:
     invite = (root / "invite.txt").read_text().strip()
@@ -110,6 +112,8 @@ def test_a_new_wire_version_leaves_stored_data_valid(root: Path) -> None:
     subprocess.run([sys.executable, "-c", WITH_NEXT_WIRE_VERSION, *(root / role for role in ROLES)], check=True)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @on_fixed_ports
 def test_a_full_restart_continues_the_data(root: Path) -> None:
     def train() -> set[bytes]:

@@ -178,6 +178,8 @@ async def serving(folder: Path, port: int) -> AsyncIterator[str]:
             await task
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_bootstrap_keeps_its_address_and_is_found_again_after_it_was_down(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         port = free_port()
@@ -294,6 +296,8 @@ async def output_after(process: asyncio.subprocess.Process, word: str) -> str:
     raise AssertionError(f"the child ended before it said {word!r}")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_clean_close_leaves_no_process_folder_or_record(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         bootstrap = await site.start()
@@ -312,6 +316,8 @@ def test_a_clean_close_leaves_no_process_folder_or_record(tmp_path: Path) -> Non
     run(scenario, tmp_path)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_no_p2pd_survives_the_sigkill_of_its_owner(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         bootstrap = await site.start()
@@ -412,6 +418,8 @@ def test_a_truncated_or_foreign_socket_folder_record_stops_no_process(
     state.release()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_state_folder_in_use_is_refused(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         bootstrap = await site.start()

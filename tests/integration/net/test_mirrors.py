@@ -85,7 +85,7 @@ async def spread(tmp_path: Path, num_learners: int, size: int, *, updates: int, 
 @pytest.mark.parametrize(
     ("num_learners", "size"),
     [
-        (3, 2 * PIECE_BYTES + 1000),
+        pytest.param(3, 2 * PIECE_BYTES + 1000, marks=[pytest.mark.slow, pytest.mark.ci]),
         (3, 300_000),
         (9, 300_000),
         pytest.param(9, 2 * PIECE_BYTES + 1000, marks=pytest.mark.slow),
@@ -99,6 +99,8 @@ def test_the_syncers_uplink_does_not_grow_with_the_learners(tmp_path: Path, num_
         assert all(each > 0.5 for each in costs.mirrors), "both of them carry some"
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_without_mirrors_peers_fetch_from_the_syncer_and_soon_stop_waiting(tmp_path: Path) -> None:
     costs = asyncio.run(spread(tmp_path, 2, 300_000, updates=12, no_mirror="used up"))
     assert costs.syncer == pytest.approx(MIRRORS + 2, rel=0.01) and sum(costs.mirrors) == 0

@@ -88,6 +88,8 @@ def command(*arguments: object) -> str:
     return CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False).stdout
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
     folder = tmp_path / "founder"
     with found(tmp_path, keep_contributions=True) as founder, join(founder.invite, tmp_path / "learner") as peer:

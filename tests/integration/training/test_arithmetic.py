@@ -11,6 +11,8 @@ from geo_diloco.numerics.selfcheck import KNOWN_DIGESTS
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_machine_with_other_bits_gets_no_learner(tmp_path, monkeypatch):
     manifest = manifest_from_toml(manifest_template())
     with (

@@ -28,7 +28,8 @@ from tests.support.node.busy_learner import make_learner, train_until
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("background", [pytest.param(False, marks=pytest.mark.slow), True])
+@pytest.mark.slow
+@pytest.mark.parametrize("background", [False, pytest.param(True, marks=pytest.mark.ci)])
 def test_a_busy_learner_holds_one_theta_per_fragment_and_its_tokens_add_up(
     invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, background: bool
 ) -> None:
@@ -63,6 +64,8 @@ def test_a_busy_learner_holds_one_theta_per_fragment_and_its_tokens_add_up(
     assert replay(tape).divergence is None
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_sigterm_waits_for_a_slow_disk(invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     publish, write = checkpoint._publish, checkpoint._write_draft
     events = []

@@ -106,6 +106,8 @@ def mixture(folder):
     )
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_script_gets_masked_batches_and_the_status_each_sources_loss(tmp_path):
     with (
         geo_diloco.found(mixture(tmp_path), run_dir=tmp_path / "founder", port=0) as founder,

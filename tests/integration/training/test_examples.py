@@ -39,6 +39,8 @@ def test_the_vision_language_model_learns_captions_and_text(repository):
     assert float(re.findall(r"text loss: (.*)", said)[0]) < 3.5
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_script_that_joins_a_run_trains_until_it_is_done(repository: Path, tmp_path: Path) -> None:
     dense = geo_diloco.load_manifest(repository / "examples" / "dense.toml")
     short = replace(dense, stop=StopSpec(commits=6))

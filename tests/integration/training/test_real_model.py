@@ -85,6 +85,8 @@ def tiny_run(source, **data):
     )
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_mirror_serves_the_corpus_after_the_founder_is_gone(tmp_path):
     corpus = tmp_path / "input.txt"
     corpus.write_text("".join(f"served row {n:04}\n" for n in range(2000)))

@@ -99,6 +99,8 @@ def test_the_number_of_lanes_does_not_change_the_result(monkeypatch: pytest.Monk
     assert watched(group, STOPS, groups=16, days=3.0).work.mean() == pytest.approx(many.work.mean(), abs=0.01)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @given(
     slices=st.integers(1, 200),
     mean_s=st.floats(20.0, 1e6),

@@ -77,6 +77,8 @@ def test_rounds_are_due_by_the_token_weighted_median() -> None:
     assert timing.participants == sum(timing.joins)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_rounds_wait_for_slow_uplinks_that_keep_up_regardless_of_tau() -> None:
     """An upload takes them three quarters of a step."""
     thin = replace(GOOD, up_mbit=MODEL_MBIT / 8 / 0.3)
@@ -105,6 +107,8 @@ def test_a_slow_uplink_delays_rounds_only_if_the_quorum_needs_it() -> None:
     assert timed(replace(fleet, quorum=4)).rounds_per_s < 0.5 * timing.rounds_per_s
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_speeding_up_a_slow_fleet_does_not_change_the_result() -> None:
     """Round trips and handler times are scaled too. The next test covers a fleet in which they are not."""
     long = round(10 * STEP_MS_MAX / 1000 / 0.4)
@@ -187,11 +191,15 @@ def test_an_unreachable_quorum_gives_no_rounds() -> None:
     assert timing.rounds_per_s == found.rounds_per_hour == found.participants == 0.0
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_same_fleet_and_seeds_give_the_same_timing() -> None:
     assert time_rounds(EQUAL, seeds=(0,)) == timed(EQUAL)
     assert time_rounds(EQUAL, seeds=(1,)) != timed(EQUAL)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_phase_durations_are_scaled_back_to_real_time() -> None:
     long = replace(EQUAL, machines=(replace(GOOD, step_s=10 * STEP_MS_MAX / 1000),) * 4)
     phases = time_rounds(long, seeds=(0,)).phases_ms

@@ -76,6 +76,8 @@ def test_three_servers_merge_a_third_each_and_the_syncer_forwards_nothing():
     assert seen.effects[FetchContribution] <= 3, "only uploads that were under way when a fragment moved"
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "when",
     [
@@ -132,6 +134,8 @@ def test_a_leaving_syncer_does_not_wait_long_for_an_update_that_never_arrives():
     assert not world.syncer().core.is_committing
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_collector_with_a_full_disk_is_replaced_and_tried_again_later():
     def fill(process):
         process.syncer_handler._merge = lambda effect, term: process.handle(
@@ -152,6 +156,8 @@ def test_a_revoked_collector_is_replaced():
     assert seen.codes["collector_dropped"] == 1 and seen.merges[1] <= 3
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_slow_collector_gets_fewer_fragments():
     def slow_down(process):
         merge = process.syncer_handler._merge

@@ -24,7 +24,8 @@ CATCH_UP_MS = 14_000
 """Allowed after faults, beyond two leases: 10 s to fetch entries and 4 s for late ballots."""
 
 
-@pytest.mark.parametrize("first", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(5, 100, 5))])
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [pytest.param(0, marks=pytest.mark.ci), *range(5, 100, 5)])
 def test_storms_break_no_invariant_and_commits_resume_in_time(first: int) -> None:
     elections, sizes = 0, set()
     for seed in range(first, first + 5):
@@ -56,11 +57,15 @@ def test_a_broken_rule_is_caught(mutant: Mutant) -> None:
         simulate(election_plan(mutant.plan, seed))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(("name", "seed"), sorted({(each.plan, each.seed) for each in MUTANTS}))
 def test_the_real_core_passes_the_runs_that_catch_mutants(name: str, seed: int) -> None:
     simulate(election_plan(name, seed))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_silent_elector_is_replaced() -> None:
     run = Run(election_plan("silent elector", 0))
     run.go()
@@ -93,6 +98,8 @@ def gaps_after(kind: FaultKind, num_seeds: int) -> list[int]:
     return gaps
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @for_seeds
 def test_a_killed_syncer_is_replaced_without_waiting_for_its_lease(num_seeds: int) -> None:
     gaps = gaps_after("crash", num_seeds)
@@ -143,12 +150,16 @@ def test_a_sole_elector_that_restarts_at_once_serves_again(seed: int) -> None:
     assert run.go().num_elections == 2 and run.world.syncer().host.index == 0
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @for_seeds
 def test_commits_resume_after_the_lease_if_the_syncers_host_vanishes(num_seeds: int) -> None:
     gaps = gaps_after("vanish", num_seeds)
     assert LEASE_MS < median(gaps) < 2 * LEASE_MS and max(gaps) < 3 * LEASE_MS
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @for_seeds
 def test_the_gap_between_commits_at_a_handover_is_short(num_seeds: int) -> None:
     assert max(gaps_after("hand over", num_seeds)) < 3_000

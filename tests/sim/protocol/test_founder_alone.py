@@ -32,6 +32,8 @@ def test_a_run_without_faults_keeps_all_invariants_and_finishes(seed: int) -> No
     assert outcome.num_commits >= 5
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(5))
 def test_a_run_recovers_from_random_faults(seed: int) -> None:
     outcome = simulate(faulty_plan(seed))
@@ -181,6 +183,8 @@ print(simulate(faulty_plan(int(sys.argv[1]))).effects_digest)
 """
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_same_seed_gives_the_same_effects_under_any_hash_seed(repository: Path) -> None:
     """Effects that depend on a set's order would match within one process but differ between two."""
     running = []

@@ -23,6 +23,8 @@ from tests.support.protocol.plans import failover_plan, faulty_plan
 STANDBY = HostPlan(serves=True, elects=True)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_frequent_failovers_lose_no_durable_entry() -> None:
     outcome = simulate(failover_plan(0))
     assert outcome.num_elections >= 8 and outcome.num_commits > 100
@@ -72,6 +74,8 @@ class SupersededCommits(Watch):
                 self.num_pruned += sum(update.digest in self._updates for update in effect.updates)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_updates_of_a_superseded_branch_may_be_pruned_only_once_durable() -> None:
     """The founder is down during a reform, then restarts as the only elector of the old branch."""
     plan = replace(drawn_plan(217), uses_collectors=False, election=ElectionSpec(lease_seconds=3.0, electors=7))

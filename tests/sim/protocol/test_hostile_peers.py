@@ -128,6 +128,8 @@ class HostileInput(Watch):
             self.last_at = self.world.clock.now
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_hostile_peers_send_every_kind_of_message_and_entry_until_the_end():
     kinds = set()
     for seed in (1, 2):

@@ -125,6 +125,8 @@ def test_learners_of_unequal_speed_finish_an_epoch_together() -> None:
     assert sum(number < 400 for number, _ in list(loaders.reads)[:2000]) >= 0.9 * 2000
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_learner_that_returns_late_does_not_repeat_its_reassigned_shares() -> None:
     loaders = simulate(
         plan_with(PlannedFault(kind="crash", host=7, at_ms=15_000, for_ms=120_000)), seconds=134, num_shares=16

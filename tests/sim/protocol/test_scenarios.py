@@ -13,11 +13,16 @@ from geo_diloco.sim.protocol.scenarios import Scenario, play, scenarios
 ALL = scenarios()
 PLAYED = [scenario for scenario in ALL.values() if scenario.plan is not None]
 SLOW = {"syncer-killed", "syncer-paused", "partition-without-majority", "a-thousand-learners", "slow-uplink-of-one"}
+QUICK = {"learner-killed", "learner-slow", "volunteers-killed", "founder-returns", "everybody-leaves", "reformed"}
 
 
-@pytest.mark.parametrize(
-    "scenario", [pytest.param(each, id=each.name, marks=[pytest.mark.slow] * (each.name in SLOW)) for each in PLAYED]
-)
+def marks_of(name):
+    if name in QUICK:
+        return []
+    return [pytest.mark.slow] if name in SLOW else [pytest.mark.slow, pytest.mark.ci]
+
+
+@pytest.mark.parametrize("scenario", [pytest.param(each, id=each.name, marks=marks_of(each.name)) for each in PLAYED])
 def test_a_scenario_meets_its_expected_bounds(scenario: Scenario) -> None:
     play(scenario, seed=0)
 

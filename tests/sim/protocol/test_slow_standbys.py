@@ -69,6 +69,8 @@ class SharedRun(Watch):
         return build_status(syncer.core.status(syncer.local_time()), Counters(), heldout_at={}, lease_ms=1)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_standby_on_a_home_link_is_tried_small_and_named():
     run = SharedRun(FAST, HOME)
     assert run.go(minutes=20) >= 0.95

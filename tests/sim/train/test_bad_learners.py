@@ -22,7 +22,8 @@ def trained(*traits: str, **sync: bool) -> ArmResult:
     return run_arm(arm, replace(honest, machines=honest.machines + bad), 0, num_points=1)
 
 
-@pytest.mark.parametrize("grace", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("grace", [pytest.param(True, marks=pytest.mark.ci), False])
 def test_ascent_with_inflated_claims_spoils_only_an_undefended_run(grace: bool) -> None:
     alone, defended = trained(grace=grace), trained("flip,tokens=8", grace=grace)
     spoiled = trained("flip,tokens=8", grace=grace, defences=False)
@@ -38,6 +39,8 @@ def test_a_wrong_behaviour_is_refused(text: str) -> None:
         train(behave=[text])
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_site_with_sixteen_times_the_batch_is_accepted():
     alone, joined = trained(), trained("batch=16")
     assert joined.rejected == (0, 0, 0, 0) and not joined.excluded

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from geo_diloco.config import changed_manifest
 from geo_diloco.manifest import StopSpec
 from geo_diloco.sim.train.arms import Arm
@@ -24,6 +26,8 @@ def trained(*traits: str, **changes: object) -> ArmResult:
     return run_arm(arm, replace(honest, machines=(*honest.machines, thin, *bad)), 0, num_points=1)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_slow_uplink_takes_part_in_rounds_and_a_bad_learner_is_rejected() -> None:
     alone, fixed, defended = trained(), trained(codec_up_choices=[]), trained("flip,tokens=8")
     assert alone.participants_mean > fixed.participants_mean

@@ -61,6 +61,8 @@ def test_the_ideal_arm_has_the_first_arms_optimizer_and_is_added_once():
     assert with_ideal_arm((first, ideal), base) == (first, ideal)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_command_reports_the_speedup_beside_the_limit_and_caches_one_machine(tmp_path, capsys, monkeypatch):
     def run_command(*arguments):
         monkeypatch.setattr(sys, "argv", ["geo-diloco", *arguments])

@@ -68,6 +68,8 @@ def test_steps_are_counted_across_restarts(tmp_path: Path) -> None:
     assert steps_of(tmp_path) == 12
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_syncer_messages_are_counted_per_learner_and_second() -> None:
     said: list[str] = []
     result = measure_syncer(num_learners=(2, 6), seconds=6.0, say=said.append)

@@ -110,6 +110,8 @@ volunteer = [{ name = "late", step_s = 1.0, up_mbit = 50.0, down_mbit = 100.0, f
 """
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_fleet_is_predicted_with_and_without_volunteers(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -312,6 +314,8 @@ def test_a_plan_can_be_written_to_a_special_file(monkeypatch: pytest.MonkeyPatch
     assert link.is_symlink() and load_fault_plan(behind, num_learners=2).faults
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_different_machines_with_the_same_name_get_separate_rows(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

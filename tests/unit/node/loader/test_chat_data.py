@@ -64,6 +64,8 @@ def write_text(path, count):
     return str(path)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("serve", [True, False])
 def test_each_conversation_is_trained_on_once_or_held_out(tmp_path, monkeypatch, serve):
     monkeypatch.setattr(index, "CHUNK_BYTES", 1 << 16)
@@ -126,6 +128,8 @@ def mixed(tmp_path_factory):
     return Run(root, mix=mix)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_mixture_follows_its_weights_and_repeats_a_source_only_after_all_of_it(mixed):
     rows = mixed.epochs(2)
     kinds = Counter("text" if not (found := numbers(row)) else "few" if found[0] >= 5000 else "many" for row in rows)

@@ -197,6 +197,8 @@ def joiner_at(folder: Path, transfers: TransferContext) -> JoinContext:
     return JoinContext(invite, run_dir, Identity.generate(), log, directory, transfers, book, manifest)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_snapshot_is_downloaded_from_all_holders_in_parallel(tmp_path: Path) -> None:
     async def go(run: Run) -> None:
         for index in range(3):
@@ -211,6 +213,8 @@ def test_snapshot_is_downloaded_from_all_holders_in_parallel(tmp_path: Path) -> 
     with_run(tmp_path, go, uplink=UPLINK)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_mirror_with_another_snapshot_supplies_the_unchanged_fragments(tmp_path: Path) -> None:
     async def go(run: Run) -> None:
         run.offer(0, run.snapshot(10, 1, 2))

@@ -431,6 +431,8 @@ def test_electors_that_follow_the_syncer_are_not_listed_as_lost() -> None:
     assert "1 of 3 electors will be treated as permanently lost: cccccccc" in found.text()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize(
     ("statuses", "refusal"),
