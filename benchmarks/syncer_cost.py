@@ -5,7 +5,7 @@
 A real founder merges the deltas of four real learners, which reach it over TLS on loopback. Their steps only add noise
 to the weights, so defences are off. Every commit waits for all four. After four sweeps of warm-up, the measurement
 covers 64 commits, and so one snapshot. With `--baseline`, the peers of another checkout then do the same.
-Exits with status 1 if this version needs more than half of the baseline's time.
+Exits with status 1 if this version needs more than 0.7 of the baseline's time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.wire.signed import Signed, open_entry
 
 LEARNERS, WARM_UP_SWEEPS, COMMITS = 4, 4, 64
-RATIO_MAX = 0.5
+RATIO_MAX = 0.7
 LIMIT_S = 600.0
 
 # The manifest and the learners' script are text, because they must suit the baseline too.

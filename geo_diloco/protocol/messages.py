@@ -802,7 +802,8 @@ class Envelope:
     """The connection's nonce, chosen by the accepting side. It prevents replays on another connection."""
     number: int
     """A counter for the connection. An envelope is dropped unless its number is above the previous one."""
-    message: Message
+    message: Message = field(metadata={"discriminator": "kind"})
+    """The metadata lets a parser choose the type by `kind`, instead of trying every type in turn."""
 
 
 # ---- snapshots -------------------------------------------------------------------------------------------------

@@ -164,6 +164,15 @@ def test_an_object_in_place_of_a_reasons_sentence_is_refused() -> None:
         wire.open_envelope(sealed_text(json.dumps(body), purpose="envelope"))
 
 
+def test_a_message_is_parsed_only_as_the_type_that_its_kind_names() -> None:
+    line = wire.seal_envelope(envelope(ME.peer_id, OTHER.peer_id, Goodbye(reason="leaving")), ME)
+    body = json.loads(Signed.from_line(line).body)
+    body["message"]["reason"] = 1
+    with pytest.raises(RemoteProtocolError, match=r"at message\.goodbye\.reason") as refused:
+        wire.open_envelope(sealed_text(json.dumps(body), purpose="envelope"))
+    assert {error["loc"][1] for error in refused.value.__cause__.errors()} == {"goodbye"}
+
+
 def test_every_entry_arrives_as_it_was_sealed() -> None:
     found = Found(
         header=replace(header(0), branch="", prev=""),  # type: ignore[arg-type]
