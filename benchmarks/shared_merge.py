@@ -1,10 +1,11 @@
 """Compare the sweep rate of one server with that of several, when each server is behind its own slow link.
 
-    python -m benchmarks.shared_merge [--servers 1 3] [--learners 8] [--mbit 10] [--parameters 4M] [--baseline CHECKOUT]
+    python -m benchmarks.shared_merge [--servers 1 3] [--learners 8] [--mbit 4] [--parameters 3M] [--baseline CHECKOUT]
 
 Real processes run in network namespaces, which needs root. The learners' steps are simulated, and their links are
 fast. The sync interval is shorter than the links allow, and the quorum is every learner, so a sweep takes as long as
-the servers need to receive all deltas and send all updates.
+the servers need to receive all deltas and send all updates. The links are slow enough for two cores to keep up with
+eleven peers and the emulated network; a run whose `busy_cores` comes close to the number of cores measures those.
 
 Standbys earn their fragments over several sweeps. The measurement begins once all servers have received about the same
 number of bytes in a sweep, or after `--warm-up` seconds, and covers whole sweeps until `--seconds` have passed.
@@ -181,11 +182,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--servers", type=int, nargs="+", default=[1, 3], help="the numbers of servers to compare")
     parser.add_argument("--learners", type=int, default=8)
-    parser.add_argument("--mbit", type=float, default=10.0, help="each server's rate in each direction")
-    parser.add_argument("--parameters", type=parse_parameters, default="4M")
-    parser.add_argument("--pace", type=int, default=200, help="milliseconds per step")
-    parser.add_argument("--warm-up", type=float, default=90.0, help="the longest wait for even shares")
-    parser.add_argument("--seconds", type=float, default=35.0)
+    parser.add_argument("--mbit", type=float, default=4.0, help="each server's rate in each direction")
+    parser.add_argument("--parameters", type=parse_parameters, default="3M")
+    parser.add_argument("--pace", type=int, default=600, help="milliseconds per step")
+    parser.add_argument("--warm-up", type=float, default=150.0, help="the longest wait for even shares")
+    parser.add_argument("--seconds", type=float, default=45.0)
     parser.add_argument("--checkout", type=Path, default=Path(__file__).parents[1], help="the version to measure")
     parser.add_argument("--baseline", type=Path, help="a checkout of another version to measure afterwards")
     parser.add_argument("--keep", type=Path, help="an existing folder in which to keep the runs")

@@ -9,8 +9,9 @@ from the server that merged it, which spreads the downloads as evenly as the upl
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from geo_diloco.errors import RemoteProtocolError, TransferError
@@ -20,6 +21,7 @@ from geo_diloco.runtime.net.client import TransferRefused, fetch_entries, fetch_
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, SourcesExhaustedError, fetch_blob
+from geo_diloco.runtime.transfer.routes import window_s
 from geo_diloco.runtime.transfer.upload import RemoteCopy, upload_blob
 from geo_diloco.runtime.wire.signed import Signed
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
@@ -38,6 +40,39 @@ Two downloads keep a link busy. More would delay each other and overflow the lin
 """
 LARGE_BYTES = 64 << 10
 """The size from which an update is large."""
+HEAD_START_WINDOWS = 5
+"""For how many measurement windows a large update waits for the one before it on a slow link."""
+
+
+class _DownloadTurns:
+    """Limits the large updates that are downloaded from one server at once.
+
+    A second download fills the round trip between two others. While downloads take many round trips, that gains little,
+    and it delays the older update, which the newer ones must wait for. The second then lets the first go ahead, but
+    only for a while, because the first one's connection may be starved.
+    """
+
+    def __init__(self, *, is_urgent: bool) -> None:
+        """With `is_urgent`, other peers wait for these downloads, so they always run side by side."""
+        self._is_urgent = is_urgent
+        self._slots = asyncio.Semaphore(LARGE_FETCHES_MAX)
+        self._newest_ended: asyncio.Event | None = None
+        self._is_slow = False
+
+    @asynccontextmanager
+    async def take(self, round_trip_s: float) -> AsyncIterator[None]:
+        async with self._slots:
+            earlier = self._newest_ended
+            ended = self._newest_ended = asyncio.Event()
+            try:
+                if earlier is not None and self._is_slow and not self._is_urgent:
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(earlier.wait(), HEAD_START_WINDOWS * window_s(round_trip_s))
+                began_at = time.monotonic()
+                yield
+                self._is_slow = time.monotonic() - began_at >= window_s(round_trip_s)
+            finally:
+                ended.set()
 
 
 class SourcePool:
@@ -58,7 +93,7 @@ class SourcePool:
         self._serving = asyncio.Event()
         self._uploading: set[asyncio.Future[int]] = set()
         self._collectors: tuple[Collector, ...] = ()
-        self._slots: dict[PeerId | None, asyncio.Semaphore] = {}
+        self._turns: dict[PeerId | None, _DownloadTurns] = {}
         """The turns for downloading the large updates of each collector, and of the syncer under None."""
         self._announced: dict[PeerId, str] = {}
         self._working: dict[tuple[PeerId, str], str] = {}
@@ -93,7 +128,7 @@ class SourcePool:
     def set_collectors(self, collectors: tuple[Collector, ...]) -> None:
         self._collectors = collectors
         servers = {None, *(each.peer for each in collectors)}
-        self._slots = {server: slots for server, slots in self._slots.items() if server in servers}
+        self._turns = {server: turns for server, turns in self._turns.items() if server in servers}
 
     def collector_url(self, peer: PeerId, address: str) -> str:
         """Return a collector's base URL. Raises TransferError if its address is invalid."""
@@ -176,7 +211,10 @@ class SourcePool:
             return await self._download(blob, fragment)
         origin = self._collector_of(fragment)
         server = None if origin is None else origin.peer
-        async with self._slots.setdefault(server, asyncio.Semaphore(LARGE_FETCHES_MAX)):
+        url = self._url if origin is None else self.collector_url(origin.peer, origin.address)
+        round_trip_s = self._transfers.routes.to(url).round_trip_s
+        turns = self._turns.setdefault(server, _DownloadTurns(is_urgent=self._is_mirror))
+        async with turns.take(round_trip_s):
             await self._download(blob, fragment)
 
     def _collector_of(self, fragment: FragmentId) -> Collector | None:

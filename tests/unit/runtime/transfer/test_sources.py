@@ -277,3 +277,37 @@ def test_each_server_gives_two_large_updates_at_once(tmp_path: Path, monkeypatch
         assert len(net.asked) == 7
 
     with_pool(tmp_path, monkeypatch, {}, talk)
+
+
+@pytest.mark.parametrize(
+    ("last_s", "next_s", "round_trip_s", "is_mirror", "delay_s"),
+    [
+        pytest.param(0.01, 0.2, 0.001, False, 0.0, id="fast link"),
+        pytest.param(0.15, 0.2, 0.001, False, 0.2, id="slow link"),
+        pytest.param(0.15, 0.2, 0.05, False, 0.0, id="long round trip"),
+        pytest.param(0.15, 0.2, 0.001, True, 0.0, id="standby"),
+        pytest.param(0.15, 0.8, 0.001, False, 0.5, id="starved connection"),
+    ],
+)
+def test_a_large_update_lets_the_one_before_it_go_ahead_on_a_slow_link(
+    tmp_path, monkeypatch, last_s, next_s, round_trip_s, is_mirror, delay_s
+):
+    monkeypatch.setattr("geo_diloco.runtime.transfer.routes.WINDOW_S", 0.1)
+
+    async def talk(pool, net, store):
+        durations = [last_s, next_s, 0.0]
+        starts = []
+
+        async def fetch(*_):
+            starts.append(asyncio.get_running_loop().time())
+            await asyncio.sleep(durations.pop(0))
+
+        monkeypatch.setattr(sources_module, "fetch_blob", fetch)
+        pool.set_presumed_syncer(f"https://{BOB}@bob:1")
+        pool._transfers.routes.to(await pool.base_url()).answered(round_trip_s)
+        large = BlobRef(REF.digest, sources_module.LARGE_BYTES)
+        await pool.blob(large, FragmentId(0))
+        await asyncio.gather(pool.blob(large, FragmentId(1)), pool.blob(large, FragmentId(2)))
+        assert starts[2] - starts[1] == pytest.approx(delay_s, abs=0.01)
+
+    with_pool(tmp_path, monkeypatch, {}, talk, is_mirror=is_mirror)
