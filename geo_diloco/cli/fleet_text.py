@@ -66,7 +66,7 @@ def relay_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
     if speedup == 1:
         return [f"{alone}, and {learners * gigabytes:,.1f} GB for {learners:,}."]
     total = size_text(round(1e9 * gigabytes * speedup * recipe.guess_seconds(1, seconds) / 3600))
-    return [f"{alone}.", f"{learners:,} learners merge more often, and need about {total} for the whole run."]
+    return [f"{alone}.", f"{learners:,} learners merge more often, and it sends them about {total} in the whole run."]
 
 
 def fleet_lines(plan: ServerPlan, start: ServerPlan) -> list[str]:

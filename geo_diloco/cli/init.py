@@ -165,7 +165,7 @@ def init(
         wishes |= {key: True for key, value in (("has_weights", weight), ("own_data", own_data)) if value}
         text, summary = _corpus_manifest(model_keys, data_keys, wishes, device, fleet, private=private)
     _write_manifest(path, text, private=private)
-    advice = "start the run" if script else "edit it, then start the run"
+    advice = "start the run" if script else "edit it if you like, then start the run"
     answer(f"{summary}wrote {path}; {advice}: geo-diloco start {system.quote(str(path))}")
 
 
@@ -515,8 +515,8 @@ def _summary(recipe: Recipe, *, private: bool) -> str:
     if is_served:
         others = "anyone with an invite" if private else "anyone who can reach it, unless you add --private"
         lines.append(
-            f"serve = true: learners download the corpus from the run, and so can {others}.\n"
-            "Remove that line to keep the corpus on this machine; learners then need --data-dir."
+            f"With serve = true, learners download the corpus from the run, and so can {others}.\n"
+            "Remove that line from the file to keep the corpus on this machine; learners then need --data-dir."
         )
     return "\n".join(lines) + "\n\n"
 

@@ -217,7 +217,9 @@ def _print_text(info: FounderInfo) -> None:
         say(f"or train it further with\n  geo-diloco extend {folder} --set tokens=TOTAL")
         return
     say(f"run {info.run} {_run_state(info)}; its files are in {info.run_dir}")
-    if is_loopback(info.http):
+    if is_loopback(info.http) and is_relayed(info.http):
+        say("\njoin from this machine (the relay's address is loopback; for others, start it with --announce HOST):\n")
+    elif is_loopback(info.http):
         others = "--relay ADDRESS, or --host 0.0.0.0 --announce HOST"
         say(f"\njoin from this machine (it listens on loopback only; for others: {others}):\n")
     elif is_relayed(info.http):

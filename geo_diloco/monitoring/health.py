@@ -129,7 +129,9 @@ def _normal_state(status: RunStatus) -> tuple[HealthState, str]:
         return "finished", f"The run is finished{reason}."
     if note := _rollback_text(status):
         return "healthy", note
-    if any(each.reason_code == Why.CLOSING.name for each in status.waiting):
+    is_closing = any(each.reason_code == Why.CLOSING.name for each in status.waiting)
+    has_reached_limit = status.schedule is not None and status.schedule.deadline_s == 0
+    if is_closing or has_reached_limit:
         return "healthy", "Training is over, and the learners' last work is being merged."
     if not status.commits:
         return "starting", "Waiting for the first commit."

@@ -59,7 +59,7 @@ REMEDIES = {
     f"this peer's older state, which the learners follow: {_REFORM}.",
     "disk_full": "Free space on that peer's disk; it continues by itself.",
     "upgrade_needed": "Install the newer geo-diloco on the older side, and start that peer again in its folder.",
-    "no_learners": "Start a learner with `geo-diloco join INVITE`.",
+    "no_learners": "Start a learner with `geo-diloco join INVITE`; it can take a minute or two to appear.",
     "learners_paused": "Run `geo-diloco resume` on their machines, wait for their hours, or add learners.",
     "learners_silent": "Check their logs for a hung training loop or data source.",
     "work_rejected": "Check their data and hardware; `geo-diloco pardon RUN_DIR PEER` readmits an excluded learner.",

@@ -46,7 +46,8 @@ def test_the_readmes_example_uses_real_flags_and_files(repository: Path) -> None
 
 def test_the_readme_needs_only_three_roles(repository: Path) -> None:
     prose = re.sub(r"\]\([^)]*\)", "]", CODE.sub("", (repository / "README.md").read_text(encoding="utf-8")))
-    assert not re.findall(r"syncer|standby|bootstrap|elector|follower|collector", prose, re.I)
+    others = re.findall(r"syncer|standby|bootstrap|elector|follower|collector", prose, re.I)
+    assert others == ["syncer"], "named once, because the programs print that word for the founder"
 
 
 def _links(page: str) -> Iterator[str]:

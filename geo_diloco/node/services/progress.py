@@ -201,7 +201,7 @@ class ProgressLogger:
         if not self._may_serve:  # this folder may lack the last commits or the final loss
             return [
                 *parts,
-                "the model: run `geo-diloco export` on the syncer's machine, or on the invite while it serves",
+                "the model: run `geo-diloco export` on the machine of the founder, or of a standby that took over",
             ]
         return [*parts, f"the model: geo-diloco export {system.quote(str(self._folder))} --to my-model"]
 

@@ -196,7 +196,7 @@ def _build_index(
     share = spec.heldout_share if index.heldout_below else index.train.start / index.train.stop
     held_out = f"{len(files.heldout)} file(s)" if files.heldout else f"{share:.1%}"
     checked = f"{empty:,} empty rows skipped" if scan else "too large to check completely: only samples were read"
-    size = f"{len(files.train):,} training file(s), about {builder.corpus_bytes / 1e6:,.1f} MB"
+    size = f"{len(files.train):,} training file(s), about {size_text(builder.corpus_bytes)}"
     log.note("data", f"{size}, in {index.num_shares} shares; {held_out} held out; {checked}")
     if not spec.serve and not remote:
         log.note("data", "the corpus stays on this machine: learners need a copy, or set serve = true under [data]")

@@ -233,6 +233,8 @@ def test_the_nodes_exit_status_is_the_commands(node: FakeNode) -> None:
 
 def test_who_can_join_is_told_as_it_is(node: FakeNode) -> None:
     assert "join from this machine (it listens on loopback only; for others: --relay" in run("start", "run.toml").stdout
+    node.info = FounderInfo(http=f"127.0.0.1:31331/{'ab' * 16}")
+    assert "join from this machine (the relay's address is loopback" in run("start", "run.toml").stdout
     node.info = FounderInfo(http=f"192.0.2.1:31331/{'ab' * 16}")
     assert "older releases can't use a relay" in run("start", "run.toml").stdout
     node.info = FounderInfo(http="192.0.2.1:31340")

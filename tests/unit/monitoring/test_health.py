@@ -257,3 +257,5 @@ def test_slow_uploads_never_get_a_codec_that_sends_as_much_or_more(codec, advice
 def test_the_closing_round_is_not_reported_as_training():
     closing = status({"waiting": [{"reason_code": Why.CLOSING.name}]})
     assert "Training is over" in assess(closing).summary
+    after_last_round = status({"schedule": {"deadline_s": 0}})
+    assert "Training is over" in assess(after_last_round).summary
