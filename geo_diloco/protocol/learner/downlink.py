@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, MonoMs, Version
+from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.protocol.reasons import Text, Why
 
@@ -20,6 +21,8 @@ MARGIN = 1.1
 
 It allows for imprecision, since both rates count only whole updates.
 """
+SMALL_FACTOR = 4
+"""The update of a fragment that is this many times smaller than the mean measures the latency, not the rate."""
 WAITING_MAX = 4096
 """The most pending updates that are tracked. Beyond that, the oldest are forgotten."""
 
@@ -34,7 +37,8 @@ class _ByteCounts:
 class Downlink:
     """Measures the download rate for the syncer's pacing, status reports and a warning."""
 
-    def __init__(self) -> None:
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
         self._waiting: dict[Digest, Commit] = {}
         """The commits whose updates are not downloaded yet, by entry digest."""
         self._announced_bytes = 0
@@ -49,7 +53,10 @@ class Downlink:
         self._has_warned = False
         self._received_at = MonoMs(0)
         self.latest_bytes_per_s = 0
-        """The rate of the last download, from when it was announced or the previous one ended; 0 if unknown."""
+        """The rate of the last download, from when it was announced or the previous one ended; 0 if unknown.
+
+        The updates of small fragments are left out.
+        """
 
     def announced(self, entry: Entry, digest: Digest, now: MonoMs) -> None:
         """Count a commit whose update must be downloaded. Other entries are ignored."""
@@ -68,10 +75,15 @@ class Downlink:
         commit = self._waiting.pop(digest, None)
         if commit is not None:
             self._received_bytes += 0 if lost else commit.update.size
+        if commit is not None and not self._is_small(commit.fragment):
             if not lost:
                 self.latest_bytes_per_s = max(1, 1000 * commit.update.size // max(1, now - self._received_at))
             self._received_at = now
         self.advance(now)
+
+    def _is_small(self, fragment: FragmentId) -> bool:
+        sizes = self._ledger.num_elements
+        return fragment < len(sizes) and SMALL_FACTOR * sizes[fragment] * len(sizes) < sum(sizes)
 
     def replaced(self, fragment: FragmentId, version: Version, num_bytes: int, now: MonoMs) -> None:
         """Count the download of a whole fragment, and stop waiting for the updates that it replaces."""

@@ -149,7 +149,7 @@ class LearnerMachine:
         self._encoding: dict[FragmentId, _PendingSample] = {}
         self.uploads = Uploads()
         self._uplink = Uplink(rules, ledger)
-        self.downlink = Downlink()
+        self.downlink = Downlink(ledger)
         self.limit = Limit()
         self._reported_backlog: Backlog | None = None
         self._adoptions = Adoptions(peer, ledger)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -27,7 +28,7 @@ class Link:
         assert isinstance(entry, Commit)
         self.commit = replace(entry, update=BlobRef(fake_digest("update"), SIZE))
         self.takes_ms = takes_ms
-        self.downlink = Downlink()
+        self.downlink = Downlink(SimpleNamespace(num_elements=(800_000, 800_000, 3_000, 3_000)))
         self.num_announced = self.num_received = 0
         self.busy_ms = 0
 
@@ -54,6 +55,20 @@ def test_a_slow_link_is_reported_with_both_rates() -> None:
     reason = link.run(2 * WINDOW_MS // 1000, begin=WINDOW_MS // 1000)
     assert reason == Why.DOWNLINK_SLOW(about(0.51), about(0.81))
     assert link.downlink.describe(BF16) == Why.DOWNLINK_SLOW_FOR_CODEC(about(0.51), about(0.81))
+
+
+def test_the_update_of_a_small_fragment_does_not_set_the_rate():
+    link = Link(takes_ms=100)
+    small = replace(link.commit, fragment=2, update=BlobRef(fake_digest("small"), 600))
+    downlink = link.downlink
+    downlink.announced(link.commit, "large", 0)
+    downlink.announced(small, "beside it", 0)
+    downlink.received("beside it", 990)
+    downlink.received("large", 1000)
+    assert downlink.latest_bytes_per_s == SIZE
+    downlink.announced(small, "alone", 2000)
+    downlink.received("alone", 2500)
+    assert downlink.latest_bytes_per_s == SIZE
 
 
 def test_a_busy_link_that_keeps_up_is_not_reported() -> None:
