@@ -13,6 +13,7 @@ from pathlib import Path
 from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import text_of
+from geo_diloco.manifest import RunRules
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.protocol.reasons import Reason, Why
@@ -59,6 +60,8 @@ class ProgressLogger:
         self._commits = -1
         """The commit count at the last periodic line."""
         self._has_logged_first_commit = False
+        self._schedule = ""
+        """The sync interval and the codecs at the last poll as syncer."""
         self.relay_problem = relay_problem
         """Returns why this peer is not registered at its relay, if it has one."""
         self.num_rounds = 0
@@ -97,6 +100,7 @@ class ProgressLogger:
         if self._serves:
             self._log_learner_changes(status.learners)
             self._log_first_commit(status)
+            self._log_schedule_change(status.rules)
             self._commits = status.num_commits if self._commits < 0 else self._commits
         if is_due:
             self._next_at = now + EVERY_S * 1000
@@ -120,6 +124,13 @@ class ProgressLogger:
         if self._commits == 0 < status.num_commits and not self._has_logged_first_commit:
             self._log.note("run", f"{_plural(status.num_commits, 'commit')}: learners' work is being merged")
             self._has_logged_first_commit = True
+
+    def _log_schedule_change(self, rules: RunRules) -> None:
+        codecs = f"{rules.codec_up.name} contributions and {rules.codec_down.name} updates"
+        schedule = f"every {rules.sync.interval_steps} steps, with {codecs}"
+        if self._schedule and schedule != self._schedule:
+            self._log.note("plan", f"fragments are now merged {schedule}")
+        self._schedule = schedule
 
     # ---- the periodic line ----
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from geo_diloco.common.observability import EventLog
-from geo_diloco.manifest import FragmentId, PeerId, RunRules, Version
+from geo_diloco.manifest import CodecSpec, FragmentId, PeerId, RunRules, SyncSpec, Version
 from geo_diloco.node.services.progress import EVERY_S, FIRST_S, NAMED_MAX, ProgressLogger
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.reasons import Why
@@ -205,7 +205,7 @@ def test_the_final_line_has_the_totals_and_the_export_command(tmp_path: Path, ma
     asyncio.run(peer.logger.run())
     logged = peer.logged()
     assert "finished: the run is finished (3 minutes are over): 0 commits, 4,096 tokens merged" in logged
-    assert (f"geo-diloco export {tmp_path} --to my-model" if may_serve else "the syncer's machine") in logged[-1]
+    assert (f"geo-diloco export {tmp_path} --to my-model" if may_serve else "of the founder") in logged[-1]
 
 
 @pytest.mark.parametrize(("rollback", "is_shown"), [(7, True), (8, False)])
@@ -221,3 +221,16 @@ def test_a_server_without_its_relay_says_so_instead_of_asking_for_learners(tmp_p
     peer.logger.relay_problem = lambda: "the relay does not answer"
     (line,) = peer.poll(FIRST_S)
     assert line.endswith("because the relay does not answer")
+
+
+def test_the_syncer_logs_a_change_of_the_interval_or_a_codec(tmp_path):
+    peer = Peer(tmp_path)
+    peer.serves = True
+    peer.logger.poll()
+    peer.fields["rules"] = RunRules(sync=SyncSpec(interval_steps=120), codec_up=CodecSpec(name="sparse"))
+    peer.logger.poll()
+    peer.logger.poll()
+    records = map(json.loads, peer.file.read_text().splitlines())
+    assert [each["text"] for each in records if each["topic"] == "plan"] == [
+        "fragments are now merged every 120 steps, with sparse contributions and int4 updates"
+    ]
