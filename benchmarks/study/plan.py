@@ -44,7 +44,7 @@ class Part:
 
     question: str
     comparisons: tuple[Comparison, ...]
-    seeds: tuple[int, ...] = (0, 1, 2)
+    seeds: tuple[int, ...] = (0,)
 
     @property
     def cells(self) -> list[Cell]:
@@ -62,67 +62,48 @@ def sparse(*, eta: float, up: float, down: float) -> str:
 
 
 DEFAULT = "decoupled"
+SHORT = 2
+"""Millions of tokens in which each of four learners takes about 500 steps. The parts share the default's run."""
+LENGTHS = (1, 4)
+"""Millions of tokens in which each of two learners takes about 500 and 2,000 steps."""
 TO_A_TENTH = "final_share=0.1"
 SPARSE = sparse(eta=0.55, up=12, down=5)
 """The sparse codec's default densities."""
-DENSER = sparse(eta=0.5, up=4, down=3.2)
-"""A third of int4's bytes."""
-MUON = "optimizer=muon,lr=6e-3"
+DENSER = sparse(eta=0.5, up=4, down=4)
+"""The densities that a run chooses on thin links."""
+OUTER = ("eta=0.4", "eta=0.7", "eta=1,mu=0", "eta=0.7,mu=0.9", "eta=0.7,mu=0.9,gain_max=2", "kappa=0.5")
 
 PARTS: dict[str, Part] = {
     "outer": Part(
         question="Which outer learning rate and momentum are best?",
-        comparisons=(
-            compare(
-                DEFAULT,
-                *(f"decoupled:{each}" for each in ("eta=0.4", "eta=0.6", "eta=0.7", "eta=1,mu=0", "kappa=0.5")),
-                millions=4,
-                common=TO_A_TENTH,
-            ),
-            compare(
-                "decoupled:eta=0.7",
-                "decoupled:eta=0.7,mu=0.9",
-                "decoupled:eta=0.7,mu=0.9,gain_max=2",
-                millions=1,
-                common=TO_A_TENTH,
-            ),
-        ),
-        seeds=(0,),
+        comparisons=(compare(DEFAULT, *(f"decoupled:{each}" for each in OUTER), millions=SHORT),),
     ),
     "merge": Part(
         question="How are deltas best averaged?",
-        comparisons=(
-            compare(DEFAULT, "decoupled:merge=mean", millions=2, common=TO_A_TENTH),
-            compare(DEFAULT, "decoupled:merge=mean", millions=4, learners=8, common=TO_A_TENTH),
-        ),
+        comparisons=(compare(DEFAULT, "decoupled:merge=mean", millions=SHORT),),
     ),
     "intervals": Part(
         question="How rarely may fragments be merged?",
-        comparisons=(compare(DEFAULT, "decoupled:H=8", "decoupled:H=48", "decoupled:H=96", millions=4),),
+        comparisons=(compare(DEFAULT, "decoupled:H=8", "decoupled:H=48", "decoupled:H=96", millions=SHORT),),
     ),
     "int4": Part(
         question="What does int4 cost against float32?",
-        comparisons=(compare("decoupled:codec_up=none,codec_down=none", DEFAULT, millions=2, common=TO_A_TENTH),),
+        comparisons=(compare("decoupled:codec_up=none,codec_down=none", DEFAULT, millions=SHORT),),
     ),
     "sparse": Part(
         question="What does the sparse codec cost against int4?",
-        comparisons=(compare(DEFAULT, SPARSE, DENSER, millions=4), compare(DEFAULT, DENSER, millions=4, learners=8)),
+        comparisons=(compare(DEFAULT, SPARSE, DENSER, millions=SHORT),),
     ),
     "muon": Part(
         question="Does Muon reach a lower loss than AdamW?",
-        comparisons=(compare(DEFAULT, f"decoupled:eta=0.6,{MUON}", millions=4, learners=8),),
+        comparisons=(compare(DEFAULT, "decoupled:eta=0.6,optimizer=muon,lr=6e-3", millions=SHORT),),
     ),
     "decay": Part(
         question="How far should AdamW's learning rate fall?",
-        comparisons=tuple(
-            compare(f"decoupled:{TO_A_TENTH}", DEFAULT, millions=4, learners=learners) for learners in (8, 4, 2)
-        ),
+        comparisons=tuple(compare(f"decoupled:{TO_A_TENTH}", DEFAULT, millions=each, learners=2) for each in LENGTHS),
     ),
     "tokens": Part(
         question="How many steps does a learner need to come close to data-parallel training?",
-        comparisons=tuple(
-            compare("data-parallel", DEFAULT, millions=millions, learners=8) for millions in (2, 4, 8, 16)
-        ),
-        seeds=(0,),
+        comparisons=tuple(compare("data-parallel", DEFAULT, millions=each, learners=2) for each in LENGTHS),
     ),
 }

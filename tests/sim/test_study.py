@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +16,11 @@ import pytest
 from benchmarks.study import plan, report, run, settings
 from geo_diloco.sim.train.arms import arms_from, base_manifest
 from geo_diloco.version import __version__
+
+
+@pytest.fixture
+def three_seeds(monkeypatch):
+    monkeypatch.setitem(plan.PARTS, "int4", replace(plan.PARTS["int4"], seeds=(0, 1, 2)))
 
 
 def test_every_cell_is_a_valid_arm_with_a_unique_key() -> None:
@@ -31,6 +37,7 @@ def test_the_stored_results_are_those_of_the_plan() -> None:
     assert set(run.read_results(report.RESULTS)) == planned
 
 
+@pytest.mark.usefixtures("three_seeds")
 def test_a_stored_result_is_not_run_again(tmp_path: Path) -> None:
     part = plan.PARTS["int4"]
     everything = run.missing("int4", tmp_path)
@@ -130,6 +137,7 @@ def test_a_run_whose_tokens_do_not_balance_is_no_result() -> None:
         run.checked_json(SimpleNamespace(tokens_balance=False, to_json=dict))
 
 
+@pytest.mark.usefixtures("three_seeds")
 def test_differences_are_taken_seed_by_seed() -> None:
     part = plan.PARTS["int4"]
     reference, other = part.cells
@@ -147,6 +155,7 @@ def test_a_difference_is_formatted_with_its_interval() -> None:
     assert report.in_percent([(0.985, 1.0)]) == "-1.5%"
 
 
+@pytest.mark.usefixtures("three_seeds")
 def test_a_table_names_its_versions_and_missing_runs() -> None:
     assert report.table("int4", {}) == "`python -m benchmarks.study.run int4` has not been run."
     reference, other = plan.PARTS["int4"].cells

@@ -166,7 +166,7 @@ def fit_servers(start: ServerPlan) -> ServerPlan:
 def _lighter_recipes(recipe: Recipe) -> list[Recipe]:
     """Return the recipe and its variants within the range of the quality study, lowest expected loss first.
 
-    In the study, the sparse codec raises the loss about as much as doubling the interval does. The study does not
+    The sparse codec counts as a doubling of the interval, although it costs more in a short run. The study does not
     cover that codec with LoRA or Muon.
     """
     manifest = recipe.manifest
