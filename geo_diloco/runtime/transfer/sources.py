@@ -67,7 +67,8 @@ class _DownloadTurns:
             try:
                 if earlier is not None and self._is_slow and not self._is_urgent:
                     with suppress(TimeoutError):
-                        await asyncio.wait_for(earlier.wait(), HEAD_START_WINDOWS * window_s(round_trip_s))
+                        async with asyncio.timeout(HEAD_START_WINDOWS * window_s(round_trip_s)):
+                            await earlier.wait()
                 began_at = time.monotonic()
                 yield
                 self._is_slow = time.monotonic() - began_at >= window_s(round_trip_s)
