@@ -115,19 +115,31 @@ class Children:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def start(self, name: str, *arguments: str, ends_by_itself: bool = False) -> Child:
-        """Start a child. Reusing the name of one that has exited appends to the same log."""
+    def start(
+        self,
+        name: str,
+        *arguments: str,
+        ends_by_itself: bool = False,
+        program: Sequence[str] | None = None,
+        environment: Mapping[str, str] | None = None,
+        cwd: Path | None = None,
+    ) -> Child:
+        """Start a child. Reusing the name of one that has exited appends to the same log.
+
+        `program` and `environment` replace those that all children share, including the `settings`.
+        """
         old = self._running.get(name)
         assert old is None or old.status is not None, f"{name} is already running"
         log = self._logs / f"{name}.log"
         with log.open("ab") as file:
             offset = file.tell()
             process = subprocess.Popen(
-                [*self._program, *arguments],
+                [*(self._program if program is None else program), *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=subprocess.STDOUT,
-                env=self._environment,
+                env=self._environment if environment is None else environment,
+                cwd=cwd,
                 start_new_session=True,
                 preexec_fn=self._before_exec,
             )
