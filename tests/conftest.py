@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import re
+import shutil
 import socket
 import tempfile
 import time
@@ -16,6 +17,7 @@ import hypothesis
 import psutil
 import pytest
 
+from tests.support import forks, prepared
 from tests.support import virtual_time as virtual
 
 # Before the package binds it in default arguments. It is the real clock outside the `virtual_time` fixture.
@@ -37,12 +39,15 @@ for _key in [key for key in os.environ if key.startswith("GEO_DILOCO_")]:
     del os.environ[_key]
 # Without cached bytecode, each of some hundred child processes would compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+forks.install()
 
 _IS_SHARE = "PYTEST_XDIST_WORKER" in os.environ
 _SESSION_VARIABLE = "PYTEST_SESSION_OF_GEO_DILOCO"
 if not _IS_SHARE:
     os.environ[_SESSION_VARIABLE] = uuid.uuid4().hex
 """Inherited by every child, so that one left behind is known as ours, whoever its parent is by then."""
+if not _IS_SHARE:
+    os.environ[prepared.FOLDER_VARIABLE] = tempfile.mkdtemp(prefix="geo-diloco-prepared-")
 
 hypothesis.settings.register_profile(
     "here",
@@ -155,8 +160,10 @@ def _left_behind() -> list[psutil.Process]:
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """No test may leave a process behind: a survivor fails the session, by name, and is ended."""
+    forks.stop()
     if _IS_SHARE:
         return
+    shutil.rmtree(os.environ[prepared.FOLDER_VARIABLE], ignore_errors=True)
     deadline = time.monotonic() + 30
     while (left := _left_behind()) and time.monotonic() < deadline:
         time.sleep(0.1)

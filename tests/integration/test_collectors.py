@@ -2,7 +2,6 @@
 
 import asyncio
 import signal
-import sys
 import threading
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
@@ -23,8 +22,10 @@ from geo_diloco.protocol.messages import Commit, Decision, DeltaReport, MergeRep
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.invite import Invite
 from tests.support.elected_run import ElectedRun
+from tests.support.forks import PYTHON
+from tests.support.peers import Peers
 from tests.support.ports import free_port
-from tests.support.releases import WIRE_6, Peers, released_code
+from tests.support.releases import WIRE_6, released_code
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, health_of, tiny_manifest
 from tests.support.waiting import wait_until
 
@@ -156,8 +157,8 @@ class SharingRun(ElectedRun):
 
     def launcher(self, name):
         if name.startswith("learner"):
-            return (sys.executable, "-c", ASCENDING) if name == "learner-3" else ()
-        return sys.executable, "-c", SHARING, "" if name == "founder" else self.fatal
+            return (PYTHON, "-c", ASCENDING) if name == "learner-3" else ()
+        return PYTHON, "-c", SHARING, "" if name == "founder" else self.fatal
 
     def wait_more_commits(self, count):
         self.wait(lambda: self.status()["commits"] >= 0, "a status")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,11 +20,13 @@ from geo_diloco.runtime.net.client import TransferRefused, fetch_entries, make_s
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.tools.admin.owner import _first_kept, check_head
+from tests.support.forks import PYTHON
 from tests.support.histories import extend_history, found_run
+from tests.support.peers import Peers
 from tests.support.stored_runs import copy_run
 from tests.support.threaded_peers import tiny_manifest
 from tests.support.tiny_language import TINY_MODEL
-from tests.support.waiting import LIMIT_S, wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -43,27 +43,21 @@ STANDBY = ("--no-train", "--announce", "127.0.0.1", "--port", "0")
 
 
 class CompactingRun:
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+    def __init__(self, peers: Peers) -> None:
+        self.root = peers.root
+        self.peers = peers
+        self.log = peers.log
 
     def start(self, name: str, *flags: str) -> None:
         invite, folder = (self.root / "founder" / "invite.txt").read_text().strip(), str(self.root / name)
         args = ["start", folder] if name == "founder" else ["join", invite, "--run-dir", folder, *flags]
-        with (self.root / f"{name}.log").open("wb") as log:
-            command = [sys.executable, "-c", COMPACT_EARLY, *args]
-            self.processes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.peers.launch(name, PYTHON, "-c", COMPACT_EARLY, *args)
 
     def stop(self, name: str, how: int = signal.SIGKILL) -> None:
-        process = self.processes.pop(name)
-        process.send_signal(how)
-        process.wait(LIMIT_S)
-
-    def log(self, name: str) -> str:
-        return (self.root / f"{name}.log").read_text()
+        self.peers.stop(name, how)
 
     def entries(self, name: str) -> list[Entry]:
-        for each, process in self.processes.items():
+        for each, process in self.peers.processes.items():
             assert process.poll() is None, self.log(each)
         path = self.root / name / "chain.jsonl"
         return read_entries(path) if path.exists() else []
@@ -83,12 +77,11 @@ class CompactingRun:
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[CompactingRun]:
     Founder(tiny_manifest(), PeerConfig(run_dir=tmp_path / "founder", port=0)).close()
-    made = CompactingRun(tmp_path)
-    made.start("founder")
-    made.start("learner", *LEARNER)
-    yield made
-    for name in list(made.processes):
-        made.stop(name)
+    with Peers(tmp_path) as peers:
+        made = CompactingRun(peers)
+        made.start("founder")
+        made.start("learner", *LEARNER)
+        yield made
 
 
 @pytest.mark.ci
@@ -118,11 +111,11 @@ def test_a_download_that_outlasts_the_entries_ends_in_training(run: CompactingRu
     run.wait_merged("founder", 1)
     run.start("slow", *LEARNER)
     while not any((run.root / "slow").glob("join*.json")):
-        assert run.processes["slow"].poll() is None, run.log("slow")
-    run.processes["slow"].send_signal(signal.SIGSTOP)
+        assert run.peers.processes["slow"].poll() is None, run.log("slow")
+    run.peers.processes["slow"].send_signal(signal.SIGSTOP)
     run.wait_compacted("founder", past="founder")
     run.wait_merged("founder", 1)
-    run.processes["slow"].send_signal(signal.SIGCONT)
+    run.peers.processes["slow"].send_signal(signal.SIGCONT)
     run.wait_merged("founder", 2)
 
 

@@ -15,7 +15,8 @@ from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape.balance import summarize_tokens
 from tests.support.owner import Owner, until
-from tests.support.releases import REPOSITORY, WIRE_6, Peers, released_code
+from tests.support.peers import Peers
+from tests.support.releases import REPOSITORY, WIRE_6, released_code
 from tests.support.waiting import LEASE_S, LIMIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -2,7 +2,6 @@
 
 import signal
 import subprocess
-import sys
 import time
 from contextlib import ExitStack
 
@@ -14,6 +13,7 @@ from geo_diloco.node.api.signals import DUPLICATE_S
 from geo_diloco.protocol.election.state import LEAVE_SEAT_MS
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.storage.chain import read_entries
+from tests.support.forks import PYTHON
 from tests.support.node.backed_up import steps
 from tests.support.threaded_peers import ThreadedServer, tiny_manifest
 from tests.support.waiting import LIMIT_S, wait_until
@@ -45,7 +45,7 @@ def merging(tmp_path):
             (tmp_path / "run.toml").write_text(toml_from_manifest(tiny_manifest()))
             command = ["start", str(tmp_path / "run.toml"), "--port", "0", "--run-dir", str(tmp_path / "run"), *flags]
             founder = subprocess.Popen(
-                [sys.executable, "-c", SLOW_MERGE.format(root=str(tmp_path)), *command, "--no-port-mapping"],
+                [PYTHON, "-c", SLOW_MERGE.format(root=str(tmp_path)), *command, "--no-port-mapping"],
                 stdout=subprocess.DEVNULL,
                 stderr=stack.enter_context((tmp_path / "stderr").open("wb")),
             )

@@ -10,7 +10,8 @@ from geo_diloco.tools.admin.access.invites import rotate_token
 from geo_diloco.tools.admin.access.revocation import pardon, revoke
 from geo_diloco.tools.admin.finish import finish
 from geo_diloco.version import __version__
-from tests.support.releases import RELEASE_050, WIRE_5, WIRE_6, Peers, released_code
+from tests.support.peers import Peers
+from tests.support.releases import RELEASE_050, RELEASE_060, WIRE_5, WIRE_6, released_code
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -24,7 +25,7 @@ election = { lease_seconds = 4.0, electors = 3, one_machine = true }
 PLAIN = 'model = { factory = "tests.support.tiny_language:tiny_language", factory_arguments = { width = 4 } }'
 WITH_BUFFERS = 'model = { factory = "tests.support.normalized_language:normalized_language" }'
 STRANGER = "a" * 64
-each_compatible_release = pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050])
+each_compatible_release = pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050, RELEASE_060])
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +21,7 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.planning.presets import demo_manifest
+from tests.support.peers import Peers
 from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
@@ -39,29 +39,15 @@ def small_run() -> RunManifest:
     )
 
 
-class Peers:
-    """Peers as a person would start them."""
-
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self.started: list[subprocess.Popen[bytes]] = []
-
+class Joiners(Peers):
     def join(self, invite: str, name: str, *flags: str) -> subprocess.Popen[bytes]:
-        with (self.root / f"{name}.log").open("wb") as log:
-            command = [sys.executable, "-m", "geo_diloco", "join", invite, "--run-dir", str(self.root / name), *flags]
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT)
-        self.started.append(process)
-        return process
+        return self.start(name, "join", invite, "--run-dir", self.root / name, *flags)
 
 
 @pytest.fixture
-def peers(tmp_path: Path) -> Iterator[Peers]:
-    made = Peers(tmp_path)
-    yield made
-    for process in made.started:
-        if process.poll() is None:
-            process.kill()
-        process.wait()
+def peers(tmp_path: Path) -> Iterator[Joiners]:
+    with Joiners(tmp_path) as made:
+        yield made
 
 
 def lines(chain: Path) -> int:
@@ -71,7 +57,7 @@ def lines(chain: Path) -> int:
 @pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.extra
-def test_what_was_pruned_is_missed_by_nobody(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_was_pruned_is_missed_by_nobody(peers: Joiners, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "UPDATES_BYTES_KEPT", 0)
     monkeypatch.setattr(base, "ENTRIES_KEPT", 0)
     monkeypatch.setattr(listening, "MAINTENANCE_S", 0.2)

@@ -10,12 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands import CLI
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
 
-PROGRAMS = {"geo-diloco": CLI, "python": [sys.executable]}
+PROGRAMS = {"geo-diloco": [sys.executable, "-m", "geo_diloco"], "python": [sys.executable]}
 
 
 class Terminal:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 import subprocess
-import sys
 import textwrap
 from collections import Counter
 from pathlib import Path
 
+from tests.support.forks import PYTHON
 from tests.support.waiting import LIMIT_S
 
 _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)|^ *```(\w*)[^\n]*\n(.*?)^ *```", re.M | re.S)
@@ -16,7 +16,7 @@ _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)|^ *```(\w*)[^\n]*\n(.*?)^ *```", r
 
 def example(repository: Path, name: str, *arguments: str) -> str:
     done = subprocess.run(
-        [sys.executable, str(repository / "examples" / name), *arguments],
+        [PYTHON, str(repository / "examples" / name), *arguments],
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
-import sys
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -22,8 +19,10 @@ from geo_diloco.protocol.messages import Commit, Entry, Found
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
 from geo_diloco.training.planning.presets import demo_manifest
+from tests.support.forks import PYTHON
+from tests.support.peers import Peers
 from tests.support.ports import free_port
-from tests.support.waiting import LIMIT_S
+from tests.support.waiting import LIMIT_S, wait_until
 
 
 class Run:
@@ -33,7 +32,7 @@ class Run:
         self.root = root
         self.founder: subprocess.Popen[bytes]
         self.learners: dict[int, subprocess.Popen[bytes]] = {}
-        self.started: list[subprocess.Popen[bytes]] = []
+        self.peers = Peers(root)
         self.daemons: set[tuple[int, str]] = set()
         """(pid, start time) of every p2pd seen below our processes."""
         self._ready: dict[str, Any] = {}
@@ -53,19 +52,10 @@ class Run:
         return ()
 
     def program(self, name: str) -> tuple[str, ...]:
-        return *self.launcher(name), sys.executable, "-m", "geo_diloco"
+        return *self.launcher(name), PYTHON, "-m", "geo_diloco"
 
     def _start(self, name: str, *arguments: str) -> subprocess.Popen[bytes]:
-        with (self.root / f"{name}.log").open("ab") as log:
-            process = subprocess.Popen(
-                [*self.program(name), *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env=os.environ | {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"},
-            )
-        self.started.append(process)
-        return process
+        return self.peers.launch(name, *self.program(name), *arguments)
 
     def start_founder(self, *more: str) -> None:
         """Found the run, or resume it at the same port."""
@@ -102,12 +92,12 @@ class Run:
 
     def wait(self, condition: Callable[[], Any], what: str) -> Any:
         """Return the condition's first true value."""
-        deadline = time.monotonic() + LIMIT_S
-        while not (value := condition()):
+
+        def check() -> Any:
             self._look_for_daemons()
-            assert time.monotonic() < deadline, f"waited in vain for {what}\n{self._logs()}"
-            time.sleep(0.2)
-        return value
+            return condition()
+
+        return wait_until(check, what, details=self.peers.last_output)
 
     def wait_status(self) -> dict[str, Any]:
         """Wait until the founder answers, and return its status."""
@@ -137,21 +127,15 @@ class Run:
         amend(str(self.root / "founder"), [f"stop.commits={limit}"], limit_s=LIMIT_S)
         self.wait_ended()
 
-    def _logs(self) -> str:
-        return "\n".join(f"== {log.name}\n{log.read_text()[-2000:]}" for log in sorted(self.root.glob("*.log")))
-
     def _look_for_daemons(self) -> None:
-        for process in self.started:
+        for process in self.peers.processes.values():
             for child in _children(process.pid):
                 command, began = _process(child)
                 if "p2pd" in command:
                     self.daemons.add((child, began))
 
     def close(self) -> None:
-        for process in self.started:
-            if process.poll() is None:
-                process.kill()
-            process.wait()
+        self.peers.close()
 
     # ---- afterwards
 

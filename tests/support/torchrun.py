@@ -12,14 +12,16 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.forks import PYTHON, REPOSITORY, environment_of
 from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S
 
-REPOSITORY = Path(__file__).parents[2]
 AGENT = """
 import socket
 from torch.distributed import TCPStore, run
+from tests.support import forks
 
+forks.serve_descendants()
 args = run.parse_args(None)
 if args.node_rank == 0:
     address = args.master_addr, args.master_port
@@ -40,7 +42,7 @@ class Torchrun:
         loopback = "lo" if sys.platform == "linux" else "lo0"
         defaults = {"PYTHONPATH": str(REPOSITORY), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": loopback}
         self.process = subprocess.Popen(
-            [sys.executable, "-c", AGENT, *options, *map(str, arguments)],
+            [PYTHON, "-c", AGENT, *options, *map(str, arguments)],
             env=os.environ | defaults | (env or {}),
             stdout=self._log,
             stderr=subprocess.STDOUT,
@@ -65,7 +67,7 @@ class Torchrun:
 
     def rank(self, rank: int) -> psutil.Process:
         children = psutil.Process(self.process.pid).children()
-        return next(child for child in children if child.environ().get("RANK") == str(rank))
+        return next(child for child in children if environment_of(child).get("RANK") == str(rank))
 
     def wait(self, timeout_s: float = 2 * LIMIT_S) -> int:
         return self.process.wait(timeout_s)
@@ -74,6 +76,6 @@ class Torchrun:
 def run_ranks(function: Callable[..., None], *arguments: object, ranks: int = 2, timeout_s: float = 2 * LIMIT_S) -> str:
     """Call a module-level function on every rank, with the arguments as strings. Returns the output."""
     code = f"import sys; from {function.__module__} import {function.__name__} as f; f(*sys.argv[1:])"
-    with Torchrun("--no-python", sys.executable, "-u", "-c", code, *arguments, ranks=ranks) as job:
+    with Torchrun("--no-python", PYTHON, "-u", "-c", code, *arguments, ranks=ranks) as job:
         assert job.wait(timeout_s) == 0, job.output
         return job.output

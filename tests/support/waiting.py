@@ -12,10 +12,10 @@ LEASE_S = 15.0
 """The lease of runs with standbys. A peer that stalls for 10 s loses neither its role nor its seat."""
 
 
-def wait_until(condition: Callable[[], T], what: str) -> T:
+def wait_until(condition: Callable[[], T], what: str, *, details: Callable[[], str] = str) -> T:
     """Return the condition's first true value."""
     deadline = time.monotonic() + LIMIT_S
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        assert time.monotonic() < deadline, f"timed out waiting for {what}\n{details()}"
         time.sleep(0.1)
     return value

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -43,19 +41,9 @@ class BootstrappedRun(Run):
     def join(self, number: int, *more: str, machine: str = "") -> None:
         """Start a learner. `machine` names a fresh state folder that has no contacts of the run."""
         flags = ["--run-dir", str(self.learner_dir(number)), "--threads", "1", "--device", "cpu", "--save-every-s", "1"]
-        environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
-        if machine:
-            environment["XDG_STATE_HOME"] = str(self.root / machine)
-        with (self.root / f"learner-{number}.log").open("ab") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "geo_diloco", "join", self.invite.to_string(), *flags, *more],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env=environment,
-            )
-        self.learners[number] = process
-        self.started.append(process)
+        environment = os.environ | ({"XDG_STATE_HOME": str(self.root / machine)} if machine else {})
+        arguments = ("join", self.invite.to_string(), *flags, *more)
+        self.learners[number] = self.peers.start(f"learner-{number}", *arguments, environment=environment)
 
     def log_of(self, name: str) -> str:
         path = self.root / f"{name}.log"

@@ -52,7 +52,7 @@ def test_peers_without_hivemind_follow_a_failover_and_find_the_successor(tmp_pat
         run.start_learner(2)
         flags = {"status": ["--json"], "doctor": ["--json"], "export": ["--to", str(tmp_path / "model")]}
         commands = [run._start(name, name, run._ready["invite"], *more) for name, more in flags.items()]
-        assert [each.wait(LIMIT_S) for each in commands] == [0, 0, 0], run._logs()
+        assert [each.wait(LIMIT_S) for each in commands] == [0, 0, 0], run.peers.last_output()
         assert run.printed_json("status")["commits"] >= status["commits"]
         checks = {(each["check"], each["state"]) for each in run.printed_json("doctor")["checks"]}
         assert {("install", "ok"), ("syncer", "ok"), ("bootstrap", "ok"), ("bootstrap", "skipped")} <= checks

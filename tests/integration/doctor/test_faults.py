@@ -7,7 +7,6 @@ import json
 import os
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -29,6 +28,7 @@ from geo_diloco.tools.doctor.capacity import check_capacity
 from geo_diloco.tools.doctor.diagnose import check_network
 from geo_diloco.tools.doctor.probes import ProbeLoop, Prober
 from tests.fixtures.generate import MANIFEST
+from tests.support.forks import PYTHON
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
 from tests.support.owner import Owner, until
 
@@ -50,7 +50,7 @@ class Stage:
     @contextmanager
     def bootstrap(self, host: int) -> Iterator[str]:
         flags = ("--http-port", "31331", "--json", "--no-port-mapping", "--state-dir", self.root / f"bootstrap{host}")
-        command = [sys.executable, "-m", "geo_diloco", "bootstrap", *self.network.flags(host), *flags]
+        command = [PYTHON, "-m", "geo_diloco", "bootstrap", *self.network.flags(host), *flags]
         with self.network.inside(host):
             process = subprocess.Popen(command, stdout=subprocess.PIPE)
         with process:
@@ -89,7 +89,7 @@ class Stage:
 
     def command(self, *args: str) -> tuple[int, dict[str, Any]]:
         with self.network.inside(USER):
-            command = [sys.executable, "-m", "geo_diloco", "doctor", "--json", "--device", "cpu", *args]
+            command = [PYTHON, "-m", "geo_diloco", "doctor", "--json", "--device", "cpu", *args]
             done = subprocess.run(command, stdout=subprocess.PIPE, text=True)
         print(done.stdout)
         return done.returncode, json.loads(done.stdout)

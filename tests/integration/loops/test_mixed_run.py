@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
@@ -14,6 +12,7 @@ import pytest
 import geo_diloco
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import StopSpec
+from tests.support.forks import PYTHON
 from tests.support.process_run import Run, check_agreement, check_tapes
 from tests.support.torchrun import Torchrun
 
@@ -33,8 +32,7 @@ class ScriptRun(Run):
         return [Path(__file__).with_name("launcher.py"), self.learner_dir(number), script, self.invite]
 
     def start_script(self, number: int, script: Path) -> None:
-        self.learners[number] = subprocess.Popen([sys.executable, *self.arguments(number, script)])
-        self.started.append(self.learners[number])
+        self.learners[number] = self.peers.launch(f"learner-{number}", PYTHON, *self.arguments(number, script))
 
     def merges(self) -> Counter[str]:
         return Counter(each.peer for entry in self.entries() if entry.kind == "commit" for each in entry.participants)

@@ -22,6 +22,7 @@ from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin import dashboard
 from tests.fixtures.generate import MANIFEST
 from tests.support.browser import check_layout, expect, needs_chromium, open_page
+from tests.support.commands import CLI
 from tests.support.election_status import election
 from tests.support.owner import Owner
 from tests.support.waiting import LIMIT_S, wait_until
@@ -72,7 +73,7 @@ def printed_url(child: Child) -> str:
 def test_failover_and_finish(tmp_path: Path) -> None:
     manifest = MANIFEST.replace("seconds = 3.0", "seconds = 6.0").replace("every_seconds = 0", "every_seconds = 3")
     (tmp_path / "run.toml").write_text('admission = "token"\n' + manifest)
-    with Children(tmp_path) as children:
+    with Children(tmp_path, program=CLI) as children:
 
         def peer(name: str, *arguments: str) -> Child:
             return children.start(name, *arguments, "--run-dir", str(tmp_path / name), "--dashboard-listen", "0")

@@ -4,7 +4,6 @@ import json
 import re
 import socket
 import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,6 +20,7 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.generate import MANIFEST
+from tests.support.forks import PYTHON
 from tests.support.owner import until
 from tests.support.ports import free_port
 from tests.support.scraping import KIT, fetch, needs_prometheus, prometheus, promtool, role, value
@@ -99,9 +99,7 @@ def test_prometheus_scrapes_every_role_through_a_handover(tmp_path):
     with ExitStack() as stack:
         enter = stack.enter_context
         flags = ["--host=127.0.0.1", "--port=0", "--http-port=0", "--json", f"--state-dir={tmp_path}/bootstrap"]
-        process = enter(
-            subprocess.Popen([sys.executable, "-m", "geo_diloco", "bootstrap", *flags], stdout=subprocess.PIPE)
-        )
+        process = enter(subprocess.Popen([PYTHON, "-m", "geo_diloco", "bootstrap", *flags], stdout=subprocess.PIPE))
         stack.callback(process.terminate)
         bootstrap = json.loads(process.stdout.readline())
         shared = {"metrics": 0, "backup": tmp_path / "backup", "backup_every": 3}
@@ -168,7 +166,7 @@ def scrape_ranks(invite, root, port):
 @pytest.mark.slow
 def test_tensorboard_follows_an_invite_to_the_end(tmp_path):
     with found(tmp_path, commits=50) as founder, ExitStack() as stack:
-        command = [sys.executable, "-m", "geo_diloco", "tensorboard", founder.invite, f"--logdir={tmp_path}/logs"]
+        command = [PYTHON, "-m", "geo_diloco", "tensorboard", founder.invite, f"--logdir={tmp_path}/logs"]
         process = stack.enter_context(subprocess.Popen(command))
         stack.callback(process.kill)
         folder = tmp_path / "logs" / founder.info.run[:8]

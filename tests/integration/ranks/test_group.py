@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 from unittest.mock import patch
 
 import pytest
@@ -13,6 +12,7 @@ import torch.distributed as dist
 from geo_diloco.training.distributed import watchdog
 from geo_diloco.training.distributed.calls import RankCalls
 from geo_diloco.training.distributed.group import SLOT_BYTES, RankGroup
+from tests.support.forks import PYTHON
 from tests.support.torchrun import Torchrun, run_ranks
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -56,6 +56,6 @@ def wait_for_a_dead_rank() -> None:
 
 def test_a_rank_blocked_in_native_code_reports_the_dead_one() -> None:
     code = f"from {__name__} import wait_for_a_dead_rank as f; f()"
-    with Torchrun("--no-python", sys.executable, "-c", code) as job:
+    with Torchrun("--no-python", PYTHON, "-c", code) as job:
         assert job.wait() != 0
         assert "error GD-211: rank 1 has exited" in job.output and "forcefully" not in job.output

@@ -1,12 +1,11 @@
 """`geo_diloco.join` on every rank of a script."""
 
-import sys
-
 import pytest
 
 import geo_diloco
 from geo_diloco.errors import ConfigError
 from geo_diloco.node import Founder
+from tests.support.forks import PYTHON
 from tests.support.ranks import scripts
 from tests.support.torchrun import Torchrun, run_ranks
 
@@ -28,6 +27,6 @@ def test_more_ranks_than_rows_and_a_long_pause(founder: Founder) -> None:
 
 def test_a_script_with_its_own_process_group_restarts_after_an_error(founder: Founder) -> None:
     code = f"import {scripts.__name__} as scripts; scripts.fail_on_each_rank_in_turn()"
-    with Torchrun("--max-restarts=2", "--no-python", sys.executable, "-c", code) as job:
+    with Torchrun("--max-restarts=2", "--no-python", PYTHON, "-c", code) as job:
         assert job.wait() == 0
         assert "ValueError: a bug on rank 0" in job.output and "ValueError: a bug on rank 1" in job.output

@@ -11,6 +11,7 @@ import pytest
 import geo_diloco
 from geo_diloco.demo.processes import Children
 from tests.fixtures.generate import MANIFEST
+from tests.support.commands import CLI
 from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -21,7 +22,7 @@ def test_no_secret_leaks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setenv("GEO_DILOCO_LOG_LEVEL", "debug")
     monkeypatch.setenv("HTTPS_PROXY", "http://user:proxy-password@127.0.0.1:1")  # loopback is never proxied
     lines = []
-    with Children(tmp_path) as children:
+    with Children(tmp_path, program=CLI) as children:
 
         def start(name: str, *arguments: str):
             return children.start(name, *arguments, "--run-dir", str(tmp_path / name))

@@ -3,12 +3,12 @@
 import json
 import subprocess
 import sys
-from contextlib import ExitStack
 
 import pytest
 import torch
 
-from tests.support.commands import CLI, ONLINE, spawn
+from tests.support.commands import CLI, ONLINE
+from tests.support.peers import Peers
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -53,10 +53,10 @@ def test_the_answers_of_the_adapter_and_of_the_merged_model_end(tmp_path, rows):
     chats.write_text("".join(json.dumps({"prompt": each[0], "completion": each[1]}) + "\n" for each in pairs))
     task = ["--model", base, "--lora", "--data", chats, "--chat-template", "chatml", "--epochs", "1", "--private"]
     subprocess.run([*CLI, "init", manifest, *task, "--device", "cpu"], check=True)
-    with ExitStack() as stack:
-        founder = spawn(stack, "start", manifest, "--run-dir", folder, "--port", "0", "--json", stdout=subprocess.PIPE)
-        invite = json.loads(founder.stdout.readline())["learner_invite"]
-        assert spawn(stack, "join", invite, "--run-dir", tmp_path / "learner", "--threads", "1").wait() == 0
+    with Peers(tmp_path) as peers:
+        peers.found()
+        invite = peers.printed("founder")["learner_invite"]
+        peers.run("learner", "join", invite, "--run-dir", tmp_path / "learner", "--threads", "1")
         subprocess.run([*CLI, "export", invite, "--to", tmp_path / "merged", "--merge"], check=True)
     subprocess.run([*CLI, "export", folder, "--to", tmp_path / "adapter"], check=True)
     for name, loader in (("adapter", AutoPeftModelForCausalLM), ("merged", AutoModelForCausalLM)):

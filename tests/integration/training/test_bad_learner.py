@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +14,7 @@ from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.config import load_manifest
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.protocol.messages import Commit
+from tests.support.forks import PYTHON
 from tests.support.process_run import Run, check_agreement
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.ci, pytest.mark.extra]
@@ -41,7 +41,7 @@ class AttackedRun(Run):
         (root / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
 
     def launcher(self, name: str) -> tuple[str, ...]:
-        return (sys.executable, "-c", BAD_JOIN) if self.is_attacked and name == "learner-3" else ()
+        return (PYTHON, "-c", BAD_JOIN) if self.is_attacked and name == "learner-3" else ()
 
     def has_low_loss(self) -> bool:
         losses = [loss for _, loss, _ in self.wait_status()["heldout"]]
@@ -77,7 +77,7 @@ def test_a_bad_learner_is_excluded_with_a_reason_until_the_owner_pardons_it(tmp_
         run.wait(lambda: run.learners[3].poll() is not None, "the refusal after a restart")
         assert run.learners[3].returncode == 4
 
-        pardon = [sys.executable, "-m", "geo_diloco", "pardon", tmp_path / "founder", bad["peer"][:8]]
+        pardon = [PYTHON, "-m", "geo_diloco", "pardon", tmp_path / "founder", bad["peer"][:8]]
         subprocess.run(pardon, check=True)
         before = run.num_merged(bad["peer"])
         run.start_learner(3)

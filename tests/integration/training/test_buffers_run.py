@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 
 from geo_diloco.node import amend, export, replay
 from tests.support.digits_cnn import accuracy, digits_cnn
-from tests.support.releases import Peers
+from tests.support.peers import Peers
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 pytest.importorskip("sklearn")

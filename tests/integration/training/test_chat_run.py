@@ -2,9 +2,7 @@
 
 import json
 import random
-import subprocess
 import sys
-from contextlib import ExitStack
 from dataclasses import replace
 from itertools import islice
 from types import SimpleNamespace
@@ -31,10 +29,10 @@ from tests.support.chats import (
     turns,
     write_chats,
 )
-from tests.support.commands import spawn
 from tests.support.examples import example
 from tests.support.model_folders import tiny_model
 from tests.support.packed_batches import EXAMPLES, alone, assert_gradients, packed
+from tests.support.peers import Peers
 from tests.support.torchrun import run_ranks
 from tests.support.waiting import LIMIT_S
 
@@ -72,10 +70,10 @@ def test_five_commands_teach_a_model_without_a_template_to_answer_unseen_questio
     flags = ["--model", base, "--lora", "--data", "chats.jsonl", "--chat-template", "chatml"]
     command("init", "run.toml", *flags, "--learning-rate", "0.002")
     assert "<|im_end|>" in command("preview", "run.toml")
-    with ExitStack() as stack:
-        start = ("start", tmp_path / "run.toml", "--port", "0", "--json", "--run-dir", tmp_path / "founder")
-        invite = json.loads(spawn(stack, *start, stdout=subprocess.PIPE).stdout.readline())["learner_invite"]
-        learners = [spawn(stack, "join", invite, "--run-dir", tmp_path / name, "--pace", "100") for name in "ab"]
+    with Peers(tmp_path) as peers:
+        peers.found()
+        invite = peers.printed("founder")["learner_invite"]
+        learners = [peers.start(name, "join", invite, "--run-dir", tmp_path / name, "--pace", "100") for name in "ab"]
         assert [each.wait(2 * LIMIT_S) for each in learners] == [0, 0]
     command("export", "founder", "--to", "my-model", "--merge")
     status = json.loads(command("status", "founder", "--json"))

@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
@@ -19,12 +18,13 @@ from geo_diloco.training.checkpoint.store import load_learner
 from geo_diloco.training.data.tokens import heldout_batches
 from geo_diloco.training.evaluation.heldout import heldout_loss
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
+from tests.support.commands import CLI
+from tests.support.forks import PYTHON
 from tests.support.model_folders import tiny_model
 from tests.support.torchrun import REPOSITORY, Torchrun
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
-CLI = [sys.executable, "-m", "geo_diloco"]
 ON_DEVICE = ["-m", "tests.support.simulated_device"]
 WITHOUT_RESERVE = """
 import tests.support.simulated_device
@@ -51,7 +51,7 @@ def lora_run(folder, layers=1, **changes):
 
 @contextmanager
 def learner(founder, folder, *flags, capacity=8e9):
-    line = [sys.executable, "-c", WITHOUT_RESERVE, "join", founder.invite, "--run-dir", folder / "learner", *flags]
+    line = [PYTHON, "-c", WITHOUT_RESERVE, "join", founder.invite, "--run-dir", folder / "learner", *flags]
     environment = os.environ | {"SIMULATED_DEVICE_BYTES": str(capacity)}
     with ExitStack() as stack:
         log = stack.enter_context((folder / "learner.log").open("ab"))
@@ -126,7 +126,7 @@ def test_one_command_trains_the_default_lora_chat_run_on_all_gpus(tmp_path):
 
 
 def test_bench_device_checks_the_accelerator():
-    line = [sys.executable, *ON_DEVICE, "bench", "device", "--size", "1M", "--seconds", "0.1", "--json"]
+    line = [PYTHON, *ON_DEVICE, "bench", "device", "--size", "1M", "--seconds", "0.1", "--json"]
     result = json.loads(
         subprocess.run(line, cwd=REPOSITORY, check=True, stdout=subprocess.PIPE).stdout.splitlines()[-1]
     )

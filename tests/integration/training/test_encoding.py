@@ -6,7 +6,6 @@ Lockstep makes a run a function of its seeds, so the two differ by the codec alo
 from __future__ import annotations
 
 import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import pytest
 import geo_diloco
 from geo_diloco.manifest import CodecSpec, EvalSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.training.planning.presets import demo_manifest
+from tests.support.forks import PYTHON
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -41,7 +41,7 @@ def manifest(codec: CodecSpec) -> RunManifest:
 
 def heldout_losses(root: Path, codec: CodecSpec) -> list[float]:
     with geo_diloco.found(manifest(codec), run_dir=root / "founder") as founder:
-        join = [sys.executable, "-m", "geo_diloco", "join", founder.invite, "--threads", "1", "--run-dir"]
+        join = [PYTHON, "-m", "geo_diloco", "join", founder.invite, "--threads", "1", "--run-dir"]
         learners = [
             subprocess.Popen([*join, str(root / f"learner-{i}")], stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
             for i in range(NUM_LEARNERS)

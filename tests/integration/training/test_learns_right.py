@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -28,6 +27,7 @@ from geo_diloco.manifest import (
     SyncSpec,
 )
 from geo_diloco.node import export
+from tests.support.forks import PYTHON
 from tests.support.lockstep_learner import inner_step, make_optimizer, tiny_net
 from tests.support.waiting import LIMIT_S
 
@@ -67,7 +67,7 @@ def run(tmp_path: Path, rules: RunManifest, num_learners: int) -> dict[str, Tens
     with geo_diloco.found(rules, run_dir=tmp_path / "founder") as founder:
         learners = [
             subprocess.Popen(
-                [sys.executable, "-m", "tests.support.lockstep_learner", founder.invite, tmp_path / f"{i}", str(i)]
+                [PYTHON, "-m", "tests.support.lockstep_learner", founder.invite, tmp_path / f"{i}", str(i)]
             )
             for i in range(num_learners)
         ]

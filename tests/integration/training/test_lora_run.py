@@ -8,7 +8,6 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -33,9 +32,10 @@ from geo_diloco.runtime.storage.store import blob_ref
 from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.training.loop.builtin import inner_step, train, training_loss
 from geo_diloco.training.models.builder import build_model
-from tests.support.commands import CLI, ONLINE, spawn
+from tests.support.commands import CLI, ONLINE
 from tests.support.corpus_servers import COMMIT, file_server
 from tests.support.model_folders import LLAMA, save_folder, tiny_model
+from tests.support.peers import Peers
 from tests.support.torchrun import Torchrun
 from tests.support.waiting import LIMIT_S
 
@@ -247,16 +247,16 @@ def test_two_learners_adapt_a_hub_model_over_one_megabit(tmp_path):
     manifest.write_text(
         toml_from_manifest(changed_manifest(geo_diloco.load_manifest(manifest), shorter, source="test"))
     )
-    with RelayNetwork() as network, ExitStack() as stack:
+    with RelayNetwork() as network, Peers(tmp_path) as peers:
         start = ["start", manifest, "--json", *network.flags("founder")]
-        founder = spawn(stack, *start, env=ONLINE, stdout=subprocess.PIPE)
+        founder = peers.start("founder", *start, environment=ONLINE)
         network.started("founder", founder.pid)
         network.started("test", os.getpid())
-        invite, learners = json.loads(founder.stdout.readline())["invite"], []
+        invite, learners = peers.wait_printed("founder")["invite"], []
         for name in "ab":
             network.shape(name, 125_000, 125_000, 0.05)
             empty = dict.fromkeys(("XDG_STATE_HOME", "HF_HOME", "HF_HUB_CACHE"), str(tmp_path / name))
-            learners.append(spawn(stack, "join", invite, "--pace", "4000", env=ONLINE | empty))
+            learners.append(peers.start(name, "join", invite, "--pace", "4000", environment=ONLINE | empty))
             network.started(name, learners[-1].pid)
         assert [learner.wait() for learner in learners] == [0, 0]
         while len(heldout := geo_diloco.fetch_status(invite)["heldout"]) < 2:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import random
-import subprocess
-import sys
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -44,10 +42,9 @@ class RecordedRun(ElectedRun):
     def start_learner(self, number: int, *more: str) -> None:
         pace_ms = 15 * (1 + number % 3)
         arguments = [self._ready["invite"], self.learner_dir(number), self.root / f"{number}.rows", str(pace_ms)]
-        with (self.root / f"learner-{number}.log").open("ab") as log:
-            command = [sys.executable, "-m", "tests.support.recording_learner", *arguments]
-            self.learners[number] = subprocess.Popen(command, stdout=log, stderr=log)
-        self.started.append(self.learners[number])
+        self.learners[number] = self.peers.start(
+            f"learner-{number}", *arguments, module="tests.support.recording_learner"
+        )
 
     def rows(self, pattern: str) -> list[bytes]:
         data = b"".join(path.read_bytes() for path in self.root.glob(pattern))

@@ -3,7 +3,6 @@
 import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,8 @@ from geo_diloco.cli.app import app
 from geo_diloco.config import changed_manifest, load_manifest
 from geo_diloco.demo.files import toml_from_manifest
 from tests.support.chats import WORDS, numbered_chats, published_template, save_chat_model, write_chats
-from tests.support.releases import Peers
+from tests.support.forks import PYTHON
+from tests.support.peers import Peers
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci, pytest.mark.extra]
 
@@ -57,7 +57,7 @@ def test_a_cnn_script_joins_with_five_changed_lines(tmp_path, monkeypatch, repos
     card = (tmp_path / "my-model/README.md").read_text()
     code = re.findall(r"```python\n(.*?)```", card, re.DOTALL)[0].replace('"."', '"my-model"')
     code += "print(float(model.eval().heldout_metrics()['accuracy']))"
-    accuracy = float(subprocess.run([sys.executable, "-c", code], check=True, capture_output=True).stdout)
+    accuracy = float(subprocess.run([PYTHON, "-c", code], check=True, capture_output=True).stdout)
     assert accuracy > 0.8 and accuracy == pytest.approx(shown, abs=1e-3) and "| accuracy |" in card
 
 

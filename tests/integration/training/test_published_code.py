@@ -24,6 +24,7 @@ from geo_diloco.training.learner.step import Learner
 from tests.support.chats import chat_tokenizer, numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.devices import ACCELERATOR
 from tests.support.examples import snippets
+from tests.support.forks import PYTHON
 from tests.support.model_folders import LLAMA, tiny_model
 from tests.support.script_runs import command, script_run
 from tests.support.torchrun import REPOSITORY, Torchrun
@@ -253,7 +254,7 @@ def test_an_example_under_torchrun(name, tmp_path):
     code = f"{install}import runpy; runpy.run_path({str(EXAMPLES / name)!r}, run_name='__main__')"
     ranks = 2 if SIMULATION or torch.accelerator.device_count() != 1 else 1
     with geo_diloco.found(replace(TEXT_RUN, stop=StopSpec(commits=4)), run_dir=tmp_path / "founder", port=0) as founder:
-        line = ("--no-python", sys.executable, "-c", code, founder.invite)
+        line = ("--no-python", PYTHON, "-c", code, founder.invite)
         with Torchrun(*line, ranks=ranks, env={"SIMULATED_DEVICE_COUNT": "2"}) as job:
             assert job.wait() == 0
             assert f"on {DEVICE}" in job.output

@@ -1,11 +1,9 @@
 """The README's four commands, with learners that have only the invite."""
 
-import json
 import os
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack
 from itertools import islice
 
 import pytest
@@ -17,7 +15,8 @@ from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.errors import ConsentError, DataError
 from geo_diloco.manifest import DataSpec, ElectionSpec, ModelSpec, RunManifest
 from geo_diloco.node.api.standby import Standby
-from tests.support.commands import CLI, ONLINE, spawn
+from tests.support.commands import CLI, ONLINE
+from tests.support.peers import Peers
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -52,13 +51,13 @@ def test_a_hub_model_trains_on_a_served_corpus_and_its_export_generates_text(tmp
         "evaluation": {"sequences": 8},
     }
     manifest.write_text(toml_from_manifest(changed_manifest(written, shorter, source="test")))
-    with ExitStack() as stack:
-        founder = spawn(stack, "start", manifest, "--port", "0", "--json", env=ONLINE, stdout=subprocess.PIPE)
-        info = json.loads(founder.stdout.readline())
+    with Peers(tmp_path) as peers:
+        peers.start("founder", "start", manifest, "--port", "0", "--json", environment=ONLINE)
+        info = peers.wait_printed("founder")
         invite = info["invite"]
         subprocess.run([*CLI, "amend", info["run_dir"], "--set", "commits=16"], check=True)
         shutil.rmtree(corpus)
-        learners = [spawn(stack, "join", invite, env=machine(tmp_path / name)) for name in "ab"]
+        learners = [peers.start(name, "join", invite, environment=machine(tmp_path / name)) for name in "ab"]
         assert [learner.wait() for learner in learners] == [0, 0]
 
         def has_lower_loss():

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import shutil
 import signal
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,12 +11,19 @@ import pytest
 from geo_diloco.node import replay
 from geo_diloco.protocol.messages import Commit, Reform
 from tests.support.elected_run import ElectedRun, told_in
+from tests.support.forks import PYTHON
 from tests.support.process_run import Run
 from tests.support.waiting import LIMIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
-ON_HOST = ("unshare", "--map-root-user", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"')
+ON_HOST = """
+import runpy, socket, sys
+name = sys.argv[1]
+socket.gethostname = lambda: name
+del sys.argv[1:5]
+runpy.run_module("geo_diloco", run_name="__main__")
+"""
 
 
 class VolunteerRun(ElectedRun):
@@ -27,7 +32,7 @@ class VolunteerRun(ElectedRun):
         self.standbys = {}
 
     def launcher(self, name: str) -> tuple[str, ...]:
-        return (*ON_HOST, name)
+        return (PYTHON, "-c", ON_HOST, name)
 
     def join(self, *numbers: int) -> None:
         """Start learners, and wait until the work of each is in a durable commit."""
@@ -59,8 +64,6 @@ class VolunteerRun(ElectedRun):
 
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[VolunteerRun]:
-    if not shutil.which("unshare") or subprocess.run([*ON_HOST, "probe", "true"], check=False).returncode:
-        pytest.skip("distinct host names need `unshare` and user namespaces")
     made = VolunteerRun(tmp_path)
     try:
         made.start_founder()

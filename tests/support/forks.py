@@ -1,0 +1,292 @@
+"""Start Python processes as forks of a server that has imported torch, transformers and the package.
+
+Those imports cost a peer up to eight processor seconds, and a fork a tenth of a second. To get a fork, name `PYTHON`
+instead of `sys.executable` in a command for `subprocess`. The fork is a real child of the caller, with the caller's
+network namespace, so waiting, signals and exit statuses work as usual.
+
+`PYTHON` is also a path to the interpreter. A command that a fork cannot reproduce therefore gets a true start: one on
+another system than Linux, one behind a wrapper, or one whose environment would change what the imports do.
+"""
+
+import atexit
+import ctypes
+import gc
+import importlib
+import inspect
+import io
+import json
+import os
+import pkgutil
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+import types
+from pathlib import Path
+
+import psutil
+
+PYTHON = os.path.join(os.path.dirname(sys.executable), ".", os.path.basename(sys.executable))
+REPOSITORY = Path(__file__).resolve().parents[2]
+
+_READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "OMP_", "MKL_", "CUDA_", "HIVEMIND_", "HOME", "XDG_CACHE_HOME")
+_REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED"}
+_PACKAGES = ("cli", "node", "runtime", "tools", "training")
+_LIBRARIES = (
+    "torch._dynamo",  # the first optimizer imports it
+    "torch.distributed.checkpoint",
+    "torch.distributed.fsdp",
+    "torch.distributed.run",
+    "transformers.models.auto.modeling_auto",
+    "transformers.models.auto.processing_auto",
+    "transformers.models.auto.tokenization_auto",
+    "transformers.models.llama.modeling_llama",
+    "transformers.trainer",
+    "peft",
+)
+_REQUEST_FD = 255
+"""Where a fork keeps its request, since /proc shows the server's command line and environment."""
+_PR_SET_CHILD_SUBREAPER = 36
+_CLONE_NEWNET = 0x40000000
+
+_execute_child = getattr(subprocess.Popen, "_execute_child")  # noqa: B009
+_lock = threading.Lock()
+_connection = None
+_server = None
+_import_settings = {}
+
+
+# ---- the caller
+
+
+def install():
+    """Let `subprocess` fork the commands that begin with `PYTHON`. The server starts with the first of them."""
+    if sys.platform == "linux":
+        _import_settings.update(_settings_in(os.environ))
+        subprocess.Popen._execute_child = _start
+
+
+def serve_descendants():
+    """In a fork that has no threads yet, make forks of the processes that it starts with `sys.executable`."""
+    global _connection
+    if not os.path.exists(f"/proc/self/fd/{_REQUEST_FD}"):
+        return
+    install()
+    _connection, theirs = socket.socketpair()
+    if os.fork() == 0:
+        _connection.close()
+        _serve(theirs)
+    theirs.close()
+    sys.executable = PYTHON
+
+
+def stop():
+    global _connection
+    if _connection is not None:
+        _connection.close()
+        _connection = None
+        _server.wait()
+
+
+def environment_of(process):
+    """Return the environment that a `psutil.Process` was started with, whether or not it is a fork."""
+    try:
+        return json.loads(Path(f"/proc/{process.pid}/fd/{_REQUEST_FD}").read_bytes())["environment"]
+    except FileNotFoundError:
+        return process.environ()
+
+
+def _settings_in(environment):
+    names = {name for name in environment if name.startswith(_READ_BY_IMPORTS)} - _REPRODUCED
+    return {name: environment[name] for name in names}
+
+
+def _start(popen, *arguments):
+    call = types.SimpleNamespace(**inspect.signature(_execute_child).bind(popen, *arguments).arguments)
+    request = _request_for(call)
+    if request is None:
+        return _execute_child(popen, *arguments)
+    streams = [own if given == -1 else given for own, given in enumerate((call.p2cread, call.c2pwrite, call.errwrite))]
+    with _lock:
+        popen.pid = _fork(request, streams)
+    popen._child_created = True
+    popen._close_pipe_fds(call.p2cread, call.p2cwrite, call.c2pread, call.c2pwrite, call.errread, call.errwrite)
+
+
+def _request_for(call):
+    """Describe a call of `Popen` for the server. Return None if it needs a true start."""
+    is_asked_for = isinstance(call.args, list | tuple) and call.args[0] == PYTHON
+    if not is_asked_for or call.pass_fds:
+        return None
+    # That of `Children` only ends a child with its parent, and conftest.py ends whatever is left behind.
+    if call.preexec_fn and call.preexec_fn.__module__ != "geo_diloco.demo.processes":
+        return None
+    environment = {name: os.fspath(value) for name, value in (os.environ if call.env is None else call.env).items()}
+    if _settings_in(environment) != _import_settings:
+        return None
+    words = [os.fspath(each) for each in call.args[1:]]
+    options = set()
+    while words[0] in ("-P", "-u"):
+        options.add(words.pop(0))
+    if words[0].startswith("-") and words[0] not in ("-c", "-m"):
+        return None
+    cwd = os.path.abspath(call.cwd or ".")
+    path = [os.path.join(cwd, each) for each in environment.get("PYTHONPATH", "").split(os.pathsep) if each]
+    if "-P" not in options and not environment.get("PYTHONSAFEPATH"):
+        path.insert(0, cwd if words[0].startswith("-") else os.path.dirname(os.path.join(cwd, words[0])))
+    if any(map(_changes_imports, path)):
+        return None
+    return {"words": words, "environment": environment, "cwd": cwd, "path": path, "session": call.start_new_session}
+
+
+def _changes_imports(folder):
+    folder = Path(folder).resolve()
+    has_own_code = any((folder / name).exists() for name in ("geo_diloco", "sitecustomize.py", "torch", "transformers"))
+    return has_own_code and folder != REPOSITORY
+
+
+def _connect():
+    global _connection, _server
+    if _connection is None:
+        others = {name: value for name, value in os.environ.items() if not name.startswith(_READ_BY_IMPORTS)}
+        _connection, theirs = socket.socketpair()
+        with theirs:
+            _server = subprocess.Popen(
+                [sys.executable, "-P", "-c", f"import {__name__} as forks; forks.main()"],
+                stdin=theirs,
+                stdout=subprocess.DEVNULL,
+                cwd=REPOSITORY,
+                env=others | _import_settings | {"PYTHONPATH": str(REPOSITORY)},
+                start_new_session=True,
+            )
+    return _connection
+
+
+def _fork(request, streams):
+    """Have the server fork twice, and adopt the grandchild by ending the process in between."""
+    mine, theirs = socket.socketpair()
+    with mine, open(os.memfd_create("request"), "w") as file, open("/proc/thread-self/ns/net", "rb") as namespace:
+        json.dump(request, file)
+        file.flush()
+        with theirs:
+            socket.send_fds(_connect(), [b"."], [theirs.fileno(), file.fileno(), namespace.fileno(), *streams])
+        answer = mine.recv(32)
+        assert answer, "the fork server has failed; its error is in the captured output of the first test that used it"
+        child = psutil.Process(int(answer))
+        prctl = ctypes.CDLL(None).prctl
+        prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # only for a moment, or other orphans would stay as our zombies
+        try:
+            os.kill(child.ppid(), signal.SIGKILL)
+            while child.ppid() != os.getpid():
+                time.sleep(0.001)
+        finally:
+            prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+        mine.sendall(b".")
+    return child.pid
+
+
+# ---- the server
+
+
+def main():
+    gc.disable()
+    for name in _LIBRARIES:
+        importlib.import_module(name)
+    for name in _PACKAGES:
+        package = importlib.import_module(f"geo_diloco.{name}")
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            importlib.import_module(module.name)
+    importlib.import_module("geo_diloco.runtime.discovery.dht").load_library()
+    gc.freeze()
+    gc.enable()
+    sys.path.remove(str(REPOSITORY))
+    _serve(socket.socket(fileno=os.dup(0)))
+
+
+def _serve(connection):
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the processes in between
+    while fds := socket.recv_fds(connection, 1, 6)[1]:
+        if os.fork() == 0:
+            connection.close()
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            if os.fork() == 0:
+                _run(_become(*fds))
+            for fd in fds:
+                os.close(fd)
+            os.wait()  # until the caller kills this process, or the grandchild finds that the caller is gone
+            os._exit(0)
+        for fd in fds:
+            os.close(fd)
+    os._exit(0)
+
+
+# ---- the fork
+
+
+def _become(caller, request_file, namespace, *streams):
+    """Take on the state of a process that the caller has just started, and return its arguments."""
+    os.dup2(request_file, _REQUEST_FD, inheritable=False)
+    request = json.loads(Path(f"/proc/self/fd/{_REQUEST_FD}").read_bytes())
+    if request["session"]:
+        os.setsid()
+    is_elsewhere = os.fstat(namespace).st_ino != os.stat("/proc/self/ns/net").st_ino
+    if is_elsewhere and ctypes.CDLL(None).setns(namespace, _CLONE_NEWNET):
+        raise OSError("cannot enter the caller's network namespace")
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+    sys.stdin = open(0, closefd=False)  # noqa: SIM115
+    sys.stdout = io.TextIOWrapper(io.FileIO(1, "w", closefd=False), write_through=True)
+    sys.stderr = io.TextIOWrapper(io.FileIO(2, "w", closefd=False), write_through=True, errors="backslashreplace")
+    os.chdir(request["cwd"])
+    os.environ.clear()
+    os.environ.update(request["environment"])
+    sys.executable = os.path.normpath(PYTHON)
+    sys.path[:0] = request["path"]
+    subprocess.Popen._execute_child = _execute_child
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    importlib.invalidate_caches()
+    sys.modules["tempfile"].tempdir = None
+    sys.modules["numpy"].random.seed()
+    sys.modules["torch"].default_generator.seed()
+    os.write(caller, str(os.getpid()).encode())
+    if not os.read(caller, 1):
+        os._exit(1)
+    for fd in (caller, request_file, namespace, *streams):
+        os.close(fd)
+    return request["words"]
+
+
+def _run(words):
+    """Run a program and end as the interpreter would, without the second that it spends on unloading torch."""
+    status = 0
+    try:
+        if words[0] == "-m":
+            sys.argv = words[1:]
+            runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+        elif words[0] == "-c":
+            sys.argv = ["-c", *words[2:]]
+            sys.modules["__main__"] = types.ModuleType("__main__")
+            exec(compile(words[1], "<string>", "exec"), vars(sys.modules["__main__"]))
+        else:
+            sys.argv = words
+            runpy.run_path(words[0], run_name="__main__")
+    except SystemExit as exc:
+        status = exc.code or 0
+        if not isinstance(status, int):
+            print(status, file=sys.stderr)
+            status = 1
+    except BaseException as exc:
+        sys.excepthook(type(exc), exc, exc.__traceback__)
+        status = -signal.SIGINT if isinstance(exc, KeyboardInterrupt) else 1
+    try:
+        threading._shutdown()
+        atexit._run_exitfuncs()
+        sys.stdout.flush()
+    finally:
+        if status < 0:
+            signal.signal(-status, signal.SIG_DFL)
+            os.kill(os.getpid(), -status)
+        os._exit(status)
