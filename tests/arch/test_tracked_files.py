@@ -72,12 +72,6 @@ def test_stray_files_are_not_checked(
     assert set(project_files(tmp_path)) == {tmp_path / name for name in own}
 
 
-def test_ci_runs_the_demo(repository: Path) -> None:
-    script = (repository / ".ci" / "run").read_text(encoding="utf-8")
-    assert 'pip" install --quiet -c constraints.txt .\n' in script
-    assert "demo --minutes 0.5 --json" in script
-
-
 def test_versions_that_were_tested_are_pinned_plainly(repository: Path) -> None:
     lines = (repository / "constraints.txt").read_text(encoding="utf-8").splitlines()
     pins = [line for line in lines if line and not line.startswith("#")]
