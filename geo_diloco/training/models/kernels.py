@@ -18,6 +18,7 @@ from geo_diloco.training.models.attention import use_fast_attention
 from geo_diloco.training.models.loss import replaced_forward
 
 _GPU_ONLY_PACKAGES = ("causal_conv1d", "fla", "mamba_ssm")
+_CASTS_INPUT = "cast_input_dtype_enabled"
 _current_layer = threading.local()
 
 
@@ -26,12 +27,12 @@ def fast_kernels(model: nn.Module) -> Iterator[None]:
     """Spare a model needless work in attention, adapters and experts. One with 16-bit weights then needs autocast."""
     use_fast_attention(model)
     with ExitStack() as stack:
-        if hasattr(model, "peft_config"):
-            from peft.helpers import disable_input_dtype_casting
-
-            # peft would cast each adapter's input to float32, and autocast would cast it back and save that copy.
-            stack.enter_context(disable_input_dtype_casting(model))
         for name, module in model.named_modules():
+            # peft would cast each adapter's input to float32, and autocast would cast it back and save that copy.
+            # Its own `disable_input_dtype_casting` fails on the kinds of layers that lack this switch.
+            if vars(module).get(_CASTS_INPUT):
+                setattr(module, _CASTS_INPUT, False)
+                stack.callback(setattr, module, _CASTS_INPUT, True)
             if name.endswith("experts") and "forward" not in vars(module):
                 # With a hook or a partial instead of a method, each compiled layer would need a graph of its own.
                 stack.enter_context(replaced_forward(module, MethodType(_call_experts, module)))

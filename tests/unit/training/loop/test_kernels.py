@@ -14,6 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from geo_diloco.manifest import InnerSpec, LoraSpec
 from geo_diloco.training.chat.batch import at_full_length
 from geo_diloco.training.chat.packing import START, TRAINED
+from geo_diloco.training.evaluation.heldout import heldout_loss
 from geo_diloco.training.loop import builtin as loop
 from geo_diloco.training.models import attention, kernels
 from geo_diloco.training.models.lora import add_adapters
@@ -140,6 +141,27 @@ def test_adapters_do_not_copy_their_inputs():
             loop.training_loss(model, torch.arange(32).view(2, 16))
         counts.append(len(calls.seen))
     assert counts[0] - counts[1] == 2 * 7, "each of seven adapters cast to float32 and back"
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("family", "lora"),
+    [
+        ("llama", LoraSpec(rank=2, token_ids=(5, 7))),
+        ("qwen3_moe", LoraSpec(rank=2, token_ids=(5, 7))),
+        ("qwen3", LoraSpec(rank=2, target_modules=("embed_tokens", "lm_head"))),
+    ],
+    ids=["tied token rows", "experts and untied token rows", "embedding"],
+)
+def test_every_kind_of_adapter_trains_and_evaluates_with_fast_kernels(family, lora):
+    model = add_adapters(published_model(family).float(), lora)
+    plain, before = gradients(model, chats(24)), heldout_loss(model, [chats(24)])
+    with kernels.fast_kernels(model):
+        torch.testing.assert_close(gradients(model, chats(24)), plain)
+        assert torch.cosine_similarity(gradients(model, chats(24), torch.bfloat16), plain, dim=0) > 0.99
+        with loop.mixed_precision(CPU, torch.bfloat16):
+            assert heldout_loss(model, [chats(24)]) == pytest.approx(before, rel=0.01)
+    assert all(vars(each).get("cast_input_dtype_enabled", True) for each in model.modules())
 
 
 def test_experts_multiply_in_the_precision_of_the_step():
