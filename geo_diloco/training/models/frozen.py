@@ -6,6 +6,7 @@ A compact matrix is expanded for each use, in both passes, so no expanded copy o
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -13,7 +14,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.utils.parametrize import is_parametrized
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.training.devices import compute_dtype
@@ -115,7 +115,9 @@ def expand_on_use(model: nn.Module, dtype: torch.dtype) -> None:
         elif isinstance(module, nn.Embedding) and kept:
             module.register_forward_hook(lambda _, __, output: output.float())
         elif kept:
-            _expand_while_called(module, {name: own[name] for name in kept})
+            # peft's wrappers add an adapter to stacked weights in their dtype, so these must be expanded before that.
+            outermost = model.get_submodule(re.sub(r"(\.base_layer)+$", "", prefix))
+            _expand_while_called(outermost, module, {name: own[name] for name in kept})
 
 
 def _is_read_directly(name: str) -> bool:
@@ -135,21 +137,17 @@ def _stays_half(owner: nn.Module, name: str, value: Tensor) -> bool:
     )
 
 
-def _expand_while_called(module: nn.Module, compact: dict[str, nn.Parameter]) -> None:
-    def plain_names() -> list[str]:
-        """Leave out the weights that peft computes from an adapter during the call."""
-        return [name for name in compact if not is_parametrized(module, name)]
-
+def _expand_while_called(called: nn.Module, owner: nn.Module, compact: dict[str, nn.Parameter]) -> None:
     def expand(*_: object) -> None:
-        for name in plain_names():
-            module.register_parameter(name, nn.Parameter(compact[name].float(), False))
+        for name, weight in compact.items():
+            owner.register_parameter(name, nn.Parameter(weight.float(), False))
 
     def restore(*_: object) -> None:
-        for name in plain_names():
-            module.register_parameter(name, compact[name])
+        for name, weight in compact.items():
+            owner.register_parameter(name, weight)
 
-    module.register_forward_pre_hook(expand)
-    module.register_forward_hook(restore, always_call=True)
+    called.register_forward_pre_hook(expand)
+    called.register_forward_hook(restore, always_call=True)
 
 
 def _expanded(weight: Tensor, scales: Tensor | None, shape: tuple[int, int], dtype: torch.dtype) -> Tensor:
