@@ -1,0 +1,148 @@
+"""A chat run, a script run and a run with a sparse plan, all written by 0.6.0, replay, export and resume."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from peft import PeftModel
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+import geo_diloco
+from geo_diloco.node import export, replay
+from geo_diloco.numerics.codecs import frame
+from geo_diloco.numerics.fragments import Layout, fragment_digest, gather
+from geo_diloco.runtime.storage.chain import read_entries
+from tests.fixtures.fine_tunes import COMMITS, running_relay, token_stream, train_builtin, train_script, train_until
+from tests.support.stored_runs import copy_run
+
+pytestmark = pytest.mark.integration
+on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
+NAMES = ("chat", "script", "sparse")
+ROLES = ("founder", "learner")
+NEW_COMMITS = 4
+
+
+def stored(name: str, to: Path) -> Path:
+    return copy_run(f"release060/{name}", to)
+
+
+def commits_of(folder: Path) -> list[Any]:
+    return [entry for entry in read_entries(folder / "chain.jsonl") if entry.kind == "commit"]
+
+
+def codecs_of(commit: Any, folder: Path) -> set[str]:
+    """Return the codecs of a commit's update and contributions."""
+    blobs = (commit.update, *(each.contribution for each in commit.participants))
+    return {frame.inspect((folder / "blobs" / each.digest).read_bytes()).codec for each in blobs}
+
+
+def with_adapter(root: Path, adapter: Path) -> PeftModel:
+    """Load an adapter onto the base that the run stores."""
+    assets = root / "founder/assets"
+    base = shutil.copytree(assets / "original", root / "base")
+    shutil.copy(assets / "base/model.safetensors", base)
+    return PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), adapter)
+
+
+@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("name", NAMES)
+def test_replay(tmp_path: Path, name: str, role: str) -> None:
+    result = replay(stored(name, tmp_path) / role / "tape.jsonl")
+    assert result.divergence is None
+    assert result.updates_checked >= COMMITS
+    assert role != "founder" or result.merges_redone >= COMMITS
+
+
+@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("name", NAMES)
+def test_export_has_the_committed_weights(tmp_path: Path, name: str, role: str) -> None:
+    root = stored(name, tmp_path)
+    folder = export(root / role, tmp_path / "model")
+    model = AutoModelForCausalLM.from_pretrained(folder) if name == "sparse" else with_adapter(root, folder)
+    layout = Layout.from_json((root / "founder/layout.json").read_text())
+    tensors = dict(model.named_parameters(remove_duplicate=False))
+    exported = {p: fragment_digest(gather(tensors, layout, p)) for p in range(layout.num_fragments)}
+    assert exported == {commit.fragment: commit.state_digest for commit in commits_of(root / role)}
+
+
+@pytest.mark.parametrize("name", ["chat", "script"])
+def test_the_merged_export_agrees_with_the_adapter(tmp_path: Path, name: str) -> None:
+    root = stored(name, tmp_path)
+    adapted = with_adapter(root, export(root / "founder", tmp_path / "adapter"))
+    folder = export(root / "founder", tmp_path / "merged", merge=True)
+    inputs = AutoTokenizer.from_pretrained(folder)("tide pier", return_tensors="pt")
+    logits = AutoModelForCausalLM.from_pretrained(folder)(**inputs).logits
+    assert torch.allclose(logits, adapted(**inputs).logits, atol=1e-4)
+    with adapted.disable_adapter():
+        assert not torch.allclose(logits, adapted(**inputs).logits, atol=1e-4)
+
+
+def test_the_chats_give_the_stored_token_stream(tmp_path: Path) -> None:
+    root = stored("chat", tmp_path)
+    assert token_stream(root / "founder") == json.loads((root / "stream.json").read_text())
+
+
+def assert_trains_on(root: Path, founder: Any, train: Callable[[geo_diloco.Peer], None]) -> set[str]:
+    """Resume the stored learner, and check that its work extends the chain. Return the peers that were relayed."""
+    before = json.loads((root / "learner/summary.json").read_text())
+    chain = read_entries(root / "founder/chain.jsonl")
+    relayed: set[str] = set()
+
+    def has_trained() -> bool:
+        status = founder.status()
+        relayed.update(status["relay"]["peers"] if status.get("relay") else ())
+        return status["commits"] >= before["commits"] + NEW_COMMITS
+
+    train_until(root, train, has_trained)
+    assert read_entries(root / "founder/chain.jsonl")[: len(chain)] == chain
+    commits = commits_of(root / "founder")[before["commits"] :]
+    merged = [each for commit in commits for each in commit.participants]
+    assert len(commits) >= NEW_COMMITS
+    assert {each.peer for each in merged} == {before["peer"]}
+    assert any(each.last_step > before["step"] and each.norm > 0 for each in merged)
+    assert f"resuming after step {before['step']} " in (root / "learner/log.jsonl").read_text()
+    return relayed
+
+
+def assert_replays(root: Path) -> None:
+    assert [replay(root / role / "tape.jsonl").divergence for role in ROLES] == [None, None]
+
+
+@pytest.mark.slow
+@on_fixed_ports
+def test_the_private_chat_run_resumes_through_its_relay(tmp_path: Path) -> None:
+    root = stored("chat", tmp_path)
+    with running_relay(root / "relay"), geo_diloco.found(root / "founder") as founder:
+        relayed = assert_trains_on(root, founder, train_builtin)
+    assert relayed == {json.loads((root / "learner/summary.json").read_text())["peer"]}
+    assert_replays(root)
+
+
+@pytest.mark.slow
+@on_fixed_ports
+def test_the_script_run_resumes_with_its_trainer(tmp_path: Path) -> None:
+    root = stored("script", tmp_path)
+    with geo_diloco.found(root / "founder") as founder:
+        assert_trains_on(root, founder, train_script)
+    assert_replays(root)
+
+
+@pytest.mark.slow
+@on_fixed_ports
+def test_the_sparse_run_resumes_with_the_codecs_of_its_plan(tmp_path: Path) -> None:
+    root = stored("sparse", tmp_path)
+    folder = root / "founder"
+    plan = [entry.plan for entry in read_entries(folder / "chain.jsonl") if entry.kind == "plan"][-1]
+    commits = commits_of(folder)
+    assert plan.is_sparse_up and plan.is_sparse_down
+    assert [codecs_of(each, folder) for each in (commits[0], commits[-1])] == [{"int4"}, {"sparse"}]
+    with geo_diloco.found(folder) as founder:
+        assert_trains_on(root, founder, train_builtin)
+    assert codecs_of(commits_of(folder)[len(commits)], folder) == {"sparse"}
+    assert_replays(root)
