@@ -40,7 +40,8 @@ def export(
     flags: dict[str, Any] = {"dtype": dtype, "contacts": contacts, "snapshot": snapshot, "merge": merge or None}
     given = {name: value for name, value in flags.items() if value is not None}
     with keep_talking("exporting"):
-        written = export_run(Path(locate(run_dir, newest=snapshot is None)), to, **given)
+        source = locate(run_dir, newest=True) if snapshot is None else locate(run_dir, SERVERS)
+        written = export_run(Path(source), to, **given)
     options.answer(f"wrote {written}")
 
 

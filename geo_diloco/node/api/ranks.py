@@ -20,7 +20,7 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.control.limits import UsageLimits
 from geo_diloco.node.control.relay import RankRelay
-from geo_diloco.node.folder.rundir import RunDir, check_joinable_folder, hold_slot, wait_until_free
+from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, check_joinable_folder, hold_slot, wait_until_free
 from geo_diloco.node.machine.hardware import set_threads
 from geo_diloco.node.resources.estimates import batches_per_step
 from geo_diloco.node.resources.fitting import CHOICES
@@ -237,7 +237,7 @@ class DistributedPeer(Peer):
 
         if folder is not None:
             check_joinable_folder(RunDir(folder), self._invite.run)
-            wait_until_free([folder, folder / "standby"], FOLDER_WAIT_S, on_wait)
+            wait_until_free([folder, folder / STANDBY_FOLDER], FOLDER_WAIT_S, on_wait)
         run_dir = hold_slot(self._invite.run, folder and folder.absolute())
         store.set(key, os.fsencode(run_dir.root))  # type: ignore[arg-type]
         return run_dir

@@ -11,7 +11,7 @@ from geo_diloco.node.api.sidecar import Sidecar
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
-from geo_diloco.node.folder.rundir import RunDir, disk_failure, disk_failures
+from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failure, disk_failures
 from geo_diloco.node.handlers.learner import LearnerHandler
 from geo_diloco.node.resources.disk import keeps_history
 from geo_diloco.node.roles.outbound import InitialState, OutboundLauncher, OutboundNode
@@ -93,7 +93,7 @@ class PeerSession:
 
     def start_sidecar(self, invite: Invite, config: PeerConfig) -> None:
         with disk_failures(self.run_dir.root):
-            self._sidecar = Sidecar(invite, self.run_dir.root / "standby", config, self.log)
+            self._sidecar = Sidecar(invite, self.run_dir.root / STANDBY_FOLDER, config, self.log)
 
     def check(self) -> None:
         """Raise SystemExit if a stop was requested, or the node's error if it failed. Polled while waiting."""

@@ -14,7 +14,7 @@ from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import Digest, RunId, Seq
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.evaluators import newest_evaluators
-from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, read_manifest
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.base import ledger_from
 from geo_diloco.protocol.chain.ledger import SERIES_MAX, Ledger
@@ -41,7 +41,7 @@ def folders_of(run: RunId) -> list[RunDir]:
     """Return a run's folders in this user's state directory: the founder's, the peers' and their standbys'."""
     root = default_root(run)
     peers = sorted(root.glob("peer-*"))
-    found = [root, *peers, *(peer / "standby" for peer in peers)]
+    found = [root, *peers, *(peer / STANDBY_FOLDER for peer in peers)]
     return [RunDir(each) for each in found if each.is_dir()]
 
 

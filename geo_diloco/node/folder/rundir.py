@@ -48,6 +48,8 @@ class IdentityLock(NameLock):
             ) from None
 
 
+STANDBY_FOLDER = "standby"
+"""The folder, inside a learner's, of the standby that runs beside it."""
 SLOTS_MAX = 256
 _held: dict[int, RunDir] = {}
 """The folders that this process holds, by the descriptor of their lock."""
@@ -210,6 +212,20 @@ class RunDir:
             _held.pop(self._lock_fd, None)
             os.close(self._lock_fd)
             self._lock_fd = -1
+
+
+def serving_folder(root: Path) -> RunDir:
+    """Return the folder of the founder or standby that `root` stands for, or else `root` itself.
+
+    A standby that also trains is two peers, and the user knows only the learner's folder. If one folder was used both
+    with and without training, the standby that listened last counts.
+    """
+    own, inner = RunDir(root), RunDir(root / STANDBY_FOLDER)
+    with contextlib.suppress(OSError, RunDirError):
+        if inner.manifest.exists() and not own.key.exists() and read_manifest(inner) == read_manifest(own):
+            is_replaced = own.ports.exists() and own.ports.stat().st_mtime > inner.ports.stat().st_mtime
+            return own if is_replaced else inner
+    return own
 
 
 def read_manifest(run_dir: RunDir) -> RunManifest:

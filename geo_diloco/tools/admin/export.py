@@ -31,7 +31,7 @@ from geo_diloco.monitoring.problems import REMEDIES, unchanged_problem
 from geo_diloco.node.folder.evaluators import read_evaluators
 from geo_diloco.node.folder.finished import ended_status, folders_of, last_status, newest_folders, recorded_run_end
 from geo_diloco.node.folder.registry import known_folders, record_export
-from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, read_manifest, serving_folder
 from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk
 from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.node.resources.weights import parameters_in_files
@@ -98,7 +98,7 @@ def export(
         if snapshot is not None:
             if isinstance(source, Invite):
                 raise ConfigError("--snapshot reads a local folder; give that of a founder or standby, not an invite")
-            model, weights = _load_newest(lambda: [from_archive(RunDir(source), snapshot)], load)
+            model, weights = _load_newest(lambda: [from_archive(serving_folder(source), snapshot)], load)
         elif isinstance(source, Invite):
             candidates = _weights_for_invite(source, contacts, scratch, log, merge=merge)
             model, weights = _load_newest(lambda: candidates, load)
@@ -213,11 +213,11 @@ def _parse_source(source: Path | str | Invite) -> Path | Invite:
 
 
 def _weights_in_folder(root: Path) -> list[StoredWeights]:
-    manifest, companion = read_manifest(RunDir(root)), RunDir(root / "standby")
-    found = stored_weights(RunDir(root))
-    with suppress(RunDirError):
-        if read_manifest(companion) == manifest:
-            found += stored_weights(companion)
+    read_manifest(RunDir(root))  # raises if this is no run folder
+    found, standby = stored_weights(RunDir(root)), serving_folder(root)
+    if standby.root != root:
+        with suppress(RunDirError):
+            found += stored_weights(standby)
     if not found:
         raise RunDirError(f"{root} holds no weights; export from the run's invite or another peer's folder")
     return found

@@ -10,7 +10,7 @@ from geo_diloco.errors import ConfigError, GeoDilocoError, RunDirError, Transfer
 from geo_diloco.manifest import PeerId, RunManifest
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.credentials import folder_principal
-from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest, serving_folder
 from geo_diloco.runtime.net.client import NoTlsError, Session, fetch_status, post_order
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.identity import Identity
@@ -42,7 +42,7 @@ def hand_over(run_dir: Path, *, to: str = "", limit_s: float | None = None) -> s
         RefusedError: The peer's release is too old to take orders from this one.
         TransferError: A request failed, or the peer is still the syncer after `limit_s`.
     """
-    folder = RunDir(run_dir)
+    folder = serving_folder(run_dir)
     key = next((path for path in (folder.key, folder.identity_key) if path.exists()), None)
     url = read_ports(folder).url
     if key is None or not url:
@@ -53,7 +53,7 @@ def hand_over(run_dir: Path, *, to: str = "", limit_s: float | None = None) -> s
     identity = Identity.load_or_create(key)
     if limit_s is None:
         limit_s = lease_scaled(STEP_DOWN_S, manifest)
-    return asyncio.run(_hand_over(run_dir, identity, url, manifest, to=to, limit_s=limit_s))
+    return asyncio.run(_hand_over(folder.root, identity, url, manifest, to=to, limit_s=limit_s))
 
 
 async def _hand_over(

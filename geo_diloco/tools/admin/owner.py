@@ -33,7 +33,7 @@ from geo_diloco.errors import (
 from geo_diloco.manifest import ElectionSpec, PeerId, RunId, RunManifest
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.credentials import folder_principal
-from geo_diloco.node.folder.rundir import RunDir, is_held
+from geo_diloco.node.folder.rundir import RunDir, is_held, serving_folder
 from geo_diloco.node.search import POLL_S, fetch_authority, known_contacts, likely_urls
 from geo_diloco.protocol.amendments import AMENDABLE, FIRST_VERSION
 from geo_diloco.protocol.ballots import Rank
@@ -204,8 +204,11 @@ def load_owned_run(where: str, key: Path | None, contacts: Sequence[str] = ()) -
     Raises ConfigError, InviteError or RunDirError.
     """
     place = parse_folder_or_invite(where)
-    folder = RunDir(place) if isinstance(place, Path) else None
-    invite = place if isinstance(place, Invite) else _invite_in(RunDir(place))
+    if isinstance(place, Invite):
+        folder, invite = None, place
+    else:
+        folder = serving_folder(place)
+        invite = _invite_in(folder)
     url = "" if folder is None else read_ports(folder).url
     key = key or (None if folder is None else folder.key)
     if key is None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
 from geo_diloco.manifest import PeerId, ScriptSpec
-from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest, serving_folder
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, best_snapshot
@@ -50,7 +50,7 @@ def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
     Raises:
         RunDirError: The folder has no readable manifest.
     """
-    folder = RunDir(Path(run_dir))
+    folder = serving_folder(Path(run_dir))
     script = read_manifest(folder).script
     records = folder_archive(folder).records()
     best = best_snapshot(records)
@@ -96,7 +96,7 @@ def rollback(
         SlowError: The folder's peer did not become the syncer in time.
         RefusedError: The syncer refused the rollback, must upgrade, or was replaced before completing it.
     """
-    folder = RunDir(Path(run_dir))
+    folder = serving_folder(Path(run_dir))
     manifest = read_manifest(folder)
     if cancel and snapshot != "best":
         raise ConfigError("--cancel keeps the current weights, so it takes no --snapshot; give only one of them")

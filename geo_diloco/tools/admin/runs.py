@@ -17,7 +17,15 @@ from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.folder.registry import export_record, exported_commit, known_folders
-from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, is_held, read_manifest
+from geo_diloco.node.folder.rundir import (
+    STANDBY_FOLDER,
+    RunDir,
+    disk_failures,
+    hold,
+    is_held,
+    read_manifest,
+    serving_folder,
+)
 from geo_diloco.protocol.messages import Commit, Reform, ending_of
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
 
@@ -27,7 +35,7 @@ ID_PREFIX_MIN = 6
 _PEER_FILES = (
     *("abandoned", "access.json", "access.lock", "backup-location", "chain-base.jsonl", "credential", "*.damaged"),
     *("data-consent", "dht.key", "extension.json", "heldout.json", "invite-learner.txt", "invites.json", "lock"),
-    *("log.[0-9]*.jsonl", "restored", "standby", "tape.[0-9]*.jsonl"),
+    *("log.[0-9]*.jsonl", "restored", STANDBY_FOLDER, "tape.[0-9]*.jsonl"),
 )
 """The files that a peer writes besides those in `RunDir`. Any other file belongs to the user."""
 
@@ -90,7 +98,7 @@ def local_runs(*more: Path) -> list[LocalRun]:
     """Return this machine's runs, by name. Folders that can't be read are left out."""
     folders: defaultdict[tuple[str, RunId], list[PeerFolder]] = defaultdict(list)
     paths = {*known_folders(), *(each.resolve() for each in more)}
-    for path in sorted(each for each in paths if each.name != "standby" or each.parent not in paths):
+    for path in sorted(each for each in paths if each.name != STANDBY_FOLDER or each.parent not in paths):
         with suppress(RunDirError, OSError):
             manifest = read_manifest(RunDir(path))
             folders[manifest.name, manifest.run_id()].append(PeerFolder(path, _role(RunDir(path)), is_held(path)))
@@ -120,9 +128,12 @@ def find_run(name: str | None, *, prefer_running: bool = True) -> LocalRun:
 
 
 def folder_of(run: LocalRun, roles: Collection[str] = ROLES) -> Path:
-    """Return the run's preferred folder among those of these roles. Raises RunDirError."""
+    """Return the run's preferred folder among those of these roles. Raises RunDirError.
+
+    A learner's folder also has the role of a standby inside it.
+    """
     for each in run.folders:
-        if each.role in roles:
+        if each.role in roles or _role(serving_folder(each.path)) in roles:
             return each.path
     raise RunDirError(f"run {run.run[:8]} has no {' or '.join(roles)} on this machine; run the command on one that has")
 

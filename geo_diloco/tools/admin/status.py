@@ -19,7 +19,7 @@ from geo_diloco.monitoring.problems import resume_text
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.credentials import folder_principal
 from geo_diloco.node.folder.finished import ended_status, folders_of
-from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, read_manifest, serving_folder
 from geo_diloco.node.search import (
     directory_candidates,
     first_answer,
@@ -67,7 +67,8 @@ class StatusTarget:
             raise RunDirError(f"{place}: no such folder")
         run = read_manifest(folder).run_id()
         known = known_contacts(run, checked_contacts(contacts), folder)
-        return cls(_invite_of(folder, run, known), known, (folder,))
+        serving = serving_folder(place)
+        return cls(_invite_of(serving, run, known), known, (folder,) if serving == folder else (folder, serving))
 
     def principal(self) -> Principal:
         return folder_principal(self.folders[0], self.invite.run) if self.folders else Principal.of_invite(self.invite)

@@ -11,7 +11,7 @@ from geo_diloco.config import PeerConfig, default_root, state_root
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.node.addresses.settings import bootstraps_of, read_ports, relay_of
 from geo_diloco.node.folder.credentials import folder_principal
-from geo_diloco.node.folder.rundir import RunDir, check_joinable_folder
+from geo_diloco.node.folder.rundir import RunDir, check_joinable_folder, serving_folder
 from geo_diloco.runtime.discovery.availability import has_dht, require_dht_for_standby
 from geo_diloco.runtime.net.client import Session, fetch_manifest, make_session
 from geo_diloco.runtime.net.signing import sign_requests
@@ -94,10 +94,9 @@ async def check_network(
 
 async def _is_running(prober: Prober, session: Session, invite: Invite, port: int, folder: Path) -> bool:
     """Whether the folder's own standby is listening on the port."""
-    for root in (folder / "standby", folder):
-        if port and (ports := read_ports(RunDir(root))).http == port:
-            answer = await prober.bounded(fetch_manifest(session, ports.url, invite.run))
-            return not isinstance(answer, ProbeFailure) or answer.kind == "denied"
+    if port and (ports := read_ports(serving_folder(folder))).http == port:
+        answer = await prober.bounded(fetch_manifest(session, ports.url, invite.run))
+        return not isinstance(answer, ProbeFailure) or answer.kind == "denied"
     return False
 
 
