@@ -130,6 +130,8 @@ def initial_trainable(spec: ModelSpec, *, with_weights: bool = True, assets: Pat
         model = build_skeleton(spec, allocate=True)
         if assets is not None:
             load_initial_adapter(model, assets)
+            if spec.lora.adapter is not None:  # its buffers are part of Theta_0
+                load_assets(model, assets, with_parameters=False)
         return model
     return build_model(spec, with_weights=with_weights, assets=assets if spec.architecture else None)
 

@@ -22,23 +22,29 @@ from torch import Tensor, nn
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import named_trainable
-from geo_diloco.training.models.hub import find_file, is_hub_name, one_line
+from geo_diloco.training.models.card import BUFFERS_FILE
+from geo_diloco.training.models.hub import find_file, is_hub_name, one_line, with_config
+from geo_diloco.training.models.lora import base_name, targets_of_parameters
 
 INITIAL_ADAPTER = "adapter/initial.safetensors"
 TOKEN_ROWS = "token_adapter.trainable_tokens_delta"
 _WEIGHTS = "adapter_model.safetensors"
-_MATRIX = re.compile(r"(.*\.)?([^.]+)\.lora_[AB]\.weight")
+_CONFIG = "adapter_config.json"
+_MATRIX = re.compile(r"(.*?\.)??([^.]+(\.\d+)*)\.lora_([AB]\.weight|embedding_[AB])")
+"""The key of an adapter's matrix. The second group is the layer's last name, with its number in a `Sequential`."""
 _STARTS_THAT_KEEP_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
 _OTHER_COMPUTATIONS = (
-    *("use_dora", "use_qalora", "lora_bias", "rank_pattern", "alpha_pattern", "modules_to_save", "layer_replication"),
-    *("target_parameters", "alora_invocation_tokens", "arrow_config"),
+    *("use_dora", "use_qalora", "lora_bias", "layer_replication"),
+    *("alora_invocation_tokens", "arrow_config"),
 )
+_EXPERT_OPTIONS = ("rank_pattern", "alpha_pattern", "target_parameters")
+"""The options that peft sets by itself for fused experts."""
 
 
 def with_adapter_base(manifest: RunManifest, note: Callable[[str], None]) -> RunManifest:
     """If `model.pretrained` names an adapter, make its base the model, and begin with its settings and weights."""
     spec, name = manifest.model, str(manifest.model.pretrained)
-    if spec.pretrained is None or spec.config is not None or (path := find_file(spec, "adapter_config.json")) is None:
+    if spec.pretrained is None or spec.config is not None or (path := find_file(spec, _CONFIG)) is None:
         return manifest
     config = _read_config(name, path)
     base = _base_of(name, config)
@@ -55,7 +61,70 @@ def with_adapter_base(manifest: RunManifest, note: Callable[[str], None]) -> Run
         raise ModelError(f"{name} is an adapter, which can't start from random weights; name its base, {base!r}")
     note(f"continuing the adapter {name}, of rank {lora.rank}, on its base {base}")
     revision = config.get("revision") if is_hub_name(base) else None
-    return replace(manifest, model=replace(spec, pretrained=base, revision=revision, lora=lora), data=data)
+    spec = replace(spec, pretrained=base, revision=revision)
+    if config.get("target_parameters"):
+        lora = replace(lora, target_modules=_expert_targets(name, config, spec))
+    return replace(manifest, model=replace(spec, lora=lora), data=data)
+
+
+def _expert_targets(name: str, config: Mapping[str, Any], base: ModelSpec) -> tuple[str, ...]:
+    """Take the targets from the config, since the keys of the weights do not name the parameters of fused experts."""
+    modules, parameters = config.get("target_modules") or [], config["target_parameters"]
+    if not all(isinstance(each, list) for each in (modules, parameters)):
+        _refuse(name, "uses target_parameters with a pattern")
+    model_type = (with_config(base, any_head=True).config or {})["model_type"]
+    if not (targets := targets_of_parameters(map(str, parameters), model_type)):
+        _refuse(name, "uses target_parameters")
+    return tuple(sorted({*map(str, modules), *targets}))
+
+
+def _source(lora: LoraSpec) -> ModelSpec:
+    return ModelSpec(pretrained=lora.adapter, revision=lora.adapter_revision)
+
+
+def adapter_file(lora: LoraSpec | None, name: str) -> Path | None:
+    """Return a file of the adapter that a run continues, or None if there is no such adapter or file."""
+    return None if lora is None or lora.adapter is None else find_file(_source(lora), name)
+
+
+def _config_of(lora: LoraSpec) -> dict[str, Any]:
+    if (path := adapter_file(lora, _CONFIG)) is None:
+        raise ModelError(f"model.lora.adapter = {lora.adapter!r} has no {_CONFIG}; name a peft adapter")
+    return _read_config(str(lora.adapter), path)
+
+
+def check_continued_options(lora: LoraSpec | None, model: Any) -> None:
+    """Refuse an adapter with options that a manifest can't state, unless peft gave the run's `model` the same."""
+    if lora is None or lora.adapter is None:
+        return
+    given, own = _config_of(lora), vars(model.active_peft_config)
+    for keys in (_EXPERT_OPTIONS, ("modules_to_save",)):
+        used = [key for key in keys if given.get(key)]
+        if used and any(_items(given.get(key)) != _items(own.get(key)) for key in keys):
+            _refuse(lora.adapter, f"uses {used[0]}")
+
+
+def _items(option: Any) -> Any:
+    return set(map(str, option)) if isinstance(option, list | set) and option else option or None
+
+
+def changes_module(lora: LoraSpec | None, name: str) -> bool:
+    """Return whether the adapter that a run continues has weights within the base's module of this name."""
+    if lora is None or lora.adapter is None:
+        return False
+    return any(base_name(key).startswith(f"{name}.") for key in _keys(lora.adapter, _weights_file(_source(lora))))
+
+
+def _keys(name: str, weights: Path) -> list[str]:
+    try:
+        with safe_open(weights, "pt") as file:
+            return list(file.offset_keys())
+    except (SafetensorError, OSError) as error:
+        raise _unreadable_error(name, error) from error
+
+
+def _unreadable_error(name: str, error: Exception) -> ModelError:
+    return ModelError(f"the adapter {name} can't be read ({one_line(error)}); save it again with peft")
 
 
 def _read_config(name: str, path: Path) -> dict[str, Any]:
@@ -102,8 +171,8 @@ def _weights_file(adapter: ModelSpec) -> Path:
 def _settings_of(name: str, config: Mapping[str, Any], weights: Path) -> LoraSpec:
     """Take the targets from the weights, since a config may give them as a pattern."""
     try:
-        with safe_open(weights, "pt") as file:
-            keys = [key for key in file.offset_keys() if not key.endswith(TOKEN_ROWS)]
+        heads = [f".{each}." for each in config.get("modules_to_save") or ()]
+        keys = [key for key in _keys(name, weights) if not any(part in key for part in (TOKEN_ROWS, *heads))]
         rank, alpha = int(config["r"]), float(config["lora_alpha"])
         return LoraSpec(
             rank=rank,
@@ -112,8 +181,8 @@ def _settings_of(name: str, config: Mapping[str, Any], weights: Path) -> LoraSpe
             target_modules=tuple(sorted({_target_of(name, key) for key in keys})),
             token_ids=_token_ids(name, config),
         )
-    except (SafetensorError, OSError, KeyError, ValueError, TypeError) as error:
-        raise ModelError(f"the adapter {name} can't be read ({one_line(error)}); save it again with peft") from error
+    except (KeyError, ValueError, TypeError) as error:
+        raise _unreadable_error(name, error) from error
 
 
 def _target_of(name: str, key: str) -> str:
@@ -134,19 +203,17 @@ def adapter_weights(lora: LoraSpec, model: nn.Module) -> dict[str, Tensor]:
     """Return the weights of `lora.adapter` under the names of the model's parameters. Raises ModelError."""
     if lora.adapter is None:
         return {}
-    adapter = ModelSpec(pretrained=lora.adapter, revision=lora.adapter_revision)
-    if (path := find_file(adapter, "adapter_config.json")) is None:
-        raise ModelError(f"model.lora.adapter = {lora.adapter!r} has no adapter_config.json; name a peft adapter")
-    own = _settings_of(lora.adapter, _read_config(lora.adapter, path), _weights_file(adapter))
+    adapter = _source(lora)
+    own = _settings_of(lora.adapter, _config_of(lora), _weights_file(adapter))
     remedy = f"write the manifest again with `geo-diloco init --model {lora.adapter}`"
     if own.rank != lora.rank or not math.isclose(own.alpha, lora.alpha) or not {*own.token_ids} <= {*lora.token_ids}:
         raise ModelError(f"model.lora has another rank, alpha or token_ids than its adapter; {remedy}")
     trained, weights = named_trainable(model), {}
     chosen = {id(each): name for name, each in trained.items()}  # tied rows have two names
-    aliases = {name: chosen.get(id(each), "") for name, each in model.named_parameters(remove_duplicate=False)}
+    parameters = model.named_parameters(remove_duplicate=False)
+    aliases = {_stored_key(name): chosen[id(each)] for name, each in parameters if id(each) in chosen}
     for key, tensor in load_file(_weights_file(adapter)).items():
-        full_key = f"{key}.default" if key.endswith(TOKEN_ROWS) else key.removesuffix("weight") + "default.weight"
-        name = aliases.get(full_key, "")
+        name = aliases.get(key, "")
         if name not in trained or tensor.shape[1:] != trained[name].shape[1:]:
             raise ModelError(f"the adapter's {key[:200]} does not fit model.pretrained and model.lora; {remedy}")
         weights[name] = trained[name].detach().clone()
@@ -155,6 +222,22 @@ def adapter_weights(lora: LoraSpec, model: nn.Module) -> dict[str, Tensor]:
             raise ModelError(f"the adapter's {key[:200]} does not fit model.pretrained; correct the adapter's base")
         weights[name][rows] = tensor.float()
     return weights
+
+
+def _stored_key(name: str) -> str:
+    """Return the key under which peft saves a trained parameter."""
+    return re.sub(r"(\.modules_to_save)?\.default(?=\.|$)", "", name)
+
+
+def adapter_buffers(lora: LoraSpec, model: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers that were exported with `lora.adapter`, under the model's names. Raises ModelError."""
+    if (path := adapter_file(lora, BUFFERS_FILE)) is None:
+        return {}
+    names = {base_name(name): name for name, _ in model.named_buffers()}
+    try:
+        return {names[base_name(key)]: tensor for key, tensor in load_file(path).items()}
+    except (SafetensorError, OSError, KeyError) as error:
+        raise ModelError(f"{path} does not fit the base ({one_line(error)}); export the adapter again") from error
 
 
 def load_initial_adapter(model: nn.Module, assets: Path) -> None:

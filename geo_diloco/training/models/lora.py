@@ -6,7 +6,7 @@ import math
 import re
 import sys
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -58,6 +58,21 @@ def add_adapters(base: nn.Module, lora: LoraSpec, skipped: Sequence[str] = (), *
             if isinstance(module, TokenRowsLayer.__bases__):
                 module.__class__ = TokenRowsLayer
     return model
+
+
+def targets_of_parameters(parameters: Iterable[str], model_type: str) -> set[str]:
+    """Return the targets that peft turns into these parameters of fused experts. Its tables for that are private."""
+    try:
+        from peft.utils.transformers_weight_conversion import _MODEL_TO_CONVERSION_PATTERN, _MOE_TARGET_MODULE_MAPPING
+    except ImportError:
+        return set()
+    renamed = _MOE_TARGET_MODULE_MAPPING.get(_MODEL_TO_CONVERSION_PATTERN.get(model_type), {})
+    return {
+        name.removesuffix(parameter) + target
+        for name in parameters
+        for target, parameter in renamed.items()
+        if f".{name}".endswith(f".{parameter}")
+    }
 
 
 @cache

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from geo_diloco.common.observability import printable
@@ -55,7 +55,10 @@ from geo_diloco.training.models.hub import (
 from geo_diloco.training.models.initial_adapter import (
     INITIAL_ADAPTER,
     TOKEN_ROWS,
+    adapter_buffers,
     adapter_weights,
+    changes_module,
+    check_continued_options,
     load_initial_adapter,
     with_adapter_base,
 )
@@ -125,8 +128,13 @@ def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> R
     if spec.pretrained is not None:
         data = replace(data, tokenizer=_choose_tokenizer(data.tokenizer, spec, note))
         spec = _fit_family(with_rows_of_adapter(spec, vocabulary_of(spec) or 0), note)
-    manifest = replace(manifest, model=spec, data=data)
-    return _fit_fragments(manifest, build_skeleton(spec))
+    return _fit_skeleton(replace(manifest, model=spec, data=data))
+
+
+def _fit_skeleton(manifest: RunManifest) -> RunManifest:
+    skeleton = build_skeleton(manifest.model)
+    check_continued_options(manifest.model.lora, skeleton)
+    return _fit_fragments(manifest, skeleton)
 
 
 def _resolve_for_script(manifest: RunManifest) -> RunManifest:
@@ -143,7 +151,7 @@ def _resolve_for_script(manifest: RunManifest) -> RunManifest:
     data = manifest.data
     if data.tokenizer == spec.pretrained and not any(find_file(spec, name) for name in _VOCABULARY_FILES):
         data = replace(data, tokenizer="bytes")
-    return _fit_fragments(replace(manifest, model=spec, data=data), build_skeleton(spec))
+    return _fit_skeleton(replace(manifest, model=spec, data=data))
 
 
 def _prepare_for_script(spec: ModelSpec, assets: Path, note: Note) -> tuple[ModelSpec, nn.Module]:
@@ -179,10 +187,14 @@ def _fit_family(spec: ModelSpec, note: Note) -> ModelSpec:
         base: Any = build_skeleton(replace(spec, lora=None))
         if base.config.get_text_config() is base.config:
             note("only the text model is trained; a full export lacks this model's vision and audio parts")
-        elif spec.frozen is None and (towers := other_modalities(base)):
+        elif spec.frozen is None and (towers := _unadapted_towers(base, spec)):
             note(f"text does not train {', '.join(towers)}: they are frozen, and exported unchanged")
             spec = replace(spec, frozen=towers)
     return _fit_targets(spec)
+
+
+def _unadapted_towers(base: nn.Module, spec: ModelSpec) -> tuple[str, ...]:
+    return tuple(name for name in other_modalities(base) if not changes_module(spec.lora, name))
 
 
 def _fit_targets(spec: ModelSpec) -> ModelSpec:
@@ -365,6 +377,11 @@ def _write_initial_adapter(spec: ModelSpec, model: nn.Module, assets: Path) -> N
             weights[name] = original.detach().to(torch.float32, copy=True)
     _save_fixed(weights | adapter_weights(spec.lora, model), assets / INITIAL_ADAPTER)
     load_initial_adapter(model, assets)
+    if buffers := adapter_buffers(spec.lora, model):
+        fixed = load_file(assets / FIXED_TENSORS) if (assets / FIXED_TENSORS).exists() else {}
+        fixed = {name: tensor.clone() for name, tensor in (fixed | buffers).items()}  # the file is mapped
+        _save_fixed(fixed, assets / FIXED_TENSORS)
+        load_assets(model, assets, with_parameters=False)
 
 
 def _missing_from_base(spec: ModelSpec, reference: nn.Module, assets: Path) -> dict[str, Tensor]:
