@@ -17,6 +17,7 @@ from geo_diloco.manifest import ModelSpec, RunManifest, names_code
 from geo_diloco.training.chat.template import CHATML_TOKENS
 from geo_diloco.training.models.heads import label_settings
 from geo_diloco.training.models.hub import find_file, one_line, tokenizer_source
+from geo_diloco.training.models.initial_adapter import adapter_source
 from geo_diloco.training.models.vocabulary import vocabulary_of, with_text_setting
 
 ORIGINALS = "original/"
@@ -38,6 +39,8 @@ def store_originals(manifest: RunManifest, assets: Path) -> None:
     sources: list[tuple[ModelSpec, tuple[str, ...]]] = []
     if manifest.model.pretrained is not None:
         sources.append((manifest.model, _MODEL_FILES))
+    if (lora := manifest.model.lora) is not None and lora.adapter is not None:  # its processor replaces the base's
+        sources.append((adapter_source(lora), _MODEL_FILES[1:]))
     if manifest.data.tokenizer != "bytes":
         sources.append((tokenizer_source(manifest), _TOKENIZER_FILES))
     for source, names in sources:

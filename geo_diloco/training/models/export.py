@@ -115,7 +115,7 @@ def write_model(
     elif is_adapter:
         _save_adapter(model, manifest.model, folder)
         _save_buffers(model, manifest.sync.buffers or (), folder)
-        if manifest.data.chat is not None and assets is not None and (assets / GENERATION_CONFIG).exists():
+        if _may_chat(manifest) and assets is not None and (assets / GENERATION_CONFIG).exists():
             shutil.copyfile(assets / GENERATION_CONFIG, folder / GENERATION_FILE)
     elif is_pretrained:
         _save_pretrained(model, folder, assets)
@@ -170,8 +170,14 @@ def _save_configs(model: Any, folder: Path, assets: Path, dtype: str) -> None:
         shutil.copyfile(assets / GENERATION_CONFIG, folder / GENERATION_FILE)
 
 
+def _may_chat(manifest: RunManifest) -> bool:
+    """Return whether the run, or an adapter that it continues, may have added a template and its stop token."""
+    lora = manifest.model.lora
+    return manifest.data.chat is not None or (lora is not None and lora.adapter is not None)
+
+
 def _write_modelfile(manifest: RunManifest, assets: Path | None, folder: Path) -> None:
-    if manifest.data.chat is not None and assets is not None:
+    if _may_chat(manifest) and assets is not None:
         with contextlib.suppress(DataError):  # the model is complete without it
             if text := modelfile_text(assets / "tokenizer"):
                 (folder / "Modelfile").write_bytes(text.encode())

@@ -42,21 +42,27 @@ _EXPERT_OPTIONS = ("rank_pattern", "alpha_pattern", "target_parameters")
 
 
 def with_adapter_base(manifest: RunManifest, note: Callable[[str], None]) -> RunManifest:
-    """If `model.pretrained` names an adapter, make its base the model, and begin with its settings and weights."""
-    spec, name = manifest.model, str(manifest.model.pretrained)
+    """If `model.pretrained` names an adapter, make its base the model, and begin with its settings and weights.
+
+    A continued adapter's tokenizer takes the place of its base's.
+    """
+    given, spec = manifest.model, _with_base(manifest.model, note)
+    data = manifest.data
+    if spec.lora is not None and spec.lora.adapter is not None and data.tokenizer == given.pretrained:
+        has_tokenizer = adapter_file(spec.lora, "tokenizer_config.json") is not None
+        data = replace(data, tokenizer=spec.lora.adapter if has_tokenizer else str(spec.pretrained))
+    return replace(manifest, model=spec, data=data)
+
+
+def _with_base(spec: ModelSpec, note: Callable[[str], None]) -> ModelSpec:
+    name = str(spec.pretrained)
     if spec.pretrained is None or spec.config is not None or (path := find_file(spec, _CONFIG)) is None:
-        return manifest
+        return spec
     config = _read_config(name, path)
     base = _base_of(name, config)
     lora = replace(_settings_of(name, config, _weights_file(spec)), adapter=name)
     if is_hub_name(name):
         lora = replace(lora, adapter_revision=path.parent.name)  # the cache names a snapshot's folder after its commit
-    has_tokenizer = find_file(spec, "tokenizer_config.json") is not None
-    data = (
-        replace(manifest.data, tokenizer=base)
-        if manifest.data.tokenizer == name and not has_tokenizer
-        else manifest.data
-    )
     if spec.from_scratch:
         raise ModelError(f"{name} is an adapter, which can't start from random weights; name its base, {base!r}")
     note(f"continuing the adapter {name}, of rank {lora.rank}, on its base {base}")
@@ -64,7 +70,7 @@ def with_adapter_base(manifest: RunManifest, note: Callable[[str], None]) -> Run
     spec = replace(spec, pretrained=base, revision=revision)
     if config.get("target_parameters"):
         lora = replace(lora, target_modules=_expert_targets(name, config, spec))
-    return replace(manifest, model=replace(spec, lora=lora), data=data)
+    return replace(spec, lora=lora)
 
 
 def _expert_targets(name: str, config: Mapping[str, Any], base: ModelSpec) -> tuple[str, ...]:
@@ -78,13 +84,13 @@ def _expert_targets(name: str, config: Mapping[str, Any], base: ModelSpec) -> tu
     return tuple(sorted({*map(str, modules), *targets}))
 
 
-def _source(lora: LoraSpec) -> ModelSpec:
+def adapter_source(lora: LoraSpec) -> ModelSpec:
     return ModelSpec(pretrained=lora.adapter, revision=lora.adapter_revision)
 
 
 def adapter_file(lora: LoraSpec | None, name: str) -> Path | None:
     """Return a file of the adapter that a run continues, or None if there is no such adapter or file."""
-    return None if lora is None or lora.adapter is None else find_file(_source(lora), name)
+    return None if lora is None or lora.adapter is None else find_file(adapter_source(lora), name)
 
 
 def _config_of(lora: LoraSpec) -> dict[str, Any]:
@@ -112,7 +118,8 @@ def changes_module(lora: LoraSpec | None, name: str) -> bool:
     """Return whether the adapter that a run continues has weights within the base's module of this name."""
     if lora is None or lora.adapter is None:
         return False
-    return any(base_name(key).startswith(f"{name}.") for key in _keys(lora.adapter, _weights_file(_source(lora))))
+    keys = _keys(lora.adapter, _weights_file(adapter_source(lora)))
+    return any(base_name(key).startswith(f"{name}.") for key in keys)
 
 
 def _keys(name: str, weights: Path) -> list[str]:
@@ -203,7 +210,7 @@ def adapter_weights(lora: LoraSpec, model: nn.Module) -> dict[str, Tensor]:
     """Return the weights of `lora.adapter` under the names of the model's parameters. Raises ModelError."""
     if lora.adapter is None:
         return {}
-    adapter = _source(lora)
+    adapter = adapter_source(lora)
     own = _settings_of(lora.adapter, _config_of(lora), _weights_file(adapter))
     remedy = f"write the manifest again with `geo-diloco init --model {lora.adapter}`"
     if own.rank != lora.rank or not math.isclose(own.alpha, lora.alpha) or not {*own.token_ids} <= {*lora.token_ids}:

@@ -56,6 +56,7 @@ from geo_diloco.training.models.initial_adapter import (
     INITIAL_ADAPTER,
     TOKEN_ROWS,
     adapter_buffers,
+    adapter_file,
     adapter_weights,
     changes_module,
     check_continued_options,
@@ -310,7 +311,7 @@ def _with_actual_tying(spec: ModelSpec, model: Any) -> ModelSpec:
 
 def _write_generation_config(spec: ModelSpec, model: Any, path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    if (source := generation_config_file(spec)) is not None:
+    if source := adapter_file(spec.lora, path.name) or generation_config_file(spec):
         shutil.copyfile(source, path)
     elif model.can_generate():  # older models keep these options in config.json
         path.write_text(model.generation_config.to_json_string(), "utf-8")

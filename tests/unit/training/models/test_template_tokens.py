@@ -1,6 +1,8 @@
 """LoRA trains the template's tokens that the base lacks or never learned, and continues an adapter."""
 
 import json
+import shutil
+from dataclasses import replace
 
 import pytest
 import torch
@@ -63,6 +65,28 @@ def test_added_tokens_are_trained_exported_and_continued(tmp_path, config):
         assert prompt["input_ids"][0] == SIZE and SIZE + 1 in prompt["input_ids"]
         assert SIZE + 1 in json.loads((tmp_path / name / "generation_config.json").read_text())["eos_token_id"]
     torch.testing.assert_close(logits(founded(tmp_path, "adapter", template=None)[1]), logits(model))
+
+
+@pytest.mark.parametrize("key", ["model.pretrained", "model.lora.adapter"])
+def test_an_adapter_that_is_continued_on_plain_text_keeps_its_template_and_generation(tmp_path, key):
+    save_base(tmp_path / "base", tiny_model(vocab_size=SIZE))
+    first, model, assets = founded(tmp_path)
+    adapter = tmp_path / "adapter"
+    write_model(model, first, adapter, assets=assets)
+    generation = {"eos_token_id": [2, SIZE + 1], "do_sample": True, "temperature": 0.5}
+    (adapter / "generation_config.json").write_text(json.dumps(generation))
+    (adapter / "preprocessor_config.json").write_text('{"size": 7}')
+    if key == "model.pretrained":
+        second, model, assets = founded(tmp_path, "adapter", template=None)
+    else:
+        shutil.copytree(tmp_path / "base", tmp_path / "copy")
+        second, model, assets = founded(tmp_path, "copy", None, replace(first.model.lora, adapter=str(adapter)))
+    for name in ("continued", "merged"):
+        write_model(model, second, tmp_path / name, assets=assets, merge=name == "merged")
+        assert json.loads((tmp_path / name / "generation_config.json").read_text()) == generation
+        for file in ("chat_template.jinja", "tokenizer.json", "tokenizer_config.json", "preprocessor_config.json"):
+            assert (tmp_path / name / file).read_bytes() == (adapter / file).read_bytes()
+    assert 'PARAMETER stop "<|im_end|>"' in (tmp_path / "merged/Modelfile").read_text()
 
 
 def test_all_weights_are_trained_with_the_added_rows(tmp_path):
