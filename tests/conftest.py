@@ -110,6 +110,26 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
         os.close(shared_folder)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    gc.disable()  # imports make a million objects, and hardly any garbage
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Finalize the last test's garbage, and spare later collections everything else.
+
+    A collection that visits all of torch and transformers takes half a second, and loading a model asks for several.
+    """
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _state_home() -> Iterator[None]:
     """Runs, demos and identities of this session go to a folder of their own."""
@@ -128,12 +148,10 @@ def repository() -> Path:
 @pytest.fixture
 def virtual_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Put `asyncio.run` and `time.monotonic` on a clock that ignores machine load."""
-    gc.freeze()  # a finalizer left by an earlier test may block until a deadline, which this clock would never reach
     monkeypatch.setattr(virtual, "now", time.monotonic())
     monkeypatch.setattr("asyncio.events.new_event_loop", virtual.VirtualTimeLoop)
     yield
     virtual.now = None
-    gc.unfreeze()
 
 
 @pytest.fixture
