@@ -12,12 +12,12 @@ from __future__ import annotations
 import argparse
 import ast
 import json
+import math
 import random
+import signal
 import subprocess
 import sys
 import sysconfig
-import time
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +26,10 @@ from peft import AutoPeftModelForCausalLM, LoraConfig
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from geo_diloco.config import load_manifest
+from geo_diloco.demo.processes import Children
 
 CLI = [sys.executable, "-m", "geo_diloco"]
+LEAVE_S = 300
 NAMES = "Ada Ben Cleo Dev Eva Finn Gus Hana Ivan Jo Kim Leo Mia Nora Omar Pia Raj Sam Tess Uma Vera Will Yara Zoe"
 ITEMS = "lamps chairs books plates boots clocks ropes maps pens cups tents drums coats keys bells nails"
 CITIES = "Oslo Lima Cairo Paris Tokyo Dublin Madrid Berlin Vienna Boston Sydney Athens Lisbon Prague Denver Delhi"
@@ -79,27 +81,25 @@ def command(*arguments: object) -> str:
 
 def train_run(manifest: Path, folder: Path, learners: int, *flags: str) -> Path:
     """Run `start`, `join` and `export`, and return the exported folder."""
-    with ExitStack() as stack:
+    invite = folder / "founder/invite-learner.txt"
 
-        def launch(name: str, *arguments: object) -> subprocess.Popen[bytes]:
-            log = stack.enter_context((folder / f"{name}.log").open("wb"))
-            line = [*CLI, *map(str, arguments), "--run-dir", str(folder / name), "--threads", "1"]
-            process = stack.enter_context(subprocess.Popen(line, stdout=log, stderr=log))
-            stack.callback(process.terminate)
-            return process
+    def peer_flags(name: str) -> tuple[str, ...]:
+        return "--run-dir", str(folder / name), "--threads", "1"
 
-        founder, invite = launch("founder", "start", manifest, "--port", 0), folder / "founder/invite-learner.txt"
-        while not invite.exists() and founder.poll() is None:
-            time.sleep(0.2)
-        for learner in [launch(f"learner-{n}", "join", invite.read_text().strip(), *flags) for n in range(learners)]:
-            if learner.wait():
-                raise SystemExit(f"a learner failed; see {folder}")
-        command(
-            "export",
-            invite.read_text().strip() if founder.poll() is None else folder / "founder",
-            "--to",
-            folder / "model",
+    with Children(folder, program=CLI, settings={"keep_history": "false"}) as children:
+        start = ("start", str(manifest), "--port", "0", *peer_flags("founder"))
+        founder = children.start("founder", *start, ends_by_itself=True)
+        children.wait_until(invite.exists, lambda: "the founder wrote no invite", limit_s=math.inf)
+        joined = [
+            children.start(name, "join", str(invite), *flags, *peer_flags(name), ends_by_itself=True)
+            for name in (f"learner-{number}" for number in range(learners))
+        ]
+        children.wait_until(
+            lambda: all(each.status == 0 for each in joined), lambda: "a learner still trains", limit_s=math.inf
         )
+        source = invite.read_text().strip() if founder.status is None else folder / "founder"
+        command("export", source, "--to", folder / "model")
+        children.end([founder], signal.SIGTERM, limit_s=LEAVE_S)
     return folder / "model"
 
 

@@ -19,9 +19,8 @@ import signal
 import socket
 import sys
 import tempfile
-from asyncio.subprocess import Process
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -31,6 +30,7 @@ from tokenizers import Tokenizer
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
 from geo_diloco.bench.harness.relay import Flows, Relay, shaped_flows
+from geo_diloco.demo.processes import Child, ChildFailed, Children
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.numerics.fragments import scatter_
 from geo_diloco.protocol.messages import Commit, Entry
@@ -46,6 +46,9 @@ CURVE_POINTS = 16
 CURVE_ROWS = 64
 CHURN_SPEEDS = (0.2, 0.3, 1.0, 0.4, 0.6, 0.8, 1.0, 1.0)
 DUTY_PERIOD_S = 0.1
+LEAVE_S = 600
+CLI = (sys.executable, "-m", "geo_diloco")
+"""Without `-P`, so that the working directory chooses the code."""
 
 Example = tuple[list[int], int]
 """Token ids, and the position of the first one that is scored."""
@@ -124,44 +127,33 @@ def loss_curve(folder: RunDir, examples: list[Example]) -> list[tuple[float, flo
     return curve
 
 
-class Commands:
-    """Starts geo-diloco commands that write to one log, and ends those that still run when `stack` closes."""
+async def until(children: Children, condition: Callable[[], object]) -> None:
+    """Wait without blocking the relays. Raises ChildFailed, with the end of the log, if a process fails."""
+    while not condition():
+        try:
+            children.check()
+        except ChildFailed as failure:
+            failure.add_note("\n".join(failure.child.last_lines()))  # the log may be in a temporary folder
+            raise
+        await asyncio.sleep(0.5)
 
-    def __init__(self, log: Path, stack: AsyncExitStack, checkout: Path | None) -> None:
-        self._checkout = checkout
-        self._path = log
-        self._log = stack.enter_context(log.open("w"))
-        self._stack = stack
 
-    async def start(self, *words: object) -> Process:
-        command = (sys.executable, "-m", "geo_diloco", *map(str, words))
-        process = await asyncio.create_subprocess_exec(*command, stdout=self._log, stderr=self._log, cwd=self._checkout)
-        self._stack.push_async_callback(self.stop, process)
-        return process
+async def finish(children: Children, running: Sequence[Child]) -> None:
+    await until(children, lambda: all(each.status == 0 for each in running))
 
-    async def stop(self, process: Process) -> None:
-        if process.returncode is None:
-            process.terminate()
-        await process.wait()
 
-    async def check(self, process: Process) -> None:
-        if await process.wait():
-            raise RuntimeError(f"a command failed:\n{self._path.read_text()[-4000:]}")
+async def stop(children: Children, running: Sequence[Child]) -> None:
+    await asyncio.to_thread(children.end, running, signal.SIGTERM, limit_s=LEAVE_S)
 
 
 @dataclass(frozen=True)
 class Server:
-    process: Process
+    child: Child
     relay: AsyncExitStack
-
-    async def kill(self) -> None:
-        """Close the relay too, so that peers find the port closed, as they would without it."""
-        self.process.kill()
-        await self.relay.aclose()
 
 
 async def start_server(
-    commands: Commands, stack: AsyncExitStack, options: argparse.Namespace, *words: object
+    start: Callable[..., Child], stack: AsyncExitStack, options: argparse.Namespace, folder: Path, *words: object
 ) -> Server:
     """Start a server that the other peers reach through a relay."""
 
@@ -172,8 +164,8 @@ async def start_server(
         port = free.getsockname()[1]
     relay = await stack.enter_async_context(AsyncExitStack())
     relay_port = await relay.enter_async_context(Relay(port, flows).running())
-    process = await commands.start(*words, "--port", port, "--announce", f"127.0.0.1:{relay_port}", *PEER_FLAGS)
-    return Server(process, relay)
+    addresses = ("--port", port, "--announce", f"127.0.0.1:{relay_port}")
+    return Server(start(folder.name, *words, "--run-dir", folder, *addresses, *PEER_FLAGS), relay)
 
 
 def is_training(folder: Path) -> bool:
@@ -181,40 +173,39 @@ def is_training(folder: Path) -> bool:
     return log.exists() and '"topic":"training"' in log.read_text()
 
 
-async def slow_down(process: Process, folder: Path, speed: float) -> None:
+async def slow_down(learner: Child, folder: Path, speed: float) -> None:
     """Once a learner trains, let it run for only this fraction of the time."""
-    while process.returncode is None and not is_training(folder):  # noqa: ASYNC110
+    while learner.status is None and not is_training(folder):  # noqa: ASYNC110
         await asyncio.sleep(0.5)
-    with suppress(ProcessLookupError):
-        try:
-            while speed < 1:
-                await asyncio.sleep(speed * DUTY_PERIOD_S)
-                process.send_signal(signal.SIGSTOP)
-                await asyncio.sleep((1 - speed) * DUTY_PERIOD_S)
-                process.send_signal(signal.SIGCONT)
-        finally:
-            process.send_signal(signal.SIGCONT)
+    try:
+        while speed < 1 and learner.status is None:
+            await asyncio.sleep(speed * DUTY_PERIOD_S)
+            learner.process.send_signal(signal.SIGSTOP)
+            await asyncio.sleep((1 - speed) * DUTY_PERIOD_S)
+            learner.process.send_signal(signal.SIGCONT)
+    finally:
+        learner.process.send_signal(signal.SIGCONT)
 
 
-async def churn(home: Path, commands: Commands, founder: Server, join: Callable[[int], Awaitable[Process]]) -> None:
+async def churn(home: Path, children: Children, founder: Server, join: Callable[[int], Child]) -> None:
     """Begin with two learners, grow to eight, kill the founder, and end with three."""
 
     async def progress(share: float) -> None:
-        while not any(each.progress >= share for each in commits_of(home / "standby0")):  # noqa: ASYNC110
-            await asyncio.sleep(0.5)
+        await until(children, lambda: any(each.progress >= share for each in commits_of(home / "standby0")))
 
     learners = []
     async with asyncio.TaskGroup() as tasks:
         for number, speed in enumerate(CHURN_SPEEDS):
             if number == 2:
                 await progress(0.01)
-            learners.append(await join(number))
+            learners.append(join(number))
             tasks.create_task(slow_down(learners[-1], home / f"learner{number}", speed))
         await progress(0.5)
-        await founder.kill()
+        children.kill(founder.child)
+        await founder.relay.aclose()  # peers find the port closed, as they would without a relay
         await progress(0.65)
-        await asyncio.gather(*map(commands.stop, learners[3:]))
-        await asyncio.gather(*map(commands.check, learners[:3]))
+        await stop(children, learners[3:])
+        await finish(children, learners[:3])
 
 
 async def train(home: Path, options: argparse.Namespace, learners: int, budget_share: float) -> Path:
@@ -225,32 +216,36 @@ async def train(home: Path, options: argparse.Namespace, learners: int, budget_s
     lora = () if options.all_weights else ("--lora",)
     has_churn = options.churn and learners == len(CHURN_SPEEDS)
     async with AsyncExitStack() as stack:
-        commands = Commands(home / "log", stack, options.checkout)
+        children = stack.enter_context(Children(home, program=CLI, settings={"keep_history": "false"}))
 
-        async def join(number: int) -> Process:
-            return await commands.start("join", invite, "--run-dir", home / f"learner{number}", *PEER_FLAGS)
+        def start(name: str, *words: object) -> Child:
+            return children.start(name, *map(str, words), cwd=options.checkout, ends_by_itself=True)
+
+        async def command(*words: object) -> None:
+            await finish(children, [start("commands", *words)])
+
+        def join(number: int) -> Child:
+            return start(f"learner{number}", "join", invite, "--run-dir", home / f"learner{number}", *PEER_FLAGS)
 
         task = ("--model", options.model, "--data", options.corpus, "--device", options.device, "--epochs", 1, *lora)
-        await commands.check(await commands.start("init", manifest, *task))
+        await command("init", manifest, *task)
         budget = re.compile(r"(?m)^tokens = ([\d_]+)")
         text = budget.sub(lambda match: f"tokens = {round(budget_share * int(match[1]))}", manifest.read_text())
         manifest.write_text(text + ("[election]\none_machine = true\nelectors = 3\n" if has_churn else ""))
-        servers = [await start_server(commands, stack, options, "start", manifest, "--run-dir", folder)]
-        while not invite.exists() and servers[0].process.returncode is None:  # noqa: ASYNC110
-            await asyncio.sleep(0.5)
+        servers = [await start_server(start, stack, options, folder, "start", manifest)]
+        await until(children, invite.exists)
         if has_churn:
             for folder in (home / "standby1", home / "standby0"):
-                words = ("join", invite, "--no-train", "--run-dir", folder)
-                servers.append(await start_server(commands, stack, options, *words))
-            await churn(home, commands, servers[0], join)
+                servers.append(await start_server(start, stack, options, folder, "join", invite, "--no-train"))
+            await churn(home, children, servers[0], join)
         else:
-            await asyncio.gather(*map(commands.check, [await join(number) for number in range(learners)]))
-        await asyncio.gather(*(commands.stop(each.process) for each in servers))
+            await finish(children, [join(number) for number in range(learners)])
+        await stop(children, [each.child for each in servers])
         if has_churn:
             for name in ("founder", "standby0", "standby1"):
-                await commands.check(await commands.start("replay", home / name))
+                await command("replay", home / name)
         merge = ("--merge",) if lora else ()
-        await commands.check(await commands.start("export", folder, "--to", home / "export", *merge))
+        await command("export", folder, "--to", home / "export", *merge)
     return folder
 
 
@@ -266,7 +261,8 @@ def commits_of(folder: Path) -> list[Commit]:
 def measure(home: Path, options: argparse.Namespace, learners: int, budget_share: float) -> Result:
     home.mkdir()
     folder = asyncio.run(train(home, options, learners, budget_share))
-    trained = re.findall(r"contributed in total: .*?([\d,]+) trained", (home / "log").read_text())
+    logs = "".join(each.read_text() for each in home.glob("learner*.log"))
+    trained = re.findall(r"contributed in total: .*?([\d,]+) trained", logs)
     tokenizer = AutoTokenizer.from_pretrained(home / "export")
     examples = examples_of(rows_of(options.test)[: options.test_rows], tokenizer, is_chat=options.chat)
     plans = [each.plan for each in entries_of(folder) if each.kind == "plan"]

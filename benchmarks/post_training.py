@@ -15,16 +15,15 @@ from __future__ import annotations
 import argparse
 import ast
 import json
-import os
 import random
 import runpy
-import subprocess
+import signal
 import sys
 import sysconfig
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -42,6 +41,7 @@ from transformers import (
 import geo_diloco
 from benchmarks.fleet_finetune import write_small_model
 from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.demo.processes import Child, Children
 from geo_diloco.monitoring.health import assess
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.storage.chain import read_entries
@@ -54,6 +54,8 @@ CLASSIFIER = "distilbert/distilbert-base-uncased"
 PACKAGES = ("asyncio", "email", "logging", "tkinter")
 UNSEEN_TEXTS = 500
 LIMIT_S = 3600
+CLI = (sys.executable, "-m", "geo_diloco")
+LEARNER = (sys.executable, "-m", "benchmarks.post_training")
 CHURN_PACE_MS = 1000
 """With quicker steps, the run would be over before a killed learner has started again."""
 
@@ -148,37 +150,34 @@ def wait_for(condition: Callable[[], Any]) -> None:
 class Fleet:
     """The processes of one run, and every problem that its status has named."""
 
-    def __init__(self, task: Task, options: argparse.Namespace, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, task: Task, options: argparse.Namespace, folder: Path, children: Children) -> None:
         self._task = task
         self._options = options
         self._folder = folder
-        self._stack = stack
+        self._children = children
         self._invite = folder / "founder" / "invite.txt"
-        self._learners: dict[int, subprocess.Popen[bytes]] = {}
+        self._peers: dict[str, Child] = {}
         self.problems: set[str] = set()
 
-    def _start(self, name: str, *words: object) -> subprocess.Popen[bytes]:
-        with (self._folder / f"{name}.log").open("ab") as log:
-            command = [sys.executable, "-m", *map(str, words)]
-            process = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | {"OMP_NUM_THREADS": "1"})
-        self._stack.enter_context(process)
-        self._stack.callback(process.terminate)
-        return process
+    def _wait_for(self, condition: Callable[[], object]) -> None:
+        problem = "the run did not get on; see the logs in --folder"
+        self._children.wait_until(condition, lambda: problem, limit_s=LIMIT_S, poll_s=0.5)
 
     def _command(self, *words: object) -> None:
-        if self._start("commands", "geo_diloco", *words).wait():
-            raise RuntimeError((self._folder / "commands.log").read_text())
+        child = self._children.start("commands", *map(str, words), ends_by_itself=True)
+        if child.process.wait():
+            raise RuntimeError(child.output().decode())
 
-    def _serve(self, name: str, *words: object) -> subprocess.Popen[bytes]:
-        return self._start(name, "geo_diloco", *words, "--port", 0, "--run-dir", self._folder / name)
+    def _serve(self, name: str, *words: object) -> None:
+        flags = "--port", "0", "--run-dir", str(self._folder / name)
+        self._peers[name] = self._children.start(name, *map(str, words), *flags, ends_by_itself=True)
 
     def _start_learner(self, number: int) -> None:
-        own = "--folder", self._task.root, "--learn-in", self._folder / f"learner-{number}"
-        self._learners[number] = self._start(f"learner-{number}", "benchmarks.post_training", *sys.argv[1:], *own)
+        name = f"learner-{number}"
+        own = "--folder", str(self._task.root), "--learn-in", str(self._folder / name)
+        self._peers[name] = self._children.start(name, *sys.argv[1:], *own, program=LEARNER, ends_by_itself=True)
 
     def _progress(self) -> float:
-        if any(each.poll() for each in self._learners.values()):
-            raise RuntimeError(f"a learner failed; see the logs in {self._folder}")
         with suppress(geo_diloco.GeoDilocoError):
             status = geo_diloco.fetch_status(self._invite)
             self.problems |= {
@@ -201,25 +200,24 @@ class Fleet:
             election=replace(manifest.election, one_machine=self._options.churn),
         )
         path.write_text(toml_from_manifest(manifest))
-        founder = self._serve("founder", "start", path)
-        wait_for(lambda: self._invite.exists() or founder.poll())
+        self._serve("founder", "start", path)
+        self._wait_for(self._invite.exists)
         if self._options.churn:
             for name in ("standby-1", "standby-2"):
                 self._serve(name, "join", self._invite, "--no-train", "--announce", "127.0.0.1")
         for number in range(self._options.learners):
             self._start_learner(number)
         if self._options.churn:
-            wait_for(lambda: self._progress() > 0.15)
-            self._learners[0].kill()
-            self._learners[0].wait()
+            self._wait_for(lambda: self._progress() > 0.15)
+            self._children.kill(self._peers["learner-0"])
             self._start_learner(0)
-            wait_for(lambda: self._progress() > 0.5)
-            founder.kill()
-        wait_for(lambda: self._progress() == 1)
+            self._wait_for(lambda: self._progress() > 0.5)
+            self._children.kill(self._peers["founder"])
+        self._wait_for(lambda: self._progress() == 1)
         last = self._folder / ("standby-1" if self._options.churn else "founder")
         self._command("export", last, "--to", self._folder / "model")
         commits = [each for each in read_entries(last / "chain.jsonl") if isinstance(each, Commit)]
-        return {
+        result = {
             "score": round(task.score(self._folder / "model"), 3),
             "samples": sorted(last_totals(tape).tokens for tape in self._folder.glob("learner-*/tape.jsonl")),
             "commits": len(commits),
@@ -227,6 +225,8 @@ class Fleet:
             "sanctions": sum(each.state != "accepted" for commit in commits for each in commit.standings),
             "problems": sorted(self.problems),
         }
+        self._children.end(self._peers.values(), signal.SIGTERM, limit_s=LIMIT_S)
+        return result
 
 
 def learn(options: argparse.Namespace) -> None:
@@ -257,8 +257,8 @@ def measure(options: argparse.Namespace, root: Path) -> None:
         folder.mkdir()
         for arm in options.arms:
             if arm == "run":
-                with ExitStack() as stack:
-                    result = Fleet(task, options, folder, stack).train(seed, steps / steps_per_epoch)
+                with Children(folder, program=CLI, settings={"keep_history": "false"}) as children:
+                    result = Fleet(task, options, folder, children).train(seed, steps / steps_per_epoch)
             else:
                 torch.manual_seed(seed)
                 trainer = task.trainer(task.new_model(), seed, **(parallel if arm == "parallel" else {}))
