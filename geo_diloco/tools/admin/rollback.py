@@ -13,7 +13,7 @@ from geo_diloco.manifest import PeerId, ScriptSpec
 from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest, serving_folder
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import TransferRefused
-from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, best_snapshot
+from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, ArchivedSnapshot, best_snapshot
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.releases import FIRST_VERSION, is_before
 from geo_diloco.runtime.wire.status import RunStatus
@@ -33,6 +33,8 @@ POLL_S = 0.5
 ANSWER_S = 10.0
 HANDOVER_S = 90.0
 CANCEL_SINCE = "0.2.0"
+ORDER_ATTEMPTS = 3
+"""How often to order a rollback, because a better snapshot may replace the best one before the syncer has read it."""
 
 
 def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
@@ -81,7 +83,7 @@ def rollback(
 
     Args:
         run_dir: The folder of a running founder or standby.
-        snapshot: `"best"` or a number from `list_snapshots`.
+        snapshot: `"best"` or a number from `list_snapshots`. `"best"` is looked up again after `confirm`.
         key: The owner's `key.pem`. Defaults to the one in the folder.
         confirm: Called with the text of the plan. The rollback is applied only if it returns True.
         cancel: Whether to end an interrupted rollback instead, and continue from the current weights.
@@ -114,14 +116,20 @@ def rollback(
         asyncio.run(_cancel(run))
         return "the rollback is cancelled, and the run continues from its current weights"
     peer = Identity.load_or_create(folder.key if folder.key.exists() else folder.identity_key).peer_id
-    name = f"snapshot {record.commit}"
-    if record.loss is not None:
-        name += f" ({selected_metric(manifest.script) or 'held-out loss'} {signed(manifest.script, record.loss):.4f})"
+    name = _describe(record, manifest.script)
+    if not str(snapshot).strip().isdecimal():
+        name += ", or to a better one that is saved before you answer"
     pause = "Merging pauses while the standbys and learners download that model."
     if not confirm(f"{_position(folder)}The model goes back to {name}. All training since then is discarded. {pause}"):
         return "nothing is rolled back"
-    asyncio.run(_roll_back(run, peer, record.commit))
-    return f"the run continues from {name}"
+    record = asyncio.run(_roll_back(run, peer, lambda: folder_archive(folder).find(snapshot)))
+    return f"the run continues from {_describe(record, manifest.script)}"
+
+
+def _describe(record: ArchivedSnapshot, script: ScriptSpec | None) -> str:
+    if record.loss is None:
+        return f"snapshot {record.commit}"
+    return f"snapshot {record.commit} ({selected_metric(script) or 'held-out loss'} {signed(script, record.loss):.4f})"
 
 
 def _position(folder: RunDir) -> str:
@@ -134,7 +142,9 @@ def _position(folder: RunDir) -> str:
     return f"The run is at commit {status.commits}{measured}. "
 
 
-async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:
+async def _roll_back(run: OwnedRun, peer: PeerId, find: Callable[[], ArchivedSnapshot]) -> ArchivedSnapshot:
+    """Make `peer` the syncer, and return the snapshot that it restored. `find` raises if that no longer exists."""
+    commit = find().commit
     async with open_finder(run, uses_dht=False) as finder:  # the local peer knows the syncer
         if (await _status_of(finder, run, peer, ANSWER_S)).finished:
             raise ConfigError(f"the run is finished; use `geo-diloco export RUN_DIR --snapshot {commit}`")
@@ -149,7 +159,25 @@ async def _roll_back(run: OwnedRun, peer: PeerId, commit: int) -> None:
                 )
             await asyncio.sleep(POLL_S)
             syncer = await wait_syncer(finder)
-        await _order_rollback(finder, syncer, run, str(commit))
+        return await _restore(finder, syncer, run, find)
+
+
+async def _restore(
+    finder: VerifyingFinder, syncer: LocatedPeer, run: OwnedRun, find: Callable[[], ArchivedSnapshot]
+) -> ArchivedSnapshot:
+    """Order the snapshot by its number, because a syncer before 0.6.0 may take discarded weights for the best."""
+    for _ in range(ORDER_ATTEMPTS):
+        record = find()
+        try:
+            await _order_rollback(finder, syncer, run, str(record.commit))
+            return record
+        except RefusedError:
+            if find().commit == record.commit:
+                raise
+    raise RefusedError(
+        f"nothing is rolled back, because a better snapshot replaced the best one {ORDER_ATTEMPTS} times",
+        remedy="the model is still improving; to roll back anyway, give a number from `geo-diloco snapshots`",
+    )
 
 
 async def _cancel(run: OwnedRun) -> None:
@@ -161,15 +189,15 @@ async def _cancel(run: OwnedRun) -> None:
                 f"the syncer {syncer.status.peer[:8]} has geo-diloco {version}, and --cancel needs {CANCEL_SINCE}",
                 remedy="the syncer must upgrade: start it again with this release, and repeat the command",
             )
-        try:
-            await _order_rollback(finder, syncer, run, CANCEL_ROLLBACK)
-        except TransferRefused as exc:
-            raise RefusedError(f"the syncer refused: {exc}") from exc
+        await _order_rollback(finder, syncer, run, CANCEL_ROLLBACK)
 
 
 async def _order_rollback(finder: VerifyingFinder, syncer: LocatedPeer, run: OwnedRun, target: str) -> None:
     """Send the order and wait until all of its commits are durable."""
-    await send_order(finder.session, syncer.url, run, "rollback", signed=target)
+    try:
+        await send_order(finder.session, syncer.url, run, "rollback", signed=target)
+    except TransferRefused as exc:
+        raise RefusedError(exc.problem, remedy=exc.remedy) from exc
     await asyncio.sleep(POLL_S)  # the status is cached briefly, and may still show an earlier failure
     while True:
         status = await _status_of(finder, run, PeerId(syncer.status.peer), HANDOVER_S)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from torch import Tensor, nn
 
-from geo_diloco.errors import DigestMismatch, LayoutError, RunDirError, TapeError
+from geo_diloco.errors import BlobError, DigestMismatch, LayoutError, RunDirError, TapeError
 from geo_diloco.manifest import Digest
 from geo_diloco.node.folder.rundir import RunDir, joined_snapshot, read_manifest
 from geo_diloco.numerics.codecs.fragment import decode_fragment
@@ -119,9 +119,18 @@ def from_archive(folder: RunDir, name: str | int) -> StoredWeights:
     record = archive.find(name)
     rollback = max((each.seq for each in archive.rollbacks if each.last_commit < record.commit), default=0)
     initial = record.digests if record.commit == 0 else _initial_digests(folder)
+
+    def read(p: int) -> Tensor:
+        try:
+            return archive.read(record, p)
+        except RunDirError as exc:
+            if any(each.commit == record.commit for each in archive.records()):
+                raise
+            raise BlobError(f"the running peer deleted snapshot {record.commit} while it was read") from exc
+
     return StoredWeights(
         folder=folder,
-        read=lambda p: archive.read(record, p),
+        read=read,
         updates=(),
         layout_digest=record.layout_digest,
         digests=record.digests,
