@@ -119,6 +119,10 @@ def from_archive(folder: RunDir, name: str | int) -> StoredWeights:
     record = archive.find(name)
     rollback = max((each.seq for each in archive.rollbacks if each.last_commit < record.commit), default=0)
     initial = record.digests if record.commit == 0 else _initial_digests(folder)
+    is_final = False
+    with suppress(RunDirError, OSError):  # snapshots stay usable beside a damaged chain
+        final = [(each.commit, tuple(each.digests)) for each in stored_weights(folder) if each.is_final]
+        is_final = (record.commit, record.digests) in final
 
     def read(p: int) -> Tensor:
         try:
@@ -135,8 +139,8 @@ def from_archive(folder: RunDir, name: str | int) -> StoredWeights:
         layout_digest=record.layout_digest,
         digests=record.digests,
         commit=record.commit,
-        run_is_finished=False,
-        is_complete=False,
+        run_is_finished=is_final,
+        is_complete=is_final,
         heldout_loss=record.loss,
         rollback=rollback,
         tokens_discarded=tokens_discarded_by(rollback, archive.rollbacks),

@@ -56,6 +56,11 @@ def test_an_exported_snapshot_has_its_own_loss(root):
     assert (found["heldout_commit"], found["heldout_loss"]) == (best["snapshot"], 1.25)
 
 
+@pytest.mark.parametrize(("snapshot", "is_final"), [(14, True), (10, False)])
+def test_a_snapshot_of_the_final_commit_is_final(root, snapshot, is_final):
+    assert facts(root / "founder", snapshot=snapshot)["final"] is is_final
+
+
 def test_a_discarded_snapshot_is_not_the_best(root):
     """The folder's release did not record its rollback, which went back from commit 8 to 6."""
     snapshots = root / "first/snapshots"
