@@ -186,6 +186,8 @@ class TransferError(GeoDilocoError):
         """The problem without the "address: " prefix."""
         self.method, self.status, self.refusal = method, status, refusal
         """If the server sent an HTTP error: the request's method, the HTTP status and the body's `error` code."""
+        self.answer = ""
+        """If the server sent an HTTP error: the problem in words that need no knowledge of HTTP."""
 
 
 class SlowError(GeoDilocoError, TimeoutError):

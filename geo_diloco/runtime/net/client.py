@@ -11,8 +11,8 @@ import json
 import random
 import re
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
@@ -138,7 +138,8 @@ async def _dispatch(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerT
     response = await send(request)
     if 300 <= response.status < 400:
         response.close()
-        raise TransferRefused(f"{request.method} {request.url} answers {response.status}; redirects are not followed")
+        error = TransferRefused(f"{request.method} {request.url} answers {response.status}; redirects are not followed")
+        raise _with_answer(error, str(request.url), response.status, "it redirects, and redirects are not followed")
     return response
 
 
@@ -245,6 +246,8 @@ async def translate_http_errors(url: str) -> AsyncIterator[None]:
         raise TransferError("not a valid host name", address=address) from exc
     except ConnectError as exc:
         raise _error_class(exc)(exc.problem, address=address, remedy=exc.remedy) from exc
+    except aiohttp.WSServerHandshakeError as exc:
+        raise _with_answer(TransferError(str(exc), address=address), url, exc.status) from exc
     except (aiohttp.ClientError, HttpProcessingError, OSError) as exc:
         number = network.error_number(exc.os_error) if isinstance(exc, aiohttp.ClientConnectorError) else 0
         kind = PortClosedError if number == errno.ECONNREFUSED else TransferError
@@ -313,10 +316,39 @@ async def raise_for_status(response: Response) -> None:
     detail = "".join(each if each.isprintable() else " " for each in str(refusal.get("detail", ""))[:300])
     text = f"{response.method} {response.url} answers {response.status} {detail}".strip()
     if response.status in (429, 507) and re.fullmatch(r"[0-9]{1,9}", after := response.headers.get("Retry-After", "")):
-        raise BusyError(text, int(after), method=response.method, status=response.status)
-    is_temporary = response.status in (408, 409, 422, 429) or response.status >= 500
-    kind = TransferError if is_temporary else TransferRefused
-    raise kind(text, method=response.method, status=response.status, refusal=str(refusal.get("error", ""))[:100])
+        error: TransferError = BusyError(text, int(after), method=response.method, status=response.status)
+    else:
+        kind = TransferError if _is_temporary(response.status) else TransferRefused
+        error = kind(text, method=response.method, status=response.status, refusal=str(refusal.get("error", ""))[:100])
+    raise _with_answer(error, str(response.url), response.status, detail)
+
+
+def _is_temporary(status: int) -> bool:
+    return status in (408, 409, 422, 429) or status >= 500
+
+
+def _with_answer(error: TransferError, url: str, status: int, detail: str = "") -> TransferError:
+    what = "is busy or not ready" if _is_temporary(status) else "refused the request"
+    error.answer = f"{address_from_url(url)} {what}" + (f": {detail}" if detail else "")
+    return error
+
+
+def plain_text(error: Exception) -> str:
+    """Describe a failure for the user of a command. Its message, for logs, may have an HTTP method, path and status."""
+    return error.answer if isinstance(error, TransferError) and error.answer else str(error)
+
+
+@contextmanager
+def plain_errors() -> Iterator[None]:
+    """Give an HTTP error in the block its `plain_text` as the message, and a remedy."""
+    try:
+        yield
+    except TransferError as exc:
+        if not exc.answer:
+            raise
+        kind = TransferRefused if isinstance(exc, TransferRefused) else TransferError
+        remedy = "check `geo-diloco status` before you repeat the command"
+        raise kind(exc.answer, remedy=remedy, method=exc.method, status=exc.status, refusal=exc.refusal) from exc
 
 
 # ---- metadata -------------------------------------------------------------------------------------------
@@ -404,15 +436,16 @@ async def post_order(session: Session, base_url: str, order: Callable[[str], str
     Raises TransferRefused if the peer does not accept the signer or refuses the order.
     """
     url = f"{base_url}/v1/order"
-    nonce = (await _get_body(session, url, bytes_max=256, counters=None)).decode("ascii", "replace")
-    async with (
-        translate_http_errors(url),
-        Deadline(STALL_S) as deadline,
-        session.post(url, data=order(nonce).encode()) as response,
-    ):
-        deadline.touch()
-        await raise_for_status(response)
-        return (await read_bounded(response, _ERROR_BYTES_MAX, deadline)).decode("utf-8", "replace")
+    with plain_errors():
+        nonce = (await _get_body(session, url, bytes_max=256, counters=None)).decode("ascii", "replace")
+        async with (
+            translate_http_errors(url),
+            Deadline(STALL_S) as deadline,
+            session.post(url, data=order(nonce).encode()) as response,
+        ):
+            deadline.touch()
+            await raise_for_status(response)
+            return (await read_bounded(response, _ERROR_BYTES_MAX, deadline)).decode("utf-8", "replace")
 
 
 async def fetch_status(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from geo_diloco.manifest import PeerId, RunManifest
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.credentials import folder_principal
 from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest, serving_folder
-from geo_diloco.runtime.net.client import NoTlsError, Session, fetch_status, post_order
+from geo_diloco.runtime.net.client import NoTlsError, Session, fetch_status, plain_errors, plain_text, post_order
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, seal_order
@@ -53,7 +53,8 @@ def hand_over(run_dir: Path, *, to: str = "", limit_s: float | None = None) -> s
     identity = Identity.load_or_create(key)
     if limit_s is None:
         limit_s = lease_scaled(STEP_DOWN_S, manifest)
-    return asyncio.run(_hand_over(folder.root, identity, url, manifest, to=to, limit_s=limit_s))
+    with plain_errors():
+        return asyncio.run(_hand_over(folder.root, identity, url, manifest, to=to, limit_s=limit_s))
 
 
 async def _hand_over(
@@ -85,11 +86,11 @@ async def _hand_over(
 
 def _unreachable_error(root: Path, failure: TransferError) -> GeoDilocoError:
     if not is_held(root):
-        return RunDirError(f"the peer of {root} is not running, so it has nothing to hand over: {failure}")
+        return RunDirError(f"the peer of {root} is not running, so it has nothing to hand over: {plain_text(failure)}")
     if isinstance(failure, NoTlsError):
         return outdated_server_error(root)
     return RunDirError(
-        f"the peer of {root} is running, but does not answer: {failure}",
+        f"the peer of {root} is running, but does not answer: {plain_text(failure)}",
         remedy="it may be starting or busy, so repeat the command once `geo-diloco status` shows it",
     )
 

@@ -29,7 +29,7 @@ from geo_diloco.node.search import (
     visited_directory,
 )
 from geo_diloco.runtime.discovery.contacts import Contacts
-from geo_diloco.runtime.net.client import Session, fetch_manifest, fetch_status
+from geo_diloco.runtime.net.client import Session, fetch_manifest, fetch_status, plain_text
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo
 from geo_diloco.runtime.wire.urls import address_from_url, pinned
@@ -116,7 +116,7 @@ class PeerFinder:
         return await accept(LocatedPeer(url=pinned(url, status.peer), status=status, raw_status=raw))
 
     def _record_failure(self, url: str, error: Exception) -> None:
-        self.why_not = str(error)
+        self.why_not = plain_text(error)
         if isinstance(error, TimeoutError):
             self.why_not = f"{address_from_url(url)} did not answer within {self.request_s(self._timeout_s):.0f} s"
             self._silent_until[url] = time.monotonic() + SILENT_S

@@ -40,7 +40,15 @@ from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.tail import TAIL_MAX
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.access import AccessControl
-from geo_diloco.runtime.net.client import NoTlsError, Session, TransferRefused, fetch_entries, fetch_status, post_order
+from geo_diloco.runtime.net.client import (
+    NoTlsError,
+    Session,
+    TransferRefused,
+    fetch_entries,
+    fetch_status,
+    plain_text,
+    post_order,
+)
 from geo_diloco.runtime.net.control import check_peer_at, connect_control
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.storage.policy import PolicyStore
@@ -127,7 +135,7 @@ async def check_syncer(
     except TimeoutError as exc:
         raise KeyNotProven(f"{address_from_url(url)} did not prove in {limit_s:.0f} s that it is {peer[:8]}") from exc
     except TransferError as exc:
-        raise KeyNotProven(f"{address_from_url(url)} did not prove that it is {peer[:8]}: {exc}") from exc
+        raise KeyNotProven(f"{address_from_url(url)} did not prove that it is {peer[:8]}: {plain_text(exc)}") from exc
 
 
 async def check_head(
@@ -363,7 +371,7 @@ class VerifyingFinder(PeerFinder):
             except (RemoteProtocolError, RefusedError, TransferError) as exc:
                 self._checked[claim] = time.monotonic() + RECHECK_S, exc
                 self._has_timed_out |= isinstance(exc.__cause__, TimeoutError)
-                self.why_not = str(exc)
+                self.why_not = plain_text(exc)
         return self._checked[claim][1]
 
 

@@ -19,7 +19,7 @@ from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Elector, Rank
 from geo_diloco.protocol.election.roster import RosterInputs, target_roster
 from geo_diloco.protocol.messages import EntryHeader, Found, Reform
-from geo_diloco.runtime.net.client import fetch_entries
+from geo_diloco.runtime.net.client import fetch_entries, plain_text
 from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_entry
 from geo_diloco.runtime.wire.status import ElectionInfo, ElectorInfo, HeadRow, OfferInfo
 from geo_diloco.runtime.wire.urls import address_from_url
@@ -433,7 +433,7 @@ async def _sign_reform(finder: VerifyingFinder, run: OwnedRun, plan: ReformPlan)
             founder = run.identity.peer_id
             await check_head(finder.session, each.url, entry, rank, run=run.run, founder=founder)
         except (TransferError, RemoteProtocolError) as exc:
-            finder.why_not = str(exc)
+            finder.why_not = plain_text(exc)
             continue
         begins = isinstance(parent, Found | Reform)
         branch = BranchId(digest) if begins else parent.header.branch
@@ -452,7 +452,7 @@ async def _entry_at(finder: VerifyingFinder, url: str, seq: int) -> Signed | Non
     try:
         found = await fetch_entries(finder.session, url, seq, limit=1)
     except (TransferError, RemoteProtocolError) as exc:
-        finder.why_not = str(exc)
+        finder.why_not = plain_text(exc)
         return None
     return found[0] if found else None
 

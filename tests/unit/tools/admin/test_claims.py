@@ -217,9 +217,8 @@ def test_syncer_at_its_connection_limit_is_accepted_on_its_chain(
         with monkeypatch.context() as full:
             full.setattr(app, "LINKS_MAX", 0)
             assert (found := await finder.syncer()) is not None and found.url == it.url
-            assert isinstance(claim_error := await finder.claim_error(found), KeyNotProven) and "503" in str(
-                claim_error
-            )
+            assert isinstance(claim_error := await finder.claim_error(found), KeyNotProven)
+            assert "is busy" in str(claim_error) and "503," not in str(claim_error)
         it.port.entries = []
         finder._checked.clear()
         assert await finder.syncer() is None, "the status alone is not enough"
@@ -357,3 +356,12 @@ def test_reform_is_signed_only_on_a_verified_parent_entry(monkeypatch: pytest.Mo
             TransferError, match=r"could not verify that entry 3 belongs to this run: .*--electors may name"
         ):
             signed(wrong, url)
+
+
+def test_a_search_reports_a_refusal_without_its_http_status(tmp_path: Path) -> None:
+    async def go(it: Served) -> None:
+        finder = VerifyingFinder(OwnedRun(invite=INVITE, identity=FOUNDER, local_url=f"{it.url}/other"), it.session)
+        assert await finder.syncer() is None
+        assert "refused the request" in finder.why_nobody and " 404 " not in finder.why_nobody
+
+    with_peer(tmp_path, go)
