@@ -138,7 +138,7 @@ def _check_template_is_trained(manifest: RunManifest, assets: Path, model: nn.Mo
     model.train()
     if missing := [token for index, token in untrained.items() if index not in lora.token_ids]:
         raise ModelError(
-            f"the base has never trained {printable(missing[0])} of its chat template, so its answers would not end; "
+            f"the base knows {printable(missing[0])} of its chat template too little, so its answers would not end; "
             "add a line [data.chat] to the manifest, and the adapter will train that token"
         )
 

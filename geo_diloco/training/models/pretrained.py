@@ -356,9 +356,9 @@ def _with_trained_tokens(spec: ModelSpec, data: DataSpec, base: Any, assets: Pat
     if data.chat is not None and data.tokenizer != "bytes":
         untrained = untrained_template_tokens(base, data, assets / "tokenizer")
         ids |= untrained.keys()
-        if untrained:
-            listed = printable(" ".join(list(untrained.values())[:8]))
-            note(f"the base has never trained {listed} of its chat template, so the adapter trains their embeddings")
+        if added := [token for index, token in untrained.items() if index not in spec.lora.token_ids]:
+            listed = printable(" ".join(added[:8]))
+            note(f"the base knows {listed} of its chat template too little, so the adapter trains their embeddings")
     return replace(spec, lora=replace(spec.lora, token_ids=tuple(sorted(ids.union(spec.lora.token_ids)))))
 
 
@@ -371,7 +371,10 @@ def _write_initial_adapter(spec: ModelSpec, model: nn.Module, assets: Path) -> N
             layer: Any = model.get_submodule(name.partition(TOKEN_ROWS)[0] + "token_adapter.base_layer")
             rows = layer.weight.detach()[ids].float()
             is_new = torch.tensor(ids) >= (spec.stored_vocab_size or len(layer.weight))
-            rows[is_new if spec.lora.adapter else is_blank(layer.weight, ids)] = mean_row(layer.weight)
+            mean = mean_row(layer.weight)
+            # A row that an earlier run began at a mean near zero looks blank, but is longer than the mean.
+            is_unused = is_blank(layer.weight, ids) & (rows.norm(dim=1) <= mean.norm())
+            rows[is_new if spec.lora.adapter else is_unused] = mean
             weights[name] = parameter.data = rows
         elif ".modules_to_save." in name:
             original = model.get_parameter(name.replace("modules_to_save.default", "original_module"))

@@ -10,14 +10,16 @@ from peft import AutoPeftModelForCausalLM, LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from geo_diloco.errors import ModelError
+from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import layout_for_run, named_trainable
 from geo_diloco.training.loop.builtin import accumulate_gradients
 from geo_diloco.training.models import loss
 from geo_diloco.training.models.builder import build_model, initial_trainable, run_layout
 from geo_diloco.training.models.export import write_model
 from geo_diloco.training.models.frozen import Placement
+from geo_diloco.training.models.pretrained import prepare_model
 from tests.support.devices import DEVICES
-from tests.support.model_folders import founded, tiny_model, tiny_tokenizer
+from tests.support.model_folders import SMALL_LORA, founded, tiny_model, tiny_tokenizer
 
 SIZE = len(tiny_tokenizer())
 TOKENS = torch.tensor([[5, SIZE, 7, SIZE + 1, 9, SIZE + 1]])
@@ -108,6 +110,23 @@ def test_only_untrained_rows_are_added_to_the_adapter(tmp_path, kind, expected):
     manifest, model, _ = founded(tmp_path)
     assert manifest.model.lora.token_ids == expected and manifest.model.stored_vocab_size is None
     assert all(each.abs().sum() > 0 for name, each in named_trainable(model).items() if "tokens" in name)
+
+
+def test_rows_that_an_earlier_run_trained_are_kept_and_not_called_untrained(tmp_path):
+    """New rows begin at the mean of the others, which is nearly zero here, and a short run moves them little."""
+    base = tiny_model(vocab_size=SIZE).requires_grad_(False)
+    base.get_input_embeddings().weight -= base.get_input_embeddings().weight.mean(dim=0)
+    save_base(tmp_path / "base", base)
+    manifest, model, assets = founded(tmp_path)
+    [name] = [name for name in named_trainable(model) if "tokens" in name]
+    rows = model.get_parameter(name).data.normal_(std=3e-4).clone()
+    for export in ("adapter", "merged"):
+        write_model(model, manifest, tmp_path / export, assets=assets, merge=export == "merged")
+        data, notes = replace(manifest.data, tokenizer=str(tmp_path / export)), []
+        asked = RunManifest(model=ModelSpec(pretrained=str(tmp_path / export), lora=SMALL_LORA), data=data)
+        _, continued = prepare_model(asked, tmp_path / f"assets-{export}", notes.append)
+        assert torch.equal(continued.get_parameter(name), rows)
+        assert "never" not in str(notes) and ("<|im_end|>" in str(notes)) == (export == "merged")
 
 
 @pytest.mark.parametrize("quantize", [False, True])
