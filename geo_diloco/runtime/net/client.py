@@ -329,7 +329,8 @@ def _is_temporary(status: int) -> bool:
 
 def _with_answer(error: TransferError, url: str, status: int, detail: str = "") -> TransferError:
     what = "is busy or not ready" if _is_temporary(status) else "refused the request"
-    error.answer = f"{address_from_url(url)} {what}" + (f": {detail}" if detail else "")
+    address = address_from_url(url).removeprefix("https://").partition("/v1/")[0]
+    error.answer = f"{address} {what}" + (f": {detail}" if detail else "")
     return error
 
 

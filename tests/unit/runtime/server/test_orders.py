@@ -123,7 +123,7 @@ def test_an_order_that_can_not_be_followed_is_answered_with_the_reason(
         with pytest.raises(seen, match=str(raised)) as caught:
             await post_order(it.session, it.url, lambda n: seal_order(replace(ORDER, nonce=n), it.identity))
         assert type(caught.value) is seen and caught.value.remedy
-        assert "POST" not in str(caught.value) and f" {caught.value.status} " not in str(caught.value)
+        assert "/v1/" not in str(caught.value) and f" {caught.value.status} " not in str(caught.value)
 
     with_server(tmp_path, talk)
 
