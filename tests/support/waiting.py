@@ -15,7 +15,10 @@ LEASE_S = 15.0
 def wait_until(condition: Callable[[], T], what: str, *, details: Callable[[], str] = str) -> T:
     """Return the condition's first true value."""
     deadline = time.monotonic() + LIMIT_S
-    while not (value := condition()):
+    while True:
+        began = time.thread_time()
+        if value := condition():
+            return value
         assert time.monotonic() < deadline, f"timed out waiting for {what}\n{details()}"
-        time.sleep(0.1)
-    return value
+        # A costly check, such as asking three servers, must leave the processor to what it waits for.
+        time.sleep(min(1.0, 0.1 + 10 * (time.thread_time() - began)))

@@ -23,6 +23,7 @@ from geo_diloco.tools.admin.access.revocation import revoke
 from geo_diloco.tools.admin.status import folder_status
 from tests.support import damage
 from tests.support.damage import commits_in, crash_image, run_remedy, save_snapshot, train, update_path
+from tests.support.prepared import prepared
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, health_of, tiny_manifest
 from tests.support.waiting import wait_until
 
@@ -105,20 +106,12 @@ def make_template(root, *, with_standby):
         shutil.copy(server.folder / "summary.json", image)
         # A standby would archive its own weights only after a minute.
         shutil.copytree(founder.folder / "snapshots", image / "snapshots", dirs_exist_ok=True)
-    return images
 
 
-@pytest.fixture(scope="module")
-def templates(tmp_path_factory):
-    made = {}
-
-    def template(role):
-        with_standby = role == "standby"
-        if with_standby not in made:
-            made[with_standby] = make_template(tmp_path_factory.mktemp("template"), with_standby=with_standby)
-        return made[with_standby]
-
-    return template
+def template_for(role):
+    with_standby = role == "standby"
+    name = "damage-with-standby" if with_standby else "damage"
+    return prepared(name, lambda root: make_template(root, with_standby=with_standby)) / "images"
 
 
 def file_of(folder, kind):
@@ -133,8 +126,8 @@ def file_of(folder, kind):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("role", KINDS)
-def test_the_cases_cover_every_file(templates, role):
-    folder = templates(role) / role
+def test_the_cases_cover_every_file(role):
+    folder = template_for(role) / role
     covered = {path for kind in KINDS[role] for path in folder.glob(kind.partition(":")[0])}
     assert not [path for path in folder.rglob("*") if path.is_file() and path not in covered]
     assert not [kind for kind in KINDS[role] if not any(folder.glob(kind.partition(":")[0]))]
@@ -165,8 +158,8 @@ def resume(root, invites, goal, codes):
 
 
 @pytest.mark.parametrize(("role", "kind", "how"), CASES)
-def test_the_run_goes_on_or_a_remedy_works(templates, tmp_path, role, kind, how):
-    template = templates(role)
+def test_the_run_goes_on_or_a_remedy_works(tmp_path, role, kind, how):
+    template = template_for(role)
     root = shutil.copytree(template, tmp_path / "run")
     names = {"standby": "invite.txt", "learner": "invite-learner.txt"}
     invites = {key: (root / "founder" / name).read_text().strip() for key, name in names.items()}
