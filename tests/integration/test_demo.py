@@ -6,7 +6,6 @@ import json
 import re
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tape import summarize_tokens
 from geo_diloco.training.checkpoint.store import load_learner
+from tests.support.forks import FORK_CHILDREN, PYTHON, start_of
 from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = pytest.mark.integration
@@ -43,6 +43,8 @@ PROMISED = {
 
 PATIENT_DEMO = f"""
 import runpy
+from geo_diloco.demo import processes
+processes.PROGRAM = {(PYTHON, "-P", "-m", "geo_diloco")}
 from geo_diloco.cli.demo import director
 director._LEAVE_S = {LIMIT_S}
 runpy.run_module("geo_diloco", run_name="__main__")
@@ -54,7 +56,7 @@ class Demo:
     """A running demo, what it prints going to files."""
 
     def __init__(self, run_dir: Path, *flags: str) -> None:
-        command = [sys.executable, "-c", PATIENT_DEMO, "demo", "--plain", "--json", "--run-dir", str(run_dir), *flags]
+        command = [PYTHON, FORK_CHILDREN, "-c", PATIENT_DEMO, "demo", "--plain", "--json", "--run-dir", run_dir, *flags]
         self._out, self._err = run_dir.with_suffix(".out"), run_dir.with_suffix(".err")
         with self._out.open("wb") as out, self._err.open("wb") as err:
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=err)
@@ -224,7 +226,7 @@ def test_ctrl_c_ends_a_demo_cleanly_with_the_summary_so_far(tmp_path: Path) -> N
     with Demo(run_dir, "--minutes", "60", "--learners", "1") as demo:
         demo.wait_for(r"  training .*commits [1-9]")
         children = demo.ps.children(recursive=True)
-        assert len(children) >= 6, "three commands, each with a p2pd of its own"
+        assert len(children) >= 7, "three commands, each with a p2pd of its own"
         demo.ps.send_signal(signal.SIGINT)
         summary = demo.summary()
     assert psutil.wait_procs(children, timeout=LIMIT_S)[1] == []
@@ -240,7 +242,7 @@ def test_a_child_that_dies_ends_the_demo_with_the_place_of_its_log(tmp_path: Pat
     with Demo(run_dir, "--learners", "1") as demo:
         demo.wait_for("founding the run")
         children = demo.ps.children(recursive=True)
-        (bootstrap,) = [child for child in demo.ps.children() if "bootstrap" in child.cmdline()[:5]]
+        (bootstrap,) = [child for child in demo.ps.children() if "bootstrap" in start_of(child).words[:4]]
         bootstrap.kill()
         demo.wait_end(exit_status=1)
     assert "bootstrap ended unexpectedly (killed by SIGKILL)" in demo.err

@@ -8,7 +8,7 @@ import textwrap
 from collections import Counter
 from pathlib import Path
 
-from tests.support.forks import PYTHON
+from tests.support.forks import FORK_CHILDREN, PYTHON
 from tests.support.waiting import LIMIT_S
 
 _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)|^ *```(\w*)[^\n]*\n(.*?)^ *```", re.M | re.S)
@@ -16,7 +16,7 @@ _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)|^ *```(\w*)[^\n]*\n(.*?)^ *```", r
 
 def example(repository: Path, name: str, *arguments: str) -> str:
     done = subprocess.run(
-        [PYTHON, str(repository / "examples" / name), *arguments],
+        [PYTHON, FORK_CHILDREN, str(repository / "examples" / name), *arguments],
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

@@ -30,9 +30,11 @@ from pathlib import Path
 import psutil
 
 PYTHON = os.path.join(os.path.dirname(sys.executable), ".", os.path.basename(sys.executable))
+FORK_CHILDREN = "-Xfork_children"
+"""An option for `PYTHON`: the processes that the program starts with `sys.executable` are forks too."""
 REPOSITORY = Path(__file__).resolve().parents[2]
 
-_READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "OMP_", "MKL_", "CUDA_", "HIVEMIND_", "HOME", "XDG_CACHE_HOME")
+_READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "OMP_", "MKL_", "HIVEMIND_", "HOME", "XDG_CACHE_HOME")
 _REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED"}
 _PACKAGES = ("cli", "node", "runtime", "tools", "training")
 _LIBRARIES = (
@@ -69,20 +71,6 @@ def install():
         subprocess.Popen._execute_child = _start
 
 
-def serve_descendants():
-    """In a fork that has no threads yet, make forks of the processes that it starts with `sys.executable`."""
-    global _connection
-    if not os.path.exists(f"/proc/self/fd/{_REQUEST_FD}"):
-        return
-    install()
-    _connection, theirs = socket.socketpair()
-    if os.fork() == 0:
-        _connection.close()
-        _serve(theirs)
-    theirs.close()
-    sys.executable = PYTHON
-
-
 def stop():
     global _connection
     if _connection is not None:
@@ -91,12 +79,13 @@ def stop():
         _server.wait()
 
 
-def environment_of(process):
-    """Return the environment that a `psutil.Process` was started with, whether or not it is a fork."""
+def start_of(process):
+    """Return the arguments and the environment that a `psutil.Process` was started with, even if it is a fork."""
     try:
-        return json.loads(Path(f"/proc/{process.pid}/fd/{_REQUEST_FD}").read_bytes())["environment"]
+        request = json.loads(Path(f"/proc/{process.pid}/fd/{_REQUEST_FD}").read_bytes())
     except FileNotFoundError:
-        return process.environ()
+        return types.SimpleNamespace(words=process.cmdline()[1:], environment=process.environ())
+    return types.SimpleNamespace(**request)
 
 
 def _settings_in(environment):
@@ -129,7 +118,7 @@ def _request_for(call):
         return None
     words = [os.fspath(each) for each in call.args[1:]]
     options = set()
-    while words[0] in ("-P", "-u"):
+    while words[0] in ("-P", "-u", FORK_CHILDREN):
         options.add(words.pop(0))
     if words[0].startswith("-") and words[0] not in ("-c", "-m"):
         return None
@@ -139,7 +128,14 @@ def _request_for(call):
         path.insert(0, cwd if words[0].startswith("-") else os.path.dirname(os.path.join(cwd, words[0])))
     if any(map(_changes_imports, path)):
         return None
-    return {"words": words, "environment": environment, "cwd": cwd, "path": path, "session": call.start_new_session}
+    return {
+        "words": words,
+        "environment": environment,
+        "cwd": cwd,
+        "path": path,
+        "new_session": call.start_new_session,
+        "forks_children": FORK_CHILDREN in options,
+    }
 
 
 def _changes_imports(folder):
@@ -160,7 +156,7 @@ def _connect():
                 stdout=subprocess.DEVNULL,
                 cwd=REPOSITORY,
                 env=others | _import_settings | {"PYTHONPATH": str(REPOSITORY)},
-                start_new_session=True,
+                process_group=0,
             )
     return _connection
 
@@ -192,6 +188,7 @@ def _fork(request, streams):
 
 
 def main():
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # a fork cannot use CUDA once its parent has
     gc.disable()
     for name in _LIBRARIES:
         importlib.import_module(name)
@@ -230,8 +227,8 @@ def _become(caller, request_file, namespace, *streams):
     """Take on the state of a process that the caller has just started, and return its arguments."""
     os.dup2(request_file, _REQUEST_FD, inheritable=False)
     request = json.loads(Path(f"/proc/self/fd/{_REQUEST_FD}").read_bytes())
-    if request["session"]:
-        os.setsid()
+    if request["new_session"]:
+        os.setpgid(0, 0)  # Linux shares the processor among sessions, so real ones would starve the tests themselves
     is_elsewhere = os.fstat(namespace).st_ino != os.stat("/proc/self/ns/net").st_ino
     if is_elsewhere and ctypes.CDLL(None).setns(namespace, _CLONE_NEWNET):
         raise OSError("cannot enter the caller's network namespace")
@@ -244,7 +241,6 @@ def _become(caller, request_file, namespace, *streams):
     os.environ.clear()
     os.environ.update(request["environment"])
     sys.executable = os.path.normpath(PYTHON)
-    sys.path[:0] = request["path"]
     subprocess.Popen._execute_child = _execute_child
     signal.signal(signal.SIGINT, signal.default_int_handler)
     importlib.invalidate_caches()
@@ -256,7 +252,23 @@ def _become(caller, request_file, namespace, *streams):
         os._exit(1)
     for fd in (caller, request_file, namespace, *streams):
         os.close(fd)
+    if request["forks_children"]:
+        _serve_children()
+    sys.path[:0] = request["path"]
     return request["words"]
+
+
+def _serve_children():
+    """Fork a server for this process, while it has no threads."""
+    global _connection
+    _connection, theirs = socket.socketpair()
+    if os.fork() == 0:
+        _connection.close()
+        os.close(_REQUEST_FD)
+        _serve(theirs)
+    theirs.close()
+    install()
+    sys.executable = PYTHON
 
 
 def _run(words):

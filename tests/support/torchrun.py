@@ -12,16 +12,14 @@ from pathlib import Path
 
 import psutil
 
-from tests.support.forks import PYTHON, REPOSITORY, environment_of
+from tests.support.forks import FORK_CHILDREN, PYTHON, REPOSITORY, start_of
 from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S
 
 AGENT = """
 import socket
 from torch.distributed import TCPStore, run
-from tests.support import forks
 
-forks.serve_descendants()
 args = run.parse_args(None)
 if args.node_rank == 0:
     address = args.master_addr, args.master_port
@@ -42,7 +40,7 @@ class Torchrun:
         loopback = "lo" if sys.platform == "linux" else "lo0"
         defaults = {"PYTHONPATH": str(REPOSITORY), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": loopback}
         self.process = subprocess.Popen(
-            [PYTHON, "-c", AGENT, *options, *map(str, arguments)],
+            [PYTHON, FORK_CHILDREN, "-c", AGENT, *options, *map(str, arguments)],
             env=os.environ | defaults | (env or {}),
             stdout=self._log,
             stderr=subprocess.STDOUT,
@@ -67,7 +65,7 @@ class Torchrun:
 
     def rank(self, rank: int) -> psutil.Process:
         children = psutil.Process(self.process.pid).children()
-        return next(child for child in children if environment_of(child).get("RANK") == str(rank))
+        return next(child for child in children if start_of(child).environment.get("RANK") == str(rank))
 
     def wait(self, timeout_s: float = 2 * LIMIT_S) -> int:
         return self.process.wait(timeout_s)
