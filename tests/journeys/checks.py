@@ -1,0 +1,121 @@
+"""The checks by which every journey is judged."""
+
+import json
+
+import pytest
+import torch
+import transformers
+
+from geo_diloco.runtime.storage.chain import read_entries
+from tests.journeys import models, reference, task
+
+IMPROVEMENT_MIN = 0.7
+"""The part of the plain loop's improvement that a run must reach."""
+
+
+class Export:
+    def __init__(self, folder):
+        self.folder = folder
+        self.model, self.tokenizer = reference.load(folder)
+        self.facts = json.loads((folder / "geo_diloco.json").read_text())
+
+
+def no_traceback(run):
+    for log in [*run.root.glob("*.log"), *run.root.glob("*/standby/console.log"), *run.root.glob("**/log*.jsonl")]:
+        assert "Traceback" not in log.read_text(errors="replace"), log
+
+
+def was_refused_before_training(run, output):
+    assert f"error {run.journey.refusal}: " in output
+    assert run.trained() == 0
+
+
+def answers_stop(journey, export):
+    """The export's own generation config must end the answers, at the right token."""
+    tokenizer = export.tokenizer
+    settings = export.model.generation_config
+    if (export.folder / "generation_config.json").exists():  # peft does not read an adapter's
+        settings = transformers.GenerationConfig.from_pretrained(export.folder)
+    end_of_answer = tokenizer.convert_tokens_to_ids(models.end_of_answer(journey.model))
+    if journey.data.is_chat or journey.training.continues_adapter:
+        assert end_of_answer in torch.tensor(settings.eos_token_id).view(-1)
+    end = end_of_answer if journey.data.is_chat else tokenizer.eos_token_id
+    examples = [models.encode(tokenizer, *pair, is_chat=journey.data.is_chat) for pair in task.examples()[1]]
+    prompts = torch.tensor([tokens[:start] for tokens, start in examples if start == examples[0][1]][:8])
+    limit = 2 * (len(examples[0][0]) - examples[0][1])
+    settings.update(max_new_tokens=limit, do_sample=False, pad_token_id=end)
+    mask = torch.ones_like(prompts)
+    output = export.model.generate(input_ids=prompts, attention_mask=mask, generation_config=settings)
+    answers = output[:, prompts.shape[1] :]
+    assert answers.shape[1] < limit, tokenizer.batch_decode(answers)
+    assert (answers[:, -1] == end).all(), tokenizer.batch_decode(answers)
+
+
+def exports_agree(journey, adapter, merged):
+    def logits_of(export):
+        batch = reference.unseen_batch(export.tokenizer, is_chat=journey.data.is_chat)
+        with torch.no_grad():
+            return export.model(input_ids=batch["input_ids"]).logits
+
+    torch.testing.assert_close(logits_of(adapter), logits_of(merged), atol=0.001, rtol=0.001)
+    if journey.model.must_learn_tokens and journey.data.is_chat:
+        assert json.loads((adapter.folder / "adapter_config.json").read_text())["trainable_token_indices"]
+
+
+def replay_passes(run):
+    for folder in ["founder", *run.learners, *run.root.glob("*/standby")]:
+        result = run.ask("replay", folder)
+        assert result["divergence"] is None
+        assert result["num_events"] > 0
+        assert result["gaps"] == 0
+
+
+def status_is_true(run, status, export):
+    """Compare a status with the founder's chain, the steps that the learners took, and the export."""
+    commits = [each for each in read_entries(run.root / "founder" / "chain.jsonl") if each.kind == "commit"]
+    assert status["finished"]
+    assert status["commits"] == len(commits)
+    assert status["tokens_total"] == commits[-1].tokens_total
+    assert run.budget <= status["tokens_total"] <= run.trained()
+
+    merged = {each["peer"]: each["tokens_merged"] for each in status["learners"] + status["contributors"]}
+    summaries = {name: json.loads((run.root / name / "summary.json").read_text()) for name in run.learners}
+    assert merged.keys() == {each["peer"] for each in summaries.values()}
+    for name, own in summaries.items():
+        assert 0 < merged[own["peer"]] <= run.trained_by(name)
+        assert merged[own["peer"]] == pytest.approx(own["tokens_merged"], rel=0.01)
+    assert sum(merged.values()) == pytest.approx(status["tokens_total"], rel=0.01)
+
+    assert export.facts["final"] == (export.facts["commit"] == len(commits))
+    assert export.facts["final"] or run.journey.output.snapshot
+
+
+def reported_loss_is_true(run, status, export):
+    """Measure the export on the run's held-out rows."""
+    if run.journey.data.stays_on_site:
+        assert not status["heldout"]
+        return
+    rows = [json.loads(line) for line in run.command("preview", "run.toml", "--json").splitlines() if line[:1] == "{"]
+    rows = [row for row in rows if row.pop("split") == "heldout"]
+    batch = {key: torch.tensor([row[key] for row in rows]) for key in rows[0]}
+    with torch.no_grad():
+        measured = pytest.approx(float(export.model(**batch, use_cache=False).loss), abs=0.01)
+    losses = {commit: loss for _, commit, _, loss in status["curve"]}
+    assert losses[export.facts["commit"]] == measured
+    if run.journey.output.snapshot == "best":
+        assert losses[export.facts["commit"]] <= losses[status["commits"]]
+    if "heldout_loss" in export.facts:
+        assert export.facts["heldout_loss"] == pytest.approx(losses[export.facts["heldout_commit"]])
+
+
+def loss_is_close_to_a_plain_loops(run, export):
+    journey = run.journey
+    before, plain = reference.losses(journey, run.start_folder)
+    before = min(before, task.IGNORANT_LOSS)  # a few steps teach the form, so that must not count
+    loss = reference.unseen_loss(export.model, export.tokenizer, is_chat=journey.data.is_chat)
+    improvement = (before - loss) / (before - plain)
+    summary = f"unseen loss {loss:.3f}, {improvement:.0%} of a plain loop's way from {before:.3f} to {plain:.3f}"
+    print(summary)
+    if improvement < IMPROVEMENT_MIN and journey.network.known_loss:
+        pytest.xfail(f"{journey.network.known_loss}: {summary}")
+    assert improvement >= IMPROVEMENT_MIN, summary

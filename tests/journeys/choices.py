@@ -1,0 +1,199 @@
+"""The table of choices. To test a feature, add a value to `TABLE`; `cases.py` then pairs it with all other values."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields
+
+from tests.journeys import events, task
+from tests.support.releases import RELEASE_060
+
+
+@dataclass(frozen=True, eq=False)
+class Choice:
+    name: str
+    cost: float = field(default=0, kw_only=True)
+    """Roughly the processor seconds that it adds to a journey. A costly value is used only where a pair needs it."""
+
+
+@dataclass(frozen=True, eq=False)
+class Model(Choice):
+    family: str
+    dtype: str
+    template: str
+    """`trained` and `untrained` come with the model. `chatml` is asked of `init`, and `plain` is its default."""
+    config: dict = field(default_factory=dict)
+
+    @property
+    def must_learn_tokens(self):
+        return self.template in ("untrained", "chatml")
+
+
+@dataclass(frozen=True, eq=False)
+class Training(Choice):
+    learning_rate: float
+    has_adapter: bool = True
+    continues_adapter: bool = False
+    init_flags: tuple = ()
+    join_flags: tuple = ()
+
+
+@dataclass(frozen=True, eq=False)
+class Data(Choice):
+    suffix: str
+    write: Callable
+    is_chat: bool = True
+    stays_on_site: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class Machine(Choice):
+    """How the first learner runs. The others have default flags."""
+
+    join_flags: tuple = ()
+    ranks: int = 1
+    release: str | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class Fleet(Choice):
+    size: int
+    epochs: float
+    """More learners need more, because a busy host merges their work only a few times."""
+
+
+@dataclass(frozen=True, eq=False)
+class Network(Choice):
+    init_flags: tuple = ()
+    join_flags: tuple = ()
+    has_relay: bool = False
+    known_loss: str = ""
+    """Why the loss is expected to be too high. All other checks must hold."""
+
+
+@dataclass(frozen=True, eq=False)
+class Midway(Choice):
+    happen: Callable
+    """Called with the `Run` when about a third of it is trained. It cannot end until the call returns."""
+    needs_standby: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class Output(Choice):
+    """A LoRA run is exported both as an adapter and merged."""
+
+    source: Callable
+    snapshot: str | None = None
+
+
+_EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
+_SLIDING = {"sliding_window": 16, "query_pre_attn_scalar": 16, "layer_types": ["sliding_attention", "full_attention"]}
+_FRUGAL = ("--dtype", "bfloat16", "--max-memory", "4GB", "--micro-batch", 2, "--activation-checkpointing")
+
+TABLE = {
+    "midway": [
+        Midway("learner_killed", events.kill_learner, cost=1),
+        Midway("founder_killed", events.kill_founder),
+        Midway("takeover", events.take_over, needs_standby=True, cost=8),
+        Midway("rollback", events.roll_back),
+        Midway("extend", events.finish_and_extend, cost=4),
+    ],
+    "model": [
+        Model("llama_bf16", "llama", "bfloat16", "trained", {"tie_word_embeddings": True}),
+        Model("gemma3_base", "gemma3_text", "bfloat16", "chatml", _SLIDING),
+        Model("qwen3_base_fp16", "qwen3", "float16", "untrained", {"tie_word_embeddings": False}),
+        Model("gpt2_fp32", "gpt2", "float32", "plain"),
+        Model("moe_bf16", "qwen3_moe", "bfloat16", "trained", _EXPERTS),
+    ],
+    "machine": [
+        Machine("default"),
+        Machine("frugal", _FRUGAL, cost=3),
+        Machine("ddp", ("--parallel", "ddp"), ranks=2, cost=4),
+        Machine("fsdp", ("--parallel", "fsdp"), ranks=2, cost=4),
+        Machine("v060", release=RELEASE_060, cost=8),
+    ],
+    "training": [
+        Training("full", 0.002, has_adapter=False),
+        Training("lora", 0.005, init_flags=("--lora",)),
+        Training("qlora", 0.005, init_flags=("--lora",), join_flags=("--quantize-base",), cost=2),
+        Training("continued", 0.005, continues_adapter=True),
+    ],
+    "data": [
+        Data("messages", "jsonl", task.write_messages),
+        Data("csv", "csv", task.write_columns),
+        Data("text", "jsonl", task.write_text, is_chat=False),
+        Data("own_parquet", "parquet", task.write_table, stays_on_site=True),
+    ],
+    "network": [
+        Network("open"),
+        Network("private", init_flags=("--private",)),
+        Network("relay", init_flags=("--private",), has_relay=True),
+        Network("thin", join_flags=("--max-up", "192kbit"), known_loss="a thin uplink loses training"),
+    ],
+    "output": [
+        Output("syncer_folder", lambda run: run.root / run.syncer),
+        Output("learner_folder", lambda run: run.root / run.learners[-1]),
+        Output("invite", lambda run: run.learner_invite),
+        Output("best", lambda run: run.root / run.syncer, snapshot="best"),
+    ],
+    "fleet": [Fleet("1", 1, epochs=1.5), Fleet("3", 3, epochs=3, cost=9)],
+}
+"""The largest dimensions come first, which gives the fewest journeys."""
+
+UNPAIRED = [Midway("calm", events.nothing), Fleet("8", 8, epochs=6)]
+"""Values that only named journeys use, because their pairs would add little or cost too much."""
+
+PINNED = [
+    # The README's fine-tune, on a base model.
+    "calm-gemma3_base-default-lora-csv-relay-syncer_folder-3",
+    # The stop token must outlast a run that has no chats.
+    "founder_killed-gemma3_base-frugal-continued-text-private-invite-1",
+    "learner_killed-llama_bf16-default-lora-messages-private-best-8",
+]
+"""Journeys that every seed has."""
+
+REFUSED = {"calm-llama_bf16-fsdp-qlora-messages-open-syncer_folder-1": ({"fsdp", "qlora"}, "GD-103")}
+"""For each combination that is not supported: a journey that tries it, its values, and the code of the refusal."""
+
+IMPOSSIBLE = [
+    # A run on the sites' own data has no loss of its own, and so no best snapshot.
+    {"own_parquet", "rollback"},
+    {"own_parquet", "best"},
+    # An invite exports from the syncer, and a standby that trains leaves as soon as the run is finished.
+    {"takeover", "invite"},
+    # The learner of 0.6.0 crashes if LoRA trains the rows of tokens.
+    *(
+        {"v060", model, training}
+        for model in ("gemma3_base", "qwen3_base_fp16")
+        for training in ("lora", "qlora", "continued")
+    ),
+]
+"""Values that no journey has together."""
+
+
+@dataclass(frozen=True)
+class Journey:
+    midway: Midway
+    model: Model
+    machine: Machine
+    training: Training
+    data: Data
+    network: Network
+    output: Output
+    fleet: Fleet
+
+    @classmethod
+    def named(cls, text):
+        """Return the journey whose `str` is `text`."""
+        values = {each.name: each for column in (*TABLE.values(), UNPAIRED) for each in column}
+        return cls(**{key: values[name] for key, name in zip(TABLE, text.split("-"), strict=True)})
+
+    def __str__(self):
+        return "-".join(self.names)
+
+    @property
+    def names(self):
+        return [getattr(self, each.name).name for each in fields(self)]
+
+    @property
+    def refusal(self):
+        """The code with which `init` or `join` must refuse this journey, or None."""
+        return next((code for names, code in REFUSED.values() if names <= set(self.names)), None)

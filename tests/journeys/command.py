@@ -1,0 +1,94 @@
+"""The command line, with the changes that make a journey independent of its host. A release runs this module too.
+
+- A learner records its steps, and pauses once it has trained the tokens that the test allows.
+- The founder stays after the run's end until `MINUTE_IS_OVER` arrives, instead of for a minute.
+- A relay takes its peers to be on different networks, so they do not bypass it.
+"""
+
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+
+STEPS_VARIABLE = "JOURNEY_STEPS"
+"""Names a learner's file of steps, which has a line with the tokens of each, and a 0 whenever it is ready."""
+ALLOWANCE_FILE = "allowance"
+"""Beside the files of steps: the tokens after which each learner pauses."""
+ANSWERS_VARIABLE = "JOURNEY_ANSWERS"
+"""Names a pipe that replaces the standard input."""
+MINUTE_IS_OVER = signal.SIGUSR1
+_REASON = "the test's allowance is used up"
+
+
+def read_steps(steps):
+    return list(map(int, steps.read_text().split())) if steps.exists() else []
+
+
+def _limit_training(steps):
+    from geo_diloco.training.learner.step import Learner
+
+    step = Learner.step
+    wait_if_paused = Learner.wait_if_paused
+    is_ready = False
+
+    def record(tokens):
+        with steps.open("a") as file:
+            file.write(f"{tokens}\n")
+
+    def is_allowed():
+        return sum(read_steps(steps)) < float(steps.with_name(ALLOWANCE_FILE).read_text())
+
+    def resume_when_allowed(control):
+        while not is_allowed():
+            time.sleep(0.05)
+        control.resume(_REASON)
+
+    def wait_for_allowance(learner):
+        nonlocal is_ready
+        if not is_allowed():
+            learner.control.pause(_REASON)
+            threading.Thread(target=resume_when_allowed, args=(learner.control,), daemon=True).start()
+        if not is_ready:
+            is_ready = True
+            record(0)
+        return wait_if_paused(learner)
+
+    def recorded_step(learner, tokens, loss=None):
+        record(tokens)
+        return step(learner, tokens, loss)
+
+    Learner.wait_if_paused = wait_for_allowance
+    Learner.step = recorded_step
+
+
+def _linger_until_told():
+    from geo_diloco.node.api import launch
+
+    launch.LINGER_S = float("inf")
+    signal.signal(MINUTE_IS_OVER, lambda *_: setattr(launch, "LINGER_S", 0.0))
+
+
+def _separate_sites():
+    from geo_diloco.runtime.bootstrap.relay import server
+
+    server._is_same_site = lambda *_: False
+
+
+def main():
+    from geo_diloco.__main__ import main as run_command
+
+    if sys.argv[1] == "join":
+        _limit_training(Path(os.environ[STEPS_VARIABLE]))
+    if sys.argv[1] in ("start", "extend"):
+        _linger_until_told()
+    if sys.argv[1] == "bootstrap":
+        _separate_sites()
+    if ANSWERS_VARIABLE in os.environ:
+        sys.stdin = open(os.environ[ANSWERS_VARIABLE])  # noqa: SIM115
+    run_command()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,80 @@
+"""What happens in the middle of a journey. Each function takes the `Run`, whose learners are ready to begin."""
+
+import os
+
+from geo_diloco.node import list_snapshots
+from tests.journeys import command
+
+
+def nothing(run):
+    pass
+
+
+def kill_learner(run):
+    run.reach_midway()
+    run.kill(run.learners[0])
+    run.join(run.learners[:1])
+
+
+def kill_founder(run):
+    run.reach_midway()
+    run.kill("founder")
+    run.serve("founder", "start", "founder")
+
+
+def take_over(run):
+    """Make the first learner's standby the syncer, and give the owner's commands that learner's folder.
+
+    The founder is killed if another learner can complete the majority, and otherwise hands over.
+    """
+    run.reach_midway()
+    founder = run.printed("founder")["peer"]
+    has_majority = len(run.learners) > 1
+    if has_majority:
+        run.kill("founder")
+    else:
+        run.command("handover", "founder")
+    run.syncer = run.learners[0]
+    run.wait_status(lambda status: status["peer"] != founder, "the standby to take over")
+    if has_majority:
+        run.serve("founder", "start", "founder")
+    run.command("amend", run.syncer, "--key", "founder/key.pem", "--set", "evaluation.every_seconds=30")
+    if not run.journey.data.stays_on_site:
+        run.wait(lambda: list_snapshots(run.root / run.syncer / "standby"), "a snapshot of the standby")
+        assert run.ask("snapshots", run.syncer)
+
+
+def roll_back(run):
+    """Go back to the best snapshot, and let a better one replace it while the owner reads the question."""
+
+    def best():
+        return next((each["snapshot"] for each in list_snapshots(run.root / "founder") if each["best"]), 0)
+
+    run.command("amend", "founder", "--set", "evaluation.every_seconds=1")
+    run.allow(0.2)
+    run.wait(best, "a snapshot that is better than the initial weights")
+    pipe = run.root / "answers"
+    os.mkfifo(pipe)
+    with pipe.open("r+b", buffering=0) as answers:
+        run.begin("rollback", "rollback", "founder", "--snapshot", "best", variables={command.ANSWERS_VARIABLE: pipe})
+        run.wait(lambda: "?" in run.log("rollback"), "the question")
+        offered = best()
+        run.reach_midway()
+        run.wait(lambda: best() != offered, "a better snapshot")
+        answers.write(b"y\n" * 10)
+        run.expect_end("rollback")
+    run.wait_status(lambda status: status["rollback"], "the rollback in the status")
+    run.budget += run.budget // 3  # the discarded tokens still count
+    run.command("amend", "founder", "--set", f"tokens={run.budget}")
+
+
+def finish_and_extend(run):
+    run.reach_midway()
+    run.command("finish", "founder", "--wait")
+    for name in run.learners:
+        run.expect_end(name)
+    assert run.ask("status", "founder")["tokens_total"] < run.budget
+    run.serve("extend", "extend", "founder", "--set", f"tokens={run.budget}")
+    run.expect_end("founder")
+    run.allow(0)
+    run.join(run.learners)

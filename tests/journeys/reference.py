@@ -1,0 +1,93 @@
+"""The plain PyTorch loop against which journeys are judged. It uses nothing of geo_diloco."""
+
+import itertools
+import json
+import math
+
+import peft
+import torch
+import transformers
+
+from tests.journeys import models, task
+from tests.support.prepared import prepared
+
+ROWS_PER_STEP = 10
+WARMUP_STEPS = 5
+
+
+def load(folder, **options):
+    """Load a model or an adapter in float32, with its tokenizer."""
+    is_adapter = (folder / "adapter_config.json").exists()
+    loader = peft.AutoPeftModelForCausalLM if is_adapter else transformers.AutoModelForCausalLM
+    model = loader.from_pretrained(folder, dtype=torch.float32, **options)
+    return model, transformers.AutoTokenizer.from_pretrained(folder)
+
+
+def unseen_batch(tokenizer, *, is_chat):
+    return models.batch_of([models.encode(tokenizer, *pair, is_chat=is_chat) for pair in task.examples()[1]])
+
+
+def unseen_loss(model, tokenizer, *, is_chat):
+    """Return the loss on the answers that no run has seen."""
+    with torch.no_grad():
+        return float(model.eval()(**unseen_batch(tokenizer, is_chat=is_chat)).loss)
+
+
+def losses(journey, start):
+    """Return the unseen loss before and after training. `start` is the folder that `init` was given."""
+    training = journey.training
+    kind = training.continues_adapter, training.has_adapter, training.learning_rate, journey.data.is_chat
+
+    def build(folder):
+        (folder / "losses.json").write_text(json.dumps(_train(journey, start)))
+
+    folder = prepared("-".join(map(str, ["journey-reference", journey.model.name, journey.fleet.epochs, *kind])), build)
+    return json.loads((folder / "losses.json").read_text())
+
+
+def _initial_model(journey, start):
+    if journey.training.continues_adapter:
+        return load(start, is_trainable=True)
+    model, tokenizer = load(start)
+    if journey.data.is_chat and journey.model.template == "plain":
+        tokenizer.chat_template = models.PLAIN
+    if journey.data.is_chat and journey.model.template == "chatml":
+        tokenizer.chat_template = models.CHATML
+        count = tokenizer.add_tokens(models.TURN_TOKENS, special_tokens=True)
+        rows = model.resize_token_embeddings(len(tokenizer), mean_resizing=False).weight.data
+        rows[-count:] = rows[:-count].mean(dim=0)
+    if not journey.training.has_adapter:
+        return model, tokenizer
+    is_gpt2 = journey.model.family == "gpt2"
+    config = peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", fan_in_fan_out=is_gpt2)
+    if journey.data.is_chat and journey.model.must_learn_tokens:
+        layers = ["embed_tokens"] if model.config.tie_word_embeddings else ["embed_tokens", "lm_head"]
+        config.trainable_token_indices = dict.fromkeys(layers, tokenizer.convert_tokens_to_ids(models.TURN_TOKENS))
+    return peft.get_peft_model(model, config), tokenizer
+
+
+def _train(journey, start):
+    torch.manual_seed(0)
+    is_chat = journey.data.is_chat
+    model, tokenizer = _initial_model(journey, start)
+    examples = [models.encode(tokenizer, *pair, is_chat=is_chat) for pair in task.examples()[0]]
+    if not is_chat:
+        examples = [(tokens, 1) for tokens, _ in examples]
+    parameters = [each for each in model.parameters() if each.requires_grad]
+    optimizer = torch.optim.AdamW(parameters, lr=journey.training.learning_rate, betas=(0.9, 0.95))
+    steps = round(journey.fleet.epochs * len(examples) / ROWS_PER_STEP)
+
+    def rate(step):
+        return min(1, (step + 1) / WARMUP_STEPS) * (0.75 + 0.25 * math.cos(math.pi * step / steps))
+
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
+    before = unseen_loss(model, tokenizer, is_chat=is_chat)
+    rows = itertools.cycle(examples)
+    model.train()
+    for _ in range(steps):
+        model(**models.batch_of(list(itertools.islice(rows, ROWS_PER_STEP)))).loss.backward()
+        torch.nn.utils.clip_grad_norm_(parameters, 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+    return before, unseen_loss(model, tokenizer, is_chat=is_chat)

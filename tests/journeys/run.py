@@ -1,0 +1,267 @@
+"""Take a journey's run from `init` to its end, through the command line."""
+
+import json
+import math
+import os
+import re
+import signal
+import tomllib
+from contextlib import suppress
+
+import psutil
+
+from geo_diloco.node import folder_status
+from tests.journeys import command, task
+from tests.support.forks import REPOSITORY, start_of
+from tests.support.peers import Peers
+from tests.support.ports import free_port
+from tests.support.prepared import prepared
+from tests.support.releases import released_code
+from tests.support.torchrun import AGENT
+
+PLANNED_EPOCHS = 3
+"""`init` plans at least 100 steps. The journey then sets its fleet's budget, which may be lower."""
+SEQUENCE_LENGTH = 80
+"""With the default, a step would be one sequence, which ranks, micro-batches and learners cannot divide."""
+PACE_MS = 80
+"""A tiny model's step would otherwise be shorter than a round, and many times longer on a busy host."""
+MIDWAY = 0.3
+"""The part of the budget after which the midway event begins."""
+HELD_AT = 0.6
+"""The part of the budget at which the learners wait for that event to end."""
+_LOOPBACK = ("--host", "127.0.0.1")
+
+
+class Refused(Exception):
+    """`init` or `join` ended with an error. The argument is its output."""
+
+
+class Run(Peers):
+    """The processes of a journey. `start` is the model or adapter that it begins with."""
+
+    def __init__(self, root, journey, start):
+        super().__init__(root)
+        self.journey = journey
+        self.start_folder = start
+        self.learners = [f"learner{index}" for index in range(journey.fleet.size)]
+        self.founder = "founder"
+        """The name of the process that runs in the founder's folder."""
+        self.syncer = "founder"
+        """The name of the folder whose peer merges."""
+        self._relay_flags = ()
+        self._standby_port = free_port()
+        self._environment = os.environ | {
+            "XDG_STATE_HOME": str(root / "state"),
+            "GEO_DILOCO_PORT_MAPPING": "false",
+            "GEO_DILOCO_THREADS": "1",
+            "GLOO_SOCKET_IFNAME": "lo",
+        }
+
+    # ---- commands
+
+    def begin(self, name, *arguments, variables=None, code=REPOSITORY):
+        environment = self._environment | (variables or {})
+        self.start(name, *arguments, module=command.__name__, environment=environment, code=code, cwd=self.root)
+
+    def command(self, *arguments):
+        """Run a command that must succeed, and return its output."""
+        self.begin(arguments[0], *arguments)
+        self.expect_end(arguments[0])
+        return self.log(arguments[0])
+
+    def ask(self, *arguments):
+        """Run a command with `--json`, and return its answer."""
+        return json.loads(self.command(*arguments, "--json").splitlines()[-1])
+
+    def expect_end(self, name):
+        self.wait(lambda: self.processes[name].poll() is not None, f"the end of {name}")
+        assert self.ended(name) == 0, self.log(name)
+
+    def kill(self, name):
+        """Kill a peer, with its ranks if it has any."""
+        children = psutil.Process(self.processes[name].pid).children()
+        ranks = [each for each in children if self._is_rank(each)]
+        assert self.stop(name, signal.SIGKILL) == -signal.SIGKILL
+        for rank in ranks:
+            with suppress(psutil.NoSuchProcess):
+                rank.kill()
+        self.wait(lambda: not any(map(_is_alive, ranks)), f"the end of {name}'s ranks")
+
+    @staticmethod
+    def _is_rank(process):
+        with suppress(psutil.Error, ProcessLookupError):
+            return "RANK" in start_of(process).environment
+        return False
+
+    # ---- progress
+
+    def allow(self, share):
+        """Let the learners train this part of the budget in all, in equal parts."""
+        draft = self.root / "allowance.new"
+        draft.write_text(str(share * self.budget / len(self.learners)))
+        draft.replace(self.root / command.ALLOWANCE_FILE)
+
+    def trained_by(self, name):
+        return sum(command.read_steps(self._steps(name)))
+
+    def trained(self):
+        return sum(map(self.trained_by, self.learners))
+
+    def wait_status(self, condition, what):
+        """Wait for a status that comes from a syncer and meets the condition."""
+
+        def check():
+            status = folder_status(self.root / self.syncer)
+            return status["role"] == "syncer" and condition(status)
+
+        self.wait(check, what)
+
+    # ---- the stages
+
+    def init(self, pairs, epochs):
+        journey = self.journey
+        data = self.root / f"rows.{journey.data.suffix}"
+        journey.data.write(data, pairs)
+        flags = [*journey.training.init_flags, *journey.network.init_flags]
+        flags += ["--epochs", PLANNED_EPOCHS, "--learning-rate", journey.training.learning_rate]
+        flags += ["--sequence-length", SEQUENCE_LENGTH]
+        if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:
+            flags += ["--chat-template", "chatml"]
+        if journey.data.stays_on_site:
+            flags += ["--own-data"]
+            for index, name in enumerate(self.learners):
+                journey.data.write(self._site_data(name), pairs[index :: len(self.learners)])
+        self.begin("init", "init", "run.toml", "--model", self.start_folder, "--data", data, "--device", "cpu", *flags)
+        if self.ended("init"):
+            raise Refused(self.log("init"))
+        self._edit_manifest(epochs)
+
+    def _edit_manifest(self, epochs):
+        manifest = self.root / "run.toml"
+        text = manifest.read_text()
+        self.budget = int(tomllib.loads(text)["stop"]["tokens"] * epochs / PLANNED_EPOCHS)
+        text = re.sub(r"(?m)^tokens = .*", f"tokens = {self.budget}", text)
+        if self.journey.midway.needs_standby:
+            text += "\n[election]\none_machine = true\n"
+        manifest.write_text(text)
+
+    def open(self):
+        if self.journey.network.has_relay:
+            ports = "--port", 0, "--http-port", 0
+            self.begin("relay", "bootstrap", "--relay", *ports, "--state-dir", "relay", "--json")
+            self._relay_flags = "--relay", self.wait_printed("relay")["relay"], *_LOOPBACK
+        self.serve("founder", "start", "run.toml", "--run-dir", "founder", "--port", free_port(), *self._relay_flags)
+        self.invite = self.printed("founder")["invite"]
+        self.learner_invite = self.printed("founder")["learner_invite"]
+
+    def serve(self, name, *arguments):
+        """Start the founder with `start` or `extend`, and wait until it accepts connections."""
+        self.founder = name
+        self.begin(name, *arguments, "--json")
+        self.wait_printed(name)
+
+    def join(self, names):
+        """Start these learners, and wait until each is ready to train."""
+        before = {name: self._starts_of(name) for name in names}
+        for name in names:
+            self._start_learner(name)
+
+        def are_ready():
+            for name in names:
+                if self.processes[name].poll() is not None:
+                    raise Refused(self.log(name))
+            return all(self._starts_of(name) > before[name] for name in names)
+
+        self.may_fail = set(names)
+        self.wait(are_ready, f"{names} to be ready")
+        self.may_fail = set()
+
+    def train(self):
+        """Let all learners begin together, bring about the midway event, and wait for them to end."""
+        self.allow(0)
+        self.join(self.learners)
+        if self.journey.midway.needs_standby:
+            self.wait_status(self._can_fail_over, "the standby and the electors")
+        if self.journey.network.has_relay:
+            self.wait_status(lambda status: status["relay"]["peers"], "a learner behind the relay")
+        self.journey.midway.happen(self)
+        self.allow(math.inf)
+        for name in self.learners:
+            self.expect_end(name)
+
+    def reach_midway(self):
+        """Return once a part of the run is trained and merged. The learners go on, but stop well before its end."""
+        self.allow(HELD_AT)
+        self.wait(lambda: self.trained() >= MIDWAY * self.budget, "the middle of the run")
+        self.wait_status(lambda status: status["commits"], "a commit")
+
+    def end(self):
+        """Let the founder's last minute pass, and stop the relay."""
+        self.processes[self.founder].send_signal(command.MINUTE_IS_OVER)
+        self.expect_end(self.founder)
+        if self.journey.network.has_relay:
+            assert self.stop("relay") == 0
+
+    def _can_fail_over(self, status):
+        election = status["election"]
+        electors = [each for each in election["electors"] if each["here"]]
+        has_majority = len(self.learners) == 1 or len(electors) >= 3
+        return has_majority and any(each["stored_seq"] is not None for each in election["standbys"])
+
+    def _steps(self, name):
+        return self.root / f"{name}.steps"
+
+    def _starts_of(self, name):
+        return command.read_steps(self._steps(name)).count(0)
+
+    def _site_data(self, name):
+        return self.root / f"{name}-rows.{self.journey.data.suffix}"
+
+    def _start_learner(self, name):
+        journey = self.journey
+        variables = {command.STEPS_VARIABLE: str(self._steps(name))}
+        flags = ["--run-dir", name, "--device", "cpu", "--pace", PACE_MS]
+        flags += [*journey.training.join_flags, *journey.network.join_flags]
+        if journey.data.stays_on_site:
+            flags += ["--data-dir", self._site_data(name)]
+        if name != self.learners[0]:
+            self.begin(name, "join", self.learner_invite, *flags, variables=variables)
+            return
+        invite = self.learner_invite
+        if journey.midway.needs_standby:
+            invite = self.invite
+            flags += ["--port", self._standby_port, *(self._relay_flags or ("--announce", "127.0.0.1"))]
+        arguments = "join", invite, *flags, *journey.machine.join_flags
+        if journey.machine.ranks == 1:
+            self.begin(name, *arguments, variables=variables, code=_code_of(journey.machine.release))
+            return
+        ranks = f"--nproc-per-node={journey.machine.ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
+        environment = self._environment | variables | {"PYTHONPATH": str(REPOSITORY)}
+        torchrun = self.python, "-c", AGENT, *ranks, "-m", command.__name__
+        self.launch(name, *torchrun, *arguments, environment=environment, cwd=self.root)
+
+
+def _is_alive(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+def _code_of(release):
+    if release is None:
+        return REPOSITORY
+    return prepared(f"journey-release-{release}", lambda folder: released_code(release, folder))
+
+
+def earlier_adapter(journey, base):
+    """Return the adapter that a short run of `journey` exports, after it has taught `base` other facts."""
+
+    def build(folder):
+        with Run(folder, journey, base) as run:
+            run.init(task.examples("earlier")[0], epochs=0.6)
+            run.open()
+            run.train()
+            run.command("export", "founder", "--to", "adapter")
+            run.end()
+
+    return prepared(f"journey-adapter-{journey.model.name}", build) / "adapter"

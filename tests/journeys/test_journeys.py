@@ -1,0 +1,55 @@
+"""Take real processes from `init` to a loaded export."""
+
+import pytest
+
+from tests.journeys import cases, checks, models, task
+from tests.journeys.choices import Journey
+from tests.journeys.run import Refused, Run, earlier_adapter
+
+
+def starting_point(journey):
+    base = models.model_folder(journey.model)
+    if not journey.training.continues_adapter:
+        return base
+    return earlier_adapter(Journey.named(f"calm-{journey.model.name}-default-lora-messages-open-invite-1"), base)
+
+
+def export(run):
+    """Export the run, and then its merged model if it has an adapter. Return the folders."""
+    output = run.journey.output
+    flags = ["--snapshot", output.snapshot] if output.snapshot else []
+    forms = {"adapter": [], "model": ["--merge"]} if run.journey.training.has_adapter else {"model": []}
+    for name, more in forms.items():
+        run.command("export", output.source(run), "--to", name, *flags, *more)
+    return [run.root / name for name in forms]
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("journey", cases.journeys(cases.SEED), ids=str)
+def test_journey(journey, tmp_path):
+    with Run(tmp_path, journey, starting_point(journey)) as run:
+        try:
+            run.init(task.examples()[0], journey.fleet.epochs)
+            run.open()
+            run.train()
+        except Refused as refusal:
+            if journey.refusal is None:
+                raise
+            checks.was_refused_before_training(run, str(refusal))
+            return
+        assert journey.refusal is None
+
+        folders = export(run)
+        run.end()
+        status = run.ask("status", run.syncer)
+        exports = [checks.Export(folder) for folder in folders]
+        for each in exports:
+            checks.answers_stop(journey, each)
+            checks.status_is_true(run, status, each)
+        if journey.training.has_adapter:
+            checks.exports_agree(journey, *exports)
+        checks.reported_loss_is_true(run, status, exports[-1])
+        checks.replay_passes(run)
+        checks.no_traceback(run)
+    checks.loss_is_close_to_a_plain_loops(run, exports[-1])
