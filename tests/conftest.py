@@ -46,7 +46,9 @@ _SESSION_VARIABLE = "PYTEST_SESSION_OF_GEO_DILOCO"
 if not _IS_SHARE:
     os.environ[_SESSION_VARIABLE] = uuid.uuid4().hex
 """Inherited by every child, so that one left behind is known as ours, whoever its parent is by then."""
-if not _IS_SHARE:
+if _IS_SHARE:
+    os.setsid()  # Linux shares the processor among sessions, and every peer has its own
+else:
     os.environ[prepared.FOLDER_VARIABLE] = tempfile.mkdtemp(prefix="geo-diloco-prepared-")
 
 hypothesis.settings.register_profile(

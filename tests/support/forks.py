@@ -81,11 +81,10 @@ def stop():
 
 def start_of(process):
     """Return the arguments and the environment that a `psutil.Process` was started with, even if it is a fork."""
-    try:
-        request = json.loads(Path(f"/proc/{process.pid}/fd/{_REQUEST_FD}").read_bytes())
-    except FileNotFoundError:
-        return types.SimpleNamespace(words=process.cmdline()[1:], environment=process.environ())
-    return types.SimpleNamespace(**request)
+    request = Path(f"/proc/{process.pid}/fd/{_REQUEST_FD}")
+    if request.is_file() and "memfd:" in os.readlink(request):
+        return types.SimpleNamespace(**json.loads(request.read_bytes()))
+    return types.SimpleNamespace(words=process.cmdline()[1:], environment=process.environ())
 
 
 def _settings_in(environment):
@@ -156,7 +155,7 @@ def _connect():
                 stdout=subprocess.DEVNULL,
                 cwd=REPOSITORY,
                 env=others | _import_settings | {"PYTHONPATH": str(REPOSITORY)},
-                process_group=0,
+                start_new_session=True,
             )
     return _connection
 
@@ -228,7 +227,7 @@ def _become(caller, request_file, namespace, *streams):
     os.dup2(request_file, _REQUEST_FD, inheritable=False)
     request = json.loads(Path(f"/proc/self/fd/{_REQUEST_FD}").read_bytes())
     if request["new_session"]:
-        os.setpgid(0, 0)  # Linux shares the processor among sessions, so real ones would starve the tests themselves
+        os.setsid()
     is_elsewhere = os.fstat(namespace).st_ino != os.stat("/proc/self/ns/net").st_ino
     if is_elsewhere and ctypes.CDLL(None).setns(namespace, _CLONE_NEWNET):
         raise OSError("cannot enter the caller's network namespace")

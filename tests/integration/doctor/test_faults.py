@@ -90,7 +90,7 @@ class Stage:
     def command(self, *args: str) -> tuple[int, dict[str, Any]]:
         with self.network.inside(USER):
             command = [PYTHON, "-m", "geo_diloco", "doctor", "--json", "--device", "cpu", *args]
-            done = subprocess.run(command, stdout=subprocess.PIPE, text=True)
+            done = subprocess.run(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
         print(done.stdout)
         return done.returncode, json.loads(done.stdout)
 
