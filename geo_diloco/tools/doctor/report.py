@@ -30,7 +30,9 @@ FIXES = {
     "invite-expired": _NEW_INVITE,
     "invite-invalid": _NEW_INVITE,
     "invite-role": _NEW_INVITE,
-    "syncer-down": "ask the owner to resume the run or correct --announce, or name a standby with --contact HOST:PORT",
+    "syncer-down": (
+        "ask the owner to resume the run or to correct --host or --announce, or name a standby with --contact HOST:PORT"
+    ),
     "syncer-port-closed": "ask the owner to open or forward that TCP port, and to check the port in --announce",
     "syncer-unreachable": "check this machine's connection, then ask the owner to check --announce and the firewall",
     "syncer-path-stalled": STALLED_REMEDY,

@@ -38,7 +38,6 @@ def doctor(root: Path, torch: str, *args: str, **env: str) -> subprocess.Complet
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_crashing_torch_and_a_silent_peer(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         contact = f"127.0.0.1:{silent.getsockname()[1]}"

@@ -84,6 +84,7 @@ class Stage:
             results, _ = runner.run(check_network(Prober(4), parsed, config, self.root / f"peer{on}", trains=True))
         print(*(each for each in results if each.code), sep="\n")
         self.details = {each.check: each.detail for each in results}
+        self.fixes = {each.check: each.fix for each in results}
         self.passed = {each.check for each in results if each.state == "ok"}
         return [each.code for each in results if each.code]
 
@@ -167,7 +168,8 @@ def test_the_founder_announces_a_wrong_address(stage: Stage, tmp_path: Path) -> 
 
 def test_the_founder_listens_on_loopback(stage: Stage, tmp_path: Path) -> None:
     with stage.found(tmp_path, host="127.0.0.1") as founder:
-        assert stage.codes(founder.invite) == ["syncer-port-closed"]
+        assert stage.codes(founder.invite) == ["syncer-down"]  # the invite leaves out the addresses that would tell
+        assert "--host" in stage.fixes["syncer"]
 
 
 def test_dead_bootstrap_and_dead_syncer(stage: Stage, tmp_path: Path) -> None:
