@@ -19,6 +19,7 @@ import pytest
 
 from tests.support import forks, prepared
 from tests.support import virtual_time as virtual
+from tests.support.tiers import WEEKLY_CASES
 
 # Before the package binds it in default arguments. It is the real clock outside the `virtual_time` fixture.
 time.monotonic = virtual.monotonic
@@ -62,9 +63,59 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("here")
 
 
+EXPECTED_SKIPS = {
+    "it would type on a real desktop",
+    "needs CUDA",
+    "needs Windows",
+    "needs an accelerator",
+    "needs the simulated accelerator",
+    "needs two CUDA devices",
+    "run .ci/windows",
+}
+"""What a Linux machine without a GPU cannot do. With --strict-skips, any other reason fails the test."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--strict-skips", action="store_true", help="fail a test that skips for an unexpected reason")
+
+
+def _fail_unexpected_skip(config: pytest.Config, report: pytest.TestReport | pytest.CollectReport) -> None:
+    if not config.option.strict_skips or not report.skipped or hasattr(report, "wasxfail"):
+        return
+    reason = report.longrepr[2].removeprefix("Skipped: ")
+    if reason not in EXPECTED_SKIPS:
+        report.outcome = "failed"
+        report.longrepr = f"unexpected skip: {reason}"
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
+    report = yield
+    _fail_unexpected_skip(item.config, report)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
+    report = yield
+    _fail_unexpected_skip(collector.config, report)
+    return report
+
+
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Use three workers for a whole suite, since many tests wait for processes, and none for named files."""
-    return 3 if config.args_source is pytest.Config.ArgsSource.TESTPATHS else 0
+    """Use two workers for a whole suite, and none for named files."""
+    return 2 if config.args_source is pytest.Config.ArgsSource.TESTPATHS else 0
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """A benchmark is weekly, and a weekly test is slow."""
+    if item.get_closest_marker("benchmark"):
+        item.add_marker(pytest.mark.weekly)
+    if item.get_closest_marker("weekly"):
+        item.add_marker(pytest.mark.slow)
+    if not item.get_closest_marker("benchmark"):
+        cases = item.config.stash.setdefault(WEEKLY_CASES, {}).setdefault(item.nodeid.partition("[")[0], [])
+        cases.append(bool(item.get_closest_marker("weekly")))
 
 
 def _keep_shard(config: pytest.Config, items: list[pytest.Item]) -> None:

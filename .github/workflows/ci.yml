@@ -1,6 +1,5 @@
-# All checks for Linux live in .ci/run, so that they also run locally. The job is not root, so the script installs no
-# system packages. The runner has Chromium, nginx and Compose, so their tests run; those that need other packages or
-# network namespaces skip. torch is PyPI's CUDA build, without a GPU.
+# All checks for Linux live in .ci/run, so that they also run locally. It needs root for its servers and network
+# namespaces. torch is PyPI's CUDA build, without a GPU.
 name: CI
 
 on:
@@ -28,9 +27,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
       - name: Make room for two installs of torch with its CUDA libraries
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      - run: .ci/run
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run
 
   portable:
     strategy:

@@ -16,7 +16,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from tests.support.elected_run import ElectedRun
 from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
 
 @pytest.fixture

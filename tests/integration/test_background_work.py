@@ -33,7 +33,6 @@ MANIFEST = replace(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_run_ends_while_both_hang_and_its_losses_follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     proceed, calls = threading.Event(), []
 

@@ -83,7 +83,6 @@ def lockstep_digests(root, num_standbys):
     return {(each.fragment, each.version): (each.state_digest, each.momentum_digest) for each in commits}
 
 
-@pytest.mark.ci
 def test_lockstep_gives_the_same_digests_with_one_server_and_with_three(tmp_path, monkeypatch):
     monkeypatch.setattr(base, "COLLECTED_ELEMENTS_MIN", 0)
     alone = lockstep_digests(tmp_path / "alone", 0)

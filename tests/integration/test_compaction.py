@@ -84,8 +84,6 @@ def run(tmp_path: Path) -> Iterator[CompactingRun]:
         yield made
 
 
-@pytest.mark.ci
-@pytest.mark.extra
 def test_a_learner_returns_from_behind_the_compacted_part(run: CompactingRun) -> None:
     run.start("away", *LEARNER)
     run.wait_merged("founder", 2)
@@ -119,8 +117,6 @@ def test_a_download_that_outlasts_the_entries_ends_in_training(run: CompactingRu
     run.wait_merged("founder", 2)
 
 
-@pytest.mark.ci
-@pytest.mark.extra
 def test_a_new_standby_takes_over_and_the_founder_returns(run: CompactingRun) -> None:
     def has_three_electors(name: str) -> bool:
         assert run.entries(name)
@@ -147,7 +143,6 @@ def test_a_new_standby_takes_over_and_the_founder_returns(run: CompactingRun) ->
         export(run.root / name, run.root / f"model-{name}")
 
 
-@pytest.mark.ci
 def test_a_whole_folder_opens_and_compacts_unless_history_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,7 +183,6 @@ def test_a_whole_folder_opens_and_compacts_unless_history_is_kept(
     assert not (tmp_path / "chain-archive.jsonl").exists()
 
 
-@pytest.mark.ci
 def test_compaction_archives_the_chain_of_a_released_folder(tmp_path, monkeypatch):
     folder = copy_run("released", tmp_path) / "founder"
     whole = read_entries(folder / "chain.jsonl")

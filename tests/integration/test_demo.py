@@ -161,8 +161,6 @@ def tokens_merged(entries: list[dict[str, Any]]) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.extra
 def test_a_demo_trains_its_summary_is_what_the_disk_says_and_a_killed_learner_returns_from_its_own(
     tmp_path: Path,
 ) -> None:
@@ -219,8 +217,6 @@ def test_a_demo_trains_its_summary_is_what_the_disk_says_and_a_killed_learner_re
 
 
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.extra
 def test_ctrl_c_ends_a_demo_cleanly_with_the_summary_so_far(tmp_path: Path) -> None:
     run_dir = tmp_path / "demo"
     with Demo(run_dir, "--minutes", "60", "--learners", "1") as demo:
@@ -236,7 +232,6 @@ def test_ctrl_c_ends_a_demo_cleanly_with_the_summary_so_far(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_child_that_dies_ends_the_demo_with_the_place_of_its_log(tmp_path: Path) -> None:
     run_dir = tmp_path / "demo"
     with Demo(run_dir, "--learners", "1") as demo:

@@ -20,7 +20,6 @@ exporting = importlib.import_module("geo_diloco.tools.admin.export")
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_export_by_invite_needs_memory_for_a_fragment_and_not_for_the_model(tmp_path, monkeypatch, capsys):
     manifest = tiny_manifest()
     manifest = replace(

@@ -60,8 +60,7 @@ def finish(peers):
     return peers.wait(final_status, "the end")
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("is_old", [pytest.param(False, marks=pytest.mark.extra), True])
+@pytest.mark.parametrize("is_old", [False, True])
 def test_a_finished_run_goes_on_with_the_old_invite(tmp_path, is_old):
     code, founder = released_code(WIRE_6, tmp_path / "old") if is_old else REPOSITORY, tmp_path / "founder"
     (tmp_path / "run.toml").write_text(MANIFEST + "stop = { tokens = 8000 }")
@@ -102,8 +101,6 @@ def test_a_finished_run_goes_on_with_the_old_invite(tmp_path, is_old):
     assert facts["final"] and (facts["commit"], facts["tokens"]) == (second["commits"], second["tokens_total"])
 
 
-@pytest.mark.ci
-@pytest.mark.extra
 def test_a_standby_that_still_runs_stays_in_the_extended_run(tmp_path):
     """`run_standby` returns a minute after `is_finished` turns true."""
     owner = Owner(tmp_path)
@@ -144,8 +141,6 @@ with geo_diloco.join(sys.argv[1], run_dir=sys.argv[2], threads=1, pace_ms=100) a
 """
 
 
-@pytest.mark.ci
-@pytest.mark.extra
 def test_an_amended_rate_and_interval_reach_the_learner_and_survive_a_failover(tmp_path):
     inner = 'inner = { learning_rate = 0.001, schedule = "constant", warmup_steps = 0 }\nstop = { commits = 100000 }'
     (tmp_path / "run.toml").write_text(MANIFEST + inner)

@@ -30,7 +30,7 @@ def run(tmp_path: Path) -> Iterator[ElectedRun]:
     made.close()
 
 
-@pytest.mark.parametrize("codec", [pytest.param("int4", marks=pytest.mark.ci), "sparse"])
+@pytest.mark.parametrize("codec", ["int4", "sparse"])
 def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back_as_a_peer(
     run: ElectedRun, codec: str
 ) -> None:
@@ -71,7 +71,6 @@ def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back
     assert replays["founder"].merges_redone == 0 < replays["founder"].merges_missing, "it kept no contributions"
 
 
-@pytest.mark.ci
 def test_a_syncer_that_is_told_to_leave_hands_over(run: ElectedRun) -> None:
     run.begin()
     old, status = run.wait_syncer()

@@ -12,6 +12,7 @@ from geo_diloco.tools.admin.finish import finish
 from geo_diloco.version import __version__
 from tests.support.peers import Peers
 from tests.support.releases import RELEASE_050, RELEASE_060, WIRE_5, WIRE_6, released_code
+from tests.support.tiers import weekly
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -26,6 +27,7 @@ PLAIN = 'model = { factory = "tests.support.tiny_language:tiny_language", factor
 WITH_BUFFERS = 'model = { factory = "tests.support.normalized_language:normalized_language" }'
 STRANGER = "a" * 64
 each_compatible_release = pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050, RELEASE_060])
+each_release_weekly = pytest.mark.parametrize("commit", [RELEASE_060, *weekly(WIRE_6, RELEASE_050)])
 
 
 @pytest.fixture
@@ -35,7 +37,6 @@ def peers(tmp_path):
         yield started
 
 
-@pytest.mark.ci
 @each_compatible_release
 def test_an_old_learner_trains_on_while_founder_and_standby_upgrade(peers, tmp_path, commit):
     old = released_code(commit, tmp_path / "old")
@@ -60,7 +61,7 @@ def test_an_old_learner_trains_on_while_founder_and_standby_upgrade(peers, tmp_p
     assert commits[-1].header.term > commits[0].header.term
 
 
-@each_compatible_release
+@each_release_weekly
 @pytest.mark.parametrize("is_founder_old", [False, True])
 def test_wire_6_releases_share_a_run_without_newer_features(peers, tmp_path, is_founder_old, commit):
     old = {"code": released_code(commit, tmp_path / "old")}
@@ -70,7 +71,6 @@ def test_wire_6_releases_share_a_run_without_newer_features(peers, tmp_path, is_
     assert peers.stop("learner") == 0
 
 
-@pytest.mark.ci
 @each_compatible_release
 def test_the_owner_commands_work_on_released_servers(peers, tmp_path, commit):
     old = released_code(commit, tmp_path / "old")
@@ -95,7 +95,7 @@ def test_the_owner_commands_work_on_released_servers(peers, tmp_path, commit):
     assert peers.ended("learner") == 0
 
 
-@each_compatible_release
+@each_release_weekly
 def test_a_run_is_extended_while_its_released_founder_still_runs(peers, tmp_path, commit):
     (tmp_path / "run.toml").write_text(MANIFEST.replace("100000", "2") + PLAIN)
     invite = peers.found(released_code(commit, tmp_path / "old"))
@@ -106,7 +106,6 @@ def test_a_run_is_extended_while_its_released_founder_still_runs(peers, tmp_path
     check_the_remedy(peers, peers.found())
 
 
-@pytest.mark.ci
 def test_an_amendment_or_extension_names_the_old_learner_that_it_would_eject(peers, tmp_path):
     folder = tmp_path / "founder"
     warnings = []

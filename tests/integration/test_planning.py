@@ -40,7 +40,6 @@ def train(invite, folder, adaptive):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_only_a_script_that_opts_in_gets_smaller_batches_and_both_get_the_rates(tmp_path):
     (tmp_path / "run.toml").write_text(SETTINGS + SHORT_MANIFEST)
     folder = tmp_path / "founder"

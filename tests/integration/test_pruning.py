@@ -55,8 +55,6 @@ def lines(chain: Path) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.extra
 def test_what_was_pruned_is_missed_by_nobody(peers: Joiners, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "UPDATES_BYTES_KEPT", 0)
     monkeypatch.setattr(base, "ENTRIES_KEPT", 0)

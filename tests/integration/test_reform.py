@@ -12,7 +12,7 @@ from geo_diloco.node import amend, reform, replay
 from geo_diloco.protocol.messages import Commit, Reform
 from tests.support.elected_run import ElectedRun
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.ci, pytest.mark.extra]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
 
 @pytest.fixture

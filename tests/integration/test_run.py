@@ -76,9 +76,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.xdist_group("killed")
-@pytest.mark.extra
 def test_killed_processes_come_back_from_their_own_disks_and_the_books_still_balance(killed: Run) -> None:
     assert [learner.returncode for learner in killed.learners.values()] == [0, 0]
     terms = [entry.header.term for entry in killed.entries() if isinstance(entry, Commit)]
@@ -101,9 +99,7 @@ def with_another_weight(line: str, identity: Identity | None) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.xdist_group("killed")
-@pytest.mark.extra
 def test_merges_are_redone_bit_for_bit_and_every_change_is_named(
     killed: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,7 +89,6 @@ def started(tmp_path: Path) -> Iterator[Started]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_founder_leaves_at_any_moment_and_goes_on_unheard(started: Started, closed_port: int) -> None:
     stuck = ("--bootstrap", f"/ip4/127.0.0.1/tcp/{closed_port}/p2p/{BOOTSTRAP_ID}")  # so it never founds the run
     founder = started.start(*stuck)
@@ -113,7 +112,6 @@ def test_a_founder_leaves_at_any_moment_and_goes_on_unheard(started: Started, cl
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_who_waits_for_a_run_that_is_gone_says_so_and_can_leave(started: Started, closed_port: int) -> None:
     gone = Invite(run=RunId("0f" * 20), bootstraps=(f"/ip4/127.0.0.1/tcp/{closed_port}/p2p/{BOOTSTRAP_ID}",))
     peer = started.command("join", gone.to_string(), "--run-dir", str(started.root / "peer"))

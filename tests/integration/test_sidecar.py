@@ -54,8 +54,6 @@ def is_gone(process: psutil.Process) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.extra
 def test_it_is_a_peer_like_any_and_is_gone_when_its_learner_is_killed(run: AccompaniedRun) -> None:
     run.start_founder()
     run.start_learner(1, *REACHED)

@@ -72,7 +72,7 @@ def checked_export(folder, batches):
 
 
 @pytest.mark.usefixtures("slow_founder")
-@pytest.mark.parametrize("is_foreseen", [pytest.param(True, marks=pytest.mark.ci), False])
+@pytest.mark.parametrize("is_foreseen", [True, False])
 def test_a_learner_measures_the_first_and_the_final_loss(tmp_path, monkeypatch, is_foreseen):
     monkeypatch.setattr(evaluation, "is_slow_on_cpu", lambda *_: is_foreseen)
     with ThreadPoolExecutor(1) as pool, found(tmp_path, 750) as founder:  # five minutes of steps
@@ -117,7 +117,6 @@ def test_a_standbys_export_names_the_learner_that_measured(tmp_path, monkeypatch
     checked_export(tmp_path / "standby", batches)
 
 
-@pytest.mark.ci
 def test_status_and_export_report_weights_that_do_not_move(tmp_path, capsys):
     with found(tmp_path, 10) as founder, join(founder, tmp_path / "learner") as peer:
         model = peer.build_model()

@@ -59,7 +59,6 @@ def test_export_has_the_committed_weights(root: Path, role: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @on_fixed_ports
 def test_resume_with_the_stored_invite(root: Path) -> None:
     invite = (root / "invite.txt").read_text().strip()
@@ -113,7 +112,6 @@ def test_a_new_wire_version_leaves_stored_data_valid(root: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @on_fixed_ports
 def test_a_full_restart_continues_the_data(root: Path) -> None:
     def train() -> set[bytes]:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 PROGRAMS = {"geo-diloco": [sys.executable, "-m", "geo_diloco"], "python": [sys.executable]}
 

@@ -10,7 +10,7 @@ from benchmarks.race.heat import Venue, run_heat
 from benchmarks.race.task import write_corpus
 from benchmarks.support.namespaces import why_no_namespaces
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.benchmark]
 
 
 def test_a_heat_reaches_an_easy_target_although_its_coordinator_is_killed(tmp_path, monkeypatch):

@@ -21,7 +21,7 @@ from geo_diloco.bench.star.plan import StarPlan, parse_link, rig_plan
 from geo_diloco.bench.star.rig import SYNCER
 from geo_diloco.bench.star.run import measure_run
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.benchmark, pytest.mark.alone, pytest.mark.timeout(900)]
 
 LOSS = 0.02
 RATE, RTT = "10mbit", "200ms"

@@ -69,7 +69,7 @@ CASES = [
         kind,
         how,
         id=f"{role}-{kind}-{how.__name__}",
-        marks=[pytest.mark.ci] if kind in IN_CI and how is damage.flip else [],
+        marks=[] if kind in IN_CI and how is damage.flip else [pytest.mark.weekly],
     )
     for role, kinds in KINDS.items()
     for kind in kinds
@@ -124,7 +124,6 @@ def file_of(folder, kind):
     return max(path for path in folder.glob(pattern) if path.is_file())
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("role", KINDS)
 def test_the_cases_cover_every_file(role):
     folder = template_for(role) / role

@@ -22,7 +22,7 @@ from tests.support.damage import commits_in, crash_image, run_remedy, save_snaps
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, health_of, tiny_manifest
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci, pytest.mark.extra]
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 class LoneRun(ExitStack):

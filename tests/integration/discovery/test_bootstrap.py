@@ -72,7 +72,6 @@ async def request(session: Session, url: str, method: str = "GET", **options: An
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_bootstraps_join_late_and_after_an_outage(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         ports, identity = (free_port(), free_port()), Identity.generate()
@@ -149,7 +148,6 @@ def test_records_are_read_over_http_and_never_listed(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_limits_apply_to_the_dht(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RECORDS_MAX", 1)
     monkeypatch.setattr(overlay, "RequestLimiter", FROZEN_LIMITER)

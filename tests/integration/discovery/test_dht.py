@@ -179,7 +179,6 @@ async def serving(folder: Path, port: int) -> AsyncIterator[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_bootstrap_keeps_its_address_and_is_found_again_after_it_was_down(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         port = free_port()
@@ -297,7 +296,6 @@ async def output_after(process: asyncio.subprocess.Process, word: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_clean_close_leaves_no_process_folder_or_record(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         bootstrap = await site.start()
@@ -317,7 +315,6 @@ def test_a_clean_close_leaves_no_process_folder_or_record(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_no_p2pd_survives_the_sigkill_of_its_owner(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         bootstrap = await site.start()
@@ -419,7 +416,6 @@ def test_a_truncated_or_foreign_socket_folder_record_stops_no_process(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_state_folder_in_use_is_refused(tmp_path: Path) -> None:
     async def scenario(site: Site) -> None:
         bootstrap = await site.start()

@@ -15,7 +15,7 @@ from tests.support.elected_run import ElectedRun, told_in
 from tests.support.waiting import LIMIT_S
 from tests.support.without_hivemind import launcher_without_hivemind
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.ci, pytest.mark.extra]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
 
 class RunWithoutHivemind(ElectedRun):

@@ -104,7 +104,6 @@ def publish(index: Path, name: str, version: str, *requirements: str) -> Path:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_image_keeps_the_build_of_torch_that_was_asked_for(tmp_path: Path) -> None:
     publish(tmp_path / "rocm", "torch", "2.0+rocm", "kernels")
     publish(tmp_path / "rocm", "kernels", "1.0")

@@ -51,7 +51,6 @@ def check_example(founder: Founder, output: str, tokens_per_step: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("name", ["05_accelerate.py", "07_trainer.py"])
 def test_example(name: str, repository: Path, founder: Founder, capsys: pytest.CaptureFixture[str]) -> None:
     runpy.run_path(str(repository / "examples" / name))["main"](founder.invite)

@@ -33,7 +33,6 @@ ANY_PORT = ("127.0.0.1", 0)
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_private_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: MARKUP)
     owner = Owner(tmp_path)

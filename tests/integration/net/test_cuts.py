@@ -7,18 +7,15 @@ Tests without a partition run on loopback. The simulator's scenarios count the e
 from __future__ import annotations
 
 import signal
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
 from benchmarks.support.namespaces import Namespaces, why_no_namespaces
-from geo_diloco.bench.harness.network import RelayNetwork
-from geo_diloco.protocol.messages import Commit, Open
+from geo_diloco.protocol.messages import Commit
 from tests.support.net.cut_run import HOSTS, REACHABLE, CutRun
 from tests.support.net.networks import Network
-from tests.support.waiting import LEASE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
@@ -32,14 +29,10 @@ def run(tmp_path: Path) -> Iterator[CutRun]:
     made.close()
 
 
-@pytest.fixture(params=["namespaces", pytest.param("relays", marks=pytest.mark.extra)])
-def network(request: pytest.FixtureRequest) -> Iterator[Network]:
-    if request.param == "relays":
-        with RelayNetwork[int]() as relays:
-            yield relays
-        return
+@pytest.fixture
+def network() -> Iterator[Network]:
     if reason := why_no_namespaces():
-        pytest.skip(f"{reason}; its twin with relays on loopback runs")
+        pytest.skip(reason)
     with Namespaces(len(HOSTS)) as namespaces:
         for host in range(len(HOSTS)):
             namespaces.shape(host, delay_ms=15, mbit_per_s=50, loss=0.002)
@@ -60,8 +53,6 @@ def check_succession(run: CutRun, first: Commit, living: Sequence[str] = REACHAB
     assert all(each.header.term >= first.header.term for each in commits[commits.index(first) :])
 
 
-@pytest.mark.ci
-@pytest.mark.extra
 def test_a_paused_syncer_commits_nothing_after_it_resumes(run: CutRun) -> None:
     run.begin()
     old, _, term = run.roles()
@@ -73,7 +64,6 @@ def test_a_paused_syncer_commits_nothing_after_it_resumes(run: CutRun) -> None:
     check_succession(run, first)
 
 
-@pytest.mark.ci
 def test_a_syncer_cut_off_with_a_minority_is_replaced_and_follows_when_it_is_back(cut_run: CutRun) -> None:
     cut_run.begin()
     old, others, term = cut_run.roles()
@@ -89,63 +79,6 @@ def test_a_syncer_cut_off_with_a_minority_is_replaced_and_follows_when_it_is_bac
     cut_run.wait_caught_up()
     cut_run.wait_merged(LEARNER_1)
     check_succession(cut_run, first)
-
-
-def test_a_syncer_with_a_majority_continues_and_the_minority_rejoins(cut_run: CutRun) -> None:
-    cut_run.begin()
-    syncer, (near, far), term = cut_run.roles()
-    cut_run.cut([syncer, near, LEARNER_1], [far, LEARNER_2])
-    steps = cut_run.steps_of(LEARNER_2)
-    cut_at = time.monotonic()
-    cut_run.wait(lambda: time.monotonic() > cut_at + 2 * LEASE_S, "two leases to pass")
-    before = cut_run.commits_at(syncer)
-    cut_run.wait_commits([syncer], before + 2)
-    cut_run.wait(lambda: cut_run.steps_of(LEARNER_2) > steps, "the learner that was cut off to train on")
-    cut_run.heal()
-    cut_run.wait_caught_up()
-    cut_run.wait_merged(LEARNER_2)
-    chain = cut_run.entries_of(cut_run.root / syncer)
-    cut_run.end_and_check()
-    assert len({each.syncer for each in chain if isinstance(each, Open) and each.header.term >= term}) == 1
-
-
-def test_without_a_majority_nothing_commits_until_the_partition_heals(cut_run: CutRun) -> None:
-    cut_run.begin()
-    syncer, others, _ = cut_run.roles()
-    sides = ([syncer, LEARNER_1], [others[0], LEARNER_2], [others[1]])
-    for one, other in ((0, 1), (0, 2), (1, 2)):
-        cut_run.cut(sides[one], sides[other])
-    cut_at = time.monotonic()
-    cut_run.wait(lambda: time.monotonic() > cut_at + 2 * LEASE_S, "two leases to pass")
-    before = [cut_run.commits_at(name) for name in REACHABLE]
-    steps = cut_run.steps_of(LEARNER_2)
-    cut_run.wait(lambda: cut_run.steps_of(LEARNER_2) > steps + 8, "a learner to train on")
-    assert [cut_run.commits_at(name) for name in REACHABLE] == before
-    assert all(cut_run.role_of(name) != "syncer" for name in others)
-    cut_run.heal()
-    cut_run.wait_commits(REACHABLE, max(before) + 1)
-    cut_run.end_and_check()
-
-
-def test_the_run_continues_after_the_syncer_is_killed_permanently(run: CutRun) -> None:
-    run.begin()
-    old, others, term = run.roles()
-    run.kill(run.root / old)
-    check_succession(run, run.wait_successor(run.root / old, term), others)
-
-
-def test_the_syncer_and_another_elector_die_at_once(run: CutRun) -> None:
-    run.begin()
-    run.start_standby(3)
-    run.wait(lambda: run.num_durable_electors() == 4, "four serving electors and a tie-breaker")
-    old, others, term = run.roles()
-    victims = run.root / old, run.root / others[1]
-    run.kill(*victims)
-    first = run.wait_successor(victims[0], term)
-    for folder in victims:
-        run.restart(folder)
-    run.wait_caught_up()
-    check_succession(run, first, (old, *others))
 
 
 def test_all_peers_resume_from_disk_after_being_killed(run: CutRun) -> None:

@@ -218,8 +218,6 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.extra
 def test_a_run_with_lying_peers_finishes_correctly(run: Run, tmp_path: Path) -> None:
     run.start_founder()
     run.start_learner(1)

@@ -19,6 +19,7 @@ from geo_diloco.runtime.transfer.sources import HEAD_START_S, SourcePool
 from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.runtime.wire.urls import address_from_url
 from tests.support.runtime.samples import RememberingPort, Served, bytes_of, served
+from tests.support.tiers import weekly
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -85,10 +86,10 @@ async def spread(tmp_path: Path, num_learners: int, size: int, *, updates: int, 
 @pytest.mark.parametrize(
     ("num_learners", "size"),
     [
-        pytest.param(3, 2 * PIECE_BYTES + 1000, marks=[pytest.mark.slow, pytest.mark.ci]),
+        pytest.param(3, 2 * PIECE_BYTES + 1000, marks=pytest.mark.slow),
         (3, 300_000),
         (9, 300_000),
-        pytest.param(9, 2 * PIECE_BYTES + 1000, marks=pytest.mark.slow),
+        *weekly((9, 2 * PIECE_BYTES + 1000)),
     ],
 )
 def test_the_syncers_uplink_does_not_grow_with_the_learners(tmp_path: Path, num_learners: int, size: int) -> None:
@@ -100,7 +101,6 @@ def test_the_syncers_uplink_does_not_grow_with_the_learners(tmp_path: Path, num_
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_without_mirrors_peers_fetch_from_the_syncer_and_soon_stop_waiting(tmp_path: Path) -> None:
     costs = asyncio.run(spread(tmp_path, 2, 300_000, updates=12, no_mirror="used up"))
     assert costs.syncer == pytest.approx(MIRRORS + 2, rel=0.01) and sum(costs.mirrors) == 0

@@ -9,6 +9,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from tests.support.net.gateway_run import GatewayRun
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
 from tests.support.releases import RELEASE_050, WIRE_6, released_code
+from tests.support.tiers import weekly
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
@@ -52,7 +53,7 @@ def wait_all_merged(run, syncer):
         run.wait_merged(learner, syncer, after_seq=seq + 2)
 
 
-@pytest.mark.parametrize(("num_standbys", "num_learners"), [pytest.param(1, 1, marks=pytest.mark.ci), (2, 3)])
+@pytest.mark.parametrize(("num_standbys", "num_learners"), [(1, 1), *weekly((2, 3))])
 def test_a_run_behind_routers_survives_its_founder_and_a_restart_of_the_relay(make_run, num_standbys, num_learners):
     standbys = range(1, num_standbys + 1)
     learners = range(1, num_learners + 1)
@@ -160,7 +161,7 @@ def test_a_released_learner_is_told_to_upgrade(make_run):
     assert "older than the invite" in run.log("learner-1")
 
 
-@pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050])
+@pytest.mark.parametrize("commit", [RELEASE_050, *weekly(WIRE_6)])
 def test_a_released_learner_trains_beside_a_relayed_standby_and_the_owner_is_told(make_run, commit):
     run = make_run("standby-1", "learner-1", "learner-2", "tool", public=("founder",))
     run.released["learner-1"] = released_code(commit, run.root / "old")

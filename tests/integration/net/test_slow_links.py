@@ -105,7 +105,6 @@ async def move(direction: str, tmp_path: Path, *, pause_s: float, stop_after: in
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_a_slow_transfer_outlasts_the_stall_timeout(
     tmp_path: Path, direction: str, monkeypatch: pytest.MonkeyPatch

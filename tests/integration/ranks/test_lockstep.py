@@ -93,7 +93,6 @@ def built_in_loop(folder: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_ddp_and_fsdp_equal_one_rank(tmp_path: Path) -> None:
     run_ranks(built_in_loop, tmp_path)
 

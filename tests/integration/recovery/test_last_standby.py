@@ -16,7 +16,6 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_last_standby_restarts_without_the_founder(tmp_path, monkeypatch):
     monkeypatch.setattr(join, "ALONE_S", 2.0)
     (tmp_path / "run.toml").write_text(STEADY_MANIFEST)

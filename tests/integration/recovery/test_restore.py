@@ -12,7 +12,7 @@ from geo_diloco.protocol.messages import Commit, Reform
 from tests.support.process_run import Run
 from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 def test_a_learner_continues_after_its_killed_founder_is_restored_from_a_backup(tmp_path):

@@ -30,7 +30,7 @@ from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.doctor import diagnose as doctor
 from tests.support.owner import STEADY_MANIFEST, Owner, until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 def found(owner, **settings):

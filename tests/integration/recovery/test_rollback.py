@@ -89,7 +89,6 @@ def command(*arguments: object) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
     folder = tmp_path / "founder"
     with found(tmp_path, keep_contributions=True) as founder, join(founder.invite, tmp_path / "learner") as peer:

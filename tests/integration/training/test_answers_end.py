@@ -9,6 +9,7 @@ import torch
 
 from tests.support.commands import CLI, ONLINE
 from tests.support.peers import Peers
+from tests.support.tiers import weekly
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -39,7 +40,7 @@ def count_ended(model, folder):
     return ended
 
 
-@pytest.mark.parametrize("rows", ["unused", "resized"])
+@pytest.mark.parametrize("rows", ["unused", *weekly("resized")])
 def test_the_answers_of_the_adapter_and_of_the_merged_model_end(tmp_path, rows):
     from peft import AutoPeftModelForCausalLM
     from transformers import AutoModelForCausalLM

@@ -12,7 +12,6 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_machine_with_other_bits_gets_no_learner(tmp_path, monkeypatch):
     manifest = manifest_from_toml(manifest_template())
     with (

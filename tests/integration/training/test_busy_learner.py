@@ -29,7 +29,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("background", [False, pytest.param(True, marks=pytest.mark.ci)])
+@pytest.mark.parametrize("background", [False, True])
 def test_a_busy_learner_holds_one_theta_per_fragment_and_its_tokens_add_up(
     invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, background: bool
 ) -> None:
@@ -65,7 +65,6 @@ def test_a_busy_learner_holds_one_theta_per_fragment_and_its_tokens_add_up(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_sigterm_waits_for_a_slow_disk(invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     publish, write = checkpoint._publish, checkpoint._write_draft
     events = []

@@ -50,8 +50,6 @@ def exact_matches(model, tokenizer, chats):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.extra
 def test_five_commands_teach_a_model_without_a_template_to_answer_unseen_questions(tmp_path, monkeypatch):
     def command(*arguments):
         return CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False).stdout
@@ -105,7 +103,6 @@ def mixture(folder):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_script_gets_masked_batches_and_the_status_each_sources_loss(tmp_path):
     with (
         geo_diloco.found(mixture(tmp_path), run_dir=tmp_path / "founder", port=0) as founder,
@@ -175,8 +172,6 @@ def on_two_ranks(invite):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.extra
 def test_two_ranks_give_the_gradient_of_the_examples_alone(tmp_path):
     with geo_diloco.found(mixture(tmp_path), run_dir=tmp_path / "founder", port=0) as founder:
         assert run_ranks(on_two_ranks, founder.invite).count("equal\n") == 2

@@ -24,7 +24,7 @@ from tests.support.model_folders import tiny_model
 from tests.support.torchrun import REPOSITORY, Torchrun
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 ON_DEVICE = ["-m", "tests.support.simulated_device"]
 WITHOUT_RESERVE = """
 import tests.support.simulated_device
@@ -72,7 +72,6 @@ def check_export(folder, base, manifest):
     assert heldout_loss(trained.float(), batches) < heldout_loss(base, batches) - 0.5
 
 
-@pytest.mark.extra
 def test_a_learner_fits_a_small_card_pauses_resumes_and_returns_with_another_precision(tmp_path):
     base, manifest = lora_run(tmp_path, layers=5)
     folder, log = tmp_path / "learner", tmp_path / "learner.log"
@@ -98,7 +97,6 @@ def test_a_learner_fits_a_small_card_pauses_resumes_and_returns_with_another_pre
 
 
 @pytest.mark.parametrize(("parallel", "dtype"), [("fsdp", "auto"), ("ddp", "float16")])
-@pytest.mark.extra
 def test_two_gpus_take_two_batches_in_half_precision(tmp_path, parallel, dtype):
     base, manifest = lora_run(tmp_path, stop=StopSpec(commits=12))
     with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder:

@@ -18,14 +18,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 _LOSS = re.compile(r"held-out (?:loss|.*?) of Theta ([0-9.]+)")
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param("02_dense.py", marks=[pytest.mark.slow, pytest.mark.ci, pytest.mark.extra]),
-        pytest.param("03_mixture_of_experts.py", marks=pytest.mark.slow),
-        pytest.param("04_vision.py", marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["02_dense.py", "03_mixture_of_experts.py", "04_vision.py"])
 def test_each_model_family_learns(repository: Path, name: str) -> None:
     losses = [float(loss) for loss in _LOSS.findall(example(repository, name))]
     assert len(losses) >= 2, losses
@@ -40,7 +34,6 @@ def test_the_vision_language_model_learns_captions_and_text(repository):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_script_that_joins_a_run_trains_until_it_is_done(repository: Path, tmp_path: Path) -> None:
     dense = geo_diloco.load_manifest(repository / "examples" / "dense.toml")
     short = replace(dense, stop=StopSpec(commits=6))

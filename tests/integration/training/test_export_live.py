@@ -33,7 +33,6 @@ evaluation = {{ every_seconds = 0, sequences = 2 }}
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_export_during_and_after_a_pretrained_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "input.txt").write_text("".join(f"the tide turned {n} minutes late\n" for n in range(3000)))
     manifest = manifest_from_toml(MANIFEST.format(model=save_folder(tmp_path / "model"), corpus=tmp_path / "input.txt"))

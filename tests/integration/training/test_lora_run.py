@@ -127,7 +127,6 @@ def test_a_local_folder_in_the_manifest_is_not_read(tmp_path, hub):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_run_on_a_local_base_resumes_and_exports(tmp_path, monkeypatch):
     (tmp_path / "input.txt").write_text(TEXT)
     base, home = save_folder(tmp_path / "base"), tmp_path / "founder"
@@ -165,7 +164,6 @@ def test_a_run_on_a_local_base_resumes_and_exports(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_joining_does_no_needless_work(tmp_path, monkeypatch):
     (tmp_path / "input.txt").write_text(TEXT)
     save_folder(tmp_path / "base")
@@ -229,7 +227,7 @@ def test_a_learner_that_harms_the_adapters_loses_its_standing(tmp_path):
     assert [names[each["peer"]] for each in standings if each["state"] in ("suspect", "excluded")] == ["bad"]
 
 
-@pytest.mark.slow
+@pytest.mark.benchmark
 @pytest.mark.timeout(1500)
 def test_two_learners_adapt_a_hub_model_over_one_megabit(tmp_path):
     probe = f"import huggingface_hub; huggingface_hub.hf_hub_download({MODEL!r}, 'model.safetensors')"

@@ -15,7 +15,7 @@ from tests.support.chats import WORDS, numbered_chats, published_template, save_
 from tests.support.forks import PYTHON
 from tests.support.peers import Peers
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci, pytest.mark.extra]
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 def command(*arguments):

@@ -80,7 +80,6 @@ def contributed() -> tuple[int, int]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_pause_resume_and_leave(machine: Machine) -> None:
     invite = Path("founder/invite.txt").read_text().strip()
     flags = ("--run-dir", "my peer", "--pace", "30", "--leave-within", "5m")

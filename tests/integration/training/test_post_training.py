@@ -19,7 +19,7 @@ from geo_diloco.training.learner.step import Learner
 from tests.support.script_runs import command, script_run
 from tests.support.torchrun import run_ranks
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 ROWS = [{"input_ids": [row, 5, 6], "labels": [row, 5, 6]} for row in range(78)]
 """A row's first token is its number."""
@@ -94,7 +94,6 @@ def train_rank(root, invite):
         json.dump(seen, file)
 
 
-@pytest.mark.extra
 def test_the_ranks_of_a_learner_divide_its_rows(tmp_path):
     with script_run(tmp_path) as invite:
         run_ranks(train_rank, tmp_path, invite)
@@ -137,7 +136,6 @@ def test_a_merge_is_adopted_only_before_new_completions_are_sampled(tmp_path, re
     assert events == ["sample", prompts] * 3
 
 
-@pytest.mark.extra
 def test_a_collapsed_reward_is_reported_and_its_remedy_works(tmp_path):
     chance = random.Random(0)
     with script_run(tmp_path, "--maximize", "reward") as invite, geo_diloco.join(invite, pace_ms=20) as peer:

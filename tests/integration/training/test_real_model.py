@@ -32,8 +32,6 @@ def machine(root):
 
 @pytest.mark.timeout(900)
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.extra
 def test_a_hub_model_trains_on_a_served_corpus_and_its_export_generates_text(tmp_path):
     probe = f"import huggingface_hub; huggingface_hub.hf_hub_download({MODEL!r}, 'model.safetensors')"
     if subprocess.run([sys.executable, "-c", probe], env=ONLINE, capture_output=True, check=False).returncode:
@@ -85,7 +83,6 @@ def tiny_run(source, **data):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_mirror_serves_the_corpus_after_the_founder_is_gone(tmp_path):
     corpus = tmp_path / "input.txt"
     corpus.write_text("".join(f"served row {n:04}\n" for n in range(2000)))

@@ -43,7 +43,6 @@ def first_text(invite: object, folder: Path, *, consent: bool) -> bytes:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_learner_streams_a_private_url_only_with_consent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = {
         "train.parquet": parquet([{"text": f"gauge {n} was read. " * 9} for n in range(500)]),

@@ -100,7 +100,6 @@ def test_the_number_of_lanes_does_not_change_the_result(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @given(
     slices=st.integers(1, 200),
     mean_s=st.floats(20.0, 1e6),

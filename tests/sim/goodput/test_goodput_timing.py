@@ -31,6 +31,7 @@ from geo_diloco.sim.protocol.plans import HandlerTimes
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.world import Watch, World
 from geo_diloco.tape import Boot, TapeBoot, TapeEvent, TapeWriter
+from tests.support.tiers import weekly
 
 GOOD = Machine(name="good", step_s=0.4, up_mbit=50.0, down_mbit=100.0, fails_every_s=1e12, back_after_s=0.0)
 EQUAL = Fleet(machines=(GOOD,) * 4, params=1e6, tokens_per_step=100, interval_steps=24, fragments=8)
@@ -78,7 +79,6 @@ def test_rounds_are_due_by_the_token_weighted_median() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_rounds_wait_for_slow_uplinks_that_keep_up_regardless_of_tau() -> None:
     """An upload takes them three quarters of a step."""
     thin = replace(GOOD, up_mbit=MODEL_MBIT / 8 / 0.3)
@@ -108,7 +108,6 @@ def test_a_slow_uplink_delays_rounds_only_if_the_quorum_needs_it() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_speeding_up_a_slow_fleet_does_not_change_the_result() -> None:
     """Round trips and handler times are scaled too. The next test covers a fleet in which they are not."""
     long = round(10 * STEP_MS_MAX / 1000 / 0.4)
@@ -146,7 +145,7 @@ def test_a_large_fleet_is_simulated_by_representatives() -> None:
 
 @pytest.mark.parametrize(
     ("fast", "slow"),
-    [pytest.param(12, 12, marks=pytest.mark.slow), pytest.param(13, 13, marks=pytest.mark.slow), (13, 14)],
+    [*weekly((12, 12), (13, 13)), (13, 14)],
 )
 def test_the_representatives_keep_the_pace_of_the_fleet(fast: int, slow: int) -> None:
     """Half of the machines are slow, and the faster half sets the pace."""
@@ -192,14 +191,12 @@ def test_an_unreachable_quorum_gives_no_rounds() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_same_fleet_and_seeds_give_the_same_timing() -> None:
     assert time_rounds(EQUAL, seeds=(0,)) == timed(EQUAL)
     assert time_rounds(EQUAL, seeds=(1,)) != timed(EQUAL)
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_phase_durations_are_scaled_back_to_real_time() -> None:
     long = replace(EQUAL, machines=(replace(GOOD, step_s=10 * STEP_MS_MAX / 1000),) * 4)
     phases = time_rounds(long, seeds=(0,)).phases_ms

@@ -77,7 +77,6 @@ def test_three_servers_merge_a_third_each_and_the_syncer_forwards_nothing():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "when",
     [
@@ -135,7 +134,6 @@ def test_a_leaving_syncer_does_not_wait_long_for_an_update_that_never_arrives():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_collector_with_a_full_disk_is_replaced_and_tried_again_later():
     def fill(process):
         process.syncer_handler._merge = lambda effect, term: process.handle(
@@ -157,7 +155,6 @@ def test_a_revoked_collector_is_replaced():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_slow_collector_gets_fewer_fragments():
     def slow_down(process):
         merge = process.syncer_handler._merge

@@ -8,9 +8,10 @@ import pytest
 
 from geo_diloco.sim.protocol.plans import drawn_plan
 from geo_diloco.sim.protocol.run import Run
+from tests.support.tiers import weekly
 
 
-@pytest.mark.parametrize("seed", [2, 18, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(30, 60))])
+@pytest.mark.parametrize("seed", [2, 18, *weekly(*range(30, 60))])
 def test_all_checks_hold_with_compaction(seed: int) -> None:
     run = Run(replace(drawn_plan(seed), compacts=True, entries_kept=0))
     run.go()

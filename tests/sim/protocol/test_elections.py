@@ -17,6 +17,7 @@ from geo_diloco.sim.protocol.plans import FOUNDER, FaultKind, HostPlan, Odds
 from geo_diloco.sim.protocol.run import Run, simulate
 from tests.support.protocol.election_mutants import MUTANTS, Mutant, found_by
 from tests.support.protocol.election_plans import THREE, VOTER, election_plan, fault, plan_of, storm_plan
+from tests.support.tiers import weekly
 
 Hosts = tuple[HostPlan, ...]
 LEASE_MS = 15_000
@@ -25,7 +26,7 @@ CATCH_UP_MS = 14_000
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", [pytest.param(0, marks=pytest.mark.ci), *range(5, 100, 5)])
+@pytest.mark.parametrize("first", [0, *weekly(*range(5, 100, 5))])
 def test_storms_break_no_invariant_and_commits_resume_in_time(first: int) -> None:
     elections, sizes = 0, set()
     for seed in range(first, first + 5):
@@ -58,14 +59,12 @@ def test_a_broken_rule_is_caught(mutant: Mutant) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(("name", "seed"), sorted({(each.plan, each.seed) for each in MUTANTS}))
 def test_the_real_core_passes_the_runs_that_catch_mutants(name: str, seed: int) -> None:
     simulate(election_plan(name, seed))
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_silent_elector_is_replaced() -> None:
     run = Run(election_plan("silent elector", 0))
     run.go()
@@ -82,7 +81,7 @@ def test_a_storm_does_not_depend_on_the_hash_seed(repository: Path) -> None:
     assert first == second and len(first.strip()) == 64
 
 
-for_seeds = pytest.mark.parametrize("num_seeds", [3, pytest.param(10, marks=pytest.mark.slow)])
+for_seeds = pytest.mark.parametrize("num_seeds", [3, *weekly(10)])
 """Three seeds cover each number of voters."""
 
 
@@ -99,7 +98,6 @@ def gaps_after(kind: FaultKind, num_seeds: int) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @for_seeds
 def test_a_killed_syncer_is_replaced_without_waiting_for_its_lease(num_seeds: int) -> None:
     gaps = gaps_after("crash", num_seeds)
@@ -151,7 +149,6 @@ def test_a_sole_elector_that_restarts_at_once_serves_again(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @for_seeds
 def test_commits_resume_after_the_lease_if_the_syncers_host_vanishes(num_seeds: int) -> None:
     gaps = gaps_after("vanish", num_seeds)
@@ -159,7 +156,6 @@ def test_commits_resume_after_the_lease_if_the_syncers_host_vanishes(num_seeds: 
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @for_seeds
 def test_the_gap_between_commits_at_a_handover_is_short(num_seeds: int) -> None:
     assert max(gaps_after("hand over", num_seeds)) < 3_000

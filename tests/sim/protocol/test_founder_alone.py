@@ -1,6 +1,6 @@
 """Simulated runs in which the founder is the only syncer, with learners of different speeds and a follower.
 
-The assertions are in the checkers and in `geo_diloco/sim/protocol/run.py`. `-m slow` runs hundreds of seeds.
+The assertions are in the checkers and in `geo_diloco/sim/protocol/run.py`. `-m weekly` runs hundreds of seeds.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.run import Run, simulate
 from geo_diloco.sim.protocol.world import Watch
 from tests.support.protocol.plans import fault_free_plan, faulty_plan, hosts, lockstep_plan, lost_learner_plan
+from tests.support.tiers import weekly
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -33,7 +34,6 @@ def test_a_run_without_faults_keeps_all_invariants_and_finishes(seed: int) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(5))
 def test_a_run_recovers_from_random_faults(seed: int) -> None:
     outcome = simulate(faulty_plan(seed))
@@ -41,7 +41,7 @@ def test_a_run_recovers_from_random_faults(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(300))
+@pytest.mark.parametrize("seed", [0, *weekly(*range(1, 300))])
 def test_invariants_hold_for_hundreds_of_seeds(seed: int) -> None:
     simulate(fault_free_plan(1_000 + seed))
     simulate(faulty_plan(1_000 + seed))
@@ -184,7 +184,6 @@ print(simulate(faulty_plan(int(sys.argv[1]))).effects_digest)
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_same_seed_gives_the_same_effects_under_any_hash_seed(repository: Path) -> None:
     """Effects that depend on a set's order would match within one process but differ between two."""
     running = []

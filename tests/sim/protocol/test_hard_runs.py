@@ -19,19 +19,19 @@ from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.run import Run, simulate
 from geo_diloco.sim.protocol.world import Watch
 from tests.support.protocol.plans import failover_plan, faulty_plan
+from tests.support.tiers import weekly
 
 STANDBY = HostPlan(serves=True, elects=True)
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_frequent_failovers_lose_no_durable_entry() -> None:
     outcome = simulate(failover_plan(0))
     assert outcome.num_elections >= 8 and outcome.num_commits > 100
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", [0, *weekly(*range(1, 60))])
 def test_invariants_hold_for_many_seeds_with_hostile_peers_and_failovers(seed: int) -> None:
     simulate(replace(drawn_plan(2_000 + seed), has_hostile_peers=True))
     simulate(failover_plan(1_000 + seed))
@@ -75,7 +75,6 @@ class SupersededCommits(Watch):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_updates_of_a_superseded_branch_may_be_pruned_only_once_durable() -> None:
     """The founder is down during a reform, then restarts as the only elector of the old branch."""
     plan = replace(drawn_plan(217), uses_collectors=False, election=ElectionSpec(lease_seconds=3.0, electors=7))

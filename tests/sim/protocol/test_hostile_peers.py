@@ -129,7 +129,6 @@ class HostileInput(Watch):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_hostile_peers_send_every_kind_of_message_and_entry_until_the_end():
     kinds = set()
     for seed in (1, 2):

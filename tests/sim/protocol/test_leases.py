@@ -17,6 +17,7 @@ from geo_diloco.sim.protocol.plans import FOUNDER, PERMANENT_MS, Plan, PlannedFa
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch, World
+from tests.support.tiers import weekly
 
 
 class Loaders(Watch):
@@ -83,7 +84,7 @@ def simulate(plan: Plan, *, seconds: int, num_shares: int, length: int = 20) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [0, *weekly(*range(1, 20))])
 def test_churn_failover_and_a_full_restart(seed: int) -> None:
     rng = random.Random(seed)
     leaver, crasher, lost, wiped, late = rng.sample(range(3, 8), 5)
@@ -126,7 +127,6 @@ def test_learners_of_unequal_speed_finish_an_epoch_together() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_learner_that_returns_late_does_not_repeat_its_reassigned_shares() -> None:
     loaders = simulate(
         plan_with(PlannedFault(kind="crash", host=7, at_ms=15_000, for_ms=120_000)), seconds=134, num_shares=16
@@ -159,7 +159,7 @@ def test_a_run_on_a_tiny_corpus_finishes() -> None:
     assert len(loaders.reads) > 10 * 16 and loaders.repeated == 0
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", [0, *weekly(*range(1, 20))])
 def test_the_protocol_invariants_hold_with_leases_under_random_faults(seed: int) -> None:
     run = Run(drawn_plan(seed))
     loaders = Loaders(run.world, 64, 10)

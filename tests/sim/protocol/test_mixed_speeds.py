@@ -15,6 +15,7 @@ from geo_diloco.protocol.reasons import Text, Why
 from geo_diloco.sim.protocol.plans import FOUNDER, FaultKind, HostPlan, Odds, Plan, PlannedFault
 from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.training import tokens_in_step
+from tests.support.tiers import weekly
 
 FAST, SLOW = HostPlan(step_ms=100), HostPlan(step_ms=20_000)
 SYNC = SyncSpec(interval_steps=8, num_fragments=2)
@@ -108,7 +109,7 @@ def test_a_paused_learner_submits_its_work_delays_no_round_and_resumes() -> None
     assert activities(run) == {Why.TRAINING(): 2} and merged_tokens(run, 2) > trained
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 30))])
+@pytest.mark.parametrize("seed", [0, *weekly(*range(1, 30))])
 def test_interruptions_in_any_order_keep_the_invariants(seed: int) -> None:
     rng = random.Random(seed)
     kinds: list[FaultKind] = ["pause", "diverge", "preempt", "crash", "cut"]

@@ -12,14 +12,14 @@ from geo_diloco.sim.protocol.scenarios import Scenario, play, scenarios
 
 ALL = scenarios()
 PLAYED = [scenario for scenario in ALL.values() if scenario.plan is not None]
-SLOW = {"syncer-killed", "syncer-paused", "partition-without-majority", "a-thousand-learners", "slow-uplink-of-one"}
+LARGE = {"a-thousand-learners"}
 QUICK = {"learner-killed", "learner-slow", "volunteers-killed", "founder-returns", "everybody-leaves", "reformed"}
 
 
 def marks_of(name):
     if name in QUICK:
         return []
-    return [pytest.mark.slow] if name in SLOW else [pytest.mark.slow, pytest.mark.ci]
+    return [pytest.mark.weekly] if name in LARGE else [pytest.mark.slow]
 
 
 @pytest.mark.parametrize("scenario", [pytest.param(each, id=each.name, marks=marks_of(each.name)) for each in PLAYED])

@@ -32,7 +32,6 @@ def simulated(*arguments: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.timeout(1200)
 def test_no_seed_breaks_an_invariant() -> None:
     output = simulated("--seeds", str(NUM_SEEDS), "--seconds", "60", "--jobs", "2")
@@ -41,7 +40,6 @@ def test_no_seed_breaks_an_invariant() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_tape_digest_depends_on_the_seed_but_not_the_hash_seed() -> None:
     digests = set()
     for hash_seed in ("1", "2"):

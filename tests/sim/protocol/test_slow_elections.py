@@ -22,6 +22,7 @@ from geo_diloco.sim.protocol.plans import (
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.run import Run
 from tests.support.protocol.election_plans import FIVE, THREE, VOTER
+from tests.support.tiers import weekly
 
 LEASE_MS = 15_000
 FAULT_AT_MS = 100_000
@@ -85,7 +86,7 @@ def fail_over(run: Run) -> Failover:
 
 @for_slowness
 @pytest.mark.parametrize("kind", ["crash", "vanish", "hand over", "leave"])
-@pytest.mark.parametrize("num_seeds", [1, pytest.param(50, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("num_seeds", [1, *weekly(50)])
 def test_a_successor_is_elected_within_two_leases(slowness: str, kind: FaultKind, num_seeds: int) -> None:
     plans = (plan_of(kind, ROSTERS[seed % 3], seed, **SLOWNESS[slowness]) for seed in range(num_seeds))
     elected, serves = zip(*(fail_over(Run(plan)) for plan in plans), strict=True)

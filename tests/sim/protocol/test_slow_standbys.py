@@ -70,7 +70,6 @@ class SharedRun(Watch):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_standby_on_a_home_link_is_tried_small_and_named():
     run = SharedRun(FAST, HOME)
     assert run.go(minutes=20) >= 0.95

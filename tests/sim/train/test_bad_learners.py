@@ -23,7 +23,7 @@ def trained(*traits: str, **sync: bool) -> ArmResult:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("grace", [pytest.param(True, marks=pytest.mark.ci), False])
+@pytest.mark.parametrize("grace", [True, False])
 def test_ascent_with_inflated_claims_spoils_only_an_undefended_run(grace: bool) -> None:
     alone, defended = trained(grace=grace), trained("flip,tokens=8", grace=grace)
     spoiled = trained("flip,tokens=8", grace=grace, defences=False)
@@ -40,7 +40,6 @@ def test_a_wrong_behaviour_is_refused(text: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_site_with_sixteen_times_the_batch_is_accepted():
     alone, joined = trained(), trained("batch=16")
     assert joined.rejected == (0, 0, 0, 0) and not joined.excluded

@@ -69,7 +69,6 @@ def test_a_stalled_arm_is_named_in_the_error() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_step_longer_than_the_stall_timeout_is_not_a_stall() -> None:
     assert run_arm(arm("decoupled"), fleet(700_000, 700_000), 4).tokens_trained == TOKENS
 

@@ -109,7 +109,6 @@ def test_freezes_shorter_than_a_step_cost_their_full_time() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_multi_slice_learner_pauses_while_it_reshapes() -> None:
     slices = tuple(
         Fault(learner=1, kind="slice", slice=i + 1, from_s=2.0 * i + 1, until_s=2.0 * i + 2.0) for i in range(5)

@@ -33,7 +33,6 @@ def test_every_kind_of_arm_learns_images_and_reports_accuracy() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_mixture_of_experts_learns() -> None:
     result = run_arm(arm("decoupled:H=4,P=2,lr=1e-2,warmup_steps=0", "moe", 2 * 10 * 1024), fleet(100, 130), 1)
     assert result.heldout < result.curve[0][2] - 0.5  # type: ignore[operator]
@@ -42,7 +41,6 @@ def test_a_mixture_of_experts_learns() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_sixteen_learners_share_the_images() -> None:
     result = run_arm(arm("decoupled:H=4,P=2", "vit", 16 * 8 * 512, num_learners=16), fleet(*[100] * 16), 1)
     assert result.participants_mean > 8

@@ -157,7 +157,6 @@ def faulty_run_under_another_hash_seed() -> tuple[str, list[list[float | None]]]
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_same_seed_gives_the_same_run_under_any_hash_seed() -> None:
     here = faulty_run(1)
     assert faulty_run_under_another_hash_seed() == here
@@ -180,7 +179,6 @@ def ms_per_round(*step_ms: int) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_learner_five_times_slower_does_not_slow_the_rounds_of_the_others() -> None:
     alone = ms_per_round(100, 100, 100)
     assert ms_per_round(100, 100, 100, 500) <= 1.1 * alone
@@ -255,7 +253,6 @@ def test_rounds_continue_without_a_permanently_lost_learner() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["freeze", "cut"])
 def test_a_learner_that_was_frozen_or_cut_off_takes_part_again(kind: str) -> None:
     """The learner misses more than 32 versions, so it downloads whole fragments instead of updates."""
@@ -308,7 +305,6 @@ def test_the_curve_goes_from_theta_0_to_the_end_in_equal_steps() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_distant_learners_join_most_rounds_beside_one_on_the_syncers_machine() -> None:
     """With an overlap, the near learner's quorum starts a window of one step, which ends before the others answer."""
     near = fleet(160).machines[0]

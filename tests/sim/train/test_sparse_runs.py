@@ -27,7 +27,6 @@ def trained(*traits: str, **changes: object) -> ArmResult:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_slow_uplink_takes_part_in_rounds_and_a_bad_learner_is_rejected() -> None:
     alone, fixed, defended = trained(), trained(codec_up_choices=[]), trained("flip,tokens=8")
     assert alone.participants_mean > fixed.participants_mean

@@ -62,7 +62,6 @@ def test_the_ideal_arm_has_the_first_arms_optimizer_and_is_added_once():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_command_reports_the_speedup_beside_the_limit_and_caches_one_machine(tmp_path, capsys, monkeypatch):
     def run_command(*arguments):
         monkeypatch.setattr(sys, "argv", ["geo-diloco", *arguments])

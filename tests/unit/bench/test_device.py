@@ -15,7 +15,6 @@ from geo_diloco.training.models import attention
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_the_report_survives_a_failure_and_a_missing_dht_and_names_no_machine(monkeypatch):
     spec = ModelSpec(config=device_paths._LLAMA | {"num_hidden_layers": 3})
     small = RunManifest(model=spec, data=DataSpec(sequence_length=16, batch_size=1))

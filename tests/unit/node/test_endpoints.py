@@ -111,7 +111,6 @@ def serve(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_an_update_is_taken_only_from_a_peer_that_was_recently_asked(serve, monkeypatch):
     async def scenario(site):
         ref = site.awaited[blob_ref(LARGE).digest] = blob_ref(LARGE)

@@ -69,7 +69,6 @@ def test_steps_are_counted_across_restarts(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_syncer_messages_are_counted_per_learner_and_second() -> None:
     said: list[str] = []
     result = measure_syncer(num_learners=(2, 6), seconds=6.0, say=said.append)

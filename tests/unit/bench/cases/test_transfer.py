@@ -57,7 +57,6 @@ def test_the_rate_stays_within_the_link_and_resent_bytes_are_counted() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.usefixtures("virtual_time")
 def test_a_cap_below_the_link_rate_keeps_the_queue_empty() -> None:
     link = TransferCase(bytes_per_s=4_000_000, round_trip_s=0.02, cap=2_000_000)

@@ -111,7 +111,6 @@ volunteer = [{ name = "late", step_s = 1.0, up_mbit = 50.0, down_mbit = 100.0, f
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_fleet_is_predicted_with_and_without_volunteers(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -315,7 +314,6 @@ def test_a_plan_can_be_written_to_a_special_file(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_different_machines_with_the_same_name_get_separate_rows(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -329,8 +327,6 @@ def test_different_machines_with_the_same_name_get_separate_rows(
 
 
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.extra
 def test_a_machine_that_is_on_for_an_hour_affects_only_that_shift(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -65,7 +65,6 @@ def write_text(path, count):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("serve", [True, False])
 def test_each_conversation_is_trained_on_once_or_held_out(tmp_path, monkeypatch, serve):
     monkeypatch.setattr(index, "CHUNK_BYTES", 1 << 16)
@@ -129,7 +128,6 @@ def mixed(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_a_mixture_follows_its_weights_and_repeats_a_source_only_after_all_of_it(mixed):
     rows = mixed.epochs(2)
     kinds = Counter("text" if not (found := numbers(row)) else "few" if found[0] >= 5000 else "many" for row in rows)

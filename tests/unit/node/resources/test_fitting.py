@@ -245,7 +245,6 @@ def fake_peak(manifest, work):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "lora", "gigabytes", "quantized"),
     [

@@ -198,7 +198,6 @@ def joiner_at(folder: Path, transfers: TransferContext) -> JoinContext:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_snapshot_is_downloaded_from_all_holders_in_parallel(tmp_path: Path) -> None:
     async def go(run: Run) -> None:
         for index in range(3):
@@ -214,7 +213,6 @@ def test_snapshot_is_downloaded_from_all_holders_in_parallel(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_mirror_with_another_snapshot_supplies_the_unchanged_fragments(tmp_path: Path) -> None:
     async def go(run: Run) -> None:
         run.offer(0, run.snapshot(10, 1, 2))

@@ -266,7 +266,6 @@ def test_pieces_of_an_announced_blob_are_accepted_in_any_order_and_repeatedly(tm
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_an_unannounced_blob_is_refused_before_its_bytes_are_read(tmp_path: Path) -> None:
     async def talk(it: Served) -> None:
         for path in (f"{SMALL_REF.digest}/0", f"{SMALL_REF.digest}/index", "../x/0", "x/0"):
@@ -553,7 +552,6 @@ def test_a_malformed_request_leaves_no_traceback(tmp_path: Path, caplog: pytest.
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_downloads_leave_threads_for_the_nodes_own_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def talk(it: Served) -> None:
         running, most = 0, 0

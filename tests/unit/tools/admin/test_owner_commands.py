@@ -432,7 +432,6 @@ def test_electors_that_follow_the_syncer_are_not_listed_as_lost() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize(
     ("statuses", "refusal"),

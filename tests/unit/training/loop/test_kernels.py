@@ -181,7 +181,6 @@ def test_an_accelerator_sees_few_lengths():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 def test_every_kind_of_chat_batch_stays_within_the_limit_of_compiled_graphs(monkeypatch):
     torch.compiler.reset()

@@ -71,7 +71,6 @@ def test_float16_scales_the_loss_and_unscales_the_gradients():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 def test_compiled_layers_give_the_same_gradients_and_a_failure_is_explained(monkeypatch):
     plain, compiled = HookedPeer(), HookedPeer()

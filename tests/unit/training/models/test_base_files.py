@@ -115,7 +115,7 @@ def test_merging_in_slices_and_shards_gives_the_trained_model(tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("family", "options"),
     [
-        pytest.param("llama3", {}, marks=pytest.mark.ci),
+        ("llama3", {}),
         ("qwen3", {"template": "chatml"}),
         ("gemma3", {}),
         ("gemma3", {"has_originals": False}),

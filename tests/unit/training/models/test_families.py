@@ -30,7 +30,7 @@ from tests.support.families import FAMILIES, published_model
 
 TOKENS = torch.randint(3, 256, (2, 16), generator=torch.Generator().manual_seed(0))
 QUICK = ("gemma3", "mistral3", "granitemoehybrid", "mamba2")
-CASES = [name if name in QUICK else pytest.param(name, marks=[pytest.mark.slow, pytest.mark.ci]) for name in FAMILIES]
+CASES = [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES]
 
 
 def started(root, family, lora=None):
@@ -126,7 +126,6 @@ def test_an_existing_run_keeps_its_towers_in_the_layout(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_installed_gpu_kernels_are_not_called_on_the_cpu(tmp_path, repository):
     (tmp_path / "causal_conv1d.py").write_text(
         "def causal_conv1d_fn(*args, **kwargs):\n    raise RuntimeError('Expected x.is_cuda() to be true')\n"

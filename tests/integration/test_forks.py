@@ -1,0 +1,51 @@
+"""A fork must behave as the process that a test asked for, or the tests that use one prove nothing."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.forks import FORK_CHILDREN, PYTHON
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+REPORT = """
+import atexit, os, sys
+atexit.register(print, "at exit")
+print(sys.argv, os.getcwd(), os.getppid(), os.environ["GREETING"], input())
+sys.exit(3)
+"""
+IS_FORK = "import sys; print('torch' in sys.modules)"
+
+
+@pytest.mark.parametrize("code", [REPORT, "raise SystemExit('why')", "1 / 0", "raise KeyboardInterrupt"])
+def test_a_fork_gives_the_output_and_status_of_a_true_start(tmp_path, code):
+    def outcome(python):
+        options = {"cwd": tmp_path, "env": os.environ | {"GREETING": "hello"}, "input": b"typed"}
+        done = subprocess.run([python, "-c", code, "word"], capture_output=True, **options)
+        return done.returncode, done.stdout, done.stderr.splitlines()[-1:]
+
+    assert outcome(PYTHON) == outcome(sys.executable)
+
+
+def test_a_fork_can_be_killed():
+    with subprocess.Popen([PYTHON, "-c", "input()"], stdin=subprocess.PIPE) as process:
+        process.kill()
+        assert process.wait() == -signal.SIGKILL
+
+
+def test_other_code_and_other_import_settings_get_a_true_start(tmp_path):
+    def is_fork(**variables):
+        return subprocess.check_output([PYTHON, "-c", IS_FORK], env=os.environ | variables) == b"True\n"
+
+    (tmp_path / "geo_diloco").mkdir()
+    assert is_fork()
+    assert not is_fork(PYTHONPATH=str(tmp_path))
+    assert not is_fork(HF_HOME=str(tmp_path))
+
+
+def test_a_fork_can_start_forks():
+    code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {IS_FORK!r}])"
+    assert subprocess.check_output([PYTHON, FORK_CHILDREN, "-c", code]) == b"True\n"
