@@ -21,6 +21,8 @@ class Model(Choice):
     template: str
     """`trained` and `untrained` come with the model. `chatml` is asked of `init`, and `plain` is its default."""
     config: dict = field(default_factory=dict)
+    rate_factor: float = 1
+    """Scales the learning rate, so that each model learns most of the task within a journey."""
 
     @property
     def must_learn_tokens(self):
@@ -72,7 +74,7 @@ class Network(Choice):
 @dataclass(frozen=True, eq=False)
 class Midway(Choice):
     happen: Callable
-    """Called with the `Run` when about a third of it is trained. It cannot end until the call returns."""
+    """Called with the `Run` once its learners are ready. It cannot end until the call returns."""
     needs_standby: bool = False
 
 
@@ -87,6 +89,7 @@ class Output(Choice):
 _EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
 _SLIDING = {"sliding_window": 16, "query_pre_attn_scalar": 16, "layer_types": ["sliding_attention", "full_attention"]}
 _FRUGAL = ("--dtype", "bfloat16", "--max-memory", "4GB", "--micro-batch", 2, "--activation-checkpointing")
+_THIN = "a thin uplink loses training"
 
 TABLE = {
     "midway": [
@@ -100,7 +103,7 @@ TABLE = {
         Model("llama_bf16", "llama", "bfloat16", "trained", {"tie_word_embeddings": True}),
         Model("gemma3_base", "gemma3_text", "bfloat16", "chatml", _SLIDING),
         Model("qwen3_base_fp16", "qwen3", "float16", "untrained", {"tie_word_embeddings": False}),
-        Model("gpt2_fp32", "gpt2", "float32", "plain"),
+        Model("gpt2_fp32", "gpt2", "float32", "plain", {"embd_pdrop": 0.0, "resid_pdrop": 0.02}, rate_factor=2),
         Model("moe_bf16", "qwen3_moe", "bfloat16", "trained", _EXPERTS),
     ],
     "machine": [
@@ -126,7 +129,7 @@ TABLE = {
         Network("open"),
         Network("private", init_flags=("--private",)),
         Network("relay", init_flags=("--private",), has_relay=True),
-        Network("thin", join_flags=("--max-up", "192kbit"), known_loss="a thin uplink loses training"),
+        Network("thin", join_flags=("--max-up", "192kbit"), known_loss=_THIN),
     ],
     "output": [
         Output("syncer_folder", lambda run: run.root / run.syncer),
@@ -134,11 +137,15 @@ TABLE = {
         Output("invite", lambda run: run.learner_invite),
         Output("best", lambda run: run.root / run.syncer, snapshot="best"),
     ],
-    "fleet": [Fleet("1", 1, epochs=1.5), Fleet("3", 3, epochs=3, cost=9)],
+    "fleet": [Fleet("1", 1, epochs=2), Fleet("3", 3, epochs=3, cost=9)],
 }
 """The largest dimensions come first, which gives the fewest journeys."""
 
-UNPAIRED = [Midway("calm", events.nothing), Fleet("8", 8, epochs=6)]
+UNPAIRED = [
+    Midway("calm", events.nothing),
+    Network("thinnest", join_flags=("--max-up", "64kbit"), known_loss=_THIN),
+    Fleet("8", 8, epochs=6),
+]
 """Values that only named journeys use, because their pairs would add little or cost too much."""
 
 PINNED = [
@@ -147,6 +154,7 @@ PINNED = [
     # The stop token must outlast a run that has no chats.
     "founder_killed-gemma3_base-frugal-continued-text-private-invite-1",
     "learner_killed-llama_bf16-default-lora-messages-private-best-8",
+    "calm-llama_bf16-default-full-messages-thinnest-syncer_folder-1",
 ]
 """Journeys that every seed has."""
 
@@ -192,6 +200,10 @@ class Journey:
     @property
     def names(self):
         return [getattr(self, each.name).name for each in fields(self)]
+
+    @property
+    def learning_rate(self):
+        return self.training.learning_rate * self.model.rate_factor
 
     @property
     def refusal(self):

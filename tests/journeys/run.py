@@ -12,7 +12,7 @@ import psutil
 
 from geo_diloco.node import folder_status
 from tests.journeys import command, task
-from tests.support.forks import REPOSITORY, start_of
+from tests.support.forks import FORK_CHILDREN, REPOSITORY, start_of
 from tests.support.peers import Peers
 from tests.support.ports import free_port
 from tests.support.prepared import prepared
@@ -25,9 +25,9 @@ SEQUENCE_LENGTH = 80
 """With the default, a step would be one sequence, which ranks, micro-batches and learners cannot divide."""
 PACE_MS = 80
 """A tiny model's step would otherwise be shorter than a round, and many times longer on a busy host."""
-MIDWAY = 0.3
+MIDWAY = 0.25
 """The part of the budget after which the midway event begins."""
-HELD_AT = 0.6
+HELD_AT = 0.45
 """The part of the budget at which the learners wait for that event to end."""
 _LOOPBACK = ("--host", "127.0.0.1")
 
@@ -123,7 +123,7 @@ class Run(Peers):
         data = self.root / f"rows.{journey.data.suffix}"
         journey.data.write(data, pairs)
         flags = [*journey.training.init_flags, *journey.network.init_flags]
-        flags += ["--epochs", PLANNED_EPOCHS, "--learning-rate", journey.training.learning_rate]
+        flags += ["--epochs", PLANNED_EPOCHS, "--learning-rate", journey.learning_rate]
         flags += ["--sequence-length", SEQUENCE_LENGTH]
         if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:
             flags += ["--chat-template", "chatml"]
@@ -185,6 +185,7 @@ class Run(Peers):
         if self.journey.network.has_relay:
             self.wait_status(lambda status: status["relay"]["peers"], "a learner behind the relay")
         self.journey.midway.happen(self)
+        self.wait_status(self._has_all_learners, "all learners to be connected")
         self.allow(math.inf)
         for name in self.learners:
             self.expect_end(name)
@@ -201,6 +202,9 @@ class Run(Peers):
         self.expect_end(self.founder)
         if self.journey.network.has_relay:
             assert self.stop("relay") == 0
+
+    def _has_all_learners(self, status):
+        return sum(each["connected"] for each in status["learners"]) == len(self.learners)
 
     def _can_fail_over(self, status):
         election = status["election"]
@@ -237,7 +241,7 @@ class Run(Peers):
             return
         ranks = f"--nproc-per-node={journey.machine.ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
         environment = self._environment | variables | {"PYTHONPATH": str(REPOSITORY)}
-        torchrun = self.python, "-c", AGENT, *ranks, "-m", command.__name__
+        torchrun = self.python, FORK_CHILDREN, "-c", AGENT, *ranks, "-m", command.__name__
         self.launch(name, *torchrun, *arguments, environment=environment, cwd=self.root)
 
 
