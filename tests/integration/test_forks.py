@@ -41,7 +41,8 @@ def test_other_code_and_other_import_settings_get_a_true_start(tmp_path):
         return subprocess.check_output([PYTHON, "-c", IS_FORK], env=os.environ | variables) == b"True\n"
 
     (tmp_path / "geo_diloco").mkdir()
-    assert is_fork()
+    assert is_fork(PYTHONPATH=str(tmp_path)), "a state folder has that name too"
+    (tmp_path / "geo_diloco/__init__.py").touch()
     assert not is_fork(PYTHONPATH=str(tmp_path))
     assert not is_fork(HF_HOME=str(tmp_path))
 

@@ -139,7 +139,9 @@ def _request_for(call):
 
 def _changes_imports(folder):
     folder = Path(folder).resolve()
-    has_own_code = any((folder / name).exists() for name in ("geo_diloco", "sitecustomize.py", "torch", "transformers"))
+    has_own_code = (folder / "sitecustomize.py").exists() or any(
+        (folder / name / "__init__.py").exists() for name in ("geo_diloco", "torch", "transformers")
+    )
     return has_own_code and folder != REPOSITORY
 
 
