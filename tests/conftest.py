@@ -19,7 +19,7 @@ import pytest
 
 from tests.support import forks, prepared
 from tests.support import virtual_time as virtual
-from tests.support.tiers import WEEKLY_CASES
+from tests.support.tiers import QUICK_PATHS, SLOW_PATHS, WEEKLY_CASES
 
 # Before the package binds it in default arguments. It is the real clock outside the `virtual_time` fixture.
 time.monotonic = virtual.monotonic
@@ -108,10 +108,16 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """A benchmark is weekly, and a weekly test is slow."""
+    """Derive a test's marks. Long tests are distributed one by one, and the others by file."""
     if item.get_closest_marker("benchmark"):
         item.add_marker(pytest.mark.weekly)
     if item.get_closest_marker("weekly"):
+        item.add_marker(pytest.mark.slow)
+    if item.get_closest_marker("alone"):
+        item.add_marker(pytest.mark.xdist_group("alone"))
+    elif not item.get_closest_marker("slow") and "integration" not in item.path.parts:
+        item.add_marker(pytest.mark.xdist_group(str(item.path)))
+    if item.nodeid.startswith(SLOW_PATHS) and not item.nodeid.startswith(QUICK_PATHS):
         item.add_marker(pytest.mark.slow)
     if not item.get_closest_marker("benchmark"):
         cases = item.config.stash.setdefault(WEEKLY_CASES, {}).setdefault(item.nodeid.partition("[")[0], [])
@@ -132,17 +138,14 @@ def _keep_shard(config: pytest.Config, items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Distribute long tests one by one and first, quick tests by file, and the tests marked `alone` last."""
+    """Run the tests with real processes first, since they are the longest, and those marked `alone` last."""
     _keep_shard(config, items)
 
     def stage(item: pytest.Item) -> int:
         if item.get_closest_marker("alone"):
             return 2
-        return 0 if "integration" in item.path.parts or item.get_closest_marker("slow") else 1
+        return 0 if item.get_closest_marker("integration") else 1
 
-    for item in items:
-        if stage(item):
-            item.add_marker(pytest.mark.xdist_group("alone" if stage(item) == 2 else str(item.path)))
     if _IS_SHARE:
         items.sort(key=stage)
 

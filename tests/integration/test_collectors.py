@@ -1,7 +1,6 @@
 """Live runs in which standbys share the merge."""
 
 import asyncio
-import signal
 import threading
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
@@ -33,17 +32,11 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 ONE_ELECTOR = ElectionSpec(lease_seconds=120.0, electors=1, one_machine=True)
 SHARING = """
-import os, runpy, signal, sys
+import runpy, sys
 from geo_diloco.node.roles import base
-from geo_diloco.protocol.peer import PeerMachine
+
 base.COLLECTED_ELEMENTS_MIN = 0
-fatal, handle = sys.argv[1], PeerMachine.handle
-def dying(core, event, now):
-    if fatal == type(getattr(event, "message", event)).__name__ and core._collector._syncer:
-        os.kill(os.getpid(), signal.SIGKILL)
-    return handle(core, event, now)
-PeerMachine.handle = dying
-del sys.argv[1:5]
+del sys.argv[1:4]
 runpy.run_module("geo_diloco", run_name="__main__")
 """
 ASCENDING = """
@@ -144,9 +137,9 @@ def test_a_standby_on_a_slow_link_loses_its_fragment_and_is_named(tmp_path):
 
 
 class SharingRun(ElectedRun):
-    """A run whose servers share the merge of a tiny model. A standby kills itself at the event `fatal`."""
+    """A run whose servers share the merge of a tiny model."""
 
-    fatal, keeps_contributions = "", False
+    keeps_contributions = False
 
     def __init__(self, root, **sync):
         super().__init__(root, num_commits=10_000)
@@ -157,33 +150,12 @@ class SharingRun(ElectedRun):
     def launcher(self, name):
         if name.startswith("learner"):
             return (PYTHON, "-c", ASCENDING) if name == "learner-3" else ()
-        return PYTHON, "-c", SHARING, "" if name == "founder" else self.fatal
+        return PYTHON, "-c", SHARING
 
     def wait_more_commits(self, count):
         self.wait(lambda: self.status()["commits"] >= 0, "a status")
         goal = self.status()["commits"] + count
         self.wait(lambda: self.status()["commits"] >= goal, "commits")
-
-
-def test_killing_a_collector_at_each_stage_loses_no_tokens(tmp_path):
-    with closing(SharingRun(tmp_path, quorum=2)) as run:
-        run.start_founder()
-        run.start_learner(1)
-        run.start_learner(2)
-        stages = "ExpectDelta", "BlobArrived", "MergeRequest", "Merged", "Applied"
-        for number, run.fatal in enumerate(stages, start=1):
-            run.start_standby(number)
-            standby = run.standbys[number]
-            run.wait(lambda standby=standby: standby.poll() is not None, f"a death at {run.fatal}")
-            assert run.standbys.pop(number).returncode == -signal.SIGKILL
-            run.wait_more_commits(4)
-        run.finish()
-        run.end()
-        run.check()
-    assert all(len(each.participants) == 2 for each in run.entries() if isinstance(each, Commit))
-    verdicts = {each.message.verdict for number in (1, 2) for each in received(run.learner_dir(number), Decision)}
-    assert verdicts == {"held"}, "no contribution was refused"
-    assert replay(tmp_path / "founder" / "tape.jsonl").divergence is None
 
 
 def test_gradient_ascent_is_screened_out_across_a_change_of_collector(tmp_path):

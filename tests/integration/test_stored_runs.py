@@ -107,8 +107,10 @@ for folder in map(Path, sys.argv[1:]):
 """
 
 
-def test_a_new_wire_version_leaves_stored_data_valid(root: Path) -> None:
-    subprocess.run([sys.executable, "-c", WITH_NEXT_WIRE_VERSION, *(root / role for role in ROLES)], check=True)
+def test_a_new_wire_version_leaves_stored_data_valid(tmp_path: Path) -> None:
+    roots = [copy_run(name, tmp_path) for name in NAMES]
+    folders = [root / role for root in roots for role in ROLES]
+    subprocess.run([sys.executable, "-c", WITH_NEXT_WIRE_VERSION, *folders], check=True)
 
 
 @pytest.mark.slow

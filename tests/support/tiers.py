@@ -1,7 +1,18 @@
-"""Leave further seeds and sizes of a test to the weekly job."""
+"""Which tests the default suite leaves to .ci/run, and which cases .ci/run leaves to the weekly job."""
 
 import pytest
 
+SLOW_PATHS = (
+    "tests/integration/",
+    "tests/sim/goodput/",
+    "tests/sim/train/",
+    *(f"tests/sim/protocol/test_{name}.py" for name in ("closing", "collectors", "hard_runs", "pacing", "planning")),
+    "tests/unit/bench/",
+    "tests/unit/cli/demo/",
+    "tests/unit/cli/simulate/",
+)
+"""All tests here are slow, apart from those in `QUICK_PATHS` that have no such mark."""
+QUICK_PATHS = ("tests/integration/test_stored_",)
 WEEKLY_CASES = pytest.StashKey[dict[str, list[bool]]]()
 """For each collected test function that is no benchmark, whether each of its cases is weekly."""
 

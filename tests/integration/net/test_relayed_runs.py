@@ -166,7 +166,7 @@ def test_a_released_learner_trains_beside_a_relayed_standby_and_the_owner_is_tol
     run = make_run("standby-1", "learner-1", "learner-2", "tool", public=("founder",))
     run.released["learner-1"] = released_code(commit, run.root / "old")
     manifest = run.root / "run.toml"
-    manifest.write_text(manifest.read_text().replace("width = 64", "width = 512"))  # large enough for a collector
+    manifest.write_text(manifest.read_text().replace("width = 64", "width = 160"))  # large enough for a collector
     run.start_founder(*run.network.flags(run.hosts["founder"]), "--no-port-mapping")
     run.start_standby(1, "--relay", run.relay)
     run.wait(lambda: run.election("founder")["standbys"], "the standby")

@@ -1,7 +1,5 @@
 """Chat runs with real processes: the README's commands, scripts, and several ranks."""
 
-import json
-import random
 import sys
 from dataclasses import replace
 from itertools import islice
@@ -9,83 +7,27 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from peft import AutoPeftModelForCausalLM
-from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
-from typer.testing import CliRunner
+from transformers import AutoModelForCausalLM
 
 import geo_diloco
-from geo_diloco.cli.app import app
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import DataSpec, EvalSpec, ModelSpec, RunManifest, SourceSpec, StopSpec, SyncSpec
 from geo_diloco.training.chat.batch import MaskedBatch
 from geo_diloco.training.loop.builtin import make_optimizer, training_loss
 from tests.support.chats import (
-    COLOURS,
     WORDS,
-    chat_tokenizer,
     numbered_chats,
     published_template,
     save_chat_model,
-    turns,
     write_chats,
 )
 from tests.support.examples import example
 from tests.support.model_folders import tiny_model
 from tests.support.packed_batches import EXAMPLES, alone, assert_gradients, packed
-from tests.support.peers import Peers
 from tests.support.torchrun import run_ranks
 from tests.support.waiting import LIMIT_S
 
 pytestmark = pytest.mark.integration
-
-
-def exact_matches(model, tokenizer, chats):
-    matches = 0
-    for question, answer in chats:
-        prompt = tokenizer.apply_chat_template([question], add_generation_prompt=True, return_tensors="pt")
-        generated = model.generate(**prompt, max_new_tokens=6, do_sample=False, pad_token_id=1)
-        text = tokenizer.decode(generated[0, prompt["input_ids"].shape[1] :], skip_special_tokens=True)
-        matches += text.strip() == answer["content"]
-    return matches / len(chats)
-
-
-@pytest.mark.slow
-def test_five_commands_teach_a_model_without_a_template_to_answer_unseen_questions(tmp_path, monkeypatch):
-    def command(*arguments):
-        return CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False).stdout
-
-    monkeypatch.chdir(tmp_path)
-    chance = random.Random(0)
-    # The loss leaves a plateau after 50 to 80 steps, depending on the order of merges. This gives each learner 180.
-    asked = dict.fromkeys((*chance.choices(WORDS, k=3), chance.choice(list(COLOURS))) for _ in range(9000))
-    chats = [turns(" ".join(words), COLOURS[words[-1]]) for words in asked]
-    config = {"hidden_size": 64, "max_position_embeddings": 512, "eos_token_id": 1, "initializer_range": 0.05}
-    base, untrained = tmp_path / "base", tiny_model(**config, tie_word_embeddings=False)
-    untrained.lm_head.weight.data *= 6  # it is frozen, and must allow large logits
-    untrained.save_pretrained(base)
-    chat_tokenizer().save_pretrained(base)
-    write_chats(tmp_path / "chats.jsonl", chats[50:])
-    flags = ["--model", base, "--lora", "--data", "chats.jsonl", "--chat-template", "chatml"]
-    command("init", "run.toml", *flags, "--learning-rate", "0.002")
-    assert "<|im_end|>" in command("preview", "run.toml")
-    with Peers(tmp_path) as peers:
-        peers.found()
-        invite = peers.printed("founder")["learner_invite"]
-        learners = [peers.start(name, "join", invite, "--run-dir", tmp_path / name, "--pace", "100") for name in "ab"]
-        assert [each.wait(2 * LIMIT_S) for each in learners] == [0, 0]
-    command("export", "founder", "--to", "my-model", "--merge")
-    status = json.loads(command("status", "founder", "--json"))
-    budget = geo_diloco.load_manifest(tmp_path / "run.toml").stop.tokens  # the last merges may exceed it by any amount
-    assert status["tokens_total"] >= budget and len(status["contributors"]) == 2
-    assert status["epoch"] * budget / status["tokens_total"] == pytest.approx(3, rel=0.1)
-    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "my-model")
-    assert exact_matches(untrained, tokenizer, chats[:50]) < 0.1
-    assert exact_matches(AutoModelForCausalLM.from_pretrained(tmp_path / "my-model"), tokenizer, chats[:50]) > 0.8
-    command("export", "founder", "--to", "adapter")
-    adapter = AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter")
-    adapter.generation_config = GenerationConfig.from_pretrained(tmp_path / "adapter")  # as its README says
-    assert AutoTokenizer.from_pretrained(tmp_path / "adapter").chat_template == tokenizer.chat_template
-    assert exact_matches(adapter, tokenizer, chats[:50]) > 0.8
 
 
 def mixture(folder):

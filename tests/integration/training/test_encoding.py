@@ -1,6 +1,6 @@
 """Encoding both legs by int4 costs next to nothing: the same run in lockstep, the same seeds, with and without it.
 
-Lockstep makes a run a function of its seeds, so the two differ by the codec alone. Slow: `pytest -m slow` runs it.
+Lockstep makes a run a function of its seeds, so the two differ by the codec alone. Slow: `pytest -m benchmark` runs it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from geo_diloco.manifest import CodecSpec, EvalSpec, ModelSpec, RunManifest, Sto
 from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.forks import PYTHON
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.benchmark, pytest.mark.timeout(900)]
 
 NUM_LEARNERS = 2
 COMMITS = 80

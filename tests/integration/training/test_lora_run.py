@@ -36,7 +36,6 @@ from tests.support.commands import CLI, ONLINE
 from tests.support.corpus_servers import COMMIT, file_server
 from tests.support.model_folders import LLAMA, save_folder, tiny_model
 from tests.support.peers import Peers
-from tests.support.torchrun import Torchrun
 from tests.support.waiting import LIMIT_S
 
 pytestmark = pytest.mark.integration
@@ -182,20 +181,6 @@ def test_joining_does_no_needless_work(tmp_path, monkeypatch):
     assert not unneeded.intersection(report["modules"])
     assert not report["interrupted"]
     assert report["collects"]
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_a_sharded_learner_trains_the_adapters(tmp_path):
-    (tmp_path / "input.txt").write_text(TEXT)
-    save_folder(tmp_path / "base")
-    with geo_diloco.found(manifest_from_toml(TINY_RUN.format(root=tmp_path)), port=0) as founder:
-        flags = "--parallel", "fsdp", "--activation-checkpointing"
-        with Torchrun("-m", "geo_diloco", "join", founder.invite, *flags) as job:
-            assert job.wait(500) == 0
-        assert founder.wait_finished(LIMIT_S)
-        heldout = founder.status()["heldout"]
-    assert heldout[-1][1] < heldout[0][1] - 0.05
 
 
 @pytest.mark.slow

@@ -13,8 +13,8 @@ from geo_diloco import tape
 from geo_diloco.config import load_manifest, manifest_from_bytes
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.protocol.shares.table import LeaseTable
-from tests.support import process_run
 from tests.support.elected_run import ElectedRun
+from tests.support.tiers import weekly
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(1800), pytest.mark.slow]
 
@@ -72,8 +72,8 @@ class RecordedRun(ElectedRun):
         return min(table.cursors, default=table.frontier) >= manifest.data.leased_shares
 
 
-def test_an_epoch_repeats_and_skips_at_most_half_a_percent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_run, "LIMIT_S", 600.0)
+@pytest.mark.parametrize("is_whole", [False, *weekly(True)])
+def test_an_epoch_repeats_and_skips_at_most_half_a_percent(tmp_path: Path, is_whole: bool) -> None:
     with closing(RecordedRun(tmp_path)) as run:
         run.begin(num_learners=1)
         run.train(2, 3)
@@ -90,12 +90,13 @@ def test_an_epoch_repeats_and_skips_at_most_half_a_percent(tmp_path: Path, monke
         run.start_founder()
         run.train(6)  # a newcomer is first
         run.train(3)
-        while not run.is_epoch_over():
+        while is_whole and not run.is_epoch_over():
             run.wait_commits(100)
     read, epoch = run.rows("*.rows"), set(run.rows("epoch"))
-    repeated, skipped = 1 - len(set(read)) / len(read), len(epoch - set(read)) / len(epoch)
+    repeated, skipped = (len(read) - len(set(read))) / len(epoch), len(epoch - set(read)) / len(epoch)
     print(f"repeated {repeated:.3%}, skipped {skipped:.3%} of {len(epoch) * LENGTH} tokens")
     assert set(read) <= epoch and len(epoch) > 0.9 * NUM_LINES
-    assert repeated <= 0.005 and skipped <= 0.005
+    assert repeated <= 0.005
+    assert skipped <= 0.005 or not is_whole
     for folder in (run.standby_dir(1), run.learner_dir(3)):
         assert tape.replay(folder / "tape.jsonl").divergence is None
