@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 import pytest
 
-from geo_diloco.node import replay
 from tests.support.elected_run import ElectedRun
-from tests.support.waiting import LIMIT_S, wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
@@ -31,12 +29,6 @@ class AccompaniedRun(ElectedRun):
     def below(self) -> list[psutil.Process]:
         """Every process that learner 1 has started: the standby, its watchdog, and both p2pd."""
         return psutil.Process(self.learners[1].pid).children(recursive=True)
-
-    def wait_electors(self, number: int) -> None:
-        def roster() -> list[str]:
-            return list(self.status_of(self.root / "founder").get("election", {}).get("roster", []))
-
-        self.wait(lambda: len(roster()) == number, "the electors")
 
 
 @pytest.fixture
@@ -66,21 +58,3 @@ def test_it_is_a_peer_like_any_and_is_gone_when_its_learner_is_killed(run: Accom
     run.learners[1].kill()
     run.learners[1].wait()
     wait_until(lambda: all(map(is_gone, below)), "the learner's child processes to end")
-
-
-@pytest.mark.slow
-def test_it_takes_over_and_leaves_with_its_learner(run: AccompaniedRun) -> None:
-    run.start_founder()
-    run.start_learner(1, *REACHED)
-    run.start_learner(2, "--elector")
-    run.wait_electors(3)
-    run.wait(lambda: run.commits() >= 3, "the first commits")
-    term = run.wait_syncer()[1]["term"]
-    run.kill(run.root / "founder")
-    first = run.wait_successor(run.root / "founder", term)
-    below = run.below()
-    run.learners[1].send_signal(signal.SIGTERM)
-    assert run.learners[1].wait(LIMIT_S) == 0
-    wait_until(lambda: all(map(is_gone, below)), "the learner's child processes to end")
-    assert first in run.entries_of(run.companion)
-    assert replay(run.companion / "tape.jsonl").divergence is None

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import sys
 import urllib.request
 
 from geo_diloco.demo.processes import Children
@@ -14,12 +13,12 @@ from tests.support.waiting import LIMIT_S, wait_until
 class Peers:
     """Processes by name, each with the folder `root/NAME` and the log `root/NAME.log`.
 
-    They are forks, unless `true_starts` is set or they run the code of a release.
+    They are forks, unless they run the code of a release.
     """
 
-    def __init__(self, root, *, true_starts=False):
+    def __init__(self, root):
         self.root = root
-        self.python = sys.executable if true_starts else PYTHON
+        self.python = PYTHON
         self.processes = {}
         """The `Popen` of each process whose end no test has waited for."""
         self.may_fail = set()

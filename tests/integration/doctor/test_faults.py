@@ -32,13 +32,7 @@ from tests.support.forks import PYTHON
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
 from tests.support.owner import Owner, until
 
-pytestmark = [
-    pytest.mark.xdist_group("doctor"),
-    pytest.mark.integration,
-    pytest.mark.slow,
-    pytest.mark.xdist_group("doctor"),
-    pytest.mark.timeout(180),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("doctor")]
 
 BOOTSTRAP, FOUNDER, USER, ROUTER, HOME = range(5)
 ip = Namespaces.address
