@@ -171,7 +171,7 @@ async def _restore(
         try:
             await _order_rollback(finder, syncer, run, str(record.commit))
             return record
-        except RefusedError:
+        except (TransferRefused, RefusedError):
             if find().commit == record.commit:
                 raise
     raise RefusedError(
@@ -189,15 +189,15 @@ async def _cancel(run: OwnedRun) -> None:
                 f"the syncer {syncer.status.peer[:8]} has geo-diloco {version}, and --cancel needs {CANCEL_SINCE}",
                 remedy="the syncer must upgrade: start it again with this release, and repeat the command",
             )
-        await _order_rollback(finder, syncer, run, CANCEL_ROLLBACK)
+        try:
+            await _order_rollback(finder, syncer, run, CANCEL_ROLLBACK)
+        except TransferRefused as exc:
+            raise RefusedError(exc.problem, remedy=exc.remedy) from exc
 
 
 async def _order_rollback(finder: VerifyingFinder, syncer: LocatedPeer, run: OwnedRun, target: str) -> None:
     """Send the order and wait until all of its commits are durable."""
-    try:
-        await send_order(finder.session, syncer.url, run, "rollback", signed=target)
-    except TransferRefused as exc:
-        raise RefusedError(exc.problem, remedy=exc.remedy) from exc
+    await send_order(finder.session, syncer.url, run, "rollback", signed=target)
     await asyncio.sleep(POLL_S)  # the status is cached briefly, and may still show an earlier failure
     while True:
         status = await _status_of(finder, run, PeerId(syncer.status.peer), HANDOVER_S)

@@ -77,7 +77,7 @@ def test_a_number_is_never_replaced_by_another(folder, syncer):
 
 def test_another_refusal_is_reported_at_once(folder, syncer):
     syncer.before_order.side_effect = TransferRefused("another rollback is in progress")
-    with pytest.raises(RefusedError, match="in progress"):
+    with pytest.raises(TransferRefused, match="in progress"):
         rollback(folder)
     assert syncer.before_order.call_count == 1
 
