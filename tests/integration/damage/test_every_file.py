@@ -6,6 +6,7 @@ Each time the run must go on, or one error must name the file and a remedy, whic
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import time
@@ -63,13 +64,14 @@ KINDS = {
 }
 """Glob patterns, of which the last match is damaged. A suffix picks among the blobs."""
 IN_CI = {"chain.jsonl", "blobs/*:new-update", "blobs/*:theta", "checkpoint/*/state.safetensors"}
+ONE_WORKER = pytest.mark.xdist_group("damage")
 CASES = [
     pytest.param(
         role,
         kind,
         how,
         id=f"{role}-{kind}-{how.__name__}",
-        marks=[] if kind in IN_CI and how is damage.flip else [pytest.mark.weekly],
+        marks=[ONE_WORKER] if kind in IN_CI and how is damage.flip else [pytest.mark.weekly],
     )
     for role, kinds in KINDS.items()
     for kind in kinds
@@ -109,8 +111,9 @@ def make_template(root, *, with_standby):
 
 
 def template_for(role):
+    """Each worker has its own, because two copies of a peer cannot run at once."""
     with_standby = role == "standby"
-    name = "damage-with-standby" if with_standby else "damage"
+    name = f"damage-{os.getpid()}-{with_standby}"
     return prepared(name, lambda root: make_template(root, with_standby=with_standby)) / "images"
 
 
@@ -124,6 +127,7 @@ def file_of(folder, kind):
     return max(path for path in folder.glob(pattern) if path.is_file())
 
 
+@ONE_WORKER
 @pytest.mark.parametrize("role", KINDS)
 def test_the_cases_cover_every_file(role):
     folder = template_for(role) / role
