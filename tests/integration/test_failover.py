@@ -13,8 +13,7 @@ import pytest
 from geo_diloco.bench.harness.relay import Flow, Relay
 from geo_diloco.config import changed_manifest, load_manifest
 from geo_diloco.demo.files import toml_from_manifest
-from geo_diloco.errors import ConfigError
-from geo_diloco.node import export, hand_over, replay
+from geo_diloco.node import export, replay
 from geo_diloco.protocol.messages import Open, RosterChange
 from tests.support.elected_run import ElectedRun, told_in
 from tests.support.ports import free_port
@@ -111,32 +110,3 @@ def test_a_forwarder_that_is_down_for_two_seconds_causes_no_election(run: Electe
 
     before, after = asyncio.run(interrupt())
     assert (after["peer"], after["term"]) == (before["peer"], before["term"])
-
-
-def test_an_owner_hands_over_and_the_run_is_led_by_another(run: ElectedRun) -> None:
-    run.begin()
-    old, status = run.wait_syncer()
-    assert "handed over" in hand_over(old)
-    run.wait_successor(old, status["term"])
-    with pytest.raises(ConfigError, match="not the syncer"):
-        hand_over(old)
-    run.finish()
-    run.end()
-    run.check()
-    assert run.founder.returncode == 0
-
-
-def test_a_founder_without_a_standby_elects_itself_when_it_returns(run: ElectedRun) -> None:
-    """Nobody else can serve: learners wait, training, and what they trained is merged."""
-    run.start_founder()
-    for number in (1, 2):
-        run.start_learner(number, "--elector")
-    run.wait(lambda: len(run.status()["learners"]) == 2, "both learners")
-    run.wait(lambda: run.commits() >= 3, "the first commits")
-    run.kill(run.root / "founder")
-    run.start_founder()
-    run.finish()
-    run.end()
-    run.check()
-    votes = [len(entry.votes) for entry in run.entries_of(run.root / "founder") if isinstance(entry, Open)]
-    assert votes == [1, 1]

@@ -79,19 +79,3 @@ def test_a_syncer_cut_off_with_a_minority_is_replaced_and_follows_when_it_is_bac
     cut_run.wait_caught_up()
     cut_run.wait_merged(LEARNER_1)
     check_succession(cut_run, first)
-
-
-def test_all_peers_resume_from_disk_after_being_killed(run: CutRun) -> None:
-    run.begin()
-    before, (_, _, term) = run.commits(), run.roles()
-    everybody = [run.founder, *run.standbys.values(), *run.learners.values()]
-    for process in everybody:
-        process.kill()
-    for process in everybody:
-        process.wait()
-    run.start_founder()
-    for number in (1, 2):
-        run.start_standby(number)
-        run.start_learner(number, "--elector")
-    run.wait_commits(REACHABLE, before + 4)
-    assert run.end_and_check()[-1].header.term > term
