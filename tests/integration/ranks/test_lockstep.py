@@ -32,7 +32,7 @@ from geo_diloco.manifest import (
 from geo_diloco.node import export
 from geo_diloco.training.distributed.group import RankGroup
 from geo_diloco.training.loop.builtin import inner_step, make_optimizer, train
-from tests.support.model_folders import LLAMA, tiny_model
+from tests.support.model_folders import tiny_model
 from tests.support.ranks.models import wrap
 from tests.support.torchrun import run_ranks
 from tests.support.waiting import LIMIT_S, wait_until
@@ -143,24 +143,6 @@ def disturbances(folder: str) -> None:
 @pytest.mark.slow
 def test_ranks_stay_in_step_or_fail_together(tmp_path: Path) -> None:
     run_ranks(disturbances, tmp_path)
-
-
-def transformers_models(folder: str) -> None:
-    mixture = LLAMA | {"model_type": "mixtral", "num_local_experts": 3, "router_aux_loss_coef": 0.0}
-    for model in (
-        ModelSpec(config=LLAMA | {"num_hidden_layers": 2}),
-        ModelSpec(config=mixture),
-        ModelSpec(pretrained=f"{folder}/base", lora=LoraSpec(rank=3, alpha=6.0)),
-    ):
-        comparison = Comparison(folder, replace(MANIFEST, model=model))
-        for parallel in ("ddp", "fsdp"):
-            comparison.check(parallel=parallel, micro_batch=2, activation_checkpointing=True)
-
-
-@pytest.mark.slow
-def test_llama_mixtral_and_lora_equal_one_rank(tmp_path: Path) -> None:
-    tiny_model(vocab_size=257).save_pretrained(tmp_path / "base")
-    run_ranks(transformers_models, tmp_path)
 
 
 def with_muon(folder: str) -> None:

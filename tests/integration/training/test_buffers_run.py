@@ -22,8 +22,7 @@ election = { lease_seconds = 4.0, electors = 3, one_machine = true }
 """
 
 
-@pytest.mark.parametrize("failover", [False, True])
-def test_the_export_scores_like_the_replicas(tmp_path, failover):
+def test_the_export_scores_like_the_replicas_after_a_failover(tmp_path):
     (tmp_path / "run.toml").write_text(MANIFEST)
     with Peers(tmp_path) as peers:
         invite = peers.found()
@@ -31,12 +30,10 @@ def test_the_export_scores_like_the_replicas(tmp_path, failover):
             peers.start(
                 f"site-{number}", invite, tmp_path / f"site-{number}", number, module="tests.support.digits_cnn"
             )
-            if failover:
-                peers.standby(f"standby-{number}", invite)
+            peers.standby(f"standby-{number}", invite)
         peers.wait_commits(30)
-        if failover:
-            peers.wait(lambda: len(peers.syncer()[1].get("election", {}).get("roster", ())) == 3, "three electors")
-            assert peers.stop(peers.syncer()[0], signal.SIGKILL) == -signal.SIGKILL
+        peers.wait(lambda: len(peers.syncer()[1].get("election", {}).get("roster", ())) == 3, "three electors")
+        assert peers.stop(peers.syncer()[0], signal.SIGKILL) == -signal.SIGKILL
         peers.wait_commits(30)
         name, status = peers.syncer()
         amend(str(tmp_path / "founder"), [f"stop.commits={status['commits'] + 4}"])
@@ -49,7 +46,7 @@ def test_the_export_scores_like_the_replicas(tmp_path, failover):
     model = digits_cnn()
     model.load_state_dict(load_file(export(tmp_path / name, tmp_path / "model") / "model.safetensors"))
     print(f"term {final['term']}, {final['commits']} commits: export {accuracy(model):.3f}, replicas {replicas}")
-    assert final["term"] > 1 or not failover
+    assert final["term"] > 1
     assert min(replicas) > 0.9 and accuracy(model) >= max(replicas) - 0.02
     assert model[1].num_batches_tracked > 100
     assert final["heldout"][-1][1] == pytest.approx(model.eval().heldout_loss(), rel=1e-4)

@@ -11,6 +11,7 @@ import pytest
 import geo_diloco
 from geo_diloco.manifest import StopSpec
 from tests.support.examples import example
+from tests.support.tiers import weekly
 from tests.support.waiting import LIMIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
@@ -19,8 +20,9 @@ _LOSS = re.compile(r"held-out (?:loss|.*?) of Theta ([0-9.]+)")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["02_dense.py", "03_mixture_of_experts.py", "04_vision.py"])
+@pytest.mark.parametrize("name", ["02_dense.py", *weekly("03_mixture_of_experts.py", "04_vision.py")])
 def test_each_model_family_learns(repository: Path, name: str) -> None:
+    """These are the examples at their full length. test_published_code.py runs each for a few steps."""
     losses = [float(loss) for loss in _LOSS.findall(example(repository, name))]
     assert len(losses) >= 2, losses
     assert losses[-1] < 0.75 * losses[0], losses

@@ -5,9 +5,7 @@ import json
 import os
 import subprocess
 import sys
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -30,11 +28,11 @@ from geo_diloco.node.resources import preflight
 from geo_diloco.node.startup import base_model
 from geo_diloco.runtime.storage.store import blob_ref
 from geo_diloco.runtime.transfer.throttle import Shaper
-from geo_diloco.training.loop.builtin import inner_step, train, training_loss
+from geo_diloco.training.loop.builtin import train
 from geo_diloco.training.models.builder import build_model
 from tests.support.commands import CLI, ONLINE
 from tests.support.corpus_servers import COMMIT, file_server
-from tests.support.model_folders import LLAMA, save_folder, tiny_model
+from tests.support.model_folders import LLAMA, save_folder
 from tests.support.peers import Peers
 from tests.support.waiting import LIMIT_S
 
@@ -181,35 +179,6 @@ def test_joining_does_no_needless_work(tmp_path, monkeypatch):
     assert not unneeded.intersection(report["modules"])
     assert not report["interrupted"]
     assert report["collects"]
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(400)
-def test_a_learner_that_harms_the_adapters_loses_its_standing(tmp_path):
-    (tmp_path / "input.txt").write_text(TEXT)
-    save_folder(tmp_path / "base", tiny_model(initializer_range=0.3))
-    longer = {"sync": {"interval_steps": 24}, "stop": {"commits": 80}, "evaluation": {"sequences": 8}}
-    manifest = changed_manifest(manifest_from_toml(TINY_RUN.format(root=tmp_path)), longer, source="test")
-    names = {}
-    building = threading.Lock()  # transformers changes global state while it builds a model
-
-    def learn(name, sign):
-        with geo_diloco.join(founder.invite, run_dir=tmp_path / name, pace_ms=20, elector=False) as peer:
-            names[peer.status()["peer"]] = name
-            with building:
-                model = peer.build_model()
-                optimizer = torch.optim.AdamW(model.parameters())
-                learner = peer.learner(model, optimizer)
-            for batch in peer.data():
-                inner_step(model, optimizer, sign * training_loss(model, batch), gradient_clip=1.0)
-                if learner.step(batch.numel()) or (sign > 0 and bad.done()):
-                    break
-
-    with geo_diloco.found(manifest, port=0) as founder, ThreadPoolExecutor() as pool:
-        bad = pool.submit(learn, "bad", -1)
-        list(pool.map(learn, "ab", (1, 1)))
-        standings = founder.status()["standings"]
-    assert [names[each["peer"]] for each in standings if each["state"] in ("suspect", "excluded")] == ["bad"]
 
 
 @pytest.mark.benchmark

@@ -23,6 +23,12 @@ pytestmark = pytest.mark.integration
 
 MODEL = "EleutherAI/pythia-14m"
 TINY = {"model_type": "gpt2", "vocab_size": 256, "n_embd": 8, "n_layer": 1, "n_head": 1, "n_positions": 16}
+PATIENT_FOUNDER = """
+from geo_diloco.__main__ import main
+from geo_diloco.node.api import launch
+launch.LINGER_S = 900.0  # on a busy machine, the export may need more than the usual minute to start
+main()
+"""
 
 
 def machine(root):
@@ -50,7 +56,8 @@ def test_a_hub_model_trains_on_a_served_corpus_and_its_export_generates_text(tmp
     }
     manifest.write_text(toml_from_manifest(changed_manifest(written, shorter, source="test")))
     with Peers(tmp_path) as peers:
-        peers.start("founder", "start", manifest, "--port", "0", "--json", environment=ONLINE)
+        start = "start", manifest, "--port", "0", "--json"
+        peers.launch("founder", sys.executable, "-c", PATIENT_FOUNDER, *start, environment=ONLINE)
         info = peers.wait_printed("founder")
         invite = info["invite"]
         subprocess.run([*CLI, "amend", info["run_dir"], "--set", "commits=16"], check=True)
