@@ -21,8 +21,8 @@ class Model(Choice):
     template: str
     """`trained` and `untrained` come with the model. `chatml` is asked of `init`, and `plain` is its default."""
     config: dict = field(default_factory=dict)
-    rate_factor: float = 1
-    """Scales the learning rate, so that each model learns most of the task within a journey."""
+    epoch_factor: float = 1
+    """Scales the budget, so that each model learns most of the task within a journey."""
 
     @property
     def must_learn_tokens(self):
@@ -103,7 +103,7 @@ TABLE = {
         Model("llama_bf16", "llama", "bfloat16", "trained", {"tie_word_embeddings": True}),
         Model("gemma3_base", "gemma3_text", "bfloat16", "chatml", _SLIDING),
         Model("qwen3_base_fp16", "qwen3", "float16", "untrained", {"tie_word_embeddings": False}),
-        Model("gpt2_fp32", "gpt2", "float32", "plain", {"embd_pdrop": 0.0, "resid_pdrop": 0.02}, rate_factor=2),
+        Model("gpt2_fp32", "gpt2", "float32", "plain", {"embd_pdrop": 0.0, "resid_pdrop": 0.02}, epoch_factor=2),
         Model("moe_bf16", "qwen3_moe", "bfloat16", "trained", _EXPERTS),
     ],
     "machine": [
@@ -202,8 +202,8 @@ class Journey:
         return [getattr(self, each.name).name for each in fields(self)]
 
     @property
-    def learning_rate(self):
-        return self.training.learning_rate * self.model.rate_factor
+    def epochs(self):
+        return self.fleet.epochs * self.model.epoch_factor
 
     @property
     def refusal(self):

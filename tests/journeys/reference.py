@@ -36,12 +36,12 @@ def unseen_loss(model, tokenizer, *, is_chat):
 def losses(journey, start):
     """Return the unseen loss before and after training. `start` is the folder that `init` was given."""
     training = journey.training
-    kind = training.continues_adapter, training.has_adapter, journey.learning_rate, journey.data.is_chat
+    kind = training.continues_adapter, training.has_adapter, journey.training.learning_rate, journey.data.is_chat
 
     def build(folder):
         (folder / "losses.json").write_text(json.dumps(_train(journey, start)))
 
-    folder = prepared("-".join(map(str, ["journey-reference", journey.model.name, journey.fleet.epochs, *kind])), build)
+    folder = prepared("-".join(map(str, ["journey-reference", journey.model.name, journey.epochs, *kind])), build)
     return json.loads((folder / "losses.json").read_text())
 
 
@@ -74,8 +74,8 @@ def _train(journey, start):
     if not is_chat:
         examples = [(tokens, 1) for tokens, _ in examples]
     parameters = [each for each in model.parameters() if each.requires_grad]
-    optimizer = torch.optim.AdamW(parameters, lr=journey.learning_rate, betas=(0.9, 0.95))
-    steps = round(journey.fleet.epochs * len(examples) / ROWS_PER_STEP)
+    optimizer = torch.optim.AdamW(parameters, lr=journey.training.learning_rate, betas=(0.9, 0.95))
+    steps = round(journey.epochs * len(examples) / ROWS_PER_STEP)
 
     def rate(step):
         return min(1, (step + 1) / WARMUP_STEPS) * (0.75 + 0.25 * math.cos(math.pi * step / steps))

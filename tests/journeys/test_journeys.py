@@ -30,7 +30,7 @@ def export(run):
 def test_journey(journey, tmp_path):
     with Run(tmp_path, journey, starting_point(journey)) as run:
         try:
-            run.init(task.examples()[0], journey.fleet.epochs)
+            run.init(task.examples()[0], journey.epochs)
             run.open()
             run.train()
         except Refused as refusal:
