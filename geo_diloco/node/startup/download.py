@@ -106,7 +106,7 @@ class SnapshotDownload:
         """Return the mirrors that have the blob, sampled by their rates, and the syncer. All are used at once."""
         mirrors = [url for url, digests in self._blobs_by_mirror.items() if blob.digest in digests]
         donors = self._transfers.routes.ordered(mirrors)[:MIRRORS_AT_ONCE]
-        return [Source(url) for url in (*donors, self._syncer)]
+        return [*map(Source, donors), Source(self._syncer, has_all=not donors)]
 
 
 def blobs_of(snapshot: Snapshot, *, with_momentum: bool) -> tuple[BlobRef, ...]:

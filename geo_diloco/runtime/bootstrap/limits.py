@@ -26,6 +26,7 @@ class RequestRate(NamedTuple):
 # Per client, then for all clients together.
 HTTP_RATES = RequestRate(20, 1e6), RequestRate(500, 10e6)
 DHT_RATES = RequestRate(20, 1e6), RequestRate(1000, 10e6)
+CACHE_RATES = RequestRate(200), RequestRate(math.inf)
 DIAL_RATES = RequestRate(0.2, burst_s=50), RequestRate(5)
 
 

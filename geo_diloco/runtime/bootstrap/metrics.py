@@ -67,6 +67,7 @@ def _relay_metrics(relay: RelayServer) -> Iterator[Metric]:
     yield GaugeMetricFamily(f"{PREFIX}_relay_registrations", "Registered peers.", relay.num_registrations)
     yield GaugeMetricFamily(f"{PREFIX}_relay_circuits", "Relayed connections.", relay.num_circuits)
     yield CounterMetricFamily(f"{PREFIX}_relay_bytes", "Bytes that the relay passed on.", relay.bandwidth.num_bytes)
+    yield GaugeMetricFamily(f"{PREFIX}_relay_cache_bytes", "Bytes in the relay's cache.", relay.cache.num_bytes)
     refusals = CounterMetricFamily(f"{PREFIX}_relay_refusals", "Refused connections.", labels=["reason"])
     for code in get_args(RefusalCode):
         refusals.add_metric([code], relay.refusals[code])

@@ -12,7 +12,7 @@ from aiohttp.typedefs import Handler
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunId
-from geo_diloco.runtime.bootstrap.limits import DIAL_RATES, HTTP_RATES, RequestLimiter
+from geo_diloco.runtime.bootstrap.limits import CACHE_RATES, DIAL_RATES, HTTP_RATES, RequestLimiter
 from geo_diloco.runtime.bootstrap.metrics import CONTENT_TYPE, BootstrapMetrics
 from geo_diloco.runtime.bootstrap.node import BootstrapNode
 from geo_diloco.runtime.bootstrap.relay.acceptor import RelayAcceptor
@@ -37,6 +37,7 @@ class BootstrapServer:
         self._relay = relay
         self._requests, self._dials = RequestLimiter(*HTTP_RATES), RequestLimiter(*DIAL_RATES)
         self._monitoring = RequestLimiter(*HTTP_RATES)
+        self._cached = RequestLimiter(*CACHE_RATES)
         self._app = web.Application(middlewares=[self._count, refusals, self._throttle])
         router = self._app.router
         router.add_get("/healthz", self._health, name="healthz")
@@ -44,6 +45,8 @@ class BootstrapServer:
         router.add_get("/v1/bootstrap", self._describe, name="bootstrap")
         router.add_get("/v1/runs/{run:[0-9a-f]{40}}/peers", self._records, name="peers", allow_head=False)
         router.add_post("/v1/reachability", self._reachability, name="reachability")
+        if relay is not None:
+            router.add_routes(relay.cache.routes())
         self._metrics = BootstrapMetrics(node, router.named_resources(), relay)
 
     @asynccontextmanager
@@ -78,6 +81,9 @@ class BootstrapServer:
     @web.middleware
     async def _throttle(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Apply the rate limits. Monitoring routes have a separate budget, so that a busy bootstrap looks alive."""
+        if request.path.startswith("/v1/cache/"):  # the relay's bandwidth limits its bytes
+            _admit(self._cached, request, "requests")
+            return await handler(request)
         limiter = self._monitoring if request.match_info.route.name in ("healthz", "metrics") else self._requests
         client = _admit(limiter, request, "requests")
         response = await handler(request)

@@ -98,7 +98,9 @@ class ByteCounters:
     control_out: int = 0
 
 
-def make_session(*, congestion: Sequence[str] = (), receive_bytes: int = 0, dial_from: str = "") -> Session:
+def make_session(
+    *, congestion: Sequence[str] = (), receive_bytes: int = 0, dial_from: str = "", keep_alive_s: float = 60.0
+) -> Session:
     """Create an HTTP session with persistent connections, and without a total timeout, cookies or decompression.
 
     The number of connections is unlimited, so that a control connection never waits behind blob transfers, which
@@ -108,7 +110,7 @@ def make_session(*, congestion: Sequence[str] = (), receive_bytes: int = 0, dial
     make_socket = socket_factory(congestion=congestion, receive_bytes=receive_bytes, dial_from=dial_from)
     return aiohttp.ClientSession(
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
-        connector=PeerConnector(limit=0, keepalive_timeout=60, socket_factory=make_socket),
+        connector=PeerConnector(limit=0, keepalive_timeout=keep_alive_s, socket_factory=make_socket),
         cookie_jar=aiohttp.DummyCookieJar(),
         headers={"Accept-Encoding": "identity", "User-Agent": THIS_RELEASE.user_agent},
         auto_decompress=False,

@@ -21,7 +21,7 @@ from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.protocol.ballots import Ballot
-from geo_diloco.protocol.messages import Envelope, Hello
+from geo_diloco.protocol.messages import BlobRef, Envelope, Hello
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.access import AccessControl, AccessDenied
@@ -54,6 +54,7 @@ from geo_diloco.runtime.net.tls import TlsAcceptor
 from geo_diloco.runtime.net.versions import VersionGate, client_release
 from geo_diloco.runtime.server.auth import Authenticator, rights_of
 from geo_diloco.runtime.server.blobs import BlobPort, BlobRoutes
+from geo_diloco.runtime.server.cache import CacheSupplier
 from geo_diloco.runtime.server.queue import TransferQueue
 from geo_diloco.runtime.server.relayed import Registration
 from geo_diloco.runtime.server.responses import (
@@ -70,6 +71,7 @@ from geo_diloco.runtime.server.uploads import UploadReservations
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.authorization import Principal
+from geo_diloco.runtime.wire.cache import CacheKey
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
 from geo_diloco.runtime.wire.status import RelayInfo
@@ -171,6 +173,7 @@ class HttpServer:
             bandwidth=self._bandwidth,
             turns=self._turns,
             queue=self._queue,
+            offer=self._offer,
         )
         self._port = port
         self._identity = identity
@@ -180,6 +183,7 @@ class HttpServer:
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
         self._registration: Registration | None = None
+        self._supplier: CacheSupplier | None = None
         self._status_at: float | None = None
         self._status_body = b""
         self._nonces = NonceRegistry()
@@ -242,6 +246,7 @@ class HttpServer:
     ) -> None:
         """Accept connections through a relay too. Call it after `start`. See `Registration.start` for the errors."""
         assert self._listener is not None
+        self._supplier = CacheSupplier(relay, self._bandwidth, self.counters)
         self._registration = Registration(
             relay,
             self._identity,
@@ -249,8 +254,14 @@ class HttpServer:
             listening=self._listener.sockets[0].getsockname()[:2],
             congestion=self._bandwidth.controls,
             receive_bytes=self._bandwidth.receive_bytes,
+            on_wanted=self._supplier.supply,
         )
         await self._registration.start(self._limiter.make_protocol, on_change)
+
+    def _offer(self, ref: BlobRef, store: BlobStore) -> CacheKey | None:
+        if self._supplier is None or self._registration is None or not self._registration.has_cache:
+            return None
+        return self._supplier.offer(ref, store)
 
     def relay_status(self) -> RelayInfo | None:
         if self._registration is None:
@@ -261,6 +272,8 @@ class HttpServer:
         """Flush and close every control connection, then stop listening."""
         if self._registration is not None:
             await self._registration.stop()
+        if self._supplier is not None:
+            await self._supplier.close()
         for link in list(self._all_links):
             link.close("leaving", code=CLOSE_LEAVING)
         if self._listener is not None:

@@ -52,6 +52,7 @@ from geo_diloco.runtime.storage.pieces import (
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.transfer.spans import Span
+from geo_diloco.runtime.wire.cache import CacheKey
 
 SPAN_PIECES_MAX = 64
 """Maximum pieces in one request."""
@@ -101,8 +102,13 @@ class BlobRoutes:
         bandwidth: BandwidthLimits,
         turns: RequestQueue,
         queue: TransferQueue,
+        offer: Callable[[BlobRef, BlobStore], CacheKey | None] = lambda ref, store: None,
     ) -> None:
-        """Every request waits in `turns`, and every transfer in `queue`. Uploads go to the first of `stores`."""
+        """Every request waits in `turns`, and every transfer in `queue`. Uploads go to the first of `stores`.
+
+        `offer` returns a blob's key in the cache of this server's relay, or None if there is no such cache.
+        """
+        self._offer = offer
         self._queue = queue
         self._stores = stores
         self._store = stores[0]
@@ -121,6 +127,7 @@ class BlobRoutes:
             web.put(f"{blob}/index", self._queued(self._put_index)),
             web.get(f"{blob}/{{pieces}}", self._queued(self._get_pieces), allow_head=False),
             web.put(f"{blob}/{{pieces}}", self._queued(self._put_pieces)),
+            web.get("/v1/keys/{digest}", self._cache_key, allow_head=False),
         ]
 
     def _queued(self, handler: _BlobHandler) -> _Handler:
@@ -167,6 +174,19 @@ class BlobRoutes:
             index = await self._read(store.index, ref)
             status = await self._read(store.status, ref)
         return await self._send(request, ref, [index], headers=headers_from_status(ref, status))
+
+    async def _cache_key(self, request: web.Request) -> web.StreamResponse:
+        """Send a blob's key and index. A client on this server's own network is better off without the cache."""
+        await self._turns.take()
+        ref, store = self._readable(request)
+        is_relayed = request.get_extra_info("is_relayed")
+        key = self._offer(ref, store) if is_relayed and store.has(ref) else None
+        if key is None:
+            raise Refusal(404, "no-cache", f"download blob {ref.digest[:12]} from this server")
+        with _translate_read_errors():
+            body = key.to_bytes() + await self._read(store.index, ref)
+        self._counters.control_out += len(body)
+        return await write_response(request, [body], headers={})
 
     async def _get_pieces(self, request: web.Request, ref: BlobRef, store: BlobStore) -> web.StreamResponse:
         span = self._span(request, ref)

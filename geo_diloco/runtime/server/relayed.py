@@ -37,6 +37,7 @@ from geo_diloco.runtime.wire.relay import (
     Register,
     RelayReport,
     Returning,
+    Wanted,
 )
 from geo_diloco.runtime.wire.status import RelayInfo
 from geo_diloco.runtime.wire.urls import host_port
@@ -82,8 +83,12 @@ class Registration:
         listening: tuple[str, int] | None = None,
         congestion: Sequence[str] = (),
         receive_bytes: int = 0,
+        on_wanted: Callable[[Wanted], None] = lambda wanted: None,
     ) -> None:
         """`listening` is the host and port of this peer's own listener, which its neighbours dial directly."""
+        self.has_cache = False
+        """Whether the relay had a cache at the last registration."""
+        self._on_wanted = on_wanted
         self._relay = relay
         self._identity = identity
         self._run = run
@@ -152,6 +157,7 @@ class Registration:
                     channel.send(Returning())
                 channel.transport.abort()
                 raise
+        self.has_cache = challenge.has_cache
         self._returned_at = time.monotonic() if self._reports else None
         self._reports.clear()
         self._reports.append(report)
@@ -199,9 +205,11 @@ class Registration:
             with translate_relay_errors():
                 while True:
                     async with asyncio.timeout(SILENCE_S):
-                        message: Incoming | RelayReport = await channel.answer(Incoming, RelayReport)
+                        message: Incoming | RelayReport | Wanted = await channel.answer(Incoming, RelayReport, Wanted)
                     if isinstance(message, RelayReport):
                         self._reports.append(message)
+                    elif isinstance(message, Wanted):
+                        self._on_wanted(message)
                     elif len(self._dials) < DIALS_MAX:
                         dial = asyncio.create_task(self._accept(message), name="relayed connection")
                         self._dials.add(dial)

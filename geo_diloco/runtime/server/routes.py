@@ -30,6 +30,7 @@ ROUTES = (
     RouteRule("HEAD", "/v1/blobs/{digest}", "viewer", is_public=True),
     RouteRule("GET", "/v1/blobs/{digest}", "viewer", is_public=True),
     RouteRule("GET", "/v1/blobs/{digest}/{pieces}", "viewer", is_public=True),
+    RouteRule("GET", "/v1/keys/{digest}", "viewer", is_public=True),
     RouteRule("PUT", "/v1/blobs/{digest}/index", "learner"),
     RouteRule("PUT", "/v1/blobs/{digest}/{pieces}", "learner"),
     RouteRule("GET", "/v1/order", "viewer"),

@@ -5,6 +5,7 @@ Control messages use their own connections and bypass the limits.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections.abc import Callable
@@ -20,6 +21,8 @@ from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Routes
 from geo_diloco.runtime.transfer.throttle import Quota, Shaper
 
 Direction = Literal["up", "down"]
+CACHED_PIECES_MAX = 8
+"""The most pieces that a peer downloads from relays' caches at once."""
 SHOWN_MAX = 64
 IDLE_S = 10.0
 """A transfer that another peer requested is considered over after this long without progress."""
@@ -205,6 +208,7 @@ class TransferContext:
     counters: ByteCounters = field(default_factory=ByteCounters)
     bandwidth: BandwidthLimits = field(default_factory=BandwidthLimits)
     routes: Routes = field(default_factory=Routes)
+    cache_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CACHED_PIECES_MAX))
 
     def streams_allowed(self, url: str) -> int:
         """Return how many blob requests the server at `url` lets this peer have open."""

@@ -38,8 +38,9 @@ from geo_diloco.runtime.storage.pieces import (
 )
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.base import ROUNDS_MAX, Transfer, check, final
+from geo_diloco.runtime.transfer.cached import fetch_cached
 from geo_diloco.runtime.transfer.context import TransferContext
-from geo_diloco.runtime.transfer.scheduler import LocalDiskError, NotYetError, QueryNeededError
+from geo_diloco.runtime.transfer.scheduler import SILENT_S, LocalDiskError, NotYetError, QueryNeededError
 from geo_diloco.runtime.transfer.spans import GapReport, MissingRanges, Span
 from geo_diloco.runtime.wire.urls import address_from_url
 
@@ -83,6 +84,8 @@ async def fetch_blob(
 ) -> int:
     """Download a blob into `store` from peers that hold all or part of it, and return the rate in bytes per second.
 
+    If the first source that has all of it is behind a relay, that relay's cache is tried first.
+
     Raises SourcesExhaustedError with each source's failure, which is TransferRefused if the source lacks the blob or
     sent corrupt bytes, and otherwise TransferError. Raises TransferRefused directly if the blob's size is invalid.
     """
@@ -90,10 +93,16 @@ async def fetch_blob(
         check_size(ref)
     except BlobError as exc:
         raise TransferRefused(str(exc)) from exc
-    with _translate_store_errors():
-        status = _NOTHING_HELD if store.is_new(ref) else await asyncio.to_thread(store.status, ref)
+    status = await _status(store, ref)
     if status.complete:
         return 0
+    began_at = monotonic()
+    origin = next((source for source in sources if source.has_all), None)
+    patience_s = stall_s if len(sources) == 1 else min(stall_s, 2 * SILENT_S)
+    if origin is not None and await fetch_cached(transfers, origin.url, ref, store, stall_s=patience_s, what=what):
+        status = await _status(store, ref)
+        if status.complete:
+            return int(ref.size / max(monotonic() - began_at, 1e-3))
     lacking = status.lacking(ref.size)
     transfer = Transfer(transfers, ref, store, stall_s, MissingRanges(ref.size, lacking))
     transfer.held = ref.size - num_bytes(lacking)
@@ -110,6 +119,11 @@ async def fetch_blob(
     if failures or not store.has(ref):
         raise SourcesExhaustedError({url: final(failure) for url, failure in failures.items()})
     return transfer.bytes_per_s()
+
+
+async def _status(store: BlobStore, ref: BlobRef) -> BlobStatus:
+    with _translate_store_errors():
+        return _NOTHING_HELD if store.is_new(ref) else await asyncio.to_thread(store.status, ref)
 
 
 class _DownloadJob:

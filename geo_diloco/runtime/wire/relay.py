@@ -12,6 +12,8 @@ A founder or standby keeps one connection open, its *registration*, and opens on
                                 | <--- Accept ----------- |   on a new connection
        | <--- CircuitOpen ----- |                         |
        | <================= TLS, unread ================> |
+
+The relay also sends `Wanted` to a server whose piece a client requests from the cache (`cache.py`).
 """
 
 from __future__ import annotations
@@ -68,6 +70,8 @@ class Register(_RelayMessage):
     """Where machines on the server's own network can reach it."""
     proof: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
     signature: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
+    fills_cache: bool = False
+    """Whether the server understands `Wanted`. Version 0.6.0 does not."""
 
     @classmethod
     def create(
@@ -75,7 +79,15 @@ class Register(_RelayMessage):
     ) -> Register:
         proof = _proof(secret, nonce, identity.peer_id, run, process, local)
         signature = identity.sign(_signed_text(proof))
-        return cls(peer=identity.peer_id, run=run, process=process, local=local, proof=proof, signature=signature)
+        return cls(
+            peer=identity.peer_id,
+            run=run,
+            process=process,
+            local=local,
+            proof=proof,
+            signature=signature,
+            fills_cache=True,
+        )
 
     def knows(self, secret: str, nonce: str) -> bool:
         return hmac.compare_digest(self.proof, _proof(secret, nonce, self.peer, self.run, self.process, self.local))
@@ -122,6 +134,7 @@ class Accept(_RelayMessage):
 class Challenge(_RelayMessage):
     type: Literal["challenge"] = "challenge"
     nonce: _Token
+    has_cache: bool = False
 
 
 class RelayReport(_RelayMessage):
@@ -143,6 +156,15 @@ class Incoming(_RelayMessage):
     ticket: _Token
     source: Annotated[str, Field(pattern=r"^[0-9a-f:.]{2,45}$")]
     """The client's IP address."""
+
+
+class Wanted(_RelayMessage):
+    """Asks a server to put a piece into the cache, at the URL that `ticket` names."""
+
+    type: Literal["wanted"] = "wanted"
+    ticket: _Token
+    name: _Token
+    piece: Annotated[int, Field(ge=0)]
 
 
 class CircuitOpen(_RelayMessage):
@@ -168,7 +190,7 @@ class RelayRefusal(_RelayMessage):
 
 
 _ToRelay = Introduce | Register | Ping | Returning | Connect | Accept
-_FromRelay = Challenge | RelayReport | Incoming | CircuitOpen | Nearby | RelayRefusal
+_FromRelay = Challenge | RelayReport | Incoming | Wanted | CircuitOpen | Nearby | RelayRefusal
 RelayMessage = _ToRelay | _FromRelay
 _MESSAGES: TypeAdapter[RelayMessage] = TypeAdapter(Annotated[RelayMessage, Field(discriminator="type")])
 

@@ -13,12 +13,13 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.runtime.bootstrap.limits import RequestLimiter, RequestRate
 from geo_diloco.runtime.bootstrap.relay.bandwidth import FairBandwidth, RunTraffic
+from geo_diloco.runtime.bootstrap.relay.cache import PieceCache
 from geo_diloco.runtime.bootstrap.relay.circuit import Circuit
 from geo_diloco.runtime.net.limits import address_of, network_of
 from geo_diloco.runtime.net.relay import RelayChannel
@@ -98,6 +99,7 @@ class RelayServer:
         """`bytes_per_s` limits the traffic of all runs together, unless it is 0."""
         self.secret = secret
         self.bandwidth = FairBandwidth(bytes_per_s)
+        self.cache = PieceCache(self.bandwidth)
         self.circuits_max = min(CIRCUITS_MAX, raise_file_limit(FILES_PER_CIRCUIT * CIRCUITS_MAX) // FILES_PER_CIRCUIT)
         self.num_circuits = 0
         """Includes the clients that wait for their server."""
@@ -173,7 +175,8 @@ class RelayServer:
         run.registrations += 1
         on_admitted()
         try:
-            await self._answer_pings(server)
+            with self.cache.serving(route, channel.send, run.traffic) if claim.fills_cache else nullcontext():
+                await self._answer_pings(server)
         except EOFError:
             if self._servers.get(route) is server:
                 self._remember_left(route)
@@ -188,7 +191,7 @@ class RelayServer:
 
     async def _authenticate(self, channel: RelayChannel) -> Register:
         nonce = secrets.token_hex(16)
-        channel.send(Challenge(nonce=nonce))
+        channel.send(Challenge(nonce=nonce, has_cache=True))
         async with asyncio.timeout(FIRST_MESSAGE_S):
             claim = await channel.receive()
         if not isinstance(claim, Register):

@@ -1,0 +1,126 @@
+"""Download a relayed server's blob from its relay's cache, which spares the server's uplink."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from time import monotonic
+
+from geo_diloco.errors import BlobError, RemoteProtocolError, TransferError
+from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.net.client import Deadline, TransferRefused, raise_for_status, read_bounded, translate_http_errors
+from geo_diloco.runtime.storage.pieces import PIECE_DIGEST_BYTES, num_pieces, piece_size
+from geo_diloco.runtime.storage.store import BlobStore
+from geo_diloco.runtime.transfer.context import CACHED_PIECES_MAX, TransferContext, TransferProgress
+from geo_diloco.runtime.wire.cache import CACHE_KEY_BYTES, TAG_BYTES, CacheKey
+from geo_diloco.runtime.wire.urls import address_from_url, is_relayed
+
+CACHED_BYTES_MIN = 4 << 10
+"""A smaller blob takes less of the server's uplink than its key and the further requests would."""
+LARGE_BYTES = 64 << 20
+LARGE_PAUSES_S = (2.0, 4.0, 8.0)
+"""A large blob waits for a cache that fails, since the server would need much longer to send it to everyone."""
+
+
+async def fetch_cached(
+    transfers: TransferContext, server_url: str, ref: BlobRef, store: BlobStore, *, stall_s: float, what: str
+) -> bool:
+    """Store as much of the blob as the cache provides, and return whether it was tried.
+
+    After a failure the cache is avoided for a growing time. That includes a server or relay without one, and a server
+    that this peer reaches on its own network.
+    """
+    address = address_from_url(server_url)
+    if ref.size < CACHED_BYTES_MIN or not is_relayed(address):
+        return False
+    endpoint, _, route = address.partition("/")
+    cache_url = f"http://{endpoint}/v1/cache/{route}"
+    if transfers.routes.is_backed_off(cache_url) or transfers.routes.is_backed_off(server_url):
+        return False
+    registry = transfers.bandwidth.registry
+    progress = registry.begin(what or f"blob {ref.digest[:12]}", "down", ref.size)
+    download = _CachedDownload(transfers, ref, store, stall_s, progress)
+    try:
+        await download.run(server_url, cache_url)
+    except (TransferError, RemoteProtocolError, BlobError):
+        transfers.routes.failed(cache_url)
+    else:
+        transfers.routes.to(cache_url).backoff.reset()
+    finally:
+        registry.end(progress)
+    return True
+
+
+class _CachedDownload:
+    def __init__(
+        self, transfers: TransferContext, ref: BlobRef, store: BlobStore, stall_s: float, progress: TransferProgress
+    ) -> None:
+        self._transfers = transfers
+        self._ref = ref
+        self._store = store
+        self._stall_s = stall_s
+        self._progress = progress
+        self._has_key = False
+
+    async def run(self, server_url: str, cache_url: str) -> None:
+        """Raises TransferError, RemoteProtocolError or BlobError."""
+        for pause_s in LARGE_PAUSES_S if self._ref.size >= LARGE_BYTES else ():
+            try:
+                return await self._attempt(server_url, cache_url)
+            except TransferError as exc:
+                if isinstance(exc, TransferRefused) and not self._has_key:
+                    raise
+            await asyncio.sleep(pause_s)
+        await self._attempt(server_url, cache_url)
+
+    async def _attempt(self, server_url: str, cache_url: str) -> None:
+        key = await self._fetch_key(server_url)
+        self._has_key = True
+        held = (await asyncio.to_thread(self._store.status, self._ref)).held
+        missing = deque(i for i in range(num_pieces(self._ref.size)) if i not in held)
+        self._progress.done = sum(piece_size(self._ref.size, i) for i in held)
+
+        async def fetch_in_turn() -> None:
+            while missing:
+                i = missing.popleft()
+                size = piece_size(self._ref.size, i) + TAG_BYTES
+                async with self._transfers.cache_slots:
+                    data = await self._fetch_piece(f"{cache_url}/{key.name}/{i}", size)
+                await asyncio.to_thread(self._store.append_piece, self._ref, i, 0, key.decrypt(i, data))
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(min(CACHED_PIECES_MAX, len(missing))):
+                    group.create_task(fetch_in_turn())
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+
+    async def _fetch_key(self, server_url: str) -> CacheKey:
+        """Ask the server for the blob's key, and store the index that follows it."""
+        transfers = self._transfers
+        url = f"{server_url}/v1/keys/{self._ref.digest}"
+        count = num_pieces(self._ref.size)
+        began_at = monotonic()
+        async with translate_http_errors(url), Deadline(self._stall_s) as deadline, transfers.session.get(url) as answer:
+            await raise_for_status(answer)
+            transfers.routes.to(server_url).answered(monotonic() - began_at)
+            body = await read_bounded(answer, CACHE_KEY_BYTES + count * PIECE_DIGEST_BYTES, deadline)
+        transfers.counters.control_in += len(body)
+        if count > 1:
+            await asyncio.to_thread(self._store.set_index, self._ref, body[CACHE_KEY_BYTES:])
+        return CacheKey.from_bytes(body[:CACHE_KEY_BYTES])
+
+    async def _fetch_piece(self, url: str, size: int) -> bytes:
+        transfers = self._transfers
+        chunks = []
+        async with translate_http_errors(url), Deadline(self._stall_s) as deadline, transfers.session.get(url) as answer:
+            await raise_for_status(answer)
+            if answer.content_length != size:
+                raise RemoteProtocolError(f"the relay sent {answer.content_length} bytes, expected {size}")
+            async for chunk in answer.content.iter_any():
+                deadline.touch()
+                await transfers.bandwidth.down.take(len(chunk), touch=deadline.touch)
+                transfers.counters.blob_in += len(chunk)
+                transfers.bandwidth.registry.moved(self._progress, len(chunk), f"http://{answer.url.authority}")
+                chunks.append(chunk)
+        return b"".join(chunks)
