@@ -39,7 +39,7 @@ from transformers import (
 )
 
 import geo_diloco
-from benchmarks.fleet_finetune import write_small_model
+from benchmarks.fleet.jobs import write_small_model
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.demo.processes import Child, Children
 from geo_diloco.monitoring.health import assess

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.fleet_finetune import write_small_model
+from benchmarks.fleet.jobs import write_small_model
 
 EXAMPLE = runpy.run_path(str(Path(__file__).parents[1] / "examples" / "10_grpo.py"))
 PROMPTS = 8

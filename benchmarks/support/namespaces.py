@@ -170,9 +170,14 @@ class Namespaces:
         self.run(host, f"ip route add default via {lan}.1")
         return f"{lan}.1"
 
-    def shape(self, host: int, *, delay_ms: float = 0.0, mbit_per_s: float = 0.0, loss: float = 0.0) -> None:
-        """Set a host's link, in each direction. Both hosts' delays apply to a packet, and a rate of 0 is unlimited."""
-        self._order(do="line", host=host, delay_s=delay_ms / 1000, bytes_per_s=mbit_per_s * 1e6 / 8, loss=loss)
+    def shape(
+        self, host: int, *, delay_ms: float = 0.0, mbit_per_s: float = 0.0, loss: float = 0.0, **more: float
+    ) -> None:
+        """Set a host's link, in each direction. Both hosts' delays apply to a packet, and a rate of 0 is unlimited.
+
+        `more` are further fields of `switch.Line`.
+        """
+        self._order(do="line", host=host, delay_s=delay_ms / 1000, bytes_per_s=mbit_per_s * 1e6 / 8, loss=loss, **more)
 
     def set_congestion(self, host: int, name: str) -> None:
         """Set the default congestion control of the host's new sockets."""

@@ -37,6 +37,9 @@ class Line:
     bytes_per_s: float = 0.0
     """0: no limit."""
     loss: float = 0.0
+    down_factor: float = 1.0
+    """The link receives this many times as fast as it sends."""
+    queue_s: float = QUEUE_S
     free_at: list[float] = field(default_factory=lambda: [0.0, 0.0])
     """When the last packet is out: up, down."""
     carried: list[int] = field(default_factory=lambda: [0, 0])
@@ -49,11 +52,11 @@ class Line:
         if not self.bytes_per_s:
             return now
         begins = max(now, self.free_at[direction])
-        if begins - now > QUEUE_S:
+        if begins - now > self.queue_s:
             self.dropped[direction] += size
             return None
         self.carried[direction] += size
-        self.free_at[direction] = begins + size / self.bytes_per_s
+        self.free_at[direction] = begins + size / self.bytes_per_s / (self.down_factor if direction else 1)
         return self.free_at[direction]
 
 
@@ -83,7 +86,7 @@ class Switch:
         elif order["do"] == "heal":
             self._cut.clear()
         elif order["do"] == "line":
-            self._lines[order["host"]] = Line(order["delay_s"], order["bytes_per_s"], order["loss"])
+            self._lines[order["host"]] = Line(**{name: order[name] for name in order.keys() - {"do", "host"}})
         else:
             raise ValueError(f"no such order: {order}")
         return "done"

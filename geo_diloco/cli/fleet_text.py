@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import NamedTuple
 
 from geo_diloco.common.observability import size_text
 from geo_diloco.monitoring.outlook import duration_text
-from geo_diloco.protocol.sharing import STEPS_ENOUGH, is_short
 from geo_diloco.training.evaluation.cost import SLOW_S, evaluation_seconds
 from geo_diloco.training.learner.schedule import STEPS_MIN
 from geo_diloco.training.planning.capacity import (
@@ -18,19 +18,55 @@ from geo_diloco.training.planning.capacity import (
     ServerPlan,
 )
 from geo_diloco.training.planning.recipe import STUDIED_INTERVAL_MAX, Recipe
+from geo_diloco.tuning.links import Links
+from geo_diloco.tuning.schedule import best_schedule, closing_s
+from geo_diloco.tuning.sharing import MERGES_ENOUGH, STEPS_ENOUGH, is_short
 
 _ADD_SERVER = (
     "To add a server, run this on another machine: geo-diloco join INVITE --no-train --host 0.0.0.0 --announce HOST"
 )
+HOME_UP_MBIT = 20
+HOME_DOWN_MBIT = 100
+"""The links that estimates assume unless flags describe them."""
 _FLEET_SIZES = (1, 2, 4, 8)
 _STEP_FACTOR_MAX = 64
 """Steps that are longer by more than this factor are not suggested."""
 
 
-def time_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
+def assumed_links(server_mbit: float | None, uplink_mbit: float | None) -> Links:
+    """Return the links of one learner and of a founder with a relay."""
+    return Links(
+        learners=1,
+        learner_up=(uplink_mbit or HOME_UP_MBIT) * 1e6 / 8,
+        learner_down=max(uplink_mbit or 0, HOME_DOWN_MBIT) * 1e6 / 8,
+        server_up=(server_mbit or HOME_UP_MBIT) * 1e6 / 8,
+        server_down=(server_mbit or HOME_DOWN_MBIT) * 1e6 / 8,
+        has_cache=True,
+    )
+
+
+class _Estimate(NamedTuple):
+    seconds: float
+    merges: float
+    """How often each weight is merged before the closing rounds."""
+    relayed_bytes: float
+
+
+def _estimate(recipe: Recipe, step_seconds: float, links: Links) -> _Estimate:
+    job, steps = recipe.job(links.learners, step_seconds)
+    schedule = best_schedule(job, links)
+    merges = steps / schedule.interval_steps
+    up = job.ups[-1 if schedule.is_sparse_up else 0]
+    down = job.downs[-1 if schedule.is_sparse_down else 0]
+    relayed_bytes = links.learners * max(1.0, merges) * (job.num_bytes(up) + job.num_bytes(down))
+    return _Estimate(steps * job.step_s + closing_s(job, links, schedule), merges, relayed_bytes)
+
+
+def time_lines(recipe: Recipe, step_seconds: float | None, links: Links) -> list[str]:
     """Say how long the run takes with few and with several learners, and how many are worth their set-up."""
     seconds = step_seconds or recipe.guess_step_seconds()
-    times = (f"{duration_text(recipe.guess_seconds(count, seconds))} with {count}" for count in _FLEET_SIZES)
+    estimates = {count: _estimate(recipe, seconds, replace(links, learners=count)) for count in _FLEET_SIZES}
+    times = (f"{duration_text(each.seconds)} with {count}" for count, each in estimates.items())
     origin = "" if step_seconds else "a guessed "
     lines = [f"time at best: {', '.join(times)} learners, at {origin}{seconds:g} s per step."]
     if recipe.guess_seconds(1, seconds) < ALONE_SECONDS_MAX:
@@ -39,6 +75,14 @@ def time_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
         useful = recipe.manifest.data.batch_size
         limit = f"With more than {_count(useful, 'learner')}, each takes fewer steps, and the loss is higher."
         lines.append(f"The learners split each step among them. {limit}" if useful > 1 else limit)
+    most = _FLEET_SIZES[-1]
+    relayed = round(estimates[most].merges)
+    direct = round(_estimate(recipe, seconds, replace(links, learners=most, has_cache=False)).merges)
+    if direct < min(relayed, MERGES_ENOUGH):
+        lines.append(
+            f"The founder's uplink of {8 * links.server_up / 1e6:g} Mbit/s lets {most} learners merge "
+            f"{_count(direct, 'time')}, or {relayed} with a relay. More merges give a lower loss."
+        )
     return lines
 
 
@@ -54,7 +98,7 @@ def evaluation_lines(recipe: Recipe) -> list[str]:
     return lines
 
 
-def relay_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
+def relay_lines(recipe: Recipe, step_seconds: float | None, links: Links) -> list[str]:
     """State what a relay sends in an hour, which its host may charge for. It receives as much."""
     seconds = step_seconds or recipe.guess_step_seconds()
     manifest = recipe.manifest
@@ -62,10 +106,9 @@ def relay_lines(recipe: Recipe, step_seconds: float | None) -> list[str]:
     gigabytes = mbit / 8000 * 3600
     learners = recipe.learners if recipe.learners > 1 else _FLEET_SIZES[-1]
     alone = f"relay: if the run uses one, it sends about {gigabytes:,.2f} GB an hour for one learner"
-    speedup = recipe.guess_merge_speedup(learners)
-    if speedup == 1:
+    if not (recipe.is_fine_tune and is_short(manifest.rules(), learners)):
         return [f"{alone}, and {learners * gigabytes:,.1f} GB for {learners:,}."]
-    total = size_text(round(1e9 * gigabytes * speedup * recipe.guess_seconds(1, seconds) / 3600))
+    total = size_text(round(_estimate(recipe, seconds, replace(links, learners=learners)).relayed_bytes))
     return [f"{alone}.", f"{learners:,} learners merge more often, and it sends them about {total} in the whole run."]
 
 

@@ -342,7 +342,7 @@ def _fitted_manifest(
     private: bool,
 ) -> tuple[str, str]:
     """Choose settings that suit the model and data, and return the manifest's text and a summary for the user."""
-    from geo_diloco.cli.fleet_text import evaluation_lines, relay_lines, time_lines
+    from geo_diloco.cli.fleet_text import assumed_links, evaluation_lines, relay_lines, time_lines
     from geo_diloco.config import changed_manifest, manifest_from_toml
     from geo_diloco.manifest import RunManifest
     from geo_diloco.training.planning.presets import demo_model_config
@@ -362,7 +362,9 @@ def _fitted_manifest(
     text = to_toml(recipe)
     manifest_from_toml(text, source="init")
     seconds = fleet.step_seconds
-    times = "\n".join([*evaluation_lines(recipe), *time_lines(recipe, seconds), *relay_lines(recipe, seconds)])
+    assumed = assumed_links(fleet.link_mbit, fleet.uplink_mbit)
+    estimates = [*time_lines(recipe, seconds, assumed), *relay_lines(recipe, seconds, assumed)]
+    times = "\n".join([*evaluation_lines(recipe), *estimates])
     return text, f"{_summary(recipe, private=private)}{times}\n\n{links}"
 
 

@@ -265,6 +265,10 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
         "{needed_mbit:.2g} Mbit/s. Stop it to save power, unless you can give it a faster link or a higher --max-down, "
         "or the run's owner raises interval_steps"
     ),
+    Why.UPDATES_LATE_FOR_MOST: (
+        "updates arrive at {rate_mbit:.2g} Mbit/s and need {needed_mbit:.2g} Mbit/s. Most learners are behind, so the "
+        "syncer's uplink is the likely cause; its owner can use a relay or raise interval_steps"
+    ),
     Why.LEARNER_BEHIND: "has missed the last {rounds} merges",
     Why.LEARNER_DISTANT: (
         "too far from the syncer to join every merge: a round trip takes at least {round_trip_ms:ms}; a larger "
@@ -377,6 +381,8 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.SUPERSEDED: "the closing round takes it together with the last steps",
     Why.CLOSING_MISSED: "{peer:.8} did not deliver its last work within {limit_s:.0f} s, so the run closes without it",
     Why.CLOSED_EARLY: "some of the last work was not merged, so training goes on until the stop rule holds",
+    Why.WORK_MISSING: "the final model lacks {share:.1%} of the training, which {learners} learner(s) did not deliver",
+    Why.PLAN_INVALID: "a plan with a value out of range was ignored; please report this as a bug",
     Why.HANDED_IN: "handed in",
     Why.HANDED_IN_LATE: "only late work: handed in",
     Why.RUN_ENDING: "the run ends: {reason}",

@@ -84,6 +84,17 @@ class Policies:
     ends_overload_promptly: bool = _since(6)
     """Learners report their download rates, and the schedule returns to what the links were just measured to carry."""
 
+    takes_plans: bool = _since(7)
+    """Plans arrive as events. The planner in `syncer/released` made those of earlier revisions."""
+    counts_sparse_share: bool = _since(7)
+    """A sparse contribution claims only the share of the work that it holds, and the last one is dense."""
+    widens_carry_cap: bool = _since(7)
+    """The limit on the carry leaves room for what a sparse codec has not sent."""
+    closes_with_all_work: bool = _since(7)
+    """Closing rounds wait while bytes move, send a dense update, and end a fine-tune at its learners' mean."""
+    pools_download_rates: bool = _since(7)
+    """A learner's download rate covers several updates, and its link is not blamed if most are behind."""
+
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}
 

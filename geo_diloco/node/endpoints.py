@@ -241,6 +241,11 @@ class Endpoints:
 
     # ---- this peer
 
+    @property
+    def blob_bytes_served(self) -> int:
+        """The bytes of blobs that this peer's server has received and sent."""
+        return self._server.counters.blob_in + self._server.counters.blob_out
+
     def status(self) -> dict[str, Any]:
         ctx, served, asked = self._ctx, self._server.counters, self._transfers.counters
         self.counters.bytes_in = served.blob_in + served.control_in + asked.blob_in + asked.control_in

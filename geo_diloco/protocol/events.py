@@ -192,6 +192,8 @@ class Connected:
     knows_collectors: bool = field(default=False, metadata=OPTIONAL, repr=False)
     knows_limits: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """With `seeking`, whether the other peer's version accepts `Hello.collectors`."""
+    takes_dense_closing: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """With `seeking`, whether the other peer's version accepts a dense last contribution in a sparse run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,6 +399,21 @@ class EvaluationTimed:
     """The syncer found out whether its own measurements take so long that learners should make them."""
 
     is_slow: bool
+
+
+@dataclass(frozen=True, slots=True)
+class PlanProposed:
+    """The syncer of this term should append a plan. It ignores one that it cannot append now."""
+
+    term: Term
+    plan: FleetPlan
+    is_at_servers: bool = False
+    """Whether the servers' link limits the interval, instead of the learners' own. Only status reports show it."""
+
+
+@dataclass(frozen=True, slots=True)
+class BytesMoved:
+    """The syncer has sent or received bytes of a blob since the last such event. It is fed only in closing rounds."""
 
 
 # ---- events: learner ---------------------------------------------------------------------------------------------
@@ -668,6 +685,8 @@ Event = (
     | WorkDiscarded
     | SiteEvaluated
     | EvaluationTimed
+    | PlanProposed
+    | BytesMoved
     | EvaluationOffered
     | RequestEvaluated
     | WorkloadDeclared

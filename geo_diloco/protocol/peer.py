@@ -31,6 +31,7 @@ from geo_diloco.protocol.events import (
     Audited,
     BaseLoaded,
     BlobArrived,
+    BytesMoved,
     ChainCompacted,
     ChainLoaded,
     Connected,
@@ -55,6 +56,7 @@ from geo_diloco.protocol.events import (
     MergeFailed,
     MetricsReported,
     Paused,
+    PlanProposed,
     Received,
     RequestEvaluated,
     Resumed,
@@ -87,9 +89,11 @@ from geo_diloco.protocol.identity import HelloInfo, LocalPeer, election_of
 from geo_diloco.protocol.learner.machine import LearnerMachine
 from geo_diloco.protocol.messages import ContributionId, Entry, Hello, Reform
 from geo_diloco.protocol.permissions import may_push, permitted
+from geo_diloco.protocol.plan import CLOSING_CODEC
 from geo_diloco.protocol.reasons import Reason, Text, Why
 from geo_diloco.protocol.session import Session
 from geo_diloco.protocol.status import FragmentTokens, PeerStatus
+from geo_diloco.protocol.syncer.fleet import FleetView
 from geo_diloco.protocol.syncer.lifecycle import ElectionOrder, SyncerLifecycle
 from geo_diloco.protocol.syncer.machine import SyncerMachine
 
@@ -188,7 +192,9 @@ class PeerMachine:
     def codecs_up(self) -> tuple[CodecSpec, ...]:
         """The codecs that a contribution may use, the current one first."""
         ledger = self.ledger if self._syncer is None else self._syncer.ledger
-        return codecs_up(self._rules, ledger.amended)
+        allowed = codecs_up(self._rules, ledger.amended)
+        needs_dense = any(each.name == "sparse" for each in allowed) and CLOSING_CODEC not in allowed
+        return (*allowed, CLOSING_CODEC) if needs_dense and self._rules.policies.counts_sparse_share else allowed
 
     def codec_for(self, fragment: FragmentId) -> CodecSpec:
         """Return the codec with which this learner encodes its sample of the fragment."""
@@ -222,6 +228,20 @@ class PeerMachine:
     def is_ending(self) -> bool:
         """Whether this peer is the syncer and the stop rule holds."""
         return self._syncer is not None and self._syncer.is_ending
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether this peer is the syncer and its closing rounds are under way."""
+        return self._syncer is not None and self._syncer.is_closing
+
+    @property
+    def greetings_to_plan_for(self) -> int | None:
+        """A count that grows when a learner introduces itself, or None unless this peer would take a plan now."""
+        return self._syncer.num_greetings if self._syncer is not None and self._syncer.takes_plan else None
+
+    def fleet(self, now: MonoMs) -> FleetView | None:
+        """Return what a plan depends on, or None unless this peer would take one now."""
+        return self._syncer.fleet(now) if self._syncer is not None and self._syncer.takes_plan else None
 
     @property
     def seeks(self) -> bool:
@@ -311,10 +331,7 @@ class PeerMachine:
             case Connected():
                 if not event.seeking or self._syncer is not None:
                     return []
-                greeting = self._session.connected(
-                    event.peer, now, knows_collectors=event.knows_collectors, knows_limits=event.knows_limits
-                )
-                return [*greeting]
+                return [*self._session.connected(event, now)]
             case Disconnected():
                 return self._on_disconnected(event, now)
             case Received():
@@ -334,7 +351,7 @@ class PeerMachine:
                 return [] if self._collector is None else [*self._collector.handle(event)]
             case FetchFailed():
                 return [] if self._collector is None else [*self._collector.handle(event)]
-            case Evaluated() | EvaluationTimed() | RollbackAsked():
+            case Evaluated() | EvaluationTimed() | RollbackAsked() | PlanProposed() | BytesMoved():
                 return [] if self._syncer is None else [*self._syncer.handle(event, now)]
             case _:
                 return [] if self._learner is None else [*_learner_event(self._learner, event, now)]
@@ -509,6 +526,7 @@ class PeerMachine:
             rules=rules_at(self._rules, ledger.amended, ledger.plan),
             amended=ledger.amended,
             plan=ledger.plan,
+            is_limit_at_servers=self._syncer is not None and self._syncer.is_limit_at_servers,
             heldout=tuple(ledger.heldout),
             versions=tuple(head.version for head in ledger.heads),
             totals=tuple(ledger.totals),

@@ -1,12 +1,13 @@
 """Define the plan by which a run fits its settings to its learners, and the rules that result from it.
 
-The syncer writes each new plan to the chain (`syncer/planner.py`). A plan sets only what the manifest's `[adaptive]`
-table allows and the length of a script run, and an amendment overrides it.
+The syncer writes each new plan to the chain (`geo_diloco.tuning` chooses it). A plan sets only what the manifest's
+`[adaptive]` table allows and the length of a script run, and an amendment overrides it.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Literal, NamedTuple
 
 from geo_diloco.manifest import ADAPTIVE_SECTIONS, OPTIONAL, CodecSpec, MergeRule, PeerId, RunRules
@@ -16,6 +17,9 @@ IntervalLimit = Literal["manifest", "budget", "uplinks", "downlinks", "merging",
 SAMPLES_MAX = 1 << 48
 PLANNED_CODEC = CodecSpec(name="sparse", density=1 / 4)
 """The codec for links that cannot carry the manifest's. Stored plans refer to it, so it must not change."""
+CLOSING_CODEC = CodecSpec()
+"""The codec of the closing rounds, where the manifest's is sparse and would leave most of the work behind."""
+INTERVAL_MAX = 1_000_000
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -64,6 +68,18 @@ class FleetPlan:
 
     def batch_size_of(self, peer: PeerId) -> int:
         return next((each.batch_size for each in self.own_batches if each.peer == peer), self.batch_size)
+
+
+def is_valid(plan: FleetPlan) -> bool:
+    """Return whether every peer can follow the plan. It need not be a good one."""
+    sizes = [plan.batch_size, *(each.batch_size for each in plan.own_batches)]
+    momenta = [*plan.betas, plan.mu or 0.0]
+    return (
+        all(0 <= count <= SAMPLES_MAX for count in (*sizes, plan.warmup_steps, plan.budget, plan.step_samples))
+        and all(0 <= rate < inf for rate in (plan.learning_rate, plan.eta))
+        and all(0 <= momentum < 1 for momentum in momenta)
+        and plan.interval_steps >= 1
+    )
 
 
 def rules_with_plan(rules: RunRules, plan: FleetPlan | None) -> RunRules:

@@ -255,6 +255,7 @@ class Why:
     DOWNLINK_WASTES_WORK = Code[float, float]("rate_mbit", "needed_mbit")
     LEARNER_BEHIND = Code[int]("rounds")
     LEARNER_DISTANT = Code[int]("round_trip_ms")
+    UPDATES_LATE_FOR_MOST = Code[float, float]("rate_mbit", "needed_mbit")
     DOWNLINK_SLOW = Code[float, float]("rate_mbit", "needed_mbit")
     DOWNLINK_SLOW_FOR_CODEC = Code[float, float]("rate_mbit", "needed_mbit")
     CODEC_UNMEASURED = Code[str]("codec")
@@ -355,6 +356,8 @@ class Why:
     SUPERSEDED = Code[()]()
     CLOSING_MISSED = Code[PeerId, float]("peer", "limit_s")
     CLOSED_EARLY = Code[()]()
+    WORK_MISSING = Code[float, int]("share", "learners")
+    PLAN_INVALID = Code[()]()
 
     # Why a run ended
     TIME_LIMIT = Code[float]("minutes")

@@ -22,7 +22,7 @@ from geo_diloco.protocol.effects import (
     Send,
     UseCollectors,
 )
-from geo_diloco.protocol.events import Received
+from geo_diloco.protocol.events import Connected, Received
 from geo_diloco.protocol.identity import HelloInfo
 from geo_diloco.protocol.learner.machine import LearnerMachine
 from geo_diloco.protocol.messages import (
@@ -67,6 +67,7 @@ class Session:
         self._collector = collector
         self._syncer_knows_collectors = False
         self._syncer_knows_limits = False
+        self._syncer_takes_dense = False
         self.collectors: tuple[Collector, ...] = ()
         """The syncer's last `CollectorTable`."""
         self._hello_info = info
@@ -82,12 +83,12 @@ class Session:
 
     # -- connections ----------------------------------------------------------------------------------------------
 
-    def connected(
-        self, peer: PeerId, now: MonoMs, *, knows_collectors: bool = False, knows_limits: bool = False
-    ) -> list[Effect]:
+    def connected(self, event: Connected, now: MonoMs) -> list[Effect]:
         self.disconnected()
-        self.syncer, self._syncer_knows_collectors = peer, knows_collectors
-        self._syncer_knows_limits = knows_limits
+        self.syncer = event.peer
+        self._syncer_knows_collectors = event.knows_collectors
+        self._syncer_knows_limits = event.knows_limits
+        self._syncer_takes_dense = event.takes_dense_closing
         self._chain.reset_gap_request()
         return self.send_hello(now)
 
@@ -251,6 +252,8 @@ class Session:
         if welcome.head_seq > self._chain.election.head.rank.seq:
             effects.append(self._chain.fetch_missing())
         if self._learner is not None:
-            effects += self._learner.limit.welcomed(syncer_sets_limits=self._syncer_knows_limits)
+            effects += self._learner.limit.welcomed(
+                syncer_sets_limits=self._syncer_knows_limits, syncer_takes_dense=self._syncer_takes_dense
+            )
             effects += self._learner.welcomed(event.sender, event.branch, event.term, welcome)
         return effects

@@ -238,6 +238,8 @@ class PeerStatus:
     heldout: tuple[tuple[Seq, float], ...]
     versions: tuple[Version, ...]
     plan: FleetPlan | None = None
+    is_limit_at_servers: bool = False
+    """On the syncer: whether the servers' link limits the plan's interval, instead of the learners' own."""
     totals: tuple[Totals, ...] = ()
     contributors: tuple[Contributor, ...] = ()
     timeline: tuple[RoundStatus, ...] = ()

@@ -14,6 +14,7 @@ from geo_diloco.protocol.events import BlobArrived, Event, Received, Tick
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.clock import Action, EventQueue
+from geo_diloco.tuning.tuner import Tuner
 
 
 class SimProcess(ABC):
@@ -25,6 +26,7 @@ class SimProcess(ABC):
     def __init__(self, clock: EventQueue, core: PeerMachine, *, backlog_max: int | None = None) -> None:
         self.clock = clock
         self.core = core
+        self._tuner = Tuner(core)
         self.is_alive = True
         self.is_frozen = False
         self._backlog: deque[Event] = deque(maxlen=backlog_max)
@@ -63,6 +65,9 @@ class SimProcess(ABC):
             if self.is_alive and not isinstance(effect, Note):
                 self.perform(effect)
         self._schedule_tick()
+        now = self.local_time()
+        if self.is_alive and self._tuner.is_due(now) and (proposal := self._tuner.review(now)) is not None:
+            self.handle(proposal)
 
     def handle_after(self, ms: int, event: Event) -> None:
         self.clock.after(ms, lambda: self.handle(event))

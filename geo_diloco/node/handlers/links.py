@@ -189,9 +189,18 @@ class Links:
             self._send_on(effect, link)
 
     def _report_connected(self, link: ControlLink, *, seeking: bool) -> None:
-        knows_collectors = seeking and link.release is not None and link.release.knows_collectors
-        knows_limits = seeking and link.release is not None and link.release.knows_limits
-        self._driver.feed(Connected(link.peer, seeking, knows_collectors, knows_limits))
+        release = link.release if seeking else None
+        if release is None:
+            self._driver.feed(Connected(link.peer, seeking))
+            return
+        event = Connected(
+            link.peer,
+            seeking,
+            knows_collectors=release.knows_collectors,
+            knows_limits=release.knows_limits,
+            takes_dense_closing=release.takes_dense_closing,
+        )
+        self._driver.feed(event)
 
     def _deliver(self, link: ControlLink, envelope: Envelope) -> None:
         self._driver.feed(

@@ -46,7 +46,7 @@ from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.found import FounderInfo, state_digests, write_founder_info
 from geo_diloco.node.startup.join import HEAD_START_S, joined_blobs
 from geo_diloco.protocol.effects import RunFinished
-from geo_diloco.protocol.events import FoundRun, StopRequested
+from geo_diloco.protocol.events import BytesMoved, FoundRun, StopRequested
 from geo_diloco.protocol.messages import Commit, Finished
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
 from geo_diloco.runtime.discovery.dht import Directory
@@ -54,9 +54,11 @@ from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.lifecycle.heap import release_free_memory
+from geo_diloco.tuning.tuner import Tuner
 
 AWAY_MS_MAX = 30 * 24 * 3_600_000
 MAINTENANCE_S = 30.0
+MOVED_S = 1.0
 OPEN_S = 5.0
 """How long a sole elector may take to open its term before it logs why. Also the interval of damage reports."""
 FIND_S = 3.0
@@ -213,6 +215,8 @@ class ListeningNode(Node):
         ctx = self.ctx
         await self._begin()
         self._endpoints.begin(self)
+        self._spawn(self._tune(), name="tuning")
+        self._spawn(self._report_moving_bytes(), name="closing")
         self._spawn(self.rollback.watch(), name="loss")
         self._spawn(self._evaluation.archive_periodically(self.driver), name="archive")
         self._spawn(self._evaluation.follow_rollbacks(self.driver), name="rollbacks")
@@ -252,6 +256,24 @@ class ListeningNode(Node):
         if opened is None or self._followed is None:
             return {"finished": finished}
         return {"served_by": opened.syncer, "served_at": opened.address, "finished": finished}
+
+    async def _tune(self) -> None:
+        """Propose plans while this peer is the syncer."""
+        driver = self.driver
+        tuner = Tuner(self.core)
+        while True:
+            await driver.wait_until(lambda: tuner.is_due(driver.now()))
+            if (proposal := tuner.review(driver.now())) is not None:
+                driver.feed(proposal)
+
+    async def _report_moving_bytes(self) -> None:
+        """Keep the closing rounds waiting while transfers make progress."""
+        while True:
+            await self.driver.wait_until(lambda: self.core.is_closing)
+            before = self._endpoints.blob_bytes_served
+            await asyncio.sleep(MOVED_S)
+            if self._endpoints.blob_bytes_served > before:
+                self.driver.feed(BytesMoved())
 
     async def _maintain(self, proof: ProofCache) -> None:
         """Periodically update the election proof and the disk usage, which are too slow to compute on request."""

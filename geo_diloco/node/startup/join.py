@@ -64,6 +64,7 @@ from geo_diloco.node.startup.base_model import fetch_base
 from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_introduction, local_server_urls
 from geo_diloco.node.startup.donors import check_contents, check_donated
 from geo_diloco.node.startup.download import SnapshotDownload, blobs_of, interrupted_snapshot, should_resume
+from geo_diloco.node.startup.rebuild import store_initial_fragments
 from geo_diloco.node.startup.repair import open_chain
 from geo_diloco.node.startup.scratch import map_state_if_needed
 from geo_diloco.numerics.fragments import Layout
@@ -436,6 +437,8 @@ async def _catch_up_from(join: JoinContext, url: str, ctx: NodeContext, *, follo
     _check_sizes(snapshot := open_snapshot(signed), ctx.layout)
     await check_donated(session, url, signed, snapshot, authority, may_serve=ctx.may_serve)
     serves, url = signed.signer, pinned(url, signed.signer)
+    if rebuilt := await ctx.worker.call(store_initial_fragments, ctx, snapshot):
+        join.log.note("join", f"rebuilt {rebuilt / 1e6:.1f} MB of initial weights, which need no download")
     others = await _donors(join, snapshot, serves)
     download = SnapshotDownload(join.transfers, ctx.store, syncer=url, others=others, log=join.log)
     signed, snapshot = await _download_snapshot(ctx, download, (signed, snapshot), authority)

@@ -137,11 +137,21 @@ class Account:
     def draft(
         self, claim: ContributionId, base_version: Version, request: RoundOpen, event: SampleTaken
     ) -> Contribution:
-        """Record a sample and return its contribution. The blob is a placeholder until the delta is encoded."""
+        """Record a sample and return its contribution. The blob is a placeholder until the delta is encoded.
+
+        A claim that ends before the sample's step takes its share of the tokens, and the others stay carried.
+        """
         steps, tokens = event.step - self.adopted_step, event.tokens - self.adopted_tokens
-        undecided = self.sample(event.step, event.tokens)
+        undecided = self.sample(claim.last_step, event.tokens)
         if steps <= 0:  # only carried work, from a learner that has stopped
             steps, tokens = event.step - self.first_step, undecided.tokens
+        if claim.last_step < event.step:
+            claimed_steps = claim.last_step - self.first_step
+            claimed = -(-undecided.tokens * claimed_steps // (event.step - self.first_step))
+            self.unmerged = undecided.tokens - claimed
+            undecided.tokens = claimed
+            tokens = min(claimed, -(-tokens * min(steps, claimed_steps) // steps))
+            steps = min(steps, claimed_steps)
         return Contribution(
             id=claim,
             round=request.round,

@@ -173,10 +173,11 @@ class Adoptions:
             return self.heads[fragment]
         return pending[-1].head if pending[-1].head.rollback == self.heads[fragment].rollback else self.heads[fragment]
 
-    def reached(self, step: Step, contribution: Contribution | None) -> list[Effect]:
+    def reached(self, step: Step, contribution: Contribution | None, carry_factor: float = 1.0) -> list[Effect]:
         """Request the adoption of a version that the outer state has reached.
 
-        `contribution` is this learner's contribution to the fragment that is in flight, if any.
+        `contribution` is this learner's contribution to the fragment that is in flight, if any. `carry_factor` widens
+        the limit on the carry.
         """
         fragment = step.fragment
         own = tuple(each for commit in step.commits for each in commit.participants if each.peer == self._peer)
@@ -192,7 +193,7 @@ class Adoptions:
         if not step.commits:
             return [Adopt(fragment, step.version, None, CARRY_ALL), *discard]
         blob = contribution.blob if own and contribution is not None else None
-        return [Adopt(fragment, step.version, blob, step.commits[-1].rbar), *discard]
+        return [Adopt(fragment, step.version, blob, step.commits[-1].rbar * carry_factor), *discard]
 
     def done(self, fragment: FragmentId, version: Version) -> Adoption | None:
         """Complete and return the next pending adoption. Return None if it is not for this version."""

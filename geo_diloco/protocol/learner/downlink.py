@@ -7,6 +7,7 @@ continuously waiting, because only then does the link run at its full speed.
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass
 
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, MonoMs, Version
@@ -23,6 +24,8 @@ It allows for imprecision, since both rates count only whole updates.
 """
 SMALL_FACTOR = 4
 """The update of a fragment that is this many times smaller than the mean measures the latency, not the rate."""
+POOLED_DOWNLOADS = 4
+"""The rate covers this many downloads, because one may have had a shared link to itself."""
 WAITING_MAX = 4096
 """The most pending updates that are tracked. Beyond that, the oldest are forgotten."""
 
@@ -37,8 +40,11 @@ class _ByteCounts:
 class Downlink:
     """Measures the download rate for the syncer's pacing, status reports and a warning."""
 
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: Ledger, *, pools_rates: bool = False) -> None:
         self._ledger = ledger
+        self._pools_rates = pools_rates
+        self._downloads: deque[tuple[int, int]] = deque(maxlen=POOLED_DOWNLOADS if pools_rates else 1)
+        """The bytes and milliseconds of the last downloads."""
         self._waiting: dict[Digest, Commit] = {}
         """The commits whose updates are not downloaded yet, by entry digest."""
         self._announced_bytes = 0
@@ -53,7 +59,7 @@ class Downlink:
         self._has_warned = False
         self._received_at = MonoMs(0)
         self.latest_bytes_per_s = 0
-        """The rate of the last download, from when it was announced or the previous one ended; 0 if unknown.
+        """The rate of the last downloads, each from when it was announced or the previous one ended; 0 if unknown.
 
         The updates of small fragments are left out.
         """
@@ -77,7 +83,9 @@ class Downlink:
             self._received_bytes += 0 if lost else commit.update.size
         if commit is not None and not self._is_small(commit.fragment):
             if not lost:
-                self.latest_bytes_per_s = max(1, 1000 * commit.update.size // max(1, now - self._received_at))
+                self._downloads.append((commit.update.size, max(1, now - self._received_at)))
+                sizes, times_ms = zip(*self._downloads, strict=True)
+                self.latest_bytes_per_s = max(1, 1000 * sum(sizes) // sum(times_ms))
             self._received_at = now
         self.advance(now)
 
@@ -123,9 +131,18 @@ class Downlink:
         self._has_warned = True
         return rates
 
+    @property
+    def are_most_behind(self) -> bool:
+        """Whether the waiting commits left out most learners, and not only this one."""
+        left_out = sum(len(commit.left_out) for commit in self._waiting.values())
+        merged = sum(len(commit.participants) for commit in self._waiting.values())
+        return self._pools_rates and left_out > max(merged, len(self._waiting))
+
     def describe(self, codec_down: CodecSpec) -> Text:
         """Explain that the link cannot keep up. Empty if it can."""
         rates = self.rates()
         if rates is None or rates[1] <= MARGIN * rates[0]:
             return ""
+        if self.are_most_behind:
+            return Why.UPDATES_LATE_FOR_MOST(*rates)
         return (Why.DOWNLINK_SLOW if codec_down.name == "int4" else Why.DOWNLINK_SLOW_FOR_CODEC)(*rates)

@@ -50,7 +50,7 @@ from geo_diloco.protocol.learner.accounts import Account
 from geo_diloco.protocol.learner.adoption import Adoptions, ResumePoint
 from geo_diloco.protocol.learner.downlink import Downlink
 from geo_diloco.protocol.learner.limit import Limit, unmerged_tokens
-from geo_diloco.protocol.learner.uplink import Uplink
+from geo_diloco.protocol.learner.uplink import Uplink, sent_share, steps_sent
 from geo_diloco.protocol.learner.uploads import Uploads
 from geo_diloco.protocol.messages import (
     Activity,
@@ -74,7 +74,7 @@ from geo_diloco.protocol.messages import (
     Welcome,
 )
 from geo_diloco.protocol.metrics import MetricValue, selected_metric, update_metrics
-from geo_diloco.protocol.plan import DeclaredWork
+from geo_diloco.protocol.plan import CLOSING_CODEC, DeclaredWork
 from geo_diloco.protocol.reasons import Text, Why, all_of, code_of
 from geo_diloco.protocol.schedule import PROGRESS_MS, progress_due_ms
 from geo_diloco.protocol.shares.holder import ShareHolder
@@ -147,9 +147,11 @@ class LearnerMachine:
         """After a refusal: the inner step from which the fragment may be sampled again."""
         self._sampling: dict[FragmentId, RoundOpen] = {}
         self._encoding: dict[FragmentId, _PendingSample] = {}
+        self._carry_factors: dict[FragmentId, float] = {}
+        """How much larger than a dense one each fragment's carry may be, because its last sample was sparse."""
         self.uploads = Uploads()
         self._uplink = Uplink(rules, ledger)
-        self.downlink = Downlink(ledger)
+        self.downlink = Downlink(ledger, pools_rates=rules.policies.pools_download_rates)
         self.limit = Limit()
         self._reported_backlog: Backlog | None = None
         self._adoptions = Adoptions(peer, ledger)
@@ -465,10 +467,29 @@ class LearnerMachine:
         if may_rebase and newest.version - version > self._sync.staleness_max // 2:
             # One step outlasted many rounds. The work is carried to the newest version at this same boundary.
             base, version = newest.base, newest.version
-        draft = account.draft(ContributionId(self._peer, event.fragment, base, event.step), version, request, event)
-        codec = self._uplink.take_codec(self._rules_in_force())
+        codec, last_step = self._encoding_of(account, event.step)
+        draft = account.draft(ContributionId(self._peer, event.fragment, base, last_step), version, request, event)
+        if self._rules.policies.widens_carry_cap and not self._sync.lockstep:
+            self._carry_factors[event.fragment] = 1 / sent_share(codec)
         self._encoding[event.fragment] = _PendingSample(draft, codec)
         return self._send_if_connected(Sampled(round=request.round, fragment=event.fragment, attempt=request.attempt))
+
+    def _encoding_of(self, account: Account, step: int) -> tuple[CodecSpec, int]:
+        """Return the codec of a sample, and the last step whose work the sample counts as holding.
+
+        A sparse sample leaves work in the carry, so it claims only the first steps. The last one is therefore dense.
+        """
+        codec = self._uplink.take_codec(self._rules_in_force())
+        has_carry = self._sync.kappa > 0 and not self._sync.lockstep
+        counts_share = self._rules.policies.counts_sparse_share and self.limit.syncer_takes_dense and has_carry
+        if codec.name != "sparse" or not counts_share:
+            return codec, step
+        last_step = min(step, account.first_step + steps_sent(step - account.first_step, codec))
+        is_last = self._is_stopped and (self.limit.is_closing or last_step == step)
+        if not is_last:
+            return codec, last_step
+        unplanned = rules_at(self._rules, self._ledger.amended).codec_up
+        return CLOSING_CODEC if unplanned.name == "sparse" else unplanned, step
 
     def codec_for(self, fragment: FragmentId) -> CodecSpec | None:
         """Return the codec of the fragment's pending sample, or None if there is no sample to encode."""
@@ -599,7 +620,8 @@ class LearnerMachine:
     def reached(self, step: Step) -> list[Effect]:
         """Request the adoption of a version that the outer state has reached."""
         undecided = self.accounts[step.fragment].undecided
-        return self._adoptions.reached(step, None if undecided is None else undecided.contribution)
+        contribution = None if undecided is None else undecided.contribution
+        return self._adoptions.reached(step, contribution, self._carry_factors.get(step.fragment, 1.0))
 
     def adopted(self, event: Adopted) -> list[Effect]:
         adoption = self._adoptions.done(event.fragment, event.version)
@@ -650,7 +672,8 @@ class LearnerMachine:
         rates = self.downlink.take_warning(len(self.accounts))
         if rates is None or not self._rules.policies.excuses_lagging_learners:
             return []
-        return [Note("downlink", Why.DOWNLINK_WASTES_WORK(*rates), "warning")]
+        why = Why.UPDATES_LATE_FOR_MOST if self.downlink.are_most_behind else Why.DOWNLINK_WASTES_WORK
+        return [Note("downlink", why(*rates), "warning")]
 
     def site_evaluated(self, event: SiteEvaluated) -> list[Effect]:
         self._heldout = (event.loss if self._heldout is None else self._heldout[0], event.loss)

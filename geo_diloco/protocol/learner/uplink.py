@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from math import ceil, sqrt
 
 from geo_diloco.manifest import CORE_REVISION, CodecSpec, FragmentId, MonoMs, RunRules
 from geo_diloco.manifest.codecs import CODECS, SCALE_MILLIBITS, kept_per_block, sparse_millibits
@@ -140,6 +141,18 @@ def _choice_reason(codec: CodecSpec, allowed: Sequence[CodecSpec], link: LinkEst
     if index:
         return Why.CODEC_LOSSIER(codec_text(codec), codec_text(other), *measured)
     return Why.CODEC_BEST(codec_text(codec), *measured)
+
+
+def sent_share(codec: CodecSpec) -> float:
+    """Return the share of a delta's work that counts as sent with this codec. The rest stays in the carry.
+
+    The largest elements, which a sparse codec keeps, hold about this share of the squared norm.
+    """
+    return sqrt(codec.density) if codec.name == "sparse" else 1.0
+
+
+def steps_sent(steps: int, codec: CodecSpec) -> int:
+    return ceil(steps * sent_share(codec))
 
 
 def round_stride_of(upload_ms: int, interval_ms: int) -> int:

@@ -33,11 +33,11 @@ def trained_tokens(ledger: Ledger, inbox: Inbox, reporting: Sequence[Member]) ->
         for item in inbox.ready()
         if item.contribution.id.peer not in peers
     )
-    reported = sum(_unmerged_tokens(member, sizes) for member in reporting)
+    reported = sum(unmerged_tokens(member, sizes) for member in reporting)
     return ledger.tokens_total() + reported + weighted // max(1, sum(sizes))
 
 
-def _unmerged_tokens(member: Member, sizes: Sequence[int]) -> int:
+def unmerged_tokens(member: Member, sizes: Sequence[int]) -> int:
     """Return a learner's backlog, less the commits that it had not seen when it reported."""
     if member.backlog is None:
         return 0

@@ -1,8 +1,8 @@
 """End a run with a closing round for each fragment, so that the last work counts.
 
 When the budget is trained, or another stop rule holds, the learners stop and submit all their work. A fragment's
-closing round waits for every learner that owes it work, up to a time limit. If the stop rule does not hold afterwards,
-because a learner left with its share, training goes on.
+closing round waits for every learner that owes it work, until no bytes have moved for a time limit, or until a bound.
+If the stop rule does not hold afterwards, because a learner left with its share, training goes on.
 
 A learner older than 0.6.0 knows no limits. It keeps training, and the closing round takes one more delta from it.
 """
@@ -18,11 +18,12 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.plausibility import lower_median
 from geo_diloco.protocol.effects import Effect, Note, Send
 from geo_diloco.protocol.messages import NO_LIMIT, TrainingLimit
+from geo_diloco.protocol.plan import CLOSING_CODEC
 from geo_diloco.protocol.reasons import Reason, Why
 from geo_diloco.protocol.schedule import PROGRESS_MS
-from geo_diloco.protocol.syncer.budget import divide, trained_tokens
+from geo_diloco.protocol.syncer.budget import divide, trained_tokens, unmerged_tokens
 from geo_diloco.protocol.syncer.inbox import Inbox
-from geo_diloco.protocol.syncer.membership import NEVER, Member, Membership
+from geo_diloco.protocol.syncer.membership import NEVER, Member, Membership, transfer_ms
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
 from geo_diloco.protocol.syncer.tally import GIVE_UP_INTERVALS
 
@@ -32,6 +33,10 @@ LIMIT_UPLOADS = 3
 """The time limit is the sum of these many leases, inner steps, and uploads of the whole model by the median learner."""
 UPLOAD_BYTES_PER_S_MIN = 125_000
 """The upload rate that the time limit assumes if the median is lower or unknown."""
+BOUND_TRANSFERS = 4
+"""While bytes move, closing rounds wait beyond the limit for this many dense uploads and downloads of the model."""
+MAJORITY_BOUND_MS = 3_600_000
+"""They wait at least this long while half of the learners owe work, whose rates may never have been measured."""
 EARLY_CLOSINGS_MAX = 3
 """After this many closing rounds that did not end the run, only merged work counts for the rest of the term."""
 EXACT_REPORTS = 8
@@ -48,6 +53,8 @@ class _ClosingSweep:
     """The closing rounds of all fragments."""
 
     began_at: MonoMs
+    moved_at: MonoMs
+    """When bytes last moved."""
     fragments: list[FragmentId]
     """The fragments whose closing round is neither committed nor skipped."""
     closed: dict[FragmentId, Version] = field(default_factory=dict)
@@ -108,6 +115,21 @@ class Closing:
         self._sweep = self._tokens_at_resume = self._reviewed_at = None
         self._num_early = 0
 
+    def moved(self, now: MonoMs) -> None:
+        if self._sweep is not None and self._rounds.rules.policies.closes_with_all_work:
+            self._sweep.moved_at = now
+
+    def missing_work(self) -> list[Effect]:
+        """Warn of the work that learners have reported and that the run ends without."""
+        if not (self.is_on and self._rounds.rules.policies.closes_with_all_work):
+            return []
+        counts = ((member, unmerged_tokens(member, self._ledger.num_elements)) for member in self._membership.all())
+        missing = [tokens for member, tokens in counts if tokens >= member.batch > 0]
+        if not missing:
+            return []
+        share = sum(missing) / (sum(missing) + self._ledger.tokens_total())
+        return [Note("closing", Why.WORK_MISSING(share, len(missing)), "warning")]
+
     def greeted(self, peer: PeerId) -> None:
         """Review at once, so that a learner has its limit before its first step."""
         if self._membership[peer].obeys_limits:
@@ -143,7 +165,7 @@ class Closing:
         expected = [member for member in learners if self._is_expected(member, limit_ms, now)]
         effects: list[Effect] = []
         if self._sweep is None and (is_ending or self._is_trained(learners, expected, now)):
-            self._sweep = _ClosingSweep(now, self._fragments_to_close())
+            self._sweep = _ClosingSweep(now, now, self._fragments_to_close())
         if self._sweep is not None:
             stops = [each for member in learners for each in self._send_limit(member, STOP, now)]
             effects = self._advance_sweep(self._sweep, expected, limit_ms, now)
@@ -175,13 +197,24 @@ class Closing:
         step_ms = (self._membership.pace_us() or 0) // 1000
         return LIMIT_LEASES * self._lease_ms + LIMIT_STEPS * step_ms + LIMIT_UPLOADS * upload_ms
 
+    def _bound_ms(self, sweep: _ClosingSweep, expected: list[Member], limit_ms: int) -> float:
+        """Return for how long the closing rounds wait at most, even if bytes keep moving."""
+        num_bytes = sum(self._ledger.num_elements) * typical_bits(CLOSING_CODEC.name, CLOSING_CODEC.density) / 8
+        upload_ms = transfer_ms(num_bytes, [member.upload_bytes_per_s for member in expected])
+        download_ms = transfer_ms(num_bytes, [member.download_bytes_per_s for member in expected])
+        bound_ms = limit_ms + BOUND_TRANSFERS * (upload_ms + download_ms)
+        return max(bound_ms, MAJORITY_BOUND_MS) if 2 * len(sweep.debtors) >= len(expected) else bound_ms
+
     def _is_expected(self, member: Member, limit_ms: int, now: MonoMs) -> bool:
         """Return whether a learner can be expected to deliver its work within the time limit."""
         if member.step_time_us == 0 or member.missed_closing or self._membership.standings.is_suspect(member.peer):
             return False
         steps = member.step - member.delivered_step
         has_missed_rounds = steps > GIVE_UP_INTERVALS * self._rounds.rules.sync.interval_steps
-        if has_missed_rounds and steps * member.step_time_us > 1000 * limit_ms:
+        is_uploading = (
+            self._rounds.rules.policies.closes_with_all_work and self._inbox.uploading(member.peer) is not None
+        )
+        if has_missed_rounds and steps * member.step_time_us > 1000 * limit_ms and not is_uploading:
             return False
         if member.is_waiting or member.is_evaluating or not member.is_active:
             return True
@@ -257,9 +290,12 @@ class Closing:
 
     def _advance_sweep(self, sweep: _ClosingSweep, expected: list[Member], limit_ms: int, now: MonoMs) -> list[Effect]:
         effects: list[Effect] = []
-        if sweep.fragments and not sweep.time_is_up and now - sweep.began_at >= limit_ms:
-            sweep.time_is_up = True
-            effects += self._give_up(sweep, limit_ms)
+        waited_ms = now - sweep.began_at
+        if sweep.fragments and not sweep.time_is_up and waited_ms >= limit_ms:
+            is_silent = now - sweep.moved_at >= limit_ms
+            if is_silent or waited_ms >= self._bound_ms(sweep, expected, limit_ms):
+                sweep.time_is_up = True
+                effects += self._give_up(sweep, sweep.moved_at - sweep.began_at + limit_ms if is_silent else waited_ms)
         sweep.debtors = set()
         for fragment in list(sweep.fragments):
             effects += self._advance_fragment(sweep, fragment, expected, now)

@@ -21,6 +21,7 @@ from geo_diloco.protocol.events import (
     AmendmentAsked,
     Audited,
     BlobArrived,
+    BytesMoved,
     ContributionChecked,
     Evaluated,
     EvaluationTimed,
@@ -28,6 +29,7 @@ from geo_diloco.protocol.events import (
     FoundRun,
     Merged,
     MergeFailed,
+    PlanProposed,
     Received,
     RollbackAsked,
     Sealed,
@@ -60,6 +62,7 @@ from geo_diloco.protocol.messages import (
     ShareReport,
     Welcome,
 )
+from geo_diloco.protocol.plan import FleetPlan, is_valid
 from geo_diloco.protocol.reasons import Reason, Text, Why
 from geo_diloco.protocol.status import Bottleneck, LearnerStatus, RoundStatus, SlowStandby, StandingStatus, Waiting
 from geo_diloco.protocol.syncer.allocator import ShareAllocator
@@ -69,10 +72,11 @@ from geo_diloco.protocol.syncer.collectors import Collectors
 from geo_diloco.protocol.syncer.delegation import Delegation
 from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryFactory, EntryQueue, TermInfo, no_gate
 from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
+from geo_diloco.protocol.syncer.fleet import FleetView, learner_views
 from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
 from geo_diloco.protocol.syncer.membership import Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
-from geo_diloco.protocol.syncer.planner import Planner
+from geo_diloco.protocol.syncer.released.planner import Planner
 from geo_diloco.protocol.syncer.rollback import RollbackQueue
 from geo_diloco.protocol.syncer.rounds import Round, commit_of
 from geo_diloco.protocol.syncer.scoreboard import Scoreboard
@@ -104,7 +108,10 @@ class SyncerMachine:
             term_info.peer, ledger, self._membership, self._inbox, self._rounds, term_info.standbys
         )
         self._closing = Closing(ledger, self._membership, self._inbox, self._rounds)
-        self._planner = Planner(ledger, self._membership, self._rounds.pacer)
+        self._released_planner = Planner(ledger, self._membership, self._rounds.pacer)
+        self._is_plan_pending = False
+        self.is_limit_at_servers = False
+        self.num_greetings = 0
         self.scoreboard = Scoreboard(rules.script, ledger, self._membership)
         self._entry_queue = EntryQueue(term_info.run, term_info.term, ledger)
         self._rollback_queue = RollbackQueue(ledger)
@@ -139,6 +146,10 @@ class SyncerMachine:
         return self._stop_rule.reason is not None
 
     @property
+    def is_closing(self) -> bool:
+        return self._closing.is_under_way
+
+    @property
     def opened_seq(self) -> Seq:
         """The seq of this term's `open` entry, or an unreachably high one until that entry is sealed."""
         return self._opened_seq
@@ -159,6 +170,11 @@ class SyncerMachine:
                 return self._evaluated(event)
             case EvaluationTimed():
                 self.delegation.is_wanted = event.is_slow
+                return []
+            case PlanProposed():
+                return self._plan_proposed(event)
+            case BytesMoved():
+                self._closing.moved(now)
                 return []
             case RollbackAsked():
                 self._rollback_queue.asked = event
@@ -219,7 +235,7 @@ class SyncerMachine:
         self._allocator.begin(now)
         self._rounds.begin(now)
         self._closing.begin(now)
-        self._planner.begin(self._rules, now)
+        self._released_planner.begin(self._rules, now)
 
     def end(self, reason: Text) -> list[Effect]:
         """End the term: drop all undecided contributions and tell the connected peers to look for another syncer."""
@@ -286,12 +302,12 @@ class SyncerMachine:
                 self._roll_back()
             elif not self._draining:
                 effects += self._advance_rounds(now)
-                self._review_plan(now)
+                self._review_released_plan(now)
                 if self._closing.is_under_way:
                     self.delegation.abandon()
                 else:
                     effects += self._evaluate(now)
-                    self._finish_if_done()
+                    effects += self._finish_if_done()
                 is_due = self._allocator.deadline is not None and now >= self._allocator.deadline
                 if (is_due or self._standings.is_urgent) and self._entry_queue.idle():
                     self._draft(self._lease_change)
@@ -309,11 +325,6 @@ class SyncerMachine:
         if ending is None:
             effects += self._rounds.open_due(now, scheduled_max=self._closing.scheduled_rounds_max())
         return effects + self._collectors.route(self._rounds.close_due(now, ending=ending), now)
-
-    def _review_plan(self, now: MonoMs) -> None:
-        is_training = not self._closing.has_begun and self._stop_rule.reason is None
-        if is_training and (plan := self._planner.review(self._rules, now)) is not None:
-            self._draft(lambda header: PlanChange(header=header, plan=plan))
 
     def _roll_back(self) -> None:
         if not (self._draining or self._rounds.is_merging()):
@@ -344,6 +355,62 @@ class SyncerMachine:
         known = [each for each in deadlines if each is not None and each > now]
         return MonoMs(min(known)) if known else None
 
+    # -- plans ----------------------------------------------------------------------------------------------------
+
+    @property
+    def takes_plan(self) -> bool:
+        """Whether a `PlanProposed` would be appended now."""
+        rules = self._rules
+        is_planned = rules.policies.takes_plans and (rules.adaptive is not None or rules.script is not None)
+        is_open = self._serving and self._ledger.finished is None
+        is_held = self._draining or bool(self._rollback_queue.hold_reason) or self._is_plan_pending
+        return is_planned and is_open and self._is_training and not is_held
+
+    @property
+    def _is_training(self) -> bool:
+        return not self._closing.has_begun and self._stop_rule.reason is None
+
+    def fleet(self, now: MonoMs) -> FleetView:
+        pacer = self._rounds.pacer
+        return FleetView(
+            term=self.term,
+            rules=self._rules,
+            plan=self._ledger.plan,
+            is_at_servers=self.is_limit_at_servers,
+            learners=learner_views(self._membership, pacer, self._rules, now),
+            has_begun=any(member.step > 0 for member in self._membership.all()),
+            progress=self._ledger.progress,
+            num_commits=self._ledger.num_commits,
+            num_elements=sum(self._ledger.num_elements),
+            pace_us=self._membership.pace_us(),
+            merge_ms=self._rounds.merge_ms,
+            num_servers=pacer.num_servers,
+        )
+
+    def _greeted(self, now: MonoMs) -> None:
+        self.num_greetings += 1
+        self._released_planner.greeted(now)
+
+    def _plan_proposed(self, event: PlanProposed) -> list[Effect]:
+        if event.term != self.term or not self.takes_plan:
+            return []
+        if not is_valid(event.plan):
+            return [Note("plan", Why.PLAN_INVALID(), "error")]
+        self.is_limit_at_servers = event.is_at_servers
+        if event.plan != self._ledger.plan:
+            self._append_plan(event.plan)
+        return []
+
+    def _review_released_plan(self, now: MonoMs) -> None:
+        if self._rules.policies.takes_plans or not self._is_training:
+            return
+        if (plan := self._released_planner.review(self._rules, now)) is not None:
+            self._append_plan(plan)
+
+    def _append_plan(self, plan: FleetPlan) -> None:
+        self._is_plan_pending = True
+        self._draft(lambda header: PlanChange(header=header, plan=plan))
+
     # -- sealing --------------------------------------------------------------------------------------------------
 
     def _draft(self, make: EntryFactory) -> None:
@@ -369,7 +436,8 @@ class SyncerMachine:
                 self._closing.stop_rule_changed()
             if self._membership.cadence is not None:
                 self._membership.cadence.set_step_size(self._rules.tokens_per_step)
-            self._planner.sealed()
+            self._released_planner.sealed()
+            self._is_plan_pending = False
             self._rounds.amend(self._rules)
             self._weight_policy.amend(self._rules)
         if isinstance(entry, Amendment):
@@ -410,7 +478,7 @@ class SyncerMachine:
                 self.scoreboard.report(member, message.metrics)
                 if member.trains and message.workload not in (None, member.workload):
                     member.workload = message.workload
-                    self._planner.greeted(now)
+                    self._greeted(now)
                 if member.activity != "training":
                     self._allocator.left(sender, now)
                     self._rounds.handed_in(sender)
@@ -466,7 +534,7 @@ class SyncerMachine:
         self._allocator.disconnected(sender, now)  # it asks for shares anew after every Welcome
         member = self._membership.hello(sender, event.boot, hello, now)
         self._closing.greeted(sender)
-        self._planner.greeted(now)
+        self._greeted(now)
         effects = self._inbox.drop_forgotten(sender, hello.undecided)
         effects += self._collectors.hello(sender, hello, now)
         merged_until = self._inbox.merged_or_merging(sender)
@@ -498,6 +566,7 @@ class SyncerMachine:
             self._membership.delivered(event.id.peer, event.id.fragment, now)
             self._rounds.observe(item, event)
             self._rounds.delivered(event.id.peer)
+            self._closing.moved(now)
         return effects
 
     def grade(self, item: InboxItem, grade: Grade, reason: Text, now: MonoMs) -> list[Effect]:
@@ -611,17 +680,18 @@ class SyncerMachine:
             self._draft(lambda header: Record(header=header, measured_seq=event.seq, heldout_loss=loss))
         return []
 
-    def _finish_if_done(self) -> None:
+    def _finish_if_done(self) -> list[Effect]:
         """Finish the run once the stop rule holds and all merges and evaluations are done. Cancel any open rounds."""
         reason = self._stop_rule.reason
         is_measured = self._rules.script is not None or self._evaluation_schedule.up_to_date(self._ledger.num_commits)
         if reason is not None and self.delegation.is_in_charge:
             is_measured = self.delegation.is_up_to_date
         if reason is None or not self.idle() or not is_measured:
-            return
+            return []
         self._rounds.cancel_all()
         tokens_total = self._ledger.tokens_total()
         self._draft(lambda header: Finished(header=header, reason=reason, tokens_total=tokens_total))
+        return self._closing.missing_work()
 
     # -- status ----------------------------------------------------------------------------------------------------
 

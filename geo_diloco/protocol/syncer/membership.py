@@ -12,8 +12,10 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
+from statistics import median_high
 from typing import NamedTuple
 
 from geo_diloco.manifest import BootId, FragmentId, MonoMs, PeerId, Seq
@@ -49,6 +51,11 @@ RATE_WINDOW_MS = 15_000
 SCORES_MAX = 256
 MERGES_MAX = 256
 """How many of a learner's merges since its last report are remembered."""
+
+
+def transfer_ms(num_bytes: float, rates: Sequence[int]) -> float:
+    """Return the median time for a transfer at the learners' rates in bytes per second. A rate of 0 is unknown."""
+    return median_high([1000 * num_bytes / rate for rate in rates if rate > 0] or [0.0])
 
 
 class RecentMerge(NamedTuple):

@@ -9,13 +9,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
+from statistics import median_high
 
-from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules, Version
+from geo_diloco.manifest import FragmentId, MergeRule, MonoMs, PeerId, RunRules, Version
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.momentum import limit_momentum
 from geo_diloco.protocol.effects import Effect, Merge, Note, Send
 from geo_diloco.protocol.events import Audited, ContributionChecked, Merged, MergeFailed
 from geo_diloco.protocol.messages import Commit, Grade, RoundOpen, Sampled
+from geo_diloco.protocol.plan import CLOSING_CODEC
 from geo_diloco.protocol.reasons import Reason, Text, Why
 from geo_diloco.protocol.schedule import MICRO, FragmentSchedule, InnerClock, moving_average, progress_every_ms
 from geo_diloco.protocol.status import RoundStatus, Waiting
@@ -68,6 +70,8 @@ class OpenRounds:
         self._estimates = Estimates()
         is_paced = rules.policies.paces_overload and not rules.sync.lockstep
         self.pacer = Pacer(membership, is_on=is_paced, recovers_promptly=rules.policies.ends_overload_promptly)
+        self.pacer.set_planned(self._plans_interval)
+        self._merges_ms: deque[int] = deque(maxlen=ROUND_HISTORY_MAX)
         self._conditions: RunConditions | None = None
         self._history: deque[RoundStatus] = deque(maxlen=ROUND_HISTORY_MAX)
 
@@ -80,6 +84,7 @@ class OpenRounds:
         """Apply new rules: rescale the due times, and decide again on every round that has not closed."""
         old, new, now = self.rules.sync.interval_steps, rules.sync.interval_steps, self._clock.micro_steps
         self.rules, self._conditions = rules, None
+        self.pacer.set_planned(self._plans_interval)
         if new == old:
             return
 
@@ -91,6 +96,16 @@ class OpenRounds:
         self.pacer.interval_changed(old, new)
         for round_ in self._rounds.values():
             round_.due_again = rescale(round_.due_again)
+
+    @property
+    def _plans_interval(self) -> bool:
+        adaptive = self.rules.adaptive
+        return self.rules.policies.takes_plans and adaptive is not None and adaptive.interval_steps is not None
+
+    @property
+    def merge_ms(self) -> int:
+        """The median time of the latest merges; 0 before the first."""
+        return median_high(self._merges_ms or [0])
 
     def __len__(self) -> int:
         return len(self._rounds)
@@ -226,7 +241,7 @@ class OpenRounds:
             return effects, False
         num_fresh = sum(item.contribution.id.base == round_.base for item in valid)
         reason = Why.CLOSING_ROUND() if num_fresh >= quorum else Why.HANDED_IN_LATE()
-        return [*effects, self._close(round_, now, reason)], True
+        return [*effects, self._close(round_, now, reason, is_last=self.rules.policies.closes_with_all_work)], True
 
     def _valid_items(self, fragment: FragmentId) -> list[InboxItem]:
         return [item for item in self._inbox.of_fragment(fragment).values() if item.ready]
@@ -482,9 +497,14 @@ class OpenRounds:
         limit = self.rules.stop.commits
         return limit == 0 or self._ledger.num_commits + self.num_merging() < limit
 
-    def _close(self, round_: Round, now: MonoMs, reason: Text) -> Merge:
+    def _close(self, round_: Round, now: MonoMs, reason: Text, *, is_last: bool = False) -> Merge:
         items, live = self._inbox.of_fragment(round_.fragment), self._contributors(round_.fragment, now)
         outer = limit_momentum(self.rules.outer, self._ledger.heads[round_.fragment])
+        rule: MergeRule | None = None if self.rules.adaptive is None else self.rules.sync.merge
+        if is_last and self._ends_at_mean():
+            outer = replace(outer, eta=1.0, mu=0.0)
+            rule = "mean"
+        is_too_sparse = is_last and self.rules.codec_down.name == "sparse"
         closing = close_round(round_, items, live, now=now, reason=reason, outer=outer)
         taken = {item.contribution.id.peer for item in closing.taken}
         for member in live:
@@ -505,10 +525,20 @@ class OpenRounds:
             inputs=merge_inputs(closing),
             eta=outer.eta,
             mu=outer.mu,
-            codec=self.rules.codec_down,
+            codec=CLOSING_CODEC if is_too_sparse else self.rules.codec_down,
             portion=portion,
-            rule=None if self.rules.adaptive is None else self.rules.sync.merge,
+            rule=rule,
         )
+
+    def _ends_at_mean(self) -> bool:
+        """Return whether a closing round moves Theta to the mean of the learners' weights, without an outer step.
+
+        A shorter step would leave part of their last work out. Runs that gain from outer momentum keep it.
+        """
+        if self.rules.script is not None:
+            return False
+        is_fine_tune = self.rules.adaptive is not None and self.rules.adaptive.eta is not None
+        return is_fine_tune or len(self._ledger.contributors.keys() | set(self._membership.live_peers())) <= 1
 
     # -- merging --------------------------------------------------------------------------------------------------
 
@@ -549,6 +579,7 @@ class OpenRounds:
         assert closing is not None
         self._schedule.push(entry.fragment, round_.due_again)
         merge_ms = (round_.merged_at or now) - closing.at
+        self._merges_ms.append(merge_ms)
         self.pacer.load.committed(entry, merge_ms=merge_ms, num_elements=self._ledger.num_elements[entry.fragment])
         if not round_.is_last:
             self.pacer.committed(round_, entry, self.rules.sync, now)

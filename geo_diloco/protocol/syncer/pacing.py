@@ -6,8 +6,8 @@ downloads keep up. A round is *late* if more than half of the live learners miss
 After a late round, rounds stay open until most learners have delivered. That alone would leave the links saturated, and
 a learner that is further behind would never catch up. The schedule is therefore also stretched beyond the measured
 time of a sweep, and then shortened again until it is back at H steps or rounds are late once more. If the
-learners' downloads become much faster, it shrinks in proportion at once. A run with an adaptive interval turns this
-stretch into a longer interval (`planner.py`).
+learners' downloads become much faster, it shrinks in proportion at once. A run with an adaptive interval is never
+stretched: its plan gives it an interval that the links carry.
 
 Uploads need no such search, because learners report their rates. If nearly all of them are equally slow, as behind one
 narrow link at the servers, the schedule is stretched to what they carry. Otherwise slow uplinks skip rounds.
@@ -26,9 +26,9 @@ from geo_diloco.protocol.messages import Commit
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.protocol.status import Bottleneck, BottleneckKind
 from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR
-from geo_diloco.protocol.syncer.load import Load, transfer_ms
-from geo_diloco.protocol.syncer.membership import Membership
+from geo_diloco.protocol.syncer.membership import Membership, transfer_ms
 from geo_diloco.protocol.syncer.quorum import QuorumDecision
+from geo_diloco.protocol.syncer.released.load import Load
 from geo_diloco.protocol.syncer.rounds import Round
 
 SAMPLE_MS = 1_000
@@ -82,6 +82,7 @@ class Pacer:
 
     def __init__(self, membership: Membership, *, is_on: bool, recovers_promptly: bool = False) -> None:
         self._recovers_promptly = recovers_promptly
+        self._is_planned = False
         self.load = Load()
         self.overload_ms = 0.0
         """The time of a sweep that late rounds have asked for. Unlike the stretch, it outlasts a change of H."""
@@ -114,7 +115,15 @@ class Pacer:
     @property
     def stretch(self) -> float:
         """The scheduled time of a sweep, as a multiple of H steps."""
+        if self._is_planned:
+            return 1.0
         return min(STRETCH_MAX, max(self._stretch, OVERRUN * min(self._upload_slowdowns)))
+
+    def set_planned(self, is_planned: bool) -> None:
+        """Leave the pace to the plan. Its first interval precedes any measurement, so the first rounds are careful."""
+        if is_planned and not self._is_planned and self._is_on:
+            self._careful_sweeps = CAREFUL_SWEEPS
+        self._is_planned = is_planned
 
     def step_us(self) -> int | None:
         """Return the step time by which rounds are scheduled."""
@@ -275,7 +284,7 @@ class Pacer:
         if before is not None and self._last_overrun is not None:
             slowdown = min(before, slowdown)
             self.bottleneck = self._diagnose(sync, interval_ms, slowdown, now, is_late=is_late) or self.bottleneck
-            if is_late:
+            if is_late and not self._is_planned:
                 self._stretch, self._last_overrun = min(STRETCH_MAX, MARGIN * slowdown), None
                 self.overload_ms = self._stretch * interval_ms
         if not is_late:

@@ -1,4 +1,4 @@
-"""Fill the cache of this server's relay: give clients the keys of blobs, and send the pieces that the relay asks for."""
+"""Fill the cache of this server's relay: give clients the keys of blobs, and send the pieces that it asks for."""
 
 from __future__ import annotations
 

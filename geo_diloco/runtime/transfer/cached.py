@@ -8,7 +8,13 @@ from time import monotonic
 
 from geo_diloco.errors import BlobError, RemoteProtocolError, TransferError
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.net.client import Deadline, TransferRefused, raise_for_status, read_bounded, translate_http_errors
+from geo_diloco.runtime.net.client import (
+    Deadline,
+    TransferRefused,
+    raise_for_status,
+    read_bounded,
+    translate_http_errors,
+)
 from geo_diloco.runtime.storage.pieces import PIECE_DIGEST_BYTES, num_pieces, piece_size
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import CACHED_PIECES_MAX, TransferContext, TransferProgress
@@ -101,7 +107,11 @@ class _CachedDownload:
         url = f"{server_url}/v1/keys/{self._ref.digest}"
         count = num_pieces(self._ref.size)
         began_at = monotonic()
-        async with translate_http_errors(url), Deadline(self._stall_s) as deadline, transfers.session.get(url) as answer:
+        async with (
+            translate_http_errors(url),
+            Deadline(self._stall_s) as deadline,
+            transfers.session.get(url) as answer,
+        ):
             await raise_for_status(answer)
             transfers.routes.to(server_url).answered(monotonic() - began_at)
             body = await read_bounded(answer, CACHE_KEY_BYTES + count * PIECE_DIGEST_BYTES, deadline)
@@ -113,7 +123,11 @@ class _CachedDownload:
     async def _fetch_piece(self, url: str, size: int) -> bytes:
         transfers = self._transfers
         chunks = []
-        async with translate_http_errors(url), Deadline(self._stall_s) as deadline, transfers.session.get(url) as answer:
+        async with (
+            translate_http_errors(url),
+            Deadline(self._stall_s) as deadline,
+            transfers.session.get(url) as answer,
+        ):
             await raise_for_status(answer)
             if answer.content_length != size:
                 raise RemoteProtocolError(f"the relay sent {answer.content_length} bytes, expected {size}")

@@ -6,8 +6,8 @@ from statistics import median_low
 from typing import Any
 
 from geo_diloco.protocol.plan import IntervalLimit
-from geo_diloco.protocol.sharing import is_short
 from geo_diloco.protocol.status import PeerStatus
+from geo_diloco.tuning.sharing import is_short
 
 _LIMITS: dict[IntervalLimit, str] = {
     "manifest": "",
@@ -18,6 +18,10 @@ _LIMITS: dict[IntervalLimit, str] = {
     "latency": ", as often as the duration of a round allows",
     "overhead": ", as often as is worth the learners' time",
     "overload": ", because rounds were late",
+}
+_SERVER_LIMITS: dict[IntervalLimit, str] = {
+    "uplinks": ", as often as the syncer's downlink allows",
+    "downlinks": ", as often as the syncer's uplink allows",
 }
 
 
@@ -44,7 +48,8 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
     if rules.script is not None:
         step = f"the script's steps, with an outer rate of {rules.outer.eta:g} and momentum {rules.outer.mu:g}"
         is_split_fully = False
-    text = f"{step}, merged every {rules.sync.interval_steps} steps{_LIMITS[limit]}"
+    limits = _LIMITS | _SERVER_LIMITS if status.is_limit_at_servers else _LIMITS
+    text = f"{step}, merged every {rules.sync.interval_steps} steps{limits[limit]}"
     legs = {"contributions": plan.is_sparse_up, "updates": plan.is_sparse_down}
     if thinned := [leg for leg, is_sparse in legs.items() if is_sparse]:
         text += f". The links are slow, so {' and '.join(thinned)} are sparse"

@@ -105,6 +105,11 @@ class PeerRelease:
         """Whether the release accepts `TrainingLimit`, `Backlog` and `LearnerLoss`. Older learners train to the end."""
         return not self.is_before("0.6.0")
 
+    @property
+    def takes_dense_closing(self) -> bool:
+        """Whether the release accepts a dense last contribution in a run whose codecs are all sparse."""
+        return not self.is_before("0.7.0")
+
     def __str__(self) -> str:
         return f"geo-diloco {self.version} (wire {self.wire})"
 

@@ -502,7 +502,15 @@ class Process(SimProcess):
         self.syncer_peer, self._syncer_link = peer, link
         knows_collectors = self.world.plan.uses_collectors and not self.host.plan.predates_collectors
         knows_limits = not self.host.plan.predates_collectors
-        self.handle(Connected(peer, seeking=True, knows_collectors=knows_collectors, knows_limits=knows_limits))
+        self.handle(
+            Connected(
+                peer,
+                seeking=True,
+                knows_collectors=knows_collectors,
+                knows_limits=knows_limits,
+                takes_dense_closing=knows_limits,
+            )
+        )
 
     def _poll_directory(self) -> None:
         """Report the directory's candidates to the core, and repeat every few seconds."""

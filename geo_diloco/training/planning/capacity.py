@@ -146,7 +146,8 @@ class ServerPlan:
     def joining_seconds(self) -> float:
         """Return the least time in which the servers can send the model to every learner."""
         recipe = self.recipe
-        size = 4 * recipe.parameters
+        is_rebuilt = recipe.manifest.model.lora is not None or not recipe.is_fine_tune
+        size = 0 if is_rebuilt else 4 * recipe.parameters
         if recipe.base_bytes and not is_public(recipe.manifest.model):
             size += recipe.base_bytes
         return 8 * size * recipe.learners / (self.servers * self.link_mbit * 1e6)

@@ -22,6 +22,7 @@ from geo_diloco.manifest import (
     InnerSpec,
     ModelSpec,
     OuterSpec,
+    PeerId,
     RunManifest,
     StopSpec,
     SyncSpec,
@@ -29,7 +30,6 @@ from geo_diloco.manifest import (
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, fallbacks, with_codec_defaults
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.numerics.fragments import named_trainable
-from geo_diloco.protocol.sharing import INTERVAL_MIN, MERGES_ENOUGH, STEPS_ENOUGH, is_short, step_share, total_steps
 from geo_diloco.protocol.syncer.delegation import PERIOD_FACTOR
 from geo_diloco.training.chat.sizing import choose_length
 from geo_diloco.training.chat.template import BUILT_IN
@@ -47,6 +47,9 @@ from geo_diloco.training.models.pretrained import context_length, resolve_manife
 from geo_diloco.training.planning.inspection import Inspection, SampledSource, Segments, epoch_tokens, inspect
 from geo_diloco.training.planning.manifest_text import MUON_RATE_FACTOR, manifest_text
 from geo_diloco.training.state.muon import hidden_matrices
+from geo_diloco.tuning.fitting import fitted, job_of, manifest_plan
+from geo_diloco.tuning.schedule import Job
+from geo_diloco.tuning.sharing import STEPS_ENOUGH, total_steps
 
 TOKENS_PER_PARAMETER = 20
 SMALL_PARAMETERS = 10_000_000
@@ -119,7 +122,7 @@ class Recipe:
         return self.manifest.model.pretrained is not None and not self.manifest.model.from_scratch
 
     def adaptive_manifest(self) -> RunManifest:
-        """Return the manifest with the settings that adapt: H, and a fine-tune's steps or another run's codecs."""
+        """Return the manifest with the settings that adapt: H, the codecs, and a fine-tune's steps and rates."""
         manifest = self.manifest
         if not self.is_fine_tune:
             return replace(manifest, adaptive=_link_settings(manifest))
@@ -127,9 +130,7 @@ class Recipe:
         del values["mu"]
         if self.has_own_rate:
             del values["learning_rate"]
-        if manifest.codec_up.name == "sparse":  # learners send different positions, so a mean is too short
-            del values["merge"]
-        return replace(manifest, adaptive=AdaptiveSpec(**values))
+        return replace(manifest, adaptive=replace(_link_settings(manifest), **values))
 
     @property
     def steps_per_learner(self) -> int:
@@ -155,16 +156,21 @@ class Recipe:
         """Estimate how long equal learners take to train the budget."""
         return total_steps(self.manifest.rules()) * step_seconds / learners
 
-    def guess_merge_speedup(self, learners: int) -> float:
-        """Estimate how much more often equal learners merge than one does, if their links are fast enough."""
-        rules = self.manifest.rules()
-        if not self.is_fine_tune or not is_short(rules, learners):
-            return 1.0
-        step = max(step_share(rules, 1 / learners), 1 / self.manifest.data.batch_size)
-        steps = total_steps(rules) / (learners * step)
-        longest = self.manifest.sync.interval_steps
-        interval = min(longest, max(INTERVAL_MIN, round(steps / MERGES_ENOUGH)))
-        return longest / (interval * step)
+    def job(self, learners: int, step_seconds: float) -> tuple[Job, float]:
+        """Return what equal learners ask of the links, and the steps that each takes, as the syncer would plan it."""
+        rules = self.adaptive_manifest().rules()
+        speeds = {PeerId(str(number)): 1.0 for number in range(learners)}
+        plan = fitted(rules, speeds, manifest_plan(rules), is_sticky=False)
+        share = plan.batch_size / self.manifest.data.batch_size if plan.batch_size else 1.0
+        job = job_of(
+            rules,
+            plan,
+            learners=learners,
+            num_elements=self.parameters,
+            step_s=share * step_seconds,
+            step_tokens=round(share * rules.tokens_per_step),
+        )
+        return job, total_steps(rules) / (learners * share)
 
     def mbit(self, codec: CodecSpec, step_seconds: float) -> float:
         """Estimate one learner's traffic in the direction that uses `codec`, in Mbit/s."""

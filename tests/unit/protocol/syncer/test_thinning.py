@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from geo_diloco.protocol.syncer.thinning import Thinning
+from geo_diloco.protocol.syncer.released.thinning import Thinning
 
 LEDGER = SimpleNamespace(num_elements=(250_000,) * 4)
 SWEEP_MS = 10_000

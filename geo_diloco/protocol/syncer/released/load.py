@@ -14,7 +14,7 @@ from geo_diloco.manifest import RunRules
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.protocol.plan import IntervalLimit
-from geo_diloco.protocol.syncer.membership import Member
+from geo_diloco.protocol.syncer.membership import Member, transfer_ms
 
 LOAD_MAX = 0.5
 """The largest part of the time for which a link or a server should be busy."""
@@ -100,8 +100,3 @@ def _bytes_up(num_elements: int, rules: RunRules) -> float:
 def majority_ms(num_bytes: float, rates: Sequence[int]) -> float:
     """Like `transfer_ms`, but an unknown rate counts as fast, so that the first learner to report cannot decide."""
     return median_high(1000 * num_bytes / rate if rate > 0 else 0.0 for rate in rates)
-
-
-def transfer_ms(num_bytes: float, rates: Sequence[int]) -> float:
-    """Return the median time for a transfer at these rates in bytes per second. A rate of 0 is unknown."""
-    return median_high([1000 * num_bytes / rate for rate in rates if rate > 0] or [0.0])

@@ -1,4 +1,4 @@
-"""The rules by which a fleet shares a short run. They are derived in docs/design/planning.md.
+"""The rules by which a fleet shares a run. They are derived in docs/design/planning.md.
 
 The syncer applies them to its learners, and `init` to the fleets for which it estimates the time.
 """
@@ -26,16 +26,21 @@ def total_steps(rules: RunRules) -> float:
     return rules.stop.tokens / rules.tokens_per_step if has_budget else float("inf")
 
 
-def is_short(rules: RunRules, learners: float) -> bool:
-    """Return whether several learners share a budget that gives each of them too few full steps.
+def is_shared(rules: RunRules, learners: float) -> bool:
+    """Return whether the step and the rates are fitted to this many learners.
 
     One learner of a script run counts too, because only merges show that run's progress and metric. A run that
-    adapts only to its links is never short.
+    adapts only to its links keeps its step and rates.
     """
-    if rules.script is None and rules.adaptive is not None and rules.adaptive.is_links_only:
-        return False
-    is_shared = learners > 1 or rules.script is not None
-    return is_shared and total_steps(rules) < STEPS_ENOUGH * learners
+    if rules.script is not None:
+        return True
+    is_links_only = rules.adaptive is not None and rules.adaptive.is_links_only
+    return learners > 1 and not is_links_only
+
+
+def is_short(rules: RunRules, learners: float) -> bool:
+    """Return whether the learners share a budget that gives each of them too few full steps."""
+    return is_shared(rules, learners) and total_steps(rules) < STEPS_ENOUGH * learners
 
 
 def step_share(rules: RunRules, speed_share: float) -> float:

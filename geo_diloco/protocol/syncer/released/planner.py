@@ -2,7 +2,7 @@
 
 The plan is reviewed as learners report. One for a larger fleet is written at once, because a short run has no steps to
 waste. Any other must be wanted for a while, so that a learner that reconnects changes nothing. The interval is reviewed
-once per sweep. See docs/design/planning.md.
+once per sweep.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from statistics import fmean, median_high, median_low
 from geo_diloco.manifest import AdaptiveSpec, MonoMs, PeerId, RunRules
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, IntervalLimit, OwnBatch, rules_with_plan
-from geo_diloco.protocol.sharing import (
+from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
+from geo_diloco.protocol.syncer.pacing import SWEEP_COMMITS_MIN, Pacer
+from geo_diloco.protocol.syncer.released.load import FULL_LOAD
+from geo_diloco.protocol.syncer.released.sharing import (
     INTERVAL_MIN,
     MERGES_ENOUGH,
     first_beta,
@@ -27,11 +30,8 @@ from geo_diloco.protocol.sharing import (
     step_share,
     total_steps,
 )
-from geo_diloco.protocol.syncer.load import FULL_LOAD
-from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
-from geo_diloco.protocol.syncer.pacing import SWEEP_COMMITS_MIN, Pacer
+from geo_diloco.protocol.syncer.released.thinning import Thinning
 from geo_diloco.protocol.syncer.tally import GIVE_UP_INTERVALS
-from geo_diloco.protocol.syncer.thinning import Thinning
 
 REVIEW_MS = 500
 SETTLE_MS = 5_000

@@ -1,7 +1,6 @@
 """Decide whether one direction of a run should be sparse, because its links cannot carry the manifest's codec.
 
 Sparse frames at a short interval reach a loss sooner than dense ones at the long interval that such links would force.
-See docs/design/planning.md.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from statistics import median_high
 from geo_diloco.manifest import CodecSpec, MonoMs
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.protocol.syncer.load import FRAGMENT_MS_MIN, LOAD_MAX, majority_ms
+from geo_diloco.protocol.syncer.released.load import FRAGMENT_MS_MIN, LOAD_MAX, majority_ms
 
 RETURN_SWEEPS = 4
 RETURN_SWEEPS_MAX = 256

@@ -1,0 +1,76 @@
+"""Show the learners to whoever plans the run. No tape records a reading, so it must not change the core."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from geo_diloco.manifest import MonoMs, PeerId, RunRules, Term
+from geo_diloco.protocol.plan import DeclaredWork, FleetPlan
+from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
+from geo_diloco.protocol.syncer.pacing import Pacer
+from geo_diloco.protocol.syncer.tally import GIVE_UP_INTERVALS
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class LearnerView:
+    """A connected learner that is not suspect. A number that is unknown is 0."""
+
+    peer: PeerId
+    is_expected: bool
+    """Whether its work can be expected. One that only claims to train stops counting."""
+    step_tokens: int
+    proven_rate: int
+    """Its speed, once it has delivered work."""
+    upload_bytes_per_s: int
+    download_bytes_per_s: int
+    round_trip_ms: int
+    workload: DeclaredWork | None
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class FleetView:
+    """A running run as its syncer sees it."""
+
+    term: Term
+    rules: RunRules
+    plan: FleetPlan | None
+    is_at_servers: bool
+    """What the last proposal said of the limit on the interval."""
+    learners: tuple[LearnerView, ...]
+    has_begun: bool
+    progress: float
+    num_commits: int
+    num_elements: int
+    pace_us: int | None
+    merge_ms: int
+    """The median time of the latest merges."""
+    num_servers: float
+
+
+def learner_views(membership: Membership, pacer: Pacer, rules: RunRules, now: MonoMs) -> tuple[LearnerView, ...]:
+    cadence = membership.cadence
+    views = []
+    for member in membership.connected():
+        if not member.trains or membership.standings.is_suspect(member.peer):
+            continue
+        has_delivered = member.delivery_ms is not None and member.step_time_us > 0
+        view = LearnerView(
+            peer=member.peer,
+            is_expected=_is_expected(member, membership, rules, now),
+            step_tokens=member.batch,
+            proven_rate=cadence.rate(member.pace) if cadence is not None and has_delivered else 0,
+            upload_bytes_per_s=member.upload_bytes_per_s,
+            download_bytes_per_s=member.download_bytes_per_s,
+            round_trip_ms=pacer.round_trip_ms(member.peer),
+            workload=member.workload,
+        )
+        views.append(view)
+    return tuple(views)
+
+
+def _is_expected(member: Member, membership: Membership, rules: RunRules, now: MonoMs) -> bool:
+    if rules.script is not None and not (member.step_time_us and membership.is_awaited(member.peer)):
+        return False  # it has hardly any weight, so its momentum would only amplify the others' work
+    is_loading = member.is_active and member.step_time_us == 0 and now - member.last_seen_at < AWAY_MS
+    delivers = member.missed_rounds <= GIVE_UP_INTERVALS * rules.sync.num_fragments
+    return (member.live(now) or is_loading) and delivers

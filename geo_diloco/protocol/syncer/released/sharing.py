@@ -1,0 +1,66 @@
+"""The rules by which a fleet shares a short run."""
+
+from __future__ import annotations
+
+from geo_diloco.manifest import RunRules
+
+STEPS_ENOUGH = 1200
+"""A learner that takes this many steps gains little from smaller ones."""
+MERGES_ENOUGH = 24
+"""A short run gains little from merging each fragment more often than this."""
+INTERVAL_MIN = 4
+MEAN_GAIN_POWER = 0.4
+RDA_GAIN_POWER = -0.25
+GAIN_LEARNERS_MAX = 8
+"""The learning rate and the momentum follow the number of learners up to this many."""
+SCRIPT_GAIN_MAX = 4
+"""The same limit for a script run."""
+
+
+def total_steps(rules: RunRules) -> float:
+    """Return the full steps in the token budget; infinite if the run has none."""
+    has_budget = rules.stop.tokens > 0 and rules.tokens_per_step > 0
+    return rules.stop.tokens / rules.tokens_per_step if has_budget else float("inf")
+
+
+def is_short(rules: RunRules, learners: float) -> bool:
+    """Return whether several learners share a budget that gives each of them too few full steps.
+
+    One learner of a script run counts too, because only merges show that run's progress and metric. A run that
+    adapts only to its links is never short.
+    """
+    if rules.script is None and rules.adaptive is not None and rules.adaptive.is_links_only:
+        return False
+    is_shared = learners > 1 or rules.script is not None
+    return is_shared and total_steps(rules) < STEPS_ENOUGH * learners
+
+
+def step_share(rules: RunRules, speed_share: float) -> float:
+    """Return the fraction of a full step for a learner that has this fraction of the fleet's speed."""
+    return min(1.0, speed_share * max(1.0, total_steps(rules) / STEPS_ENOUGH))
+
+
+def first_beta(beta: float, learners: float) -> float:
+    """Return Adam's first beta for one of several learners, whose mean already cancels much of the noise."""
+    return float(beta ** min(learners, GAIN_LEARNERS_MAX))
+
+
+def gain_factor(learners: float, *, is_mean: bool) -> float:
+    """Return the factor on the product of the inner and the outer learning rate.
+
+    The mean of several deltas is shorter than each of them, while RDA stretches their noise back to full length.
+    """
+    return float(min(learners, GAIN_LEARNERS_MAX) ** (MEAN_GAIN_POWER if is_mean else RDA_GAIN_POWER))
+
+
+def script_outer(learners: int) -> tuple[float, float]:
+    """Return the outer `eta` and `mu` for this many learners of a script run.
+
+    Over the following merges, the mean of their deltas moves Theta by eta / (1 - mu) times its length.
+    """
+    return 1.0, 1 - 1 / min(learners, SCRIPT_GAIN_MAX)
+
+
+def script_first_beta(beta: float, learners: int) -> float:
+    """Return Adam's first beta in a script run. The outer momentum takes its place, since both together overshoot."""
+    return beta if learners == 1 else min(beta, max(0.0, 1 - learners / SCRIPT_GAIN_MAX))

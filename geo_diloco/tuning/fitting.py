@@ -1,0 +1,137 @@
+"""Fit a plan's step and rates to the learners, and describe the job that this plan gives the links."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from math import ceil, inf
+from statistics import median_low
+
+from geo_diloco.manifest import AdaptiveSpec, CodecSpec, PeerId, RunRules
+from geo_diloco.protocol.plan import PLANNED_CODEC, FleetPlan, OwnBatch
+from geo_diloco.tuning.schedule import Job
+from geo_diloco.tuning.sharing import (
+    INTERVAL_MIN,
+    MERGES_ENOUGH,
+    first_beta,
+    gain_factor,
+    is_shared,
+    is_short,
+    script_first_beta,
+    script_outer,
+    step_share,
+    total_steps,
+)
+
+TOLERANCE = 1.5
+"""The factor by which a learner's ideal batch size must differ from the planned one, if the fleet has not changed."""
+
+
+def manifest_plan(rules: RunRules) -> FleetPlan:
+    """Return the plan for one learner on fast links, which has the manifest's values."""
+    adaptive = rules.adaptive or AdaptiveSpec()
+    return FleetPlan(
+        batch_size=adaptive.batch_size or 0,
+        own_batches=(),
+        learning_rate=adaptive.learning_rate or rules.inner.learning_rate,
+        betas=adaptive.betas or rules.inner.betas,
+        warmup_steps=adaptive.warmup_steps or rules.inner.warmup_steps,
+        interval_steps=adaptive.interval_steps or rules.sync.interval_steps,
+        interval_limit="manifest",
+        merge=adaptive.merge or rules.sync.merge,
+        eta=adaptive.eta or rules.outer.eta,
+        mu=adaptive.mu,
+    )
+
+
+def fitted(rules: RunRules, speeds: Mapping[PeerId, float], current: FleetPlan, *, is_sticky: bool) -> FleetPlan:
+    """Return the plan for learners of these relative speeds, with the current interval and codecs."""
+    adaptive = rules.adaptive or AdaptiveSpec()
+    learners = len(speeds)
+    if rules.script is not None:
+        eta, mu = script_outer(learners)
+        beta1, beta2 = adaptive.betas or rules.inner.betas
+        return replace(current, eta=_rounded(eta), mu=_rounded(mu), betas=(script_first_beta(beta1, learners), beta2))
+    plan = replace(
+        manifest_plan(rules),
+        interval_steps=current.interval_steps,
+        interval_limit=current.interval_limit,
+        is_sparse_up=current.is_sparse_up,
+        is_sparse_down=current.is_sparse_down,
+    )
+    if not is_shared(rules, learners):
+        return plan
+    if adaptive.batch_size is not None:
+        plan = _with_split_step(rules, speeds, plan, current if is_sticky else None)
+    merge = plan.merge if adaptive.merge is None else "mean"
+    gain = gain_factor(learners, is_mean=merge == "mean")
+    eta = plan.eta if adaptive.eta is None or gain < 1 else max(plan.eta, min(1.0, gain * plan.eta))
+    rate = plan.learning_rate if adaptive.learning_rate is None else plan.learning_rate * gain * plan.eta / eta
+    kept_steps = min(1.0, _kept_steps(rules, plan, learners)) if is_short(rules, learners) else 1.0
+    warmup_steps = plan.warmup_steps if adaptive.warmup_steps is None else ceil(plan.warmup_steps * kept_steps)
+    beta1 = plan.betas[0] if adaptive.betas is None else _rounded(first_beta(plan.betas[0], learners))
+    plan = replace(plan, learning_rate=_rounded(rate), betas=(beta1, plan.betas[1]), warmup_steps=warmup_steps)
+    return replace(plan, merge=merge, eta=_rounded(eta))
+
+
+def _with_split_step(
+    rules: RunRules, speeds: Mapping[PeerId, float], plan: FleetPlan, earlier: FleetPlan | None
+) -> FleetPlan:
+    """Divide the step by speed. A learner keeps its size of the `earlier` plan if that is close."""
+    total_speed = sum(speeds.values())
+    sizes: dict[PeerId, int] = {}
+    for peer, speed in speeds.items():
+        ideal = max(1.0, plan.batch_size * step_share(rules, speed / total_speed))
+        planned = inf if earlier is None else earlier.batch_size_of(peer)
+        is_close = planned / TOLERANCE <= ideal <= planned * TOLERANCE
+        sizes[peer] = round(planned if is_close else ideal)
+    usual = median_low(sizes.values())
+    own = tuple(OwnBatch(peer, size) for peer, size in sizes.items() if size != usual)
+    return replace(plan, batch_size=usual, own_batches=own)
+
+
+def _kept_steps(rules: RunRules, plan: FleetPlan, learners: int) -> float:
+    """Return each learner's steps as a fraction of those that one learner would take."""
+    if rules.adaptive is None or rules.adaptive.batch_size is None:
+        return 1 / learners
+    sequences = plan.batch_size * learners + sum(each.batch_size - plan.batch_size for each in plan.own_batches)
+    return rules.adaptive.batch_size / max(1, sequences)
+
+
+def job_of(
+    rules: RunRules,
+    plan: FleetPlan,
+    *,
+    learners: int,
+    num_elements: int,
+    step_s: float,
+    step_tokens: int,
+    progress: float = 0.0,
+) -> Job:
+    """Describe a run whose median learner takes steps of `step_tokens` in `step_s`."""
+    adaptive = rules.adaptive or AdaptiveSpec()
+    manifest_steps = adaptive.interval_steps or rules.sync.interval_steps
+    if adaptive.batch_size is not None:  # a device or a script may take larger steps than planned
+        taken = round(adaptive.batch_size * step_tokens / max(1, rules.tokens_per_step))
+        plan = replace(plan, batch_size=taken, own_batches=()) if taken > plan.batch_size else plan
+    preferred = usual = manifest_steps
+    if adaptive.interval_steps is not None and is_short(rules, learners):
+        steps = total_steps(rules) * _kept_steps(rules, plan, learners)
+        helpful = round(min(steps / MERGES_ENOUGH, steps * (1 - progress) / 2))
+        preferred = min(manifest_steps, max(INTERVAL_MIN, helpful))
+        usual = max(manifest_steps, manifest_steps * rules.tokens_per_step // max(1, step_tokens))
+    return Job(
+        num_elements=num_elements,
+        num_fragments=rules.sync.num_fragments,
+        step_s=step_s,
+        preferred_steps=preferred,
+        usual_steps=usual,
+        ups=(CodecSpec(name=adaptive.codec_up), PLANNED_CODEC) if adaptive.codec_up else (rules.codec_up,),
+        downs=(CodecSpec(name=adaptive.codec_down), PLANNED_CODEC) if adaptive.codec_down else (rules.codec_down,),
+        is_interval_fixed=adaptive.interval_steps is None,
+        lets_learners_thin=bool(rules.codec_up_choices) and not adaptive.codec_up,
+    )
+
+
+def _rounded(value: float) -> float:
+    return float(f"{value:.3g}")

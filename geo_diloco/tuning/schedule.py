@@ -1,0 +1,133 @@
+"""Choose the sync interval and the codecs that bring a job to a good model soonest on given links.
+
+Learners train while they transfer, so the links do not decide how long a run trains, but how often it merges. The best
+schedule is therefore the shortest interval that the links carry, with a sparse codec counted as a longer interval.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import product
+from math import ceil
+from typing import NamedTuple
+
+from geo_diloco.manifest import CodecSpec
+from geo_diloco.manifest.codecs import DEFAULT_CODEC, typical_bits
+from geo_diloco.protocol.plan import INTERVAL_MAX, PLANNED_CODEC, IntervalLimit
+from geo_diloco.tuning.links import Links
+
+LOAD_MAX = 0.7
+"""The largest part of the time for which a link or a server should be busy."""
+SPARSE_UP_COST = 1.2
+SPARSE_DOWN_COST = 1.3
+"""A sparse direction costs as much loss as an interval that is this many times as long."""
+SLOW_SWEEP_S = 4.0
+SLOW_FRAGMENT_S = 0.25
+"""A sweep that is quicker than either does not show a full link, since round trips and busy processors take as long."""
+ROUND_TRIPS = 2.5
+ROUND_SHARE_MAX = 1 / 2
+"""The largest part of the interval between a learner's sample and the arrival of its update."""
+OVERHEAD_MAX = 0.05
+"""The largest part of a learner's time that rounds should take."""
+ROUND_OVERHEAD_S = 0.024
+ELEMENT_OVERHEAD_S = 1e-8
+"""A learner's processor time for a round: a fixed part, and one for each element of the fragment."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Job:
+    """What a run asks of its links, and what may be changed to suit them."""
+
+    num_elements: int
+    num_fragments: int
+    step_s: float
+    preferred_steps: int
+    """The interval on perfect links."""
+    usual_steps: int
+    """The interval that covers as many tokens as the manifest's. Only a full link or server justifies a longer one."""
+    ups: tuple[CodecSpec, ...]
+    downs: tuple[CodecSpec, ...]
+    """The codecs to choose from: the manifest's, and `PLANNED_CODEC` if the run allows it."""
+    is_interval_fixed: bool = False
+    lets_learners_thin: bool = False
+    """Whether slow uplinks are left to the learners' own choice of codec."""
+    merge_s: float = 0.0
+    """The servers' time for merging every fragment once."""
+
+    def num_bytes(self, codec: CodecSpec) -> float:
+        return self.num_elements * typical_bits(codec.name, codec.density) / 8
+
+
+class Schedule(NamedTuple):
+    interval_steps: int
+    limit: IntervalLimit | None
+    """What keeps the interval above the preferred one, if anything does."""
+    is_at_servers: bool
+    is_sparse_up: bool
+    is_sparse_down: bool
+    cost: float
+    """The dense interval that would end at the same loss."""
+
+
+class _Need(NamedTuple):
+    sweep_s: float
+    limit: IntervalLimit | None
+    is_at_servers: bool = False
+
+
+def best_schedule(job: Job, links: Links) -> Schedule:
+    """Return the schedule of the lowest cost. A direction whose transfers are quick stays dense."""
+    slow_s = _slow_s(job)
+    ups = job.ups if links.upload(job.num_bytes(job.ups[0])).seconds >= slow_s else job.ups[:1]
+    downs = job.downs if links.download(job.num_bytes(job.downs[0])).seconds >= slow_s else job.downs[:1]
+    return min((schedule_with(job, links, *pair) for pair in product(ups, downs)), key=lambda each: each.cost)
+
+
+def schedule_with(job: Job, links: Links, up: CodecSpec, down: CodecSpec) -> Schedule:
+    """Return the shortest interval that the links, the servers and the learners carry with these codecs."""
+    upload = links.upload(job.num_bytes(up))
+    download = links.download(job.num_bytes(down))
+    round_s = ROUND_TRIPS * links.round_trip_s + (upload.seconds + job.merge_s + download.seconds) / job.num_fragments
+    overhead_s = job.num_fragments * ROUND_OVERHEAD_S + job.num_elements * ELEMENT_OVERHEAD_S
+    loads = [
+        _Need(upload.seconds / LOAD_MAX, "uplinks", upload.is_at_servers),
+        _Need(download.seconds / LOAD_MAX, "downlinks", download.is_at_servers),
+        _Need(job.merge_s / LOAD_MAX, "merging", True),
+    ]
+    wishes = [*loads, _Need(round_s / ROUND_SHARE_MAX, "latency"), _Need(overhead_s / OVERHEAD_MAX, "overhead")]
+    usual_s = job.usual_steps * job.step_s
+    needs = [_Need(job.preferred_steps * job.step_s, None)]
+    needs += [each._replace(sweep_s=min(each.sweep_s, usual_s)) for each in sorted(wishes, key=_seconds, reverse=True)]
+    for each in loads:
+        is_left_to_learners = each.limit == "uplinks" and job.lets_learners_thin
+        if LOAD_MAX * each.sweep_s >= _slow_s(job) or _is_thinned(job, each, up, down):
+            needs += [] if is_left_to_learners else [each]
+    need = max(needs, key=_seconds)
+    steps = min(INTERVAL_MAX, ceil(round(need.sweep_s / job.step_s, 6)))
+    is_sparse_up = up != job.ups[0]
+    is_sparse_down = down != job.downs[0]
+    cost = steps * (SPARSE_UP_COST if is_sparse_up else 1) * (SPARSE_DOWN_COST if is_sparse_down else 1)
+    if job.is_interval_fixed:
+        return Schedule(job.preferred_steps, None, need.is_at_servers, is_sparse_up, is_sparse_down, cost)
+    return Schedule(steps, need.limit, need.is_at_servers, is_sparse_up, is_sparse_down, cost)
+
+
+def closing_s(job: Job, links: Links, schedule: Schedule) -> float:
+    """Return the time from the last step to the final model: an update on its way, and the dense closing rounds."""
+    dense = CodecSpec(name=DEFAULT_CODEC)
+    up = dense if job.ups[0].name == "sparse" else job.ups[0]
+    down = PLANNED_CODEC if schedule.is_sparse_down else job.downs[0]
+    return links.download(job.num_bytes(down)).seconds / job.num_fragments + links.upload(job.num_bytes(up)).seconds
+
+
+def _is_thinned(job: Job, need: _Need, up: CodecSpec, down: CodecSpec) -> bool:
+    """Return whether the need is that of a direction which is known to be slow, because it was made sparse."""
+    return (need.limit == "uplinks" and up != job.ups[0]) or (need.limit == "downlinks" and down != job.downs[0])
+
+
+def _slow_s(job: Job) -> float:
+    return max(SLOW_SWEEP_S, SLOW_FRAGMENT_S * job.num_fragments)
+
+
+def _seconds(need: _Need) -> float:
+    return need.sweep_s

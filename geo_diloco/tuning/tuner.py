@@ -1,0 +1,263 @@
+"""Watch a syncer's learners, and propose a new plan when the current one no longer suits them.
+
+A plan for a larger fleet is proposed at once, because a short run has no steps to waste. So is a schedule for slower
+links, because updates would pile up. Any other change must be wanted for a while, so that the plan does not oscillate.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
+from math import inf
+from statistics import fmean, median_high, median_low
+
+from geo_diloco.manifest import MonoMs, PeerId, RunRules, Term
+from geo_diloco.protocol.events import PlanProposed
+from geo_diloco.protocol.peer import PeerMachine
+from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, rules_with_plan
+from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
+from geo_diloco.tuning.fitting import TOLERANCE, fitted, job_of, manifest_plan
+from geo_diloco.tuning.links import Links
+from geo_diloco.tuning.schedule import Job, Schedule, best_schedule, schedule_with
+
+REVIEW_MS = 500
+SETTLE_MS = 5_000
+"""For how long a step must be out of date before one that is not for a larger fleet replaces it."""
+SPEED_FACTOR = 4
+"""A learner's speed counts for at most this many times the median's."""
+SPEED_SMOOTHING = 0.1
+"""The weight of the newest report in a learner's speed, at each review."""
+STEP_SAMPLES = 16
+OWN_BATCHES_MAX = 64
+"""In a larger fleet, all learners take steps of one size."""
+LENGTHEN_ABOVE = 1.25
+SHORTEN_BELOW = 0.7
+"""The interval changes only if the wanted one is outside these multiples of it."""
+CODEC_GAIN = 0.9
+"""The codecs change only if that lowers the schedule's cost to this fraction."""
+SWEEP_COMMITS_MIN = 4
+PATIENCE_MAX = 64
+"""The most sweeps for which more traffic must be wanted. The number doubles whenever such a change had to be undone."""
+
+
+class Tuner:
+    """Call `review` whenever `is_due` holds after an event, and give its result to the core."""
+
+    def __init__(self, core: PeerMachine) -> None:
+        self._core = core
+        self._term: _TermTuner | None = None
+        self._review_at = MonoMs(0)
+        self._greetings = 0
+
+    def is_due(self, now: MonoMs) -> bool:
+        """A new learner prompts a review, so that its first step has the right size."""
+        greetings = self._core.greetings_to_plan_for
+        if greetings is None:
+            return False
+        is_small = self._term is None or self._term.num_learners < OWN_BATCHES_MAX
+        return now >= self._review_at or (is_small and greetings != self._greetings)
+
+    def review(self, now: MonoMs) -> PlanProposed | None:
+        fleet = self._core.fleet(now)
+        if fleet is None:
+            return None
+        self._review_at = MonoMs(now + REVIEW_MS)
+        self._greetings = self._core.greetings_to_plan_for or 0
+        if self._term is None or self._term.number != fleet.term:
+            self._term = _TermTuner(fleet, now)
+        plan = self._term.plan(fleet, now)
+        proposal = PlanProposed(fleet.term, plan, self._term.is_at_servers)
+        is_new = plan != _current(fleet) or (fleet.plan is not None and proposal.is_at_servers != fleet.is_at_servers)
+        return proposal if is_new else None
+
+
+class _TermTuner:
+    """Remembers the measurements and the pending changes of one term."""
+
+    def __init__(self, fleet: FleetView, now: MonoMs) -> None:
+        self.number: Term = fleet.term
+        self.is_at_servers = False
+        self._settled_at = now + round(1000 * fleet.rules.election.lease_seconds)
+        """Before this time, learners of the previous term may still be on their way."""
+        self._outdated_since: MonoMs | None = None
+        self._speeds: dict[PeerId, float] = {}
+        self._step_tokens: deque[int] = deque(maxlen=STEP_SAMPLES)
+        """The median learner's tokens per step, at the last reviews."""
+        self._planned_for: frozenset[PeerId] = frozenset()
+        self._patience = _Patience()
+
+    @property
+    def num_learners(self) -> int:
+        return len(self._planned_for)
+
+    def plan(self, fleet: FleetView, now: MonoMs) -> FleetPlan:
+        current = _current(fleet)
+        rules = fleet.rules
+        learners = [each for each in fleet.learners if each.is_expected]
+        if (sized := _with_workload(current, fleet)) != current:
+            return _with_first_interval(sized, rules_with_plan(rules, sized), fleet, max(1, len(learners)))
+        if not learners or rules.adaptive is None:
+            return current
+        speeds = self._measure_speeds(learners)
+        self._step_tokens.append(median_low(each.step_tokens or rules.tokens_per_step for each in learners))
+        wanted = fitted(rules, speeds, current, is_sticky=speeds.keys() == self._planned_for)
+        if self._is_step_due(wanted != current, fleet, len(learners), now):
+            self._planned_for = frozenset(speeds)
+            self._step_tokens.clear()
+            return _with_first_interval(wanted, rules, fleet, len(learners))
+        if wanted == current:
+            self._planned_for = frozenset(speeds)
+        return self._with_schedule(current, fleet, learners)
+
+    def _measure_speeds(self, learners: Sequence[LearnerView]) -> dict[PeerId, float]:
+        """Return each learner's speed as a multiple of the median. It is 1 until the learner has delivered work."""
+        speeds: dict[PeerId, float] = {}
+        for each in learners:
+            if each.proven_rate:
+                before = self._speeds.get(each.peer, each.proven_rate)
+                speeds[each.peer] = before + SPEED_SMOOTHING * (each.proven_rate - before)
+        self._speeds = speeds
+        usual = median_low(speeds.values() or [1.0])
+        is_compared = len(learners) <= OWN_BATCHES_MAX
+        return {
+            each.peer: min(SPEED_FACTOR, speeds.get(each.peer, usual) / usual) if is_compared else 1.0
+            for each in learners
+        }
+
+    def _is_step_due(self, is_outdated: bool, fleet: FleetView, num_learners: int, now: MonoMs) -> bool:
+        if not is_outdated:
+            self._outdated_since = None
+            return False
+        if self._outdated_since is None:
+            self._outdated_since = now
+        knows_fleet = bool(self._planned_for) or fleet.plan is None
+        has_grown = knows_fleet and num_learners > len(self._planned_for)
+        has_settled = now >= max(self._settled_at, self._outdated_since + SETTLE_MS)
+        if has_grown or has_settled:
+            self._outdated_since = None
+        return has_grown or has_settled
+
+    def _with_schedule(self, plan: FleetPlan, fleet: FleetView, learners: Sequence[LearnerView]) -> FleetPlan:
+        links = _links(fleet, learners)
+        if not fleet.pace_us or links is None:
+            return plan
+        job = job_of(
+            fleet.rules,
+            plan,
+            learners=len(learners),
+            num_elements=fleet.num_elements,
+            step_s=fleet.pace_us / 1e6,
+            step_tokens=round(fmean(self._step_tokens)),
+            progress=fleet.progress,
+        )
+        job = replace(job, merge_s=fleet.merge_ms / 1000 * job.num_fragments / fleet.num_servers)
+        wanted = _steady_choice(job, links, plan)
+        planned = _with(plan, wanted, fleet.rules)
+        is_sparser = planned.is_sparse_up > plan.is_sparse_up or planned.is_sparse_down > plan.is_sparse_down
+        is_denser = planned.is_sparse_up < plan.is_sparse_up or planned.is_sparse_down < plan.is_sparse_down
+        is_longer = planned.interval_steps > LENGTHEN_ABOVE * plan.interval_steps
+        is_shorter = planned.interval_steps < SHORTEN_BELOW * plan.interval_steps
+        is_back_to_manifest = planned.interval_limit == "manifest" and planned.interval_steps != plan.interval_steps
+        sweeps = fleet.num_commits / max(SWEEP_COMMITS_MIN, job.num_fragments)
+        if is_sparser or (is_longer and not is_denser):
+            self._patience.traffic_lowered()
+        elif not self._patience.allows(is_denser or is_shorter or is_back_to_manifest, sweeps):
+            if planned.interval_limit == plan.interval_limit:
+                self.is_at_servers = wanted.is_at_servers
+            return plan
+        self.is_at_servers = wanted.is_at_servers
+        return planned
+
+
+class _Patience:
+    """Decides when the plan may put more traffic on the links."""
+
+    def __init__(self) -> None:
+        self._sweeps = 1
+        self._wanted_since: float | None = None
+        self._has_raised = False
+
+    def allows(self, is_wanted: bool, now_sweeps: float) -> bool:
+        if not is_wanted:
+            self._wanted_since = None
+            return False
+        if self._wanted_since is None:
+            self._wanted_since = now_sweeps
+        if now_sweeps - self._wanted_since < self._sweeps:
+            return False
+        self._wanted_since = None
+        self._has_raised = True
+        return True
+
+    def traffic_lowered(self) -> None:
+        if self._has_raised:
+            self._sweeps = min(PATIENCE_MAX, 2 * self._sweeps)
+        self._wanted_since = None
+        self._has_raised = False
+
+
+def _current(fleet: FleetView) -> FleetPlan:
+    return fleet.plan or manifest_plan(fleet.rules)
+
+
+def _links(fleet: FleetView, learners: Sequence[LearnerView]) -> Links | None:
+    """Return the measured links, or None until half of the learners have uploaded.
+
+    An upload's rate stands in for the first download's, since dense updates would pile up until that one has ended.
+    """
+    if 2 * sum(each.upload_bytes_per_s > 0 for each in learners) < len(learners):
+        return None
+    return Links.measured(
+        [each.upload_bytes_per_s * fleet.num_servers or inf for each in learners],
+        [each.download_bytes_per_s or each.upload_bytes_per_s or inf for each in learners],
+        median_high(each.round_trip_ms for each in learners) / 1000,
+    )
+
+
+def _steady_choice(job: Job, links: Links, plan: FleetPlan) -> Schedule:
+    """Return the best schedule, or the one with the plan's codecs if that is nearly as good."""
+    up = job.ups[-1 if plan.is_sparse_up else 0]
+    down = job.downs[-1 if plan.is_sparse_down else 0]
+    kept = schedule_with(job, links, up, down)
+    best = best_schedule(job, links)
+    return best if best.cost <= CODEC_GAIN * kept.cost else kept
+
+
+def _with(plan: FleetPlan, schedule: Schedule, rules: RunRules) -> FleetPlan:
+    plan = replace(plan, is_sparse_up=schedule.is_sparse_up, is_sparse_down=schedule.is_sparse_down)
+    if rules.adaptive is None or rules.adaptive.interval_steps is None:
+        return plan
+    limit = schedule.limit or ("manifest" if schedule.interval_steps == rules.adaptive.interval_steps else "budget")
+    return replace(plan, interval_steps=schedule.interval_steps, interval_limit=limit)
+
+
+def _with_first_interval(plan: FleetPlan, rules: RunRules, fleet: FleetView, learners: int) -> FleetPlan:
+    """Shorten the interval before the links are measured, since a first sweep may take much of a short run."""
+    is_measured = fleet.num_commits or any(each.upload_bytes_per_s for each in fleet.learners)
+    if is_measured or rules.adaptive is None:
+        return plan
+    job = job_of(rules, plan, learners=learners, num_elements=fleet.num_elements, step_s=1.0, step_tokens=0)
+    return _with(plan, Schedule(job.preferred_steps, None, False, False, False, job.preferred_steps), rules)
+
+
+def _with_workload(plan: FleetPlan, fleet: FleetView) -> FleetPlan:
+    """Give a script run's plan the median budget and step size of the learners.
+
+    Once training has begun the budget never shrinks, and after the first commit only a majority can raise it.
+    """
+    rules = fleet.rules
+    if rules.script is None:
+        return plan
+    steps = ((each.workload and each.workload.step_samples) or each.step_tokens for each in fleet.learners)
+    sizes = [size for size in steps if size]
+    if sizes and not plan.step_samples / TOLERANCE <= median_low(sizes) <= plan.step_samples * TOLERANCE:
+        plan = replace(plan, step_samples=min(median_low(sizes), SAMPLES_MAX))
+    declared = (each.workload.budget(rules.script.epochs) for each in fleet.learners if each.workload is not None)
+    budgets = [budget for budget in declared if budget]
+    is_set_by_owner = rules.stop.tokens != plan.budget
+    if not budgets or is_set_by_owner:
+        return plan
+    if fleet.num_commits and plan.budget:
+        return replace(plan, budget=max(plan.budget, median_low(budgets)))
+    return replace(plan, budget=max(plan.budget if fleet.has_begun else 0, median_high(budgets)))
