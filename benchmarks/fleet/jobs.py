@@ -17,9 +17,10 @@ SMALL_MODEL = "EleutherAI/pythia-14m"
 SMALL_VOCABULARY = 4096
 STEP_S = 2.7
 """A step of 8,192 tokens for a model of 8B parameters, on a device of 3,000 tokens a second."""
+UP_MBIT = 20.0
 COPY_S = 8.0
-"""The time in which an uplink of 20 Mbit/s carries that model's adapter of rank 16 once."""
-TEST_ROWS = 200
+"""The time in which a home uplink carries that model's adapter of rank 16 once."""
+TEST_ROWS = 150
 CODE_CHARACTERS = 600
 
 Row = dict[str, Any]
@@ -37,16 +38,16 @@ class Job:
     is_code: bool = False
     steps: int | None = None
     """The budget in full steps, if it is not one epoch."""
-    time_scale: float = 1.0
-    """Devices and links are both this many times as fast."""
+    pace: float
+    """How many emulated devices this machine can compute for. It sets the speed of the emulation's clock."""
 
 
 JOBS = {
-    "short": Job(model=SMALL_MODEL, rank=64, rows=1500, sequence_length=128),
-    "long": Job(
-        model=SMALL_MODEL, layers=2, rank=64, rows=4000, sequence_length=32, is_code=True, steps=2750, time_scale=5
+    "short": Job(model=SMALL_MODEL, rank=64, rows=1500, sequence_length=128, pace=4.5),
+    "long": Job(model=SMALL_MODEL, layers=2, rank=64, rows=4000, sequence_length=32, is_code=True, steps=2750, pace=32),
+    "chat": Job(
+        model="HuggingFaceTB/SmolLM2-135M", layers=1, rank=64, rows=600, sequence_length=256, is_chat=True, pace=4
     ),
-    "chat": Job(model="HuggingFaceTB/SmolLM2-135M", layers=1, rank=64, rows=600, sequence_length=256, is_chat=True),
 }
 
 

@@ -36,7 +36,8 @@ def speed_up(result: Result, alone: list[Result]) -> float:
 
 def label_of(result: Result) -> str:
     if result["learners"] > 1:
-        return f"{result['learners']} learners" + ("" if result["relay"] else ", no relay")
+        remarks = {"no relay": not result["relay"], "unscaled control": not result["scaled"]}
+        return ", ".join([f"{result['learners']} learners", *(text for text, holds in remarks.items() if holds)])
     changes = [f"{name} x{result[name]:g}" for name in ("rate", "budget", "step") if result[name] != 1]
     return ", ".join(["1 learner", *changes])
 

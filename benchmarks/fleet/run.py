@@ -2,7 +2,8 @@
 
     python -m benchmarks.fleet.run TRAIN.jsonl TEST.jsonl short 1,rate=0.5 1,budget=0.3 2 8 8,relay=0
 
-Each arm is a number of learners, and optionally factors on the learning rate, the budget or the step, or `relay=0`.
+Each arm is a number of learners, and optionally factors on the learning rate, the budget or the step, `relay=0` or
+`scaled=0`.
 Every machine is a network namespace with one link, which all its traffic shares. The clock runs from when all learners
 are ready until the run is finished. One learner is charged only its device's time, so it runs unpaced and unshaped.
 The results are appended to a file that `benchmarks.fleet.report` reads.
@@ -24,7 +25,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-from benchmarks.fleet.jobs import COPY_S, JOBS, STEP_S, Job, Row, rows_of, score, write_small_model
+from benchmarks.fleet.jobs import COPY_S, JOBS, STEP_S, UP_MBIT, Job, Row, rows_of, score, write_small_model
 from benchmarks.fleet.peer import PRELOADED, Device, run_command
 from benchmarks.fleet.report import RESULTS
 from benchmarks.support.namespaces import Namespaces
@@ -52,11 +53,18 @@ class Arm:
     budget: float = 1.0
     step: float = 1.0
     relay: float = 1.0
+    scaled: float = 1.0
+    """Whether short packets shrink with the model. Otherwise, control messages take most of the founder's uplink."""
 
     @classmethod
     def parse(cls, text: str) -> Arm:
         learners, *settings = text.split(",")
         return cls(int(learners), **{name: float(value) for name, value in (each.split("=") for each in settings)})
+
+
+def clock_speed(job: Job, arm: Arm) -> float:
+    """Return by how much devices and links are sped up or slowed down, to suit the cores that emulate them."""
+    return job.pace / arm.learners if arm.scaled else 1.0
 
 
 class Peers:
@@ -139,11 +147,19 @@ def shape_links(network: Namespaces, job: Job, arm: Arm, folder: RunDir) -> None
     """Give every machine but the relay a home link, in proportion to the adapter's size."""
     found = next(entry for _, entry in winning_chain(read_log(folder.chain)) if isinstance(entry, Found))
     codec = read_manifest(folder).codec_down
-    up_mbit = job.time_scale * sum(found.num_elements) * typical_bits(codec.name, codec.density) / COPY_S / 1e6
-    delay_ms = DELAY_MS / job.time_scale
+    up_mbit = clock_speed(job, arm) * sum(found.num_elements) * typical_bits(codec.name, codec.density) / COPY_S / 1e6
+    delay_ms = DELAY_MS / clock_speed(job, arm)
+    short_weight = up_mbit / clock_speed(job, arm) / UP_MBIT if arm.scaled else 1.0
     network.shape(RELAY, delay_ms=delay_ms)
     for host in range(FOUNDER, FOUNDER + 1 + arm.learners):
-        network.shape(host, delay_ms=delay_ms, mbit_per_s=up_mbit, down_factor=DOWN_FACTOR, queue_s=QUEUE_S)
+        network.shape(
+            host,
+            delay_ms=delay_ms,
+            mbit_per_s=up_mbit,
+            down_factor=DOWN_FACTOR,
+            queue_s=QUEUE_S,
+            short_weight=short_weight,
+        )
 
 
 def train(peers: Peers, job: Job, arm: Arm, root: Path) -> dict[str, Any]:
@@ -154,20 +170,22 @@ def train(peers: Peers, job: Job, arm: Arm, root: Path) -> dict[str, Any]:
     if not is_alone:
         shape_links(peers.network, job, arm, folder)
     joining_at = time.monotonic()
+    learners = []
     for number in range(arm.learners):
         name = f"learner{number}"
         shutil.copytree(folder.assets, RunDir(home / name).assets)  # a hub would supply the base
-        device = Device(home, name, 0.0 if is_alone else seconds_per_token / job.time_scale)
+        device = Device(home, name, 0.0 if is_alone else seconds_per_token / clock_speed(job, arm))
         flags = ("--run-dir", home / name, "--data-dir", root / "train.jsonl", *PEER_FLAGS)
-        peers.start(FOUNDER + 1 + number, name, "join", folder.root / "invite-learner.txt", *flags, device=device)
+        invite = folder.root / "invite-learner.txt"
+        learners.append(peers.start(FOUNDER + 1 + number, name, "join", invite, *flags, device=device))
     peers.wait_until(lambda: len(list(home.glob("*.ready"))) == arm.learners)
-    sent_before = peers.network.traffic(FOUNDER)[0][0]
     (home / "go").touch()
     began_at = time.monotonic()
     peers.wait_until(lambda: "the run is finished" in peers.text_of("founder/log.jsonl"))
-    seconds = job.time_scale * (time.monotonic() - began_at)
-    sent = peers.network.traffic(FOUNDER)[0][0] - sent_before
+    seconds = clock_speed(job, arm) * (time.monotonic() - began_at)
+    peers.wait_until(lambda: all(each.exitcode == 0 for each in learners))
     peers.stop()
+    sent = int(peers.text_of("founder.sent"))
     tokens = sum(int(each.read_text()) for each in home.glob("*.tokens"))
     entries = [entry for _, entry in winning_chain(read_log(folder.chain))]
     updates = [each.update.size for each in entries if isinstance(each, Commit)]

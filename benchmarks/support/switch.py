@@ -19,9 +19,11 @@ import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from math import ceil
 from typing import Any
 
 PACKET_BYTES_MAX = 65_536
+FULL_BYTES = 1400
 BURST = 64
 """Packets read from one device before the others have their turn."""
 QUEUE_S = 0.2
@@ -40,6 +42,8 @@ class Line:
     down_factor: float = 1.0
     """The link receives this many times as fast as it sends."""
     queue_s: float = QUEUE_S
+    short_weight: float = 1.0
+    """The factor on the size of a packet that is not full. A scaled-down model needs scaled-down control messages."""
     free_at: list[float] = field(default_factory=lambda: [0.0, 0.0])
     """When the last packet is out: up, down."""
     carried: list[int] = field(default_factory=lambda: [0, 0])
@@ -51,6 +55,7 @@ class Line:
         """Queue a packet, and return when it leaves the link, or None if the queue is full."""
         if not self.bytes_per_s:
             return now
+        size = size if size >= FULL_BYTES else ceil(self.short_weight * size)
         begins = max(now, self.free_at[direction])
         if begins - now > self.queue_s:
             self.dropped[direction] += size

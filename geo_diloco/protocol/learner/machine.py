@@ -82,6 +82,8 @@ from geo_diloco.protocol.status import FragmentTokens, TrainingStatus
 
 NO_ROUND = 0
 """The round number of work that a stopped learner submits without a request."""
+CLOSING_CARRY_FACTOR = 1e6
+"""Lifts the limit on the carry once the run closes, since the budget already counts on that work."""
 HAND_IN_SAMPLES_MAX = 2
 """The most samples that wait in memory for the encoder while a stopping learner submits all fragments."""
 
@@ -470,7 +472,7 @@ class LearnerMachine:
         codec, last_step = self._encoding_of(account, event.step)
         draft = account.draft(ContributionId(self._peer, event.fragment, base, last_step), version, request, event)
         if self._rules.policies.widens_carry_cap and not self._sync.lockstep:
-            self._carry_factors[event.fragment] = 1 / sent_share(codec)
+            self._carry_factors[event.fragment] = 1 / sent_share(codec) ** 2
         self._encoding[event.fragment] = _PendingSample(draft, codec)
         return self._send_if_connected(Sampled(round=request.round, fragment=event.fragment, attempt=request.attempt))
 
@@ -621,7 +623,9 @@ class LearnerMachine:
         """Request the adoption of a version that the outer state has reached."""
         undecided = self.accounts[step.fragment].undecided
         contribution = None if undecided is None else undecided.contribution
-        return self._adoptions.reached(step, contribution, self._carry_factors.get(step.fragment, 1.0))
+        keeps_all = self.limit.is_closing and self._rules.policies.closes_with_all_work
+        carry_factor = CLOSING_CARRY_FACTOR if keeps_all else self._carry_factors.get(step.fragment, 1.0)
+        return self._adoptions.reached(step, contribution, carry_factor)
 
     def adopted(self, event: Adopted) -> list[Effect]:
         adoption = self._adoptions.done(event.fragment, event.version)
