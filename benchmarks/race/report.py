@@ -7,6 +7,7 @@ import math
 import re
 import statistics
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 
 from benchmarks.race import plan
@@ -66,17 +67,15 @@ def finals_table(finals: Finals) -> str:
     return _table(["Condition", "Tool", "Median", "Seeds", "Our time over theirs", "Steps taken"], rows)
 
 
-def trials_table(track: plan.Track, records: list[Record]) -> str:
+def settings_table(track: plan.Track, records: list[Record]) -> str:
+    """Return the settings that the trials chose for the finals."""
     rows = []
-    for heat in sorted(plan.trial_heats(track), key=lambda each: list(plan.PROGRAMS).index(each.tool)):
-        settings = ", ".join(f"`{key}={value}`" for key, value in heat.settings.items()) or "Defaults"
-        time = "no result"
-        if (record := heat.trial_result(records)) is not None:
-            is_best = heat.settings == plan.final_settings(track, heat.tool, heat.condition, records)
-            time = f"**{describe(record)}**" if is_best else describe(record)
-            time += f", with {record['late_share']:.0%} late steps" if heat.result(records) is None else ""
-        rows.append([heat.tool, plan.CONDITIONS[heat.condition].title, settings, time])
-    return _table(["Tool", "Condition", "Settings", "Time"], rows)
+    for tool, condition in product(plan.PROGRAMS, track.conditions):
+        if (chosen := plan.final_settings(track, tool, condition, records)) is None:
+            continue
+        settings = ", ".join(f"`{key}={value}`" for key, value in chosen.items()) or "Defaults"
+        rows.append([tool, plan.CONDITIONS[condition].title, settings])
+    return _table(["Tool", "Condition", "Settings"], rows)
 
 
 def limits_table(track: plan.Track, references: list[Record]) -> str:
@@ -101,7 +100,7 @@ def render(page: str, name: str, records: list[Record], references: list[Record]
     track = plan.TRACKS[name]
     finals = finals_of(track, records)
     middle = {key: sorted(each, key=seconds_of)[len(each) // 2] for key, each in finals.items()}
-    tables = {f"{name} finals": finals_table(finals), f"{name} trials": trials_table(track, records)}
+    tables = {f"{name} finals": finals_table(finals), f"{name} settings": settings_table(track, records)}
     tables[f"{name} limits"] = limits_table(track, references)
     return rewrite(page, tables), draw(middle, track.target) if middle else ""
 

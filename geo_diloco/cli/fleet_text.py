@@ -18,7 +18,7 @@ from geo_diloco.training.planning.capacity import (
     ServerPlan,
 )
 from geo_diloco.training.planning.recipe import STUDIED_INTERVAL_MAX, Recipe
-from geo_diloco.tuning.links import Links
+from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import best_schedule, closing_s
 from geo_diloco.tuning.sharing import MERGES_ENOUGH, STEPS_ENOUGH, is_short
 
@@ -33,9 +33,9 @@ _STEP_FACTOR_MAX = 64
 """Steps that are longer by more than this factor are not suggested."""
 
 
-def assumed_links(server_mbit: float | None, uplink_mbit: float | None) -> Links:
+def assumed_links(server_mbit: float | None, uplink_mbit: float | None) -> FleetLinks:
     """Return the links of one learner and of a founder with a relay."""
-    return Links(
+    return FleetLinks(
         learners=1,
         learner_up=(uplink_mbit or HOME_UP_MBIT) * 1e6 / 8,
         learner_down=max(uplink_mbit or 0, HOME_DOWN_MBIT) * 1e6 / 8,
@@ -52,7 +52,7 @@ class _Estimate(NamedTuple):
     relayed_bytes: float
 
 
-def _estimate(recipe: Recipe, step_seconds: float, links: Links) -> _Estimate:
+def _estimate(recipe: Recipe, step_seconds: float, links: FleetLinks) -> _Estimate:
     job, steps = recipe.job(links.learners, step_seconds)
     schedule = best_schedule(job, links)
     merges = steps / schedule.interval_steps
@@ -62,7 +62,7 @@ def _estimate(recipe: Recipe, step_seconds: float, links: Links) -> _Estimate:
     return _Estimate(steps * job.step_s + closing_s(job, links, schedule), merges, relayed_bytes)
 
 
-def time_lines(recipe: Recipe, step_seconds: float | None, links: Links) -> list[str]:
+def time_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) -> list[str]:
     """Say how long the run takes with few and with several learners, and how many are worth their set-up."""
     seconds = step_seconds or recipe.guess_step_seconds()
     estimates = {count: _estimate(recipe, seconds, replace(links, learners=count)) for count in _FLEET_SIZES}
@@ -98,7 +98,7 @@ def evaluation_lines(recipe: Recipe) -> list[str]:
     return lines
 
 
-def relay_lines(recipe: Recipe, step_seconds: float | None, links: Links) -> list[str]:
+def relay_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) -> list[str]:
     """State what a relay sends in an hour, which its host may charge for. It receives as much."""
     seconds = step_seconds or recipe.guess_step_seconds()
     manifest = recipe.manifest

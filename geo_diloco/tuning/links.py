@@ -12,14 +12,14 @@ EQUAL_SPREAD = 2
 """Learners count as equally slow if nine in ten are at most this many times as fast as the median."""
 
 
-class Transfer(NamedTuple):
+class TransferTime(NamedTuple):
     seconds: float
     is_at_servers: bool
     """Whether the servers' link takes that long, instead of the learners' own."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Links:
+class FleetLinks:
     """Rates in bytes per second: those of the median learner, and those of all servers together."""
 
     learners: int
@@ -32,7 +32,7 @@ class Links:
     round_trip_s: float = 0.0
 
     @classmethod
-    def measured(cls, uploads: Sequence[float], downloads: Sequence[float], round_trip_s: float = 0.0) -> Links:
+    def measured(cls, uploads: Sequence[float], downloads: Sequence[float], round_trip_s: float = 0.0) -> FleetLinks:
         """Infer the links from the rate that each learner gets while all transfer at once. An unknown rate is `inf`.
 
         Independent links are rarely equally slow, so equal rates are taken for shares of the servers' link.
@@ -48,17 +48,17 @@ class Links:
             round_trip_s=round_trip_s,
         )
 
-    def upload(self, num_bytes: float) -> Transfer:
+    def upload(self, num_bytes: float) -> TransferTime:
         """Return the time in which every learner sends this many bytes."""
-        own = Transfer(num_bytes / self.learner_up, False)
-        shared = Transfer(self.learners * num_bytes / self.server_down, True)
+        own = TransferTime(num_bytes / self.learner_up, False)
+        shared = TransferTime(self.learners * num_bytes / self.server_down, True)
         return shared if shared.seconds > own.seconds else own
 
-    def download(self, num_bytes: float) -> Transfer:
+    def download(self, num_bytes: float) -> TransferTime:
         """Return the time in which every learner receives the same bytes."""
         copies = 1 if self.has_cache else self.learners
-        own = Transfer(num_bytes / self.learner_down, False)
-        shared = Transfer(copies * num_bytes / self.server_up, True)
+        own = TransferTime(num_bytes / self.learner_down, False)
+        shared = TransferTime(copies * num_bytes / self.server_up, True)
         return shared if shared.seconds > own.seconds else own
 
 

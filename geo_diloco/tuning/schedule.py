@@ -14,7 +14,7 @@ from typing import NamedTuple
 from geo_diloco.manifest import CodecSpec
 from geo_diloco.manifest.codecs import DEFAULT_CODEC, typical_bits
 from geo_diloco.protocol.plan import INTERVAL_MAX, PLANNED_CODEC, IntervalLimit
-from geo_diloco.tuning.links import Links
+from geo_diloco.tuning.links import FleetLinks
 
 LOAD_MAX = 0.7
 """The largest part of the time for which a link or a server should be busy."""
@@ -75,7 +75,7 @@ class _Need(NamedTuple):
     is_at_servers: bool = False
 
 
-def best_schedule(job: Job, links: Links) -> Schedule:
+def best_schedule(job: Job, links: FleetLinks) -> Schedule:
     """Return the schedule of the lowest cost. A direction whose transfers are quick stays dense."""
     slow_s = _slow_s(job)
     ups = job.ups if links.upload(job.num_bytes(job.ups[0])).seconds >= slow_s else job.ups[:1]
@@ -83,7 +83,7 @@ def best_schedule(job: Job, links: Links) -> Schedule:
     return min((schedule_with(job, links, *pair) for pair in product(ups, downs)), key=lambda each: each.cost)
 
 
-def schedule_with(job: Job, links: Links, up: CodecSpec, down: CodecSpec) -> Schedule:
+def schedule_with(job: Job, links: FleetLinks, up: CodecSpec, down: CodecSpec) -> Schedule:
     """Return the shortest interval that the links, the servers and the learners carry with these codecs."""
     upload = links.upload(job.num_bytes(up))
     download = links.download(job.num_bytes(down))
@@ -112,7 +112,7 @@ def schedule_with(job: Job, links: Links, up: CodecSpec, down: CodecSpec) -> Sch
     return Schedule(steps, need.limit, need.is_at_servers, is_sparse_up, is_sparse_down, cost)
 
 
-def closing_s(job: Job, links: Links, schedule: Schedule) -> float:
+def closing_s(job: Job, links: FleetLinks, schedule: Schedule) -> float:
     """Return the time from the last step to the final model: an update on its way, and the dense closing rounds."""
     dense = CodecSpec(name=DEFAULT_CODEC)
     up = dense if job.ups[0].name == "sparse" else job.ups[0]

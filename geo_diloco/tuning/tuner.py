@@ -18,7 +18,7 @@ from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
 from geo_diloco.tuning.fitting import TOLERANCE, fitted, job_of, manifest_plan
-from geo_diloco.tuning.links import Links
+from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import Job, Schedule, best_schedule, schedule_with
 
 REVIEW_MS = 500
@@ -201,21 +201,22 @@ def _current(fleet: FleetView) -> FleetPlan:
     return fleet.plan or manifest_plan(fleet.rules)
 
 
-def _links(fleet: FleetView, learners: Sequence[LearnerView]) -> Links | None:
+def _links(fleet: FleetView, learners: Sequence[LearnerView]) -> FleetLinks | None:
     """Return the measured links, or None until half of the learners have uploaded.
 
     An upload's rate stands in for the first download's, since dense updates would pile up until that one has ended.
+    Updates that are smaller than is typical count as a faster link.
     """
     if 2 * sum(each.upload_bytes_per_s > 0 for each in learners) < len(learners):
         return None
-    return Links.measured(
+    return FleetLinks.measured(
         [each.upload_bytes_per_s * fleet.num_servers or inf for each in learners],
-        [each.download_bytes_per_s or each.upload_bytes_per_s or inf for each in learners],
+        [each.download_bytes_per_s / fleet.update_share or each.upload_bytes_per_s or inf for each in learners],
         median_high(each.round_trip_ms for each in learners) / 1000,
     )
 
 
-def _steady_choice(job: Job, links: Links, plan: FleetPlan) -> Schedule:
+def _steady_choice(job: Job, links: FleetLinks, plan: FleetPlan) -> Schedule:
     """Return the best schedule, or the one with the plan's codecs if that is nearly as good."""
     up = job.ups[-1 if plan.is_sparse_up else 0]
     down = job.downs[-1 if plan.is_sparse_down else 0]

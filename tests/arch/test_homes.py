@@ -10,6 +10,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "aiohttp": (
         "monitoring/",
         "common/proxies.py",
+        "runtime/bootstrap/relay/cache.py",
         "runtime/bootstrap/server.py",
         "runtime/net/",
         "runtime/server/",
@@ -18,7 +19,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "annotated_types": ("config/validation.py",),
     "bitsandbytes": ("training/models/frozen.py",),
     "blake3": ("bench/", "node/", "numerics/", "runtime/", "training/"),
-    "cryptography": ("runtime/wire/credentials.py", "runtime/wire/identity.py"),
+    "cryptography": ("runtime/wire/cache.py", "runtime/wire/credentials.py", "runtime/wire/identity.py"),
     "datasets": ("training/data/",),
     "fsspec": ("node/backup/location.py", "training/data/"),
     "hivemind": ("runtime/bootstrap/overlay.py", "runtime/discovery/dht.py", "bench/cases/hivemind_codecs.py"),

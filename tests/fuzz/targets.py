@@ -239,6 +239,7 @@ def _relay_seeds() -> list[bytes]:
         relay.RelayReport(time_s=1.5, busy_s=0.5, run_bytes=9, held_s=0, limit_bytes_per_s=1e6),
         relay.Incoming(ticket=_TOKEN, source="::1"),
         relay.CircuitOpen(),
+        relay.Wanted(ticket=_TOKEN, name=_TOKEN, piece=3),
         relay.Nearby(address=ADDRESS),
         relay.Nearby(address="[::ffff:127.0.0.1]:1"),
         relay.RelayRefusal(code="full"),

@@ -116,6 +116,4 @@ def loss_is_close_to_a_plain_loops(run, export):
     improvement = (before - loss) / (before - plain)
     summary = f"unseen loss {loss:.3f}, {improvement:.0%} of a plain loop's way from {before:.3f} to {plain:.3f}"
     print(summary)
-    if improvement < IMPROVEMENT_MIN and journey.network.known_loss:
-        pytest.xfail(f"{journey.network.known_loss}: {summary}")
     assert improvement >= IMPROVEMENT_MIN, summary

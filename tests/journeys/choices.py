@@ -67,8 +67,6 @@ class Network(Choice):
     init_flags: tuple = ()
     join_flags: tuple = ()
     has_relay: bool = False
-    known_loss: str = ""
-    """Why the loss is expected to be too high. All other checks must hold."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -89,8 +87,6 @@ class Output(Choice):
 _EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
 _SLIDING = {"sliding_window": 16, "query_pre_attn_scalar": 16, "layer_types": ["sliding_attention", "full_attention"]}
 _FRUGAL = ("--dtype", "bfloat16", "--max-memory", "4GB", "--micro-batch", 2, "--activation-checkpointing")
-_THIN = "a thin uplink loses training"
-
 TABLE = {
     "midway": [
         Midway("learner_killed", events.kill_learner, cost=1),
@@ -129,7 +125,7 @@ TABLE = {
         Network("open"),
         Network("private", init_flags=("--private",)),
         Network("relay", init_flags=("--private",), has_relay=True),
-        Network("thin", join_flags=("--max-up", "192kbit"), known_loss=_THIN),
+        Network("thin", join_flags=("--max-up", "192kbit")),
     ],
     "output": [
         Output("syncer_folder", lambda run: run.root / run.syncer),
@@ -143,7 +139,7 @@ TABLE = {
 
 UNPAIRED = [
     Midway("calm", events.nothing),
-    Network("thinnest", join_flags=("--max-up", "64kbit"), known_loss=_THIN),
+    Network("thinnest", join_flags=("--max-up", "64kbit")),
     Fleet("8", 8, epochs=6),
 ]
 """Values that only named journeys use, because their pairs would add little or cost too much."""

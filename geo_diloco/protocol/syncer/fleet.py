@@ -44,6 +44,8 @@ class FleetView:
     pace_us: int | None
     merge_ms: int
     """The median time of the latest merges."""
+    update_share: float
+    """The size of the latest updates, as a fraction of what is typical for their codec."""
     num_servers: float
 
 

@@ -384,6 +384,7 @@ class SyncerMachine:
             num_elements=sum(self._ledger.num_elements),
             pace_us=self._membership.pace_us(),
             merge_ms=self._rounds.merge_ms,
+            update_share=self._rounds.update_share,
             num_servers=pacer.num_servers,
         )
 

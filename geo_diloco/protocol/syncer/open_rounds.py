@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
-from statistics import median_high
+from statistics import fmean, median_high
 
 from geo_diloco.manifest import FragmentId, MergeRule, MonoMs, PeerId, RunRules, Version
+from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.momentum import limit_momentum
 from geo_diloco.protocol.effects import Effect, Merge, Note, Send
@@ -38,6 +39,7 @@ from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 MERGE_RETRY_MS = 1000
 ROUND_HISTORY_MAX = 12
+UPDATES_POOLED = 4
 BEHIND_SWEEPS = 2
 """A learner that misses this many sweeps is behind. One that is merely late delivers to every other sweep."""
 
@@ -72,6 +74,7 @@ class OpenRounds:
         self.pacer = Pacer(membership, is_on=is_paced, recovers_promptly=rules.policies.ends_overload_promptly)
         self.pacer.set_planned(self._plans_interval)
         self._merges_ms: deque[int] = deque(maxlen=ROUND_HISTORY_MAX)
+        self._update_shares: deque[float] = deque(maxlen=UPDATES_POOLED)
         self._conditions: RunConditions | None = None
         self._history: deque[RoundStatus] = deque(maxlen=ROUND_HISTORY_MAX)
 
@@ -106,6 +109,11 @@ class OpenRounds:
     def merge_ms(self) -> int:
         """The median time of the latest merges; 0 before the first."""
         return median_high(self._merges_ms or [0])
+
+    @property
+    def update_share(self) -> float:
+        """The size of the latest updates, as a fraction of what is typical for their codec. Zeros make it small."""
+        return min(1.0, fmean(self._update_shares or [1.0]))
 
     def __len__(self) -> int:
         return len(self._rounds)
@@ -580,6 +588,9 @@ class OpenRounds:
         self._schedule.push(entry.fragment, round_.due_again)
         merge_ms = (round_.merged_at or now) - closing.at
         self._merges_ms.append(merge_ms)
+        codec = self.rules.codec_down
+        typical_bytes = self._ledger.num_elements[entry.fragment] * typical_bits(codec.name, codec.density) / 8
+        self._update_shares.append(entry.update.size / max(1.0, typical_bytes))
         self.pacer.load.committed(entry, merge_ms=merge_ms, num_elements=self._ledger.num_elements[entry.fragment])
         if not round_.is_last:
             self.pacer.committed(round_, entry, self.rules.sync, now)

@@ -23,6 +23,8 @@ from geo_diloco.runtime.wire.urls import address_from_url, is_relayed
 
 CACHED_BYTES_MIN = 4 << 10
 """A smaller blob takes less of the server's uplink than its key and the further requests would."""
+PAUSES_S = (0.0, 0.0)
+"""A cache fails most often while the server's uplink is full. A copy for each client would then make that worse."""
 LARGE_BYTES = 64 << 20
 LARGE_PAUSES_S = (2.0, 4.0, 8.0)
 """A large blob waits for a cache that fails, since the server would need much longer to send it to everyone."""
@@ -48,8 +50,9 @@ async def fetch_cached(
     download = _CachedDownload(transfers, ref, store, stall_s, progress)
     try:
         await download.run(server_url, cache_url)
-    except (TransferError, RemoteProtocolError, BlobError):
-        transfers.routes.failed(cache_url)
+    except (TransferError, RemoteProtocolError, BlobError) as exc:
+        if download.has_key or isinstance(exc, TransferRefused):  # otherwise the server failed, not the cache
+            transfers.routes.failed(cache_url)
     else:
         transfers.routes.to(cache_url).backoff.reset()
     finally:
@@ -66,22 +69,23 @@ class _CachedDownload:
         self._store = store
         self._stall_s = stall_s
         self._progress = progress
-        self._has_key = False
+        self.has_key = False
 
     async def run(self, server_url: str, cache_url: str) -> None:
         """Raises TransferError, RemoteProtocolError or BlobError."""
-        for pause_s in LARGE_PAUSES_S if self._ref.size >= LARGE_BYTES else ():
+        is_large = self._ref.size >= LARGE_BYTES
+        for pause_s in LARGE_PAUSES_S if is_large else PAUSES_S:
             try:
                 return await self._attempt(server_url, cache_url)
             except TransferError as exc:
-                if isinstance(exc, TransferRefused) and not self._has_key:
+                if not self.has_key and (isinstance(exc, TransferRefused) or not is_large):
                     raise
             await asyncio.sleep(pause_s)
         await self._attempt(server_url, cache_url)
 
     async def _attempt(self, server_url: str, cache_url: str) -> None:
         key = await self._fetch_key(server_url)
-        self._has_key = True
+        self.has_key = True
         held = (await asyncio.to_thread(self._store.status, self._ref)).held
         missing = deque(i for i in range(num_pieces(self._ref.size)) if i not in held)
         self._progress.done = sum(piece_size(self._ref.size, i) for i in held)

@@ -108,7 +108,7 @@ class PeerRelease:
     @property
     def takes_dense_closing(self) -> bool:
         """Whether the release accepts a dense last contribution in a run whose codecs are all sparse."""
-        return not self.is_before("0.7.0")
+        return not self.is_before("0.8.0")
 
     def __str__(self) -> str:
         return f"geo-diloco {self.version} (wire {self.wire})"

@@ -145,8 +145,10 @@ class CommitChecker(DurableEntryChecker):
         fresh = sum(each.base == current for each in participants)
         only_late = code_of(entry.close_reason) in LATE_WORK and fresh < len(participants)
         allowed = self._mu_max.get(fragment, 1.0)
-        rules = [each for each in self._rules[fragment] if each["eta"] == entry.eta]
-        rules = [each for each in rules if min(each["mu"], allowed) == entry.mu]
+        is_closing = code_of(entry.close_reason) in (Why.CLOSING_ROUND.name, Why.HANDED_IN_LATE.name)
+        rules = self._rules[fragment]
+        if not (is_closing and (entry.eta, entry.mu) == (1.0, 0.0)):  # the learners' mean, without an outer step
+            rules = [each for each in rules if each["eta"] == entry.eta and min(each["mu"], allowed) == entry.mu]
         assert rules, f"eta {entry.eta}, mu {entry.mu}, but the rules are {self._rules[fragment]}, mu up to {allowed}"
         if gain_max := self._world.rules.outer.gain_max:
             rho = entry.rho or 0.0

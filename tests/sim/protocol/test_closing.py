@@ -2,15 +2,18 @@
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
+from math import ceil
 
 import pytest
 
-from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
+from geo_diloco.manifest import CodecSpec, ElectionSpec, RunRules, StopSpec, SyncSpec
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.effects import Note, Send
-from geo_diloco.protocol.events import StepDone
-from geo_diloco.protocol.messages import Progress, TrainingLimit
+from geo_diloco.protocol.events import BytesMoved, SampleTaken, StepDone
+from geo_diloco.protocol.messages import Contribution, Progress, TrainingLimit
 from geo_diloco.protocol.reasons import Why
+from geo_diloco.sim.protocol import world
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, learners
 from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.training import tokens_in_step
@@ -48,6 +51,8 @@ class Ending(Watch):
         self.steps_beyond = Counter()
         self.codes = Counter()
         self.messages = []
+        self.samples = []
+        self.codecs = []
         self.outcome = self.run.go()
         self.ledger = self.run.world.syncer().core.ledger
 
@@ -57,6 +62,9 @@ class Ending(Watch):
             self.steps[process.host.index] += 1
             self.steps_beyond[process.host.index] += self.trained >= BUDGET
             self.trained += tokens_in_step(event.step)
+        if isinstance(event, SampleTaken) and process.core.wants_delta(event.fragment):
+            self.samples.append((event.fragment, event.step))
+            self.codecs.append(process.core.codec_for(event.fragment))
         for effect in effects:
             if isinstance(effect, Note):
                 self.codes[effect.reason.code] += 1
@@ -164,3 +172,28 @@ def test_a_raised_budget_lifts_the_limits():
     ending = Ending(plan_of(faults=(amend,)))
     ending.assert_all_work_is_merged()
     assert 2 * BUDGET <= ending.trained <= 2 * BUDGET + 2 * 8 * STEP_TOKENS
+
+
+def test_a_sparse_contribution_claims_part_of_its_work_and_the_closing_round_takes_the_rest(monkeypatch):
+    sparse = CodecSpec(name="sparse", density=1 / 16)
+    monkeypatch.setattr(world, "RunRules", partial(RunRules, codec_up=sparse, codec_up_choices=()))
+    ending = Ending(plan_of(learners(STEP_MS)))
+    ending.assert_all_work_is_merged()
+    claims = [each for _, _, each in ending.messages if isinstance(each, Contribution) and each.id.fragment == 1]
+    sampled_at = next(step for fragment, step in ending.samples if fragment == 1)
+    assert claims[0].id.last_step == ceil(sampled_at / 4)
+    assert claims[-1].id.last_step == ending.steps[1]
+    assert ending.codecs[0] == sparse and ending.codecs[-4:] == [CodecSpec()] * 4
+
+
+@pytest.mark.parametrize("keeps_moving", [True, False])
+def test_closing_rounds_wait_while_bytes_move_and_otherwise_say_what_is_missing(keeps_moving):
+    def slow_down(run):
+        object.__setattr__(run.world.hosts[1].plan, "upload_ms", 2 * TIME_LIMIT_MS)
+        for second in range(9 * TIME_LIMIT_MS // 1000 if keeps_moving else 0):
+            run.world.clock.after(1000 * second, lambda: (each := run.world.syncer()) and each.handle(BytesMoved()))
+
+    trainers = [HostPlan(step_ms=STEP_MS), HostPlan(step_ms=STEP_MS)]
+    ending = Ending(plan_of(trainers, stop=StopSpec(minutes=0.2)), slow_down)
+    assert ending.codes[Why.WORK_MISSING.name] == (0 if keeps_moving else 1)
+    assert (ending.ledger.tokens == [ending.trained] * 4) == keeps_moving

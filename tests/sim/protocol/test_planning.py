@@ -9,12 +9,14 @@ from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.common.observability import Counters
 from geo_diloco.manifest import AdaptiveSpec, CodecSpec, ElectionSpec, EvalSpec, OuterSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.amendments import Changes
+from geo_diloco.protocol.events import PlanProposed
 from geo_diloco.protocol.messages import Commit, PlanChange
 from geo_diloco.protocol.plan import PLANNED_CODEC
 from geo_diloco.runtime.wire.status import build_status
 from geo_diloco.sim.protocol.faults import Amender
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan
 from geo_diloco.sim.protocol.world import World
+from geo_diloco.tuning.tuner import SHORTEN_BELOW
 
 STEP_TOKENS = 24
 RATE = 3e-3
@@ -64,10 +66,31 @@ def test_one_learner_keeps_the_manifest():
     assert len(run.entries(Commit)) > 8 and run.plans == []
 
 
-def test_a_long_run_keeps_the_manifest():
+def test_a_long_run_keeps_the_step_and_the_interval_but_gets_the_rates_of_a_fleet():
     run = PlannedRun([LEARNER] * 4, steps=10_000)
     run.go(60)
-    assert len(run.entries(Commit)) > 4 and run.plans == []
+    plan = run.plans[-1]
+    assert (plan.batch_size, plan.interval_steps, plan.merge) == (8, 48, "mean")
+    assert plan.learning_rate == pytest.approx(1.74 * RATE, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("changes", "term_offset", "is_taken"),
+    [({}, 0, True), ({}, 1, False), ({"learning_rate": float("nan")}, 0, False), ({"interval_steps": 0}, 0, False)],
+)
+def test_the_core_takes_any_valid_plan_of_its_term(changes, term_offset, is_taken):
+    run = PlannedRun([LEARNER] * 2)
+    run.go(10)
+    plan = replace(run.plans[-1], **{"warmup_steps": 7} | changes)
+    run.world.syncer().handle(PlanProposed(run.core.ledger.term + term_offset, plan))
+    run.go(1)
+    assert (run.plans[-1].warmup_steps == 7) == is_taken
+
+
+def test_a_plan_names_the_syncers_link_if_all_learners_are_equally_slow():
+    run = ThinRun([linked(300, download_ms=30_000)] * 3, adaptive=AdaptiveSpec(interval_steps=48))
+    run.go(400)
+    assert "the syncer's uplink" in run.status().plan.text
 
 
 @pytest.mark.parametrize(("count", "batch_size", "gain"), [(2, 4, 1.32), (4, 2, 1.74), (8, 1, 2.3)])
@@ -161,7 +184,7 @@ def test_the_interval_follows_the_links_up_and_down_without_oscillating(link, li
         object.__setattr__(host.plan, link, 50)
     run.go(170)
     intervals = [each.interval_steps for each in run.plans]
-    assert intervals[-1] <= 1.25 * shortest
+    assert intervals[-1] <= shortest / SHORTEN_BELOW
     moves = [after > before for before, after in pairwise(intervals) if after != before]
     assert sum(one != other for one, other in pairwise(moves)) <= 2, intervals
 
@@ -196,8 +219,8 @@ class ThinRun(PlannedRun):
 
 
 def linked(ms, **others):
-    """Return a learner that needs `ms` for an int4 fragment. A simulated update has a tenth of that size."""
-    return HostPlan(**{"step_ms": 500, "upload_ms": ms, "download_ms": ms // 10, "delay_ms": 20} | others)
+    """Return a learner that needs `ms` for an int4 fragment. A simulated transfer takes that long with any codec."""
+    return HostPlan(**{"step_ms": 500, "upload_ms": ms, "download_ms": ms, "delay_ms": 20} | others)
 
 
 @pytest.mark.parametrize("steps", [1_100, 10**6])
@@ -223,9 +246,9 @@ def test_slow_links_get_sparse_codecs_in_the_first_sweep_and_dense_ones_when_the
     assert "contributions and updates are sparse" in run.status().plan.text
     object.__setattr__(learner, "upload_ms", 300)
     object.__setattr__(learner, "download_ms", 30)
-    run.go(60)
-    assert run.codecs() == ("sparse", "sparse"), "it waits for four sweeps"
-    run.go(240)
+    run.go(20)
+    assert run.codecs() == ("sparse", "sparse"), "it waits for a sweep"
+    run.go(400)
     assert run.codecs() == ("int4", "int4") and run.core.rules.sync.interval_steps == 48
 
 
@@ -242,7 +265,7 @@ def test_links_that_are_too_slow_even_for_the_sparse_codec_lengthen_the_interval
 
 
 def test_an_amended_codec_stays_fixed():
-    run = ThinRun([linked(9_000)] * 3)
+    run = ThinRun([linked(9_000, download_ms=900)] * 3)
     run.go(30)
     Amender(run.world, Changes(codec_down=CodecSpec(name="int8"))).submit()
     run.go(60)
@@ -251,20 +274,21 @@ def test_an_amended_codec_stays_fixed():
 
 def test_sparse_codecs_survive_a_failover():
     election = ElectionSpec(electors=3, lease_seconds=5)
-    run = ThinRun([linked(9_000)] * 3, servers=(FOUNDER,) * 3, election=election)
+    run = ThinRun([linked(20_000)] * 3, servers=(FOUNDER,) * 3, election=election)
     run.go(60)
     term = run.core.ledger.term
     commits = len(run.entries(Commit))
+    settled = len(run.plans) - 1
     run.world.syncer().crash(with_host=True)
     run.go(150)
     assert run.core.ledger.term > term and len(run.entries(Commit)) > commits + 4
-    assert all(plan.is_sparse_up for plan in run.plans)
+    assert all(plan.is_sparse_up for plan in run.plans[settled:])
     assert run.codecs() == run.codecs(run.learners[0].process.core) == ("sparse", "sparse")
 
 
-def test_a_short_run_does_not_merge_sparse_contributions_by_their_mean():
-    run = ThinRun([linked(30_000)] * 2, steps=1_100, adaptive=replace(ADAPTIVE, codec_up="int4"))
+def test_a_fine_tune_merges_sparse_contributions_by_their_mean():
+    run = ThinRun([linked(30_000, download_ms=300)] * 2, steps=1_100, adaptive=replace(ADAPTIVE, codec_up="int4"))
     run.go(4)
     assert run.core.rules.sync.merge == "mean"
-    run.go(90)
-    assert run.codecs() == ("sparse", "int4") and run.core.rules.sync.merge == "rda"
+    run.go(200)
+    assert run.codecs() == ("sparse", "int4") and run.core.rules.sync.merge == "mean"

@@ -99,7 +99,8 @@ class Site:
         url = (public_url(self.url) if plain else self.url) + self.target(route)
         set_authorizer(self.session, lambda request, _: request.headers.update(headers))
         async with self.session.request(route.method, url, data=body) as response:
-            return "ok" if response.ok else response.headers.get(DENIAL_HEADER, str(response.status))
+            reached_handler = response.ok or (response.status == 404 and "no-cache" in await response.text())
+            return "ok" if reached_handler else response.headers.get(DENIAL_HEADER, str(response.status))
 
     @asynccontextmanager
     async def link(self, client: AccessControl, speaker: Identity | None = None) -> AsyncIterator[ControlLink]:

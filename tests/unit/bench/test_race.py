@@ -93,7 +93,6 @@ def test_a_trial_with_late_steps_can_still_give_the_settings():
     heats = [each for each in plan.trial_heats(TRACK) if (each.tool, each.condition) == ("torchft", "steady")]
     records = [record_of(heats[0], 60), record_of(heats[1], 50, late_share=0.1), record_of(heats[2], 70)]
     assert plan.best_settings(TRACK, "torchft", "steady", records) == heats[1].settings
-    assert "**50 s**, with 10% late steps" in report.trials_table(TRACK, records)
 
 
 def test_a_heat_goes_on_after_its_limit_only_to_confirm_a_version():
@@ -141,12 +140,12 @@ def test_the_report_takes_the_best_trial_and_the_median_seed_and_shows_losses(mo
     records += [record_of(heat, times[heat.tool][heat.seed - 1]) for heat in finals]
 
     page, plot = report.render(
-        "A\n<!-- a finals -->old<!-- end -->\nB\n<!-- a trials --><!-- end -->", "a", records, []
+        "A\n<!-- a finals -->old<!-- end -->\nB\n<!-- a settings --><!-- end -->", "a", records, []
     )
     assert "| Steady | geo_diloco | **72 s** | 72 s, 60 s, not reached (best loss 2.500) |  | 25% |" in page
     assert "| Steady | torchft | **48 s** | 30 s, 50 s, 48 s | 1.50 |" in page
     assert "| 80 s" not in page and "| below 0.20 |" in page and "old" not in page and "\nB\n" in page
-    assert "| Flower | Steady | `h=2` | **90 s** |" in page
+    assert "| Flower | Steady | `h=2` |" in page
     assert {"geo_diloco 72 s", "torchft 48 s", "Flower not reached"} <= set(ElementTree.fromstring(plot).itertext())
 
 

@@ -11,14 +11,15 @@ import pytest
 from typer.testing import CliRunner
 
 from geo_diloco.cli.app import app
+from geo_diloco.cli.fleet_text import assumed_links, time_lines
 from geo_diloco.config import load_manifest, manifest_from_toml
 from geo_diloco.errors import UserError
-from geo_diloco.manifest import ModelSpec, RunManifest
+from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, StopSpec
 from geo_diloco.training.data.tokens import batches_for
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.pretrained import prepare_model
 from geo_diloco.training.planning.presets import demo_model_config
-from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings, to_toml
+from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings, make_recipe, to_toml
 from tests.support.model_folders import save_folder
 
 CORPUS = 'my "corpus" \U0001f30a.txt'
@@ -53,12 +54,12 @@ def test_only_private_runs_need_an_invite(flags):
     assert init(*flags, "--private")[0].admission == "token"
 
 
-def test_only_a_run_from_scratch_may_change_its_codecs():
+def test_every_run_may_change_its_codecs_and_a_fine_tune_its_steps():
     from_scratch = init("--data", CORPUS)[0].adaptive
     assert set(from_scratch.names()) == {"interval_steps", "codec_up", "codec_down"}
     fine_tune = init("--model", "tiny", "--data", CORPUS)[0].adaptive
     assert {"interval_steps", "batch_size"} <= set(fine_tune.names())
-    assert (fine_tune.codec_up, fine_tune.codec_down) == (None, None)
+    assert (fine_tune.codec_up, fine_tune.codec_down) == ("int4", "int4")
 
 
 def test_either_flag_works_alone_and_no_weights_are_read() -> None:
@@ -95,10 +96,20 @@ def test_the_relays_traffic_is_that_of_both_directions_for_every_learner() -> No
 
 
 def test_the_relays_traffic_counts_the_shorter_interval_of_a_fleet() -> None:
-    manifest, said = init("--model", "tiny", "--data", CORPUS, "--step-seconds", "0.01", "--uplink", "9gbit")
-    hourly, total = re.search(r"([\d.]+) GB an hour for one learner.\n8 learners .* about ([\d.]+) MB", said).groups()
-    hours_alone = 0.01 * manifest.stop.tokens / manifest.rules().tokens_per_step / 3600
-    assert float(total) / 1000 > 2 * float(hourly) * hours_alone > 0
+    manifest, said = init("--model", "tiny", "--data", CORPUS, "--step-seconds", "10", "--uplink", "9gbit")
+    total = re.search(r"8 learners merge more often, .* about ([\d.]+) MB", said)[1]
+    parameters = int(re.search(r"([\d,]+) (trained )?parameters", said)[1].replace(",", ""))
+    merges_alone = manifest.stop.tokens / manifest.rules().tokens_per_step / manifest.sync.interval_steps
+    assert float(total) * 1e6 > 2 * merges_alone * 2 * 0.47 * parameters > 0
+
+
+def test_a_slow_founder_is_told_what_a_relay_would_gain() -> None:
+    recipe = make_recipe(ModelSpec(pretrained="tiny"), DataSpec(source=CORPUS), on_gpu=False, note=print)
+    recipe = replace(recipe, parameters=42_000_000, manifest=replace(recipe.manifest, stop=StopSpec(tokens=300_000)))
+    at_home = "\n".join(time_lines(recipe, 2.7, assumed_links(None, None)))
+    direct, relayed = re.search(r"uplink of 20 Mbit/s lets 8 learners merge (\d+) times?, or (\d+)", at_home).groups()
+    assert int(relayed) > 2 * int(direct)
+    assert "with a relay" not in "\n".join(time_lines(recipe, 2.7, assumed_links(10_000, None)))
 
 
 def test_each_fleet_flag_works_alone() -> None:
@@ -140,7 +151,10 @@ def test_the_remedies_for_a_fleet_that_does_not_fit_work() -> None:
 def test_a_fleet_too_large_for_its_data_is_warned_and_repeats_no_more_of_it() -> None:
     manifest, said = init("--device", "cpu", "--data", CORPUS, "--learners", "10000", "--syncer-link", "64kbit")
     assert manifest.stop.tokens <= 4.2 * Path(CORPUS).stat().st_size
-    assert all(part in said for part in ("too few steps", "sending the model", "No single change", "has been tested"))
+    assert all(part in said for part in ("too few steps", "No single change", "has been tested"))
+    assert "sending the model" not in said, "learners rebuild it from the seed"
+    _, said = init("--model", "tiny", "--data", CORPUS, "--learners", "10000", "--syncer-link", "64kbit")
+    assert "sending the model" in said
 
 
 def test_an_ambiguous_column_names_the_flag_that_settles_it() -> None:

@@ -70,10 +70,10 @@ def test_a_thousand_learners_do_not_fit_on_eight_servers():
     assert chosen(plan) == (8, "sparse", 96) and not plan.fits() and plan.bottleneck()[0] == "egress"
     count = plan.most_learners()
     assert plan.with_learners(count).fits() and not plan.with_learners(count + 1).fits()
-    assert plan.joining_seconds() == 0, "learners rebuild the initial weights from the seed"
+    assert plan.joining_seconds() == pytest.approx(540)
     manifest = plan.recipe.manifest
-    pretrained = replace(manifest, model=replace(manifest.model, pretrained="base", from_scratch=False))
-    assert replace(plan, recipe=replace(plan.recipe, manifest=pretrained)).joining_seconds() == pytest.approx(540)
+    seeded = replace(manifest, model=replace(manifest.model, from_scratch=True))
+    assert replace(plan, recipe=replace(plan.recipe, manifest=seeded)).joining_seconds() == 0
 
 
 def test_four_learners_with_lora_change_nothing():
