@@ -42,8 +42,8 @@ DOWN_FACTOR = 5
 DELAY_MS = 10.0
 """Of each link, in each direction."""
 QUEUE_S = 0.4
-QUEUE_BITS_MIN = 24 * 1500 * 8
-"""A scaled-down queue still holds this many packets. With fewer, TCP connections starve, unlike at full size."""
+FLOW_PACKETS = 3
+"""A scaled-down queue holds so few packets that connections would starve without a share of their own."""
 LIMIT_S = 1800.0
 FORKS = multiprocessing.get_context("forkserver")
 
@@ -152,7 +152,7 @@ def shape_links(network: Namespaces, job: Job, arm: Arm, folder: RunDir) -> None
     up_mbit = clock_speed(job, arm) * sum(found.num_elements) * typical_bits(codec.name, codec.density) / COPY_S / 1e6
     delay_ms = DELAY_MS / clock_speed(job, arm)
     short_weight = up_mbit / clock_speed(job, arm) / UP_MBIT if arm.scaled else 1.0
-    queue_s = max(QUEUE_S, QUEUE_BITS_MIN / up_mbit / 1e6) if arm.scaled else QUEUE_S
+    flow_packets = FLOW_PACKETS if arm.scaled else 0
     network.shape(RELAY, delay_ms=delay_ms)
     for host in range(FOUNDER, FOUNDER + 1 + arm.learners):
         network.shape(
@@ -160,7 +160,8 @@ def shape_links(network: Namespaces, job: Job, arm: Arm, folder: RunDir) -> None
             delay_ms=delay_ms,
             mbit_per_s=up_mbit,
             down_factor=DOWN_FACTOR,
-            queue_s=queue_s,
+            queue_s=QUEUE_S,
+            flow_packets=flow_packets,
             short_weight=short_weight,
         )
 

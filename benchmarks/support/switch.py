@@ -17,6 +17,7 @@ import random
 import select
 import sys
 import time
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import ceil
@@ -24,6 +25,8 @@ from typing import Any
 
 PACKET_BYTES_MAX = 65_536
 FULL_BYTES = 1400
+FLOW = slice(12, 24)
+"""The addresses and ports in a packet."""
 BURST = 64
 """Packets read from one device before the others have their turn."""
 QUEUE_S = 0.2
@@ -44,6 +47,10 @@ class Line:
     queue_s: float = QUEUE_S
     short_weight: float = 1.0
     """The factor on the size of a packet that is not full. A scaled-down model needs scaled-down control messages."""
+    flow_packets: int = 0
+    """A full queue still takes this many packets of each connection, as a router with fair queueing does."""
+    _departures: dict[bytes, deque[float]] = field(default_factory=dict)
+    """When each connection's latest packets leave, by its addresses and ports."""
     free_at: list[float] = field(default_factory=lambda: [0.0, 0.0])
     """When the last packet is out: up, down."""
     carried: list[int] = field(default_factory=lambda: [0, 0])
@@ -51,17 +58,21 @@ class Line:
     dropped: list[int] = field(default_factory=lambda: [0, 0])
     """The bytes that found the queue full: up, down."""
 
-    def served_at(self, now: float, size: int, direction: int) -> float | None:
+    def served_at(self, now: float, size: int, direction: int, flow: bytes = b"") -> float | None:
         """Queue a packet, and return when it leaves the link, or None if the queue is full."""
         if not self.bytes_per_s:
             return now
-        size = size if size >= FULL_BYTES else ceil(self.short_weight * size)
+        is_scaled = size < FULL_BYTES and self.short_weight < 1
+        size = ceil(self.short_weight * size) if is_scaled else size
+        latest = self._departures.setdefault(flow if self.flow_packets else b"", deque(maxlen=self.flow_packets))
+        is_within_share = sum(at > now for at in latest) < self.flow_packets
         begins = max(now, self.free_at[direction])
-        if begins - now > self.queue_s:
+        if begins - now > self.queue_s and not (is_scaled or is_within_share):
             self.dropped[direction] += size
             return None
         self.carried[direction] += size
         self.free_at[direction] = begins + size / self.bytes_per_s / (self.down_factor if direction else 1)
+        latest.append(self.free_at[direction])
         return self.free_at[direction]
 
 
@@ -112,7 +123,7 @@ class Switch:
         if not 0 <= to < len(self._devices):
             return
         out, into = self._lines[sender], self._lines[to]
-        at = out.served_at(now, len(packet), 0)
+        at = out.served_at(now, len(packet), 0, packet[FLOW])
         if at is None or (out.loss and random.random() < out.loss) or (into.loss and random.random() < into.loss):
             return
         at = max(at + out.delay_s + into.delay_s, self._last.get((sender, to), 0.0))
@@ -134,7 +145,7 @@ class Switch:
             self._late_s = max(self._late_s, now - at)
             if (sender, to) in self._cut:
                 continue
-            arrives = at if queued else self._lines[to].served_at(at, len(packet), 1)
+            arrives = at if queued else self._lines[to].served_at(at, len(packet), 1, packet[FLOW])
             if arrives is None:
                 continue
             if arrives > at:  # even if that is past, because an earlier packet may still be queued
