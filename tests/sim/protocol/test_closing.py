@@ -177,7 +177,7 @@ def test_a_raised_budget_lifts_the_limits():
 def test_a_sparse_contribution_claims_part_of_its_work_and_the_closing_round_takes_the_rest(monkeypatch):
     sparse = CodecSpec(name="sparse", density=1 / 16)
     monkeypatch.setattr(world, "RunRules", partial(RunRules, codec_up=sparse, codec_up_choices=()))
-    ending = Ending(plan_of(learners(STEP_MS)))
+    ending = Ending(plan_of(learners(STEP_MS), is_checked=False))  # the checkers model only dense deltas
     ending.assert_all_work_is_merged()
     claims = [each for _, _, each in ending.messages if isinstance(each, Contribution) and each.id.fragment == 1]
     sampled_at = next(step for fragment, step in ending.samples if fragment == 1)

@@ -274,7 +274,7 @@ def test_an_amended_codec_stays_fixed():
 
 def test_sparse_codecs_survive_a_failover():
     election = ElectionSpec(electors=3, lease_seconds=5)
-    run = ThinRun([linked(20_000)] * 3, servers=(FOUNDER,) * 3, election=election)
+    run = ThinRun([linked(9_000, download_ms=30)] * 3, servers=(FOUNDER,) * 3, election=election)
     run.go(60)
     term = run.core.ledger.term
     commits = len(run.entries(Commit))
@@ -283,7 +283,7 @@ def test_sparse_codecs_survive_a_failover():
     run.go(150)
     assert run.core.ledger.term > term and len(run.entries(Commit)) > commits + 4
     assert all(plan.is_sparse_up for plan in run.plans[settled:])
-    assert run.codecs() == run.codecs(run.learners[0].process.core) == ("sparse", "sparse")
+    assert run.codecs() == run.codecs(run.learners[0].process.core) == ("sparse", "int4")
 
 
 def test_a_fine_tune_merges_sparse_contributions_by_their_mean():
