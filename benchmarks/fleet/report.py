@@ -52,7 +52,7 @@ def table(results: list[Result]) -> list[str]:
             cells = [job, label_of(row), f"{row['seconds']:,.0f}", f"{row['loss']:.3f}"]
             cells.append(f"{row['loss'] / alone[0]['loss'] - 1:+.1%}")
             is_fleet = row["learners"] > 1
-            fleet = [f"{speed_up(row, alone):.1f}", f"{row['join_seconds']:.0f}", f"{row['founder_copies']}"]
+            fleet = [f"{speed_up(row, alone):.1f}", f"{row['join_seconds'] or 0:.0f}", str(row["founder_copies"] or "")]
             lines.append(f"| {' | '.join(cells + (fleet if is_fleet else [''] * 3))} |")
     return lines
 

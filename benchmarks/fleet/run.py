@@ -197,7 +197,7 @@ def train(peers: Peers, job: Job, arm: Arm, root: Path) -> dict[str, Any]:
     peers.run("export", folder.root, "--to", home / "export", "--merge")
     return {
         "seconds": round(tokens * seconds_per_token if is_alone else seconds, 1),
-        "join_seconds": round(began_at - joining_at, 1),
+        "join_seconds": None if is_alone else round(began_at - joining_at, 1),
         "tokens": tokens,
         "commits": len(updates),
         "founder_copies": None if is_alone else round(sent / sum(updates), 2),
