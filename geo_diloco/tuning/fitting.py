@@ -15,7 +15,7 @@ from geo_diloco.tuning.sharing import (
     MERGES_ENOUGH,
     first_beta,
     gain_factor,
-    is_shared,
+    has_fleet_rates,
     is_short,
     script_first_beta,
     script_outer,
@@ -59,7 +59,7 @@ def fitted(rules: RunRules, speeds: Mapping[PeerId, float], current: FleetPlan, 
         is_sparse_up=current.is_sparse_up,
         is_sparse_down=current.is_sparse_down,
     )
-    if not is_shared(rules, learners):
+    if not has_fleet_rates(rules, learners):
         return plan
     if adaptive.batch_size is not None:
         plan = _with_split_step(rules, speeds, plan, current if is_sticky else None)

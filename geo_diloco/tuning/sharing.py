@@ -43,6 +43,16 @@ def is_short(rules: RunRules, learners: float) -> bool:
     return is_shared(rules, learners) and total_steps(rules) < STEPS_ENOUGH * learners
 
 
+def has_fleet_rates(rules: RunRules, learners: float) -> bool:
+    """Return whether the rates follow the number of learners.
+
+    A long fine-tune of 0.6.0 trains at one learner's rates, which an upgrade must not change. Its codecs do not adapt.
+    """
+    adaptive = rules.adaptive
+    adapts_codec = adaptive is not None and bool(adaptive.codec_up or adaptive.codec_down)
+    return is_short(rules, learners) or (is_shared(rules, learners) and adapts_codec)
+
+
 def step_share(rules: RunRules, speed_share: float) -> float:
     """Return the fraction of a full step for a learner that has this fraction of the fleet's speed."""
     return min(1.0, speed_share * max(1.0, total_steps(rules) / STEPS_ENOUGH))

@@ -66,8 +66,14 @@ def test_one_learner_keeps_the_manifest():
     assert len(run.entries(Commit)) > 8 and run.plans == []
 
 
-def test_a_long_run_keeps_the_step_and_the_interval_but_gets_the_rates_of_a_fleet():
+def test_a_long_run_from_an_older_init_keeps_the_manifest():
     run = PlannedRun([LEARNER] * 4, steps=10_000)
+    run.go(60)
+    assert len(run.entries(Commit)) > 4 and run.plans == []
+
+
+def test_a_long_run_keeps_the_step_and_the_interval_but_gets_the_rates_of_a_fleet():
+    run = PlannedRun([LEARNER] * 4, steps=10_000, adaptive=replace(ADAPTIVE, codec_up="int4", codec_down="int4"))
     run.go(60)
     plan = run.plans[-1]
     assert (plan.batch_size, plan.interval_steps, plan.merge) == (8, 48, "mean")
