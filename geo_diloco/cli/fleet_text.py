@@ -56,9 +56,7 @@ def _estimate(recipe: Recipe, step_seconds: float, links: FleetLinks) -> _Estima
     job, steps = recipe.job(links.learners, step_seconds)
     schedule = best_schedule(job, links)
     merges = steps / schedule.interval_steps
-    up = job.ups[-1 if schedule.is_sparse_up else 0]
-    down = job.downs[-1 if schedule.is_sparse_down else 0]
-    relayed_bytes = links.learners * max(1.0, merges) * (job.num_bytes(up) + job.num_bytes(down))
+    relayed_bytes = links.learners * max(1.0, merges) * sum(map(job.num_bytes, job.codecs(schedule)))
     return _Estimate(steps * job.step_s + closing_s(job, links, schedule), merges, relayed_bytes)
 
 

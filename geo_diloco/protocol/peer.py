@@ -89,7 +89,7 @@ from geo_diloco.protocol.identity import HelloInfo, LocalPeer, election_of
 from geo_diloco.protocol.learner.machine import LearnerMachine
 from geo_diloco.protocol.messages import ContributionId, Entry, Hello, Reform
 from geo_diloco.protocol.permissions import may_push, permitted
-from geo_diloco.protocol.plan import CLOSING_CODEC
+from geo_diloco.protocol.plan import closing_codec
 from geo_diloco.protocol.reasons import Reason, Text, Why
 from geo_diloco.protocol.session import Session
 from geo_diloco.protocol.status import FragmentTokens, PeerStatus
@@ -193,8 +193,8 @@ class PeerMachine:
         """The codecs that a contribution may use, the current one first."""
         ledger = self.ledger if self._syncer is None else self._syncer.ledger
         allowed = codecs_up(self._rules, ledger.amended)
-        needs_dense = any(each.name == "sparse" for each in allowed) and CLOSING_CODEC not in allowed
-        return (*allowed, CLOSING_CODEC) if needs_dense and self._rules.policies.counts_sparse_share else allowed
+        closing = map(closing_codec, allowed) if self._rules.policies.counts_sparse_share else ()
+        return tuple(dict.fromkeys((*allowed, *closing)))
 
     def codec_for(self, fragment: FragmentId) -> CodecSpec:
         """Return the codec with which this learner encodes its sample of the fragment."""

@@ -19,7 +19,6 @@ PLANNED_CODEC = CodecSpec(name="sparse", density=1 / 4)
 """The codec for links that cannot carry the manifest's. Stored plans refer to it, so it must not change."""
 CLOSING_CODEC = CodecSpec()
 """The codec of the closing rounds, where the manifest's is sparse and would leave most of the work behind."""
-INTERVAL_MAX = 1_000_000
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -68,6 +67,11 @@ class FleetPlan:
 
     def batch_size_of(self, peer: PeerId) -> int:
         return next((each.batch_size for each in self.own_batches if each.peer == peer), self.batch_size)
+
+
+def closing_codec(codec: CodecSpec) -> CodecSpec:
+    """Return the codec that closing rounds use in place of this one."""
+    return CLOSING_CODEC if codec.name == "sparse" else codec
 
 
 def is_valid(plan: FleetPlan) -> bool:

@@ -15,6 +15,8 @@ from geo_diloco.manifest import FragmentId, MonoMs, SyncSpec
 
 MICRO = 1_000_000
 """The number of micro-steps in an inner step. The inner clock counts micro-steps to avoid floats."""
+POOLED_DOWNLOADS = 4
+"""A download rate covers this many updates, because one may have had a shared link to itself."""
 PROGRESS_MS = 1_000
 """The shortest interval between a learner's `Progress` messages."""
 PROGRESS_MS_PER_LEARNER = 5

@@ -12,10 +12,12 @@ from math import ceil
 from typing import NamedTuple
 
 from geo_diloco.manifest import CodecSpec
-from geo_diloco.manifest.codecs import DEFAULT_CODEC, typical_bits
-from geo_diloco.protocol.plan import INTERVAL_MAX, PLANNED_CODEC, IntervalLimit
+from geo_diloco.manifest.codecs import typical_bits
+from geo_diloco.protocol.plan import FleetPlan, IntervalLimit, closing_codec
+from geo_diloco.protocol.syncer.pacing import ROUND_TRIPS
 from geo_diloco.tuning.links import FleetLinks
 
+INTERVAL_MAX = 1_000_000
 LOAD_MAX = 0.7
 """The largest part of the time for which a link or a server should be busy."""
 SPARSE_UP_COST = 1.2
@@ -24,7 +26,6 @@ SPARSE_DOWN_COST = 1.3
 SLOW_SWEEP_S = 4.0
 SLOW_FRAGMENT_S = 0.25
 """A sweep that is quicker than either does not show a full link, since round trips and busy processors take as long."""
-ROUND_TRIPS = 2.5
 ROUND_SHARE_MAX = 1 / 2
 """The largest part of the interval between a learner's sample and the arrival of its update."""
 OVERHEAD_MAX = 0.05
@@ -53,6 +54,10 @@ class Job:
     """Whether slow uplinks are left to the learners' own choice of codec."""
     merge_s: float = 0.0
     """The servers' time for merging every fragment once."""
+
+    def codecs(self, choice: Schedule | FleetPlan) -> tuple[CodecSpec, CodecSpec]:
+        """Return the chosen codecs of contributions and of updates."""
+        return self.ups[-1 if choice.is_sparse_up else 0], self.downs[-1 if choice.is_sparse_down else 0]
 
     def num_bytes(self, codec: CodecSpec) -> float:
         return self.num_elements * typical_bits(codec.name, codec.density) / 8
@@ -114,9 +119,8 @@ def schedule_with(job: Job, links: FleetLinks, up: CodecSpec, down: CodecSpec) -
 
 def closing_s(job: Job, links: FleetLinks, schedule: Schedule) -> float:
     """Return the time from the last step to the final model: an update on its way, and the dense closing rounds."""
-    dense = CodecSpec(name=DEFAULT_CODEC)
-    up = dense if job.ups[0].name == "sparse" else job.ups[0]
-    down = PLANNED_CODEC if schedule.is_sparse_down else job.downs[0]
+    up = closing_codec(job.ups[0])
+    _, down = job.codecs(schedule)
     return links.download(job.num_bytes(down)).seconds / job.num_fragments + links.upload(job.num_bytes(up)).seconds
 
 

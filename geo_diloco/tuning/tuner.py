@@ -17,6 +17,7 @@ from geo_diloco.protocol.events import PlanProposed
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
+from geo_diloco.protocol.syncer.pacing import SWEEP_COMMITS_MIN
 from geo_diloco.tuning.fitting import TOLERANCE, fitted, job_of, manifest_plan
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import Job, Schedule, best_schedule, schedule_with
@@ -36,7 +37,6 @@ SHORTEN_BELOW = 0.7
 """The interval changes only if the wanted one is outside these multiples of it."""
 CODEC_GAIN = 0.9
 """The codecs change only if that lowers the schedule's cost to this fraction."""
-SWEEP_COMMITS_MIN = 4
 PATIENCE_MAX = 64
 """The most sweeps for which more traffic must be wanted. The number doubles whenever such a change had to be undone."""
 
@@ -218,9 +218,7 @@ def _links(fleet: FleetView, learners: Sequence[LearnerView]) -> FleetLinks | No
 
 def _steady_choice(job: Job, links: FleetLinks, plan: FleetPlan) -> Schedule:
     """Return the best schedule, or the one with the plan's codecs if that is nearly as good."""
-    up = job.ups[-1 if plan.is_sparse_up else 0]
-    down = job.downs[-1 if plan.is_sparse_down else 0]
-    kept = schedule_with(job, links, up, down)
+    kept = schedule_with(job, links, *job.codecs(plan))
     best = best_schedule(job, links)
     return best if best.cost <= CODEC_GAIN * kept.cost else kept
 

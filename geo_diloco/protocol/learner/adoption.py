@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from math import inf
 
 from geo_diloco.manifest import FragmentId, PeerId, Seq, Version
 from geo_diloco.protocol.chain.fold import Step
@@ -193,7 +194,8 @@ class Adoptions:
         if not step.commits:
             return [Adopt(fragment, step.version, None, CARRY_ALL), *discard]
         blob = contribution.blob if own and contribution is not None else None
-        return [Adopt(fragment, step.version, blob, step.commits[-1].rbar * carry_factor), *discard]
+        rbar = CARRY_ALL if carry_factor == inf else step.commits[-1].rbar * carry_factor
+        return [Adopt(fragment, step.version, blob, rbar), *discard]
 
     def done(self, fragment: FragmentId, version: Version) -> Adoption | None:
         """Complete and return the next pending adoption. Return None if it is not for this version."""

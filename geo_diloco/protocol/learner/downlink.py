@@ -14,6 +14,7 @@ from geo_diloco.manifest import CodecSpec, Digest, FragmentId, MonoMs, Version
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.protocol.reasons import Text, Why
+from geo_diloco.protocol.schedule import POOLED_DOWNLOADS
 
 WINDOW_MS = 30_000
 """Rates are averaged over one to two of these windows."""
@@ -24,8 +25,6 @@ It allows for imprecision, since both rates count only whole updates.
 """
 SMALL_FACTOR = 4
 """The update of a fragment that is this many times smaller than the mean measures the latency, not the rate."""
-POOLED_DOWNLOADS = 4
-"""The rate covers this many downloads, because one may have had a shared link to itself."""
 WAITING_MAX = 4096
 """The most pending updates that are tracked. Beyond that, the oldest are forgotten."""
 

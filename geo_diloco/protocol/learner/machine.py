@@ -9,6 +9,7 @@ undecided contribution per fragment, so it samples a fragment again only after t
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from math import inf
 from zlib import crc32
 
 from geo_diloco.manifest import BranchId, CodecSpec, FragmentId, MonoMs, PeerId, RunRules, Seq, Term, Version
@@ -74,7 +75,7 @@ from geo_diloco.protocol.messages import (
     Welcome,
 )
 from geo_diloco.protocol.metrics import MetricValue, selected_metric, update_metrics
-from geo_diloco.protocol.plan import CLOSING_CODEC, DeclaredWork
+from geo_diloco.protocol.plan import DeclaredWork, closing_codec
 from geo_diloco.protocol.reasons import Text, Why, all_of, code_of
 from geo_diloco.protocol.schedule import PROGRESS_MS, progress_due_ms
 from geo_diloco.protocol.shares.holder import ShareHolder
@@ -82,8 +83,6 @@ from geo_diloco.protocol.status import FragmentTokens, TrainingStatus
 
 NO_ROUND = 0
 """The round number of work that a stopped learner submits without a request."""
-CLOSING_CARRY_FACTOR = 1e6
-"""Lifts the limit on the carry once the run closes, since the budget already counts on that work."""
 HAND_IN_SAMPLES_MAX = 2
 """The most samples that wait in memory for the encoder while a stopping learner submits all fragments."""
 
@@ -490,8 +489,7 @@ class LearnerMachine:
         is_last = self._is_stopped and (self.limit.is_closing or last_step == step)
         if not is_last:
             return codec, last_step
-        unplanned = rules_at(self._rules, self._ledger.amended).codec_up
-        return CLOSING_CODEC if unplanned.name == "sparse" else unplanned, step
+        return closing_codec(rules_at(self._rules, self._ledger.amended).codec_up), step
 
     def codec_for(self, fragment: FragmentId) -> CodecSpec | None:
         """Return the codec of the fragment's pending sample, or None if there is no sample to encode."""
@@ -623,8 +621,9 @@ class LearnerMachine:
         """Request the adoption of a version that the outer state has reached."""
         undecided = self.accounts[step.fragment].undecided
         contribution = None if undecided is None else undecided.contribution
+        # The budget of a closing run already counts on the whole carry.
         keeps_all = self.limit.is_closing and self._rules.policies.closes_with_all_work
-        carry_factor = CLOSING_CARRY_FACTOR if keeps_all else self._carry_factors.get(step.fragment, 1.0)
+        carry_factor = inf if keeps_all else self._carry_factors.get(step.fragment, 1.0)
         return self._adoptions.reached(step, contribution, carry_factor)
 
     def adopted(self, event: Adopted) -> list[Effect]:

@@ -18,9 +18,16 @@ from geo_diloco.protocol.chain.momentum import limit_momentum
 from geo_diloco.protocol.effects import Effect, Merge, Note, Send
 from geo_diloco.protocol.events import Audited, ContributionChecked, Merged, MergeFailed
 from geo_diloco.protocol.messages import Commit, Grade, RoundOpen, Sampled
-from geo_diloco.protocol.plan import CLOSING_CODEC
+from geo_diloco.protocol.plan import closing_codec
 from geo_diloco.protocol.reasons import Reason, Text, Why
-from geo_diloco.protocol.schedule import MICRO, FragmentSchedule, InnerClock, moving_average, progress_every_ms
+from geo_diloco.protocol.schedule import (
+    MICRO,
+    POOLED_DOWNLOADS,
+    FragmentSchedule,
+    InnerClock,
+    moving_average,
+    progress_every_ms,
+)
 from geo_diloco.protocol.status import RoundStatus, Waiting
 from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR
 from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
@@ -39,7 +46,6 @@ from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 MERGE_RETRY_MS = 1000
 ROUND_HISTORY_MAX = 12
-UPDATES_POOLED = 4
 BEHIND_SWEEPS = 2
 """A learner that misses this many sweeps is behind. One that is merely late delivers to every other sweep."""
 
@@ -74,7 +80,7 @@ class OpenRounds:
         self.pacer = Pacer(membership, is_on=is_paced, recovers_promptly=rules.policies.ends_overload_promptly)
         self.pacer.set_planned(self._plans_interval)
         self._merges_ms: deque[int] = deque(maxlen=ROUND_HISTORY_MAX)
-        self._update_shares: deque[float] = deque(maxlen=UPDATES_POOLED)
+        self._update_shares: deque[float] = deque(maxlen=POOLED_DOWNLOADS)
         self._conditions: RunConditions | None = None
         self._history: deque[RoundStatus] = deque(maxlen=ROUND_HISTORY_MAX)
 
@@ -512,7 +518,6 @@ class OpenRounds:
         if is_last and self._ends_at_mean():
             outer = replace(outer, eta=1.0, mu=0.0)
             rule = "mean"
-        is_too_sparse = is_last and self.rules.codec_down.name == "sparse"
         closing = close_round(round_, items, live, now=now, reason=reason, outer=outer)
         taken = {item.contribution.id.peer for item in closing.taken}
         for member in live:
@@ -533,7 +538,7 @@ class OpenRounds:
             inputs=merge_inputs(closing),
             eta=outer.eta,
             mu=outer.mu,
-            codec=CLOSING_CODEC if is_too_sparse else self.rules.codec_down,
+            codec=closing_codec(self.rules.codec_down) if is_last else self.rules.codec_down,
             portion=portion,
             rule=rule,
         )
