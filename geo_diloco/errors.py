@@ -56,6 +56,8 @@ class GeoDilocoError(Exception):
 
     code: ClassVar[str] = "GD-000"
     exit_status: ClassVar[int] = 1
+    commands = ""
+    """The end of the message, if that has commands on lines of their own. They are printed unchanged."""
 
     def __init__(self, *args: object, remedy: str = "") -> None:
         super().__init__(*(hide_invites(each) if isinstance(each, str) else each for each in args))

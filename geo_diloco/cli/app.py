@@ -165,7 +165,7 @@ def main() -> None:
 
 def _exit_with(failure: GeoDilocoError) -> NoReturn:
     with contextlib.suppress(OSError):
-        message = " ".join(str(failure).split())
+        message = " ".join(str(failure).removesuffix(failure.commands).split()) + failure.commands
         print(f"error {failure.code}: {message}" if failure.exit_status else message, file=sys.stderr)
     raise SystemExit(failure.exit_status) from None
 

@@ -46,7 +46,11 @@ def source_lines(manifest: RunManifest, sources: Sequence[SampledSource]) -> lis
         if spec.mix:
             epochs = manifest.stop.tokens * weight / (source.sequences(spec) * length)
             text += f"; weight {weight:.0%}" + (f", read {epochs:.2f} times" if epochs else "")
-        losses = found.loss_lines(length) or ["no row is cut or skipped" + ("" if found.is_exact else " in the sample")]
+        losses = found.loss_lines(length)
+        if not source.files.is_chat:
+            losses.insert(0, f"the text is joined, and cut into sequences of {length:,} tokens")
+        elif not losses:
+            losses = ["no row is cut or skipped" + ("" if found.is_exact else " in the sample")]
         lines += [text, *(f"  {line}" for line in losses)]
     return lines
 

@@ -27,6 +27,7 @@ SECTIONS = {
         "Other beginnings": "--from --factory --own-data",
         "Your own trainer": "--script --maximize --minimize --labels",
         "Training": "--epochs --learning-rate --sequence-length",
+        "Describe the rows": "--prompt --answer --system --text --each --best --answer-if --keep-rows --ignore-field",
         "Instruction data": "--messages-field --prompt-field --answer-field --chat-template --train-on",
         "Fleet and links": "--learners --syncer-link --uplink --step-seconds",
         "Data format": "--text-field --encoding --token-dtype",

@@ -6,32 +6,29 @@ import json
 import math
 import sys
 import tempfile
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from geo_diloco import system
+from geo_diloco.cli import options
 from geo_diloco.cli.data_text import LEGEND, example_text, source_lines
+from geo_diloco.cli.init_advice import InitCommand, advised
+from geo_diloco.cli.init_data import data_keys
 from geo_diloco.cli.monitor.notices import keep_talking
-from geo_diloco.cli.options import answer, check_number, say
+from geo_diloco.cli.options import check_number, given_with, option_flag, say
 from geo_diloco.cli.runs import locate
-from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.errors import ConfigError
+from geo_diloco.system import quote, rename
 
 if TYPE_CHECKING:
     from geo_diloco.manifest import RunManifest
     from geo_diloco.numerics.fragments import Layout
+    from geo_diloco.training.data.sources.advice import Advice
     from geo_diloco.training.planning.recipe import Recipe
 
-_FLAGS = {
-    **{key: key for key in ("text_field", "messages_field", "prompt_field", "answer_field", "encoding", "token_dtype")},
-    "sequence_length": "sequence_length",
-    "keep_rows": "keep_rows",
-    "ignored_fields": "ignore_field",
-    "chat.template": "chat_template",
-}
-"""Maps keys of the manifest's [data] section to the options that set them, so that errors can name the option."""
 _LEARNERS_MAX = 10_000
 
 DataFlag = Annotated[
@@ -71,6 +68,25 @@ KeepRowsFlag = Annotated[
 ]
 IgnoreFieldFlag = Annotated[
     list[str] | None, typer.Option(metavar="NAME", help="Read the rows as if they lacked this field. Repeatable.")
+]
+PromptFlag = Annotated[
+    str | None, typer.Option(metavar="TEMPLATE", help=r"The user's turn, such as '{context}\n\n{question}'.")
+]
+AnswerFlag = Annotated[
+    str | None, typer.Option(metavar="TEMPLATE", help="The answer to train on, such as '{answers.0.text}'.")
+]
+SystemFlag = Annotated[str | None, typer.Option("--system", metavar="TEMPLATE", help="The system turn.")]
+TextFlag = Annotated[
+    str | None, typer.Option(metavar="TEMPLATE", help="Plain text, in place of --prompt and --answer.")
+]
+EachFlag = Annotated[
+    str | None, typer.Option(metavar="PATH", help="One example for each item of a list, such as data.paragraphs.qas.")
+]
+BestFlag = Annotated[
+    str | None, typer.Option(metavar="PATH", help="Use a list's best item by this rating: answers.score or min:a.rank.")
+]
+AnswerIfFlag = Annotated[
+    str | None, typer.Option(metavar="CONDITION", help="Read --each as a chat log with these answers, e.g. author=Ada.")
 ]
 PrivateFlag = Annotated[bool, typer.Option("--private", help="Only peers with an invite can read or train the run.")]
 OwnDataFlag = Annotated[
@@ -133,12 +149,20 @@ def init(
     maximize: MaximizeFlag = None,
     minimize: MinimizeFlag = None,
     labels: LabelsFlag = None,
+    each: EachFlag = None,
+    best: BestFlag = None,
+    answer_if: AnswerIfFlag = None,
+    system: SystemFlag = None,
+    prompt: PromptFlag = None,
+    answer: AnswerFlag = None,
+    text: TextFlag = None,
 ) -> None:
     """Write a run manifest: the model, data and settings of a run.
 
     With --model, --data, --learners or a link's rate, choose settings to suit them and print what each role needs.
     Otherwise write a commented template that trains 0.2 million parameters on Python's source code for ten minutes.
     """
+    command = InitCommand(init, locals())
     _check_path(path, force=force)
     if sum(map(bool, (model, from_run, factory))) > 1:
         raise ConfigError("--model, --from and --factory each name the model; give one of them")
@@ -149,28 +173,23 @@ def init(
         _refuse_with_script(learners=learners, syncer_link=syncer_link, uplink=uplink, step_seconds=step_seconds)
     model = str(_model_of_run(from_run, path)) if from_run else model
     model_keys = _model_keys(model, revision, labels, from_scratch=from_scratch, lora=lora)
-    columns = {"messages_field": messages_field, "prompt_field": prompt_field, "answer_field": answer_field}
-    formats: dict[str, Any] = {"text_field": text_field, "encoding": encoding, "token_dtype": token_dtype, **columns}
-    choices = {"weight": weight or None, "keep_rows": keep_rows or None, "ignore_field": ignore_field or None}
-    _given("--data", data=data or None, chat_template=chat_template, train_on=train_on, **choices, **formats)
-    formats |= {"keep_rows": keep_rows or None, "ignored_fields": ignore_field or None}
-    data_keys = _data_keys([data] if isinstance(data, str) else data, weight, formats, chat_template, train_on)
+    data_keys(command.options)
     wishes = _checked_overrides(epochs=epochs, learning_rate=learning_rate, sequence_length=sequence_length)
     fleet = _fleet_flags(learners, syncer_link, uplink, step_seconds)
     if script:
-        text, summary = _script_manifest({"factory": factory} if factory else model_keys, goal | wishes)
+        written, summary = _script_manifest({"factory": factory} if factory else model_keys, goal | wishes)
     elif factory:
-        text, summary = _factory_manifest(factory, wishes, others=bool(data or own_data or fleet.is_given or device))
+        written, summary = _factory_manifest(factory, wishes, others=bool(data or own_data or fleet.is_given or device))
     else:
         wishes |= {key: True for key, value in (("has_weights", weight), ("own_data", own_data)) if value}
-        text, summary = _corpus_manifest(model_keys, data_keys, wishes, device, fleet, private=private)
-    _write_manifest(path, text, private=private)
+        written, summary = _corpus_manifest(model_keys, command, wishes, device, fleet, private=private)
+    _write_manifest(path, written, private=private)
     advice = "start the run" if script else "edit it if you like, then start the run"
-    answer(f"{summary}wrote {path}; {advice}: geo-diloco start {system.quote(str(path))}")
+    options.answer(f"{summary}wrote {path}; {advice}: geo-diloco start {quote(str(path))}")
 
 
 def _script_keys(script: bool, maximize: str | None, minimize: str | None, labels: str | None) -> dict[str, object]:
-    _given("--script", script=script or None, maximize=maximize, minimize=minimize, labels=labels)
+    given_with("--script", script=script or None, maximize=maximize, minimize=minimize, labels=labels)
     if maximize is not None and minimize is not None:
         raise ConfigError("--maximize and --minimize each name the run's metric; give one of them")
     if "" in (maximize, minimize):
@@ -181,13 +200,15 @@ def _script_keys(script: bool, maximize: str | None, minimize: str | None, label
 def _refuse_with_script(**flags: object) -> None:
     for key, value in flags.items():
         if value:
-            raise ConfigError(f"{_flag(key)} does not apply with --script, which leaves training to you; leave it out")
+            raise ConfigError(
+                f"{option_flag(key)} does not apply with --script, which leaves training to you; leave it out"
+            )
 
 
 def _model_keys(
     model: str | None, revision: str | None, labels: str | None, *, from_scratch: bool, lora: bool
 ) -> dict[str, object]:
-    return _given(
+    return given_with(
         "--model",
         pretrained=model,
         from_scratch=from_scratch or None,
@@ -206,7 +227,7 @@ def _script_manifest(model: dict[str, object], script: dict[str, object]) -> tup
 
 def _corpus_manifest(
     model: dict[str, object],
-    data: dict[str, object],
+    command: InitCommand,
     wishes: dict[str, Any],
     device: str | None,
     fleet: _FleetFlags,
@@ -216,11 +237,10 @@ def _corpus_manifest(
     """Return a fitted manifest and its summary, or the template if there is nothing to fit it to."""
     from geo_diloco.config import manifest_template
 
-    if not (model or data or wishes or device or fleet.is_given):
+    if not (model or command.options["data"] or wishes or device or fleet.is_given):
         return manifest_template(), ""
     on_gpu = device == "cuda" if device else _ask_for_gpus()
-    with keep_talking("reading the model and the data"):
-        return _fitted_manifest(model, data, wishes | {"learners": fleet.learners or 1}, on_gpu, fleet, private=private)
+    return _fitted_manifest(model, command, wishes | {"learners": fleet.learners or 1}, on_gpu, fleet, private=private)
 
 
 def _write_manifest(path: Path, text: str, *, private: bool) -> None:
@@ -245,57 +265,14 @@ def _check_path(path: Path, *, force: bool) -> None:
         raise ConfigError(f"{path}: is not a regular file; choose another name")
 
 
-def _data_keys(
-    sources: list[str] | None,
-    weights: list[float] | None,
-    formats: dict[str, Any],
-    template: str | None,
-    train_on: str | None,
-) -> dict[str, object]:
-    """Build the manifest's [data] section from the flags.
-
-    Chat settings are included unless the flags ask for a single source of plain text. They make a source that has both
-    conversations and a text column be read as conversations.
-    """
-    if not sources:
-        return {}
-    formats = {key: value for key, value in formats.items() if value is not None}
-    if "text_field" in formats and formats.keys() & {"messages_field", "prompt_field", "answer_field"}:
-        raise ConfigError(
-            "--text-field is for plain text, but the other column flags are for instruction data; give only one kind"
-        )
-    if weights and (len(weights) != len(sources) or len(sources) == 1):
-        raise ConfigError(
-            f"got {len(weights)} --weight for {len(sources)} --data; to mix sources, give at least two --data and one "
-            "--weight for each"
-        )
-    keys: dict[str, object] = {"source": sources[0], **formats}
-    if len(sources) > 1:
-        pairs = zip(sources, weights or [1.0] * len(sources), strict=True)
-        keys = {"mix": [{"source": source, "weight": weight, **formats} for source, weight in pairs]}
-    is_text = "text_field" in formats or sources[0] == "stdlib"
-    if len(sources) > 1 or not is_text or template or train_on:
-        keys["chat"] = {"template": template, "train_on": train_on or "assistant"}
-    return keys
-
-
 def _checked_overrides(**values: float | None) -> dict[str, Any]:
     limits = {"epochs": (1e-6, 10_000), "learning_rate": (1e-9, 10), "sequence_length": (2, 1 << 20)}
     given = {key: value for key, value in values.items() if value is not None}
     for key, value in given.items():
         if not limits[key][0] <= value <= limits[key][1]:
-            raise ConfigError(f"{_flag(key)} {value:g}: give a number from {limits[key][0]:g} to {limits[key][1]:,}")
-    return given
-
-
-def _given(flag: str, **values: object) -> dict[str, object]:
-    """Return the keyword arguments that are not None.
-
-    The first one is the value of `flag`, and the others depend on it. Raise ConfigError if they are set without it.
-    """
-    given = {key: value for key, value in values.items() if value is not None}
-    if given and next(iter(values)) not in given:
-        raise ConfigError(f"{_flag(next(iter(given)))} has no meaning without {flag}; add {flag}")
+            raise ConfigError(
+                f"{option_flag(key)} {value:g}: give a number from {limits[key][0]:g} to {limits[key][1]:,}"
+            )
     return given
 
 
@@ -322,19 +299,9 @@ def _mbit(flag: str, rate: str | None) -> float | None:
         raise ConfigError(f"{flag}: {error}") from error
 
 
-def _flag(key: str) -> str:
-    return "--" + key.replace("_", "-")
-
-
-def _with_flags(text: str) -> str:
-    """Add the options that set the manifest's keys that a message names."""
-    hints = [f"{_flag(flag)} sets data.{key}" for key, flag in _FLAGS.items() if f"data.{key}" in text]
-    return f"{text} ({', '.join(hints)})" if hints else text
-
-
 def _fitted_manifest(
     model: dict[str, object],
-    data: dict[str, object],
+    command: InitCommand,
     wishes: dict[str, Any],
     on_gpu: bool,
     fleet: _FleetFlags,
@@ -348,16 +315,14 @@ def _fitted_manifest(
     from geo_diloco.training.planning.presets import demo_model_config
     from geo_diloco.training.planning.recipe import RecipeOptions, make_recipe, to_toml
 
-    changes = {"model": model or {"config": demo_model_config()}, "data": data}
-    asked = changed_manifest(RunManifest(), changes, source="init")
+    def plan(chosen: Mapping[str, Any], note: Callable[[str], None], advice: Advice) -> Recipe:
+        changes = {"model": model or {"config": demo_model_config()}, "data": data_keys(chosen)}
+        asked = changed_manifest(RunManifest(), changes, source="init")
+        fixed = RecipeOptions(**wishes | {"sequence_length": chosen["sequence_length"]})
+        with keep_talking("reading the model and the data"):
+            return make_recipe(asked.model, asked.data, on_gpu=on_gpu, note=note, wishes=fixed, advice=advice)
 
-    def note(text: str) -> None:
-        say(f"note: {_with_flags(text)}", err=True)
-
-    try:
-        recipe = make_recipe(asked.model, asked.data, on_gpu=on_gpu, note=note, wishes=RecipeOptions(**wishes))
-    except DataError as error:
-        raise DataError(_with_flags(str(error))) from error
+    recipe = advised(command, plan, can_ask=_has_terminal())
     recipe, links = _fit_fleet(recipe, fleet) if fleet.is_given else (recipe, "")
     text = to_toml(recipe)
     manifest_from_toml(text, source="init")
@@ -416,7 +381,7 @@ def _model_of_run(run: str, manifest: Path) -> Path:
             if _exported_commit(fresh) != _exported_commit(to):
                 to = to.with_name(f"{to.name}-{_exported_commit(fresh)}")
             if not to.exists():
-                system.rename(fresh, to)
+                rename(fresh, to)
     return to
 
 
@@ -442,9 +407,13 @@ def _factory_manifest(factory: str, wishes: dict[str, Any], *, others: bool) -> 
     return script_manifest_text(manifest), f"model: {parameters:,} parameters, trained by your own script\n{hint}\n"
 
 
+def _has_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
+
+
 def _ask_for_gpus() -> bool:
     """Ask whether the learners have GPUs. Without a terminal, assume that they are like this machine."""
-    if sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
+    if _has_terminal():
         return typer.confirm("Will the learners train on GPUs?", default=True, err=True)
     from geo_diloco.node.machine.hardware import pick_device
 

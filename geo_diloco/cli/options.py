@@ -129,3 +129,19 @@ def check_number(flag: str, value: float, low: float, high: float) -> None:
 
         written = f"{value:g}" if isinstance(value, float) else shown(value)
         raise ConfigError(f"{flag} {written}: wanted a number from {low:g} to {high:g}")
+
+
+def option_flag(name: str) -> str:
+    """Return the flag of a command's parameter."""
+    return "--" + name.replace("_", "-")
+
+
+def given_with(flag: str, **values: object) -> dict[str, object]:
+    """Return the keyword arguments that are not None.
+
+    The first one is the value of `flag`, and the others depend on it. Raise ConfigError if they are set without it.
+    """
+    given = {key: value for key, value in values.items() if value is not None}
+    if given and next(iter(values)) not in given:
+        raise ConfigError(f"{option_flag(next(iter(given)))} has no meaning without {flag}; add {flag}")
+    return given

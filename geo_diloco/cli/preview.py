@@ -67,7 +67,7 @@ def _lines(found: Inspection) -> list[str]:
 
     manifest, spec, lines = found.manifest, found.manifest.data, []
     for source in found.sources:
-        for number, example in enumerate(found.examples(source, EXAMPLES, spec.sequence_length), 1):
+        for number, example in enumerate(found.examples(source, EXAMPLES, manifest), 1):
             lines += [f"{printable(source.name)}, example {number}, {LEGEND}:", example_text(example, 2000), ""]
     epoch = epoch_tokens(spec, found.sources)
     lines += source_lines(manifest, found.sources)

@@ -13,7 +13,7 @@ import math
 import re
 import sys
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from importlib import resources
 from pathlib import Path
 from typing import Any, Literal
@@ -40,6 +40,7 @@ from geo_diloco.manifest import (
     ModelSpec,
     OuterSpec,
     PeerId,
+    RowSpec,
     RunManifest,
     ScriptSpec,
     SourceSpec,
@@ -50,6 +51,7 @@ from geo_diloco.manifest import (
 )
 from geo_diloco.manifest.codec_defaults import with_codec_defaults
 from geo_diloco.manifest.codecs import CODEC_NAMES_TEXT, DENSITY_MAX, DENSITY_MIN
+from geo_diloco.manifest.templates import PATH_KEYS_MAX, SYNTAX, parse_template
 from geo_diloco.protocol.amendments import AMENDABLE
 
 _COUNT_MAX = 1 << 62
@@ -60,12 +62,21 @@ _STORES_ANY_NAME = sys.platform not in ("win32", "darwin")
 _WINDOWS_DEVICE = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
 SOURCES_MAX = 32
 LABELS_MAX = 4096
+DESCRIPTIONS_MAX = 1024
+_TEMPLATES = ("system", "prompt", "answer", "text")
+_PATHS = ("each", "best", "text_field", "prompt_field", "answer_field")
+_NAME_LISTS = ("option_fields", "context_fields", "untrained_if", "end_tokens")
 _METRIC = {"max_length": 100, "description": 'a logged name of up to 100 characters, such as "reward"'}
 _SOURCE_LIMITS: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("source", "text_field", "messages_field", "prompt_field", "answer_field"), _NOT_EMPTY),
     "encoding": {"min_length": 1, "max_length": 40},
     "keep_rows": {"strict": False, "max_length": 64, "description": 'a list of conditions such as "label=true"'},
     "ignored_fields": {"strict": False, "max_length": 64, "description": "a list of up to 64 field names"},
+    "rows": {
+        "strict": False,
+        "max_length": DESCRIPTIONS_MAX,
+        "description": "tables [[data.rows]] with the keys that docs/reference/rows.md lists",
+    },
 }
 
 _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
@@ -95,6 +106,12 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "template": _NOT_EMPTY,
         "packing": {"description": "true or false"},
         "revision": {"ge": 0, "le": CHAT_REVISION},
+    },
+    RowSpec: {
+        **{key: {"min_length": 1, "max_length": 1 << 16} for key in _TEMPLATES},
+        **dict.fromkeys(_PATHS, _NOT_EMPTY),
+        **{key: {"strict": False, "max_length": 64} for key in _NAME_LISTS},
+        "files": {"strict": False},
     },
     SourceSpec: {**_SOURCE_LIMITS, "weight": {"ge": 1e-6, "le": 1e6}},
     DataSpec: {
@@ -153,6 +170,8 @@ def _section(spec: type) -> type[BaseModel]:
     if spec is DataSpec:
         types["chat"] = _section(ChatSpec)
         types["mix"] = tuple[_section(SourceSpec), ...]  # type: ignore[misc]
+    if spec in (DataSpec, SourceSpec):
+        types["rows"] = tuple[_section(RowSpec), ...]  # type: ignore[misc]
     if spec is EvalSpec:
         prompt = typing.Annotated[str, Field(min_length=1, max_length=2000)]
         types["prompts"] = typing.Annotated[tuple[prompt, ...], Field(strict=False, max_length=8)]
@@ -408,6 +427,8 @@ def _spec_from(parsed: BaseModel, spec: type) -> Any:
     values = {field.name: getattr(parsed, field.name) for field in dataclasses.fields(spec)}
     if values.get("lora") is not None:
         values["lora"] = _spec_from(values["lora"], LoraSpec)
+    if "rows" in values:
+        values["rows"] = tuple(_spec_from(each, RowSpec) for each in values["rows"])
     if spec is DataSpec:
         values["chat"] = values["chat"] and _spec_from(values["chat"], ChatSpec)
         values["mix"] = tuple(_spec_from(each, SourceSpec) for each in values["mix"])
@@ -509,6 +530,42 @@ def _data_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[s
         if part.messages_field and (part.prompt_field or part.answer_field):
             key = f"data.mix[{i}].messages_field" if data.mix else "data.messages_field"
             yield key, part.messages_field, "nothing beside prompt_field or answer_field"
+        for described in part.rows:
+            for name, allowed in row_conflicts(described):
+                key = f"data.mix[{i}].rows.{name}" if data.mix else f"data.rows.{name}"
+                yield key, getattr(described, name), allowed
+
+
+def row_conflicts(rows: RowSpec, name: Callable[[str], str] = str) -> Iterator[tuple[str, str]]:
+    """Yield each key of a description whose value can't be used, with what is allowed. `name` spells other keys."""
+    for key in _TEMPLATES:
+        try:
+            parse_template(getattr(rows, key) or "")
+        except ValueError as error:
+            yield key, f"{SYNTAX}, but {error}"
+    for key in _PATHS:
+        if (getattr(rows, key) or "").count(".") >= PATH_KEYS_MAX:
+            yield key, f"a path of at most {PATH_KEYS_MAX} parts"
+    for key, conditions in (("answer_if", filter(None, [rows.answer_if])), ("untrained_if", rows.untrained_if)):
+        if not all(re.fullmatch(ROW_CONDITION, each) for each in conditions):
+            yield key, 'a field, a comparison and a value, such as "author=Ada"'
+    if "" in rows.end_tokens:
+        yield "end_tokens", "tokens that are not empty"
+    given = {key for key, value in vars(rows).items() if value is not None}
+    contents = [key for key in ("prompt", "prompt_field", "messages_field", "text", "text_field") if key in given]
+    if len(contents) > 1:
+        yield contents[1], f"nothing beside {name(contents[0])}"
+    if "system" in given and not rows.is_chat:
+        yield "system", "nothing beside plain text"
+    partners = {"prompt": "answer", "answer": "prompt", "prompt_field": "answer_field", "answer_field": "prompt_field"}
+    for key, needed in (*partners.items(), ("answer_if", "each"), ("answer_if", "answer")):
+        if key in given and needed not in given:
+            yield key, f"nothing without {name(needed)}"
+    content = f"{name('prompt')} and {name('answer')}, {name('text')} or {name('messages_field')}"
+    if not contents:
+        yield from ((key, f"nothing without {content}") for key in ("each", "best") if key in given)
+    if not contents and "system" not in given:
+        yield "prompt", f"a description with {content}"
 
 
 def _model_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[str, Any, str]]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NewType
 
@@ -160,6 +160,67 @@ class ChatSpec:
     """The version of the rules that turn rows into examples, written by `start`. A run keeps its own."""
 
 
+MessagesForm = Literal["replies", "chatgpt", "chatml", "llama3", "gemma", "zephyr", "llama2", "alpaca", "transcript"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RowSpec:
+    """How the rows of a table become examples (docs/reference/rows.md): by templates, or by naming columns."""
+
+    each: str | None = field(default=None, metadata=OPTIONAL)
+    """The path of a nested list whose items are the examples. Those of parallel lists may follow after commas."""
+    best: str | None = field(default=None, metadata=OPTIONAL)
+    """The path of a rating in a list, whose best item then stands for the list."""
+    system: str | None = field(default=None, metadata=OPTIONAL)
+    prompt: str | None = field(default=None, metadata=OPTIONAL)
+    answer: str | None = field(default=None, metadata=OPTIONAL)
+    text: str | None = field(default=None, metadata=OPTIONAL)
+    """Templates of the three turns, or of plain text."""
+    answer_if: str | None = field(default=None, metadata=OPTIONAL)
+    """Makes the items of `each` the messages of a chat. Those that meet this condition are the answers."""
+    text_field: str | None = field(default=None, metadata=OPTIONAL)
+    messages_field: str | None = field(default=None, metadata=OPTIONAL)
+    """Empty if the row itself is the conversation."""
+    messages_form: MessagesForm | None = field(default=None, metadata=OPTIONAL)
+    """The kind of tree or markup of the messages or the prompt, unless they are a list."""
+    prompt_field: str | None = field(default=None, metadata=OPTIONAL)
+    answer_field: str | None = field(default=None, metadata=OPTIONAL)
+    first_answer: bool = field(default=False, metadata=OPTIONAL)
+    """Of a list of answers, use the first. Otherwise they are joined as lines."""
+    answer_calls: bool = field(default=False, metadata=OPTIONAL)
+    """An answer may be a list of tool calls."""
+    option_fields: tuple[str, ...] = field(default=(), metadata=OPTIONAL)
+    """The column that lists the options of a question, or the columns with one option each."""
+    first_option: Literal[0, 1] | None = field(default=None, metadata=OPTIONAL)
+    """The number of the first option, if the answer is a position."""
+    context_fields: tuple[str, ...] = field(default=(), metadata=OPTIONAL)
+    history_field: str | None = field(default=None, metadata=OPTIONAL)
+    system_field: str | None = field(default=None, metadata=OPTIONAL)
+    tools_field: str | None = field(default=None, metadata=OPTIONAL)
+    reasoning_field: str | None = field(default=None, metadata=OPTIONAL)
+    """Columns that are read where a row has them."""
+    untrained_if: tuple[str, ...] = field(default=(), metadata=OPTIONAL)
+    """A message that meets one of these conditions is seen, but not trained on."""
+    drop_nulls: bool = field(default=False, metadata=OPTIONAL)
+    """Remove null fields at every depth, because they only pad a table."""
+    end_tokens: tuple[str, ...] = field(default=(), metadata=OPTIONAL)
+    """Removed from the end of each message or document, which gets the run's own end token."""
+    files: tuple[str, ...] = field(default=(), metadata=OPTIONAL)
+    """The files of the source that prefer this description to the others."""
+    guessed: bool = field(default=False, metadata=OPTIONAL)
+    """Whether the description is a guess. A file that fits none is then guessed anew instead of refused."""
+
+    @property
+    def is_chat(self) -> bool:
+        return self.text is None and self.text_field is None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it says where the content is. Otherwise it only adds a system turn to a guess."""
+        keys = (self.text, self.prompt, self.text_field, self.messages_field, self.prompt_field)
+        return any(each is not None for each in keys)
+
+
 @dataclass(frozen=True, kw_only=True)
 class SourceSpec:
     """One source of a mixture. Fields other than `weight` mean what they mean in `DataSpec`."""
@@ -176,6 +237,7 @@ class SourceSpec:
     token_dtype: Literal["uint16", "uint32"] | None = None
     keep_rows: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL)
     ignored_fields: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL)
+    rows: tuple[RowSpec, ...] = field(default=(), metadata=OPTIONAL)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -214,6 +276,11 @@ class DataSpec:
     """Conditions that a row must meet, such as `label=true` or `score>=4`."""
     ignored_fields: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL)
     """Fields that are removed from each row before it is read."""
+    rows: tuple[RowSpec, ...] = field(default=(), metadata=OPTIONAL)
+    """How the rows of tables are read. A file follows the first description that fits it.
+
+    Without any, `start` guesses. It stores guessed ones in an asset, so that older peers can still join.
+    """
     bos: bool | None = field(default=None, metadata=OPTIONAL)
     """Begin each document and sequence of plain text with the BOS token.
 
@@ -225,6 +292,18 @@ class DataSpec:
     """Weighted sources, in place of `source`."""
     own: Literal["files", "script"] | None = field(default=None, metadata=OPTIONAL)
     """The run has no corpus: each learner reads its own `--data-dir`, or is a script with its own loader."""
+
+    @property
+    def own_rows(self) -> tuple[RowSpec, ...]:
+        """The descriptions that the user wrote in full, and that switch off all guessing."""
+        return tuple(each for each in self.rows if each.is_complete and not each.guessed)
+
+    def with_rows(self, rows: Sequence[tuple[RowSpec, ...]]) -> DataSpec:
+        """Return the spec with these descriptions, one tuple for each of its parts."""
+        if not self.mix:
+            return dataclasses.replace(self, rows=rows[0])
+        pairs = zip(self.mix, rows, strict=True)
+        return dataclasses.replace(self, mix=tuple(dataclasses.replace(each, rows=own) for each, own in pairs))
 
     def parts(self) -> tuple[DataSpec, ...]:
         """Return a spec for each source of a mixture, or else this spec alone."""

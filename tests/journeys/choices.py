@@ -44,6 +44,7 @@ class Data(Choice):
     write: Callable
     is_chat: bool = True
     stays_on_site: bool = False
+    init_flags: tuple = ()
 
 
 @dataclass(frozen=True, eq=False)
@@ -120,6 +121,7 @@ TABLE = {
         Data("csv", "csv", task.write_columns),
         Data("text", "jsonl", task.write_text, is_chat=False),
         Data("own_parquet", "parquet", task.write_table, stays_on_site=True),
+        Data("described", "json", task.write_nested, init_flags=task.NESTED_FLAGS),
     ],
     "network": [
         Network("open"),
@@ -154,7 +156,10 @@ PINNED = [
 ]
 """Journeys that every seed has."""
 
-REFUSED = {"calm-llama_bf16-fsdp-qlora-messages-open-syncer_folder-1": ({"fsdp", "qlora"}, "GD-103")}
+REFUSED = {
+    "calm-llama_bf16-fsdp-qlora-messages-open-syncer_folder-1": ({"fsdp", "qlora"}, "GD-103"),
+    "calm-llama_bf16-v060-lora-described-open-syncer_folder-1": ({"v060", "described"}, "GD-202"),
+}
 """For each combination that is not supported: a journey that tries it, its values, and the code of the refusal."""
 
 IMPOSSIBLE = [

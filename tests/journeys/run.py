@@ -122,7 +122,7 @@ class Run(Peers):
         journey = self.journey
         data = self.root / f"rows.{journey.data.suffix}"
         journey.data.write(data, pairs)
-        flags = [*journey.training.init_flags, *journey.network.init_flags]
+        flags = [*journey.training.init_flags, *journey.network.init_flags, *journey.data.init_flags]
         flags += ["--epochs", PLANNED_EPOCHS, "--learning-rate", journey.training.learning_rate]
         flags += ["--sequence-length", SEQUENCE_LENGTH]
         if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:

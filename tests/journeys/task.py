@@ -75,5 +75,17 @@ def write_table(path, pairs):
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
 
 
+NESTED_FLAGS = ("--each", "shops.asked", "--best", "replies.votes", "--prompt", "{say}", "--answer", "{replies.say}")
+
+
+def write_nested(path, pairs):
+    """Write one document in which each question also has a worse reply."""
+    asked = [
+        {"say": question, "replies": [{"say": question, "votes": 1}, {"say": answer, "votes": 2}]}
+        for question, answer in pairs
+    ]
+    path.write_text(json.dumps({"shops": [{"asked": asked[start : start + 9]} for start in range(0, len(asked), 9)]}))
+
+
 def write_text(path, pairs):
     path.write_text("".join(json.dumps({"text": "\n".join(pair)}) + "\n" for pair in pairs))

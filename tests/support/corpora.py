@@ -90,3 +90,17 @@ def contents(corpus: Corpus, *, restricted: bool = False) -> list[Any]:
         else:
             text += content
     return result
+
+
+def workbook(rows, **sheets):
+    """Return an Excel file with a sheet of these rows, after the sheets given as lists of lists."""
+    import openpyxl
+
+    book = openpyxl.Workbook(write_only=True)
+    for name, lines in (*sheets.items(), ("Rows", [list(rows[0]), *(list(row.values()) for row in rows)])):
+        sheet = book.create_sheet(name)
+        for line in lines:
+            sheet.append(line)
+    out = io.BytesIO()
+    book.save(out)
+    return out.getvalue()

@@ -96,6 +96,10 @@ class RunDir:
         """Downloaded and tokenised data, which can be deleted while the peer is stopped."""
         return self.root / "cache"
 
+    def own_files(self, part: int) -> Path:
+        """How this peer reads the files of its `--data-dir` that replace one of the run's sources."""
+        return self.root / f"own-files-{part}.json.zst"
+
     @property
     def state(self) -> Path:
         return self.root / "state"

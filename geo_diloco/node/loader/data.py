@@ -187,8 +187,8 @@ class PeerData:
     def _open_own(self, context: _PartContext, source: str, index: CorpusIndex | None) -> ChunkSource:
         """Open data that the user chose. A copy of the run's corpus is split exactly like the original."""
         (part, encoder, cache), spec = context, self._spec
-        files = find_files(source, self._manifest, self._log, part)
-        if index is not None and _sizes(files) == _sizes(original := read_files(self._folder.assets, part)):
+        files = find_files(source, self._manifest, self._folder, self._log, part)
+        if index is not None and files.sizes == (original := read_files(self._folder.assets, part)).sizes:
             reader = open_reader(original, Location(files.root), index, spec)
             read = chunk_function(reader, index)
             return ChunkSource(spec, index, read, encoder, close=reader.close, cache=cache, mutable=True)
@@ -247,7 +247,7 @@ class PeerData:
 
     def _find_copy(self, files: FileList, source: str) -> Path:
         """Return the folder with regular files of the run's names and sizes. No file is opened."""
-        named, sizes = split_pattern(source)[0].absolute(), _sizes(files)
+        named, sizes = split_pattern(source)[0].absolute(), files.sizes
         for root in (named, named.parent, Path(files.root)):
             if all(os.path.isfile(root / name) and os.path.getsize(root / name) == size for name, size in sizes):
                 return root
@@ -259,7 +259,3 @@ def _no_copy(source: str) -> ConsentError:
         f"the run does not serve its corpus, and data.source = {source!r} is not an identical copy of it on this "
         "machine; give a copy, or your own data, with --data-dir PATH"
     )
-
-
-def _sizes(files: FileList) -> list[tuple[str, int]]:
-    return [(file.name, file.size) for file in (*files.train, *files.heldout)]

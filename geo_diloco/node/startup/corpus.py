@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,9 +15,12 @@ from geo_diloco.common.observability import EventLog, TaskProgress, printable, s
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
 from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, write_summary
+from geo_diloco.node.folder.row_descriptions import described_source, has_descriptions, store_guesses
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
+from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.training.chat.template_tokens import untrained_template_tokens
 from geo_diloco.training.data.chunks import compress
 from geo_diloco.training.data.corpus import list_files, prepare_chat, run_encoder
@@ -33,6 +36,7 @@ from geo_diloco.training.data.index import (
 from geo_diloco.training.data.local import check_has_sequence, chunk_function, source_in, source_name, split_pattern
 from geo_diloco.training.data.mixture import epoch_size, heldout_sequences, leading
 from geo_diloco.training.data.sources import Location, is_remote
+from geo_diloco.training.data.sources.formats import Released
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
 from geo_diloco.training.data.streaming import ChunkSource
 from geo_diloco.training.data.survey import survey
@@ -103,6 +107,7 @@ def prepare_corpus(
     shares = count_shares(spec, STDLIB_BYTES)
     if spec.chat is not None:
         manifest = prepare_chat(manifest, store.root, note, model)
+    guesses = [tuple(each for each in part.rows if each.guessed) for part in spec.parts()]
     if spec.own is not None:
         write_summary(store.root, CorpusSummary())
         shares = shares if spec.own == "files" else SCRIPT_SHARES if manifest.script else 0
@@ -118,6 +123,7 @@ def prepare_corpus(
                 manifest = prepare_chat(manifest, store.root, note, model)
                 _check_template_is_trained(manifest, store.root, model)
             shares = _index_sources(manifest, files, store, log)
+            guesses = [each.descriptions() for each in files]
         except DataError as error:
             # The data may exist on the learners only, or be read by the loader of a factory's model.
             is_absent = is_local[0] and not split_pattern(sources[0])[0].exists()
@@ -126,6 +132,8 @@ def prepare_corpus(
             consequence = "the run has no corpus: every learner needs --data-dir or a loader of its own"
             log.note("data", f"warning {error.code}: {error}. So {consequence}", level="warning")
             write_summary(store.root, CorpusSummary())
+    if spec.own == "files" or spec.source != "stdlib" or spec.mix:
+        manifest = store_guesses(manifest, store.root, guesses)
     return manifest if manifest.sync.lockstep else replace(manifest, data=replace(manifest.data, leased_shares=shares))
 
 
@@ -203,12 +211,30 @@ def _build_index(
     return index
 
 
-def find_files(source: str, manifest: RunManifest, log: EventLog, part: int = 0) -> FileList:
-    """List the user's files that replace one of the run's sources, and log those that are skipped."""
+def find_files(source: str, manifest: RunManifest, folder: RunDir, log: EventLog, part: int = 0) -> FileList:
+    """List the user's files that replace one of the run's sources, and log those that are skipped.
+
+    While their names and sizes stay the same, they are read as at the first time, whatever a later release would guess.
+    """
     note: Callable[[str], None] = partial(log.note, "data")
-    legacy = not has_summary(manifest) and manifest.data.chat is None
-    accounts = manifest.data.chat is not None and manifest.data.chat.revision > 0
-    return list_files(source, manifest.data.parts()[part], manifest, note, legacy=legacy, accounts=accounts)
+    if not has_descriptions(manifest):
+        return list_files(source, manifest.data.parts()[part], manifest, note, released=_released_rules(manifest))
+    files = list_files(source, described_source(manifest, folder.assets, part), manifest, note)
+    path = folder.own_files(part)
+    with suppress(OSError, DataError):
+        first = FileList.from_bytes(path.read_bytes())
+        if first.root == files.root and first.sizes == files.sizes:
+            return first
+    with suppress(OSError):  # a full disk must not stop the learner
+        atomic_write(path, files.to_bytes())
+    return files
+
+
+def _released_rules(manifest: RunManifest) -> Released:
+    chat = manifest.data.chat
+    if chat is None:
+        return "0.3" if has_summary(manifest) else "0.1"
+    return "0.6" if chat.revision else "0.3"
 
 
 def check_served_corpus(manifest: RunManifest, store: AssetStore, log: EventLog, *, is_exposed: bool = False) -> None:

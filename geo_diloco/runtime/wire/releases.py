@@ -49,6 +49,7 @@ FEATURES = (
         lambda manifest, rules: any(each.keep_rows or each.ignored_fields for each in manifest.data.parts()),
     ),
     RunFeature("a script's objective", "0.6.0", lambda manifest, rules: manifest.script),
+    RunFeature("described rows", "0.9.0", lambda manifest, rules: any(each.rows for each in manifest.data.parts())),
 )
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
 

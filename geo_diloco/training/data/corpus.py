@@ -17,6 +17,8 @@ from geo_diloco.training.chat.isolation import isolates, may_isolate
 from geo_diloco.training.chat.template import install_template, read_templates
 from geo_diloco.training.data.index import FileList
 from geo_diloco.training.data.sources import Location, discover
+from geo_diloco.training.data.sources.advice import Advice
+from geo_diloco.training.data.sources.formats import Released
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
 from geo_diloco.training.models.builder import GENERATION_CONFIG, build_skeleton, vocabulary_of
 from geo_diloco.training.models.tokenizer_files import load_tokenizer
@@ -25,12 +27,17 @@ Note = Callable[[str], None]
 
 
 def list_files(
-    source: str, part: DataSpec, manifest: RunManifest, note: Note, *, legacy: bool = False, accounts: bool = True
+    source: str,
+    part: DataSpec,
+    manifest: RunManifest,
+    note: Note,
+    *,
+    released: Released | None = None,
+    advice: Advice | None = None,
 ) -> FileList:
     """List the files of a source that the user chose, and report what is left out or inferred."""
-    corpus = discover(
-        Location(source), part, vocabulary=vocabulary_of(manifest.model), legacy=legacy, accounts=accounts
-    )
+    vocabulary = vocabulary_of(manifest.model)
+    corpus = discover(Location(source), part, vocabulary=vocabulary, released=released, advice=advice)
     for line in corpus.notes:
         note(line)
     return FileList.of(corpus)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Annotated, Literal, NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from geo_diloco.common.observability import compared_sizes
 from geo_diloco.errors import DataError
-from geo_diloco.manifest import DataSpec
+from geo_diloco.manifest import DataSpec, RowSpec
 from geo_diloco.training.data.chunks import (
     DECODED_BYTES_MAX,
     compress,
@@ -39,6 +40,7 @@ PACKED_SEQUENCES_MIN = 64
 BLOCK_BYTES_MIN = 1024
 BYTES_PER_TOKEN = 4
 PARSED_BYTES_MAX = 4 << 30
+NAMED_FILES_MAX = 2000
 HELDOUT = -1
 """Number of the chunk that the held-out loss is measured on."""
 
@@ -99,6 +101,21 @@ class FileList(_Stored):
     @property
     def is_chat(self) -> bool:
         return any(file.is_chat for file in self.train)
+
+    @property
+    def sizes(self) -> list[tuple[str, int]]:
+        return [(file.name, file.size) for file in (*self.train, *self.heldout)]
+
+    def descriptions(self) -> tuple[RowSpec, ...]:
+        """Return how the tables are read. Each way but the most common names its files, unless they are many."""
+        paths: dict[RowSpec, list[str]] = {}
+        for file in (each for each in (*self.train, *self.heldout) if each.is_table):
+            rows = RowSpec(text_field=file.field, guessed=True) if file.reading is None else file.reading.rows
+            paths.setdefault(rows, []).append(file.path)
+        ways = sorted(paths, key=lambda each: -len(paths[each]))
+        if sum(len(paths[each]) for each in ways[1:]) > NAMED_FILES_MAX:
+            return tuple(ways)
+        return (*ways[:1], *(replace(each, files=tuple(paths[each])) for each in ways[1:]))
 
 
 class CorpusIndex(_Stored):
@@ -292,8 +309,12 @@ def open_reader(files: FileList, location: Location, index: CorpusIndex, spec: D
     )
 
 
+class TooSmallError(DataError):
+    """A corpus that gives no training sequence."""
+
+
 def too_small(source: str, spec: DataSpec) -> DataError:
-    return DataError(
+    return TooSmallError(
         f"{source}: too little data for both a held-out and a training sequence of data.sequence_length = "
         f"{spec.sequence_length} tokens; add documents or shorten the sequences"
     )

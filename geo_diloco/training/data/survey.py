@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 
 from geo_diloco.common.observability import printable
-from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.chat.encoder import REASONS, ChatEncoder, Example, Skipped, cut
 from geo_diloco.training.chat.packing import TRAINED, plan_rows
@@ -20,6 +19,7 @@ from geo_diloco.training.data.chunks import record_hash
 from geo_diloco.training.data.index import FileList
 from geo_diloco.training.data.order import CorpusOrder
 from geo_diloco.training.data.sources import Conversation, CorpusRecord, Location, Reader, is_remote
+from geo_diloco.training.data.sources.advice import Alternative, Refusal
 from geo_diloco.training.data.tokenizer import Encoder
 
 SAMPLE_BYTES = 1 << 20
@@ -35,6 +35,15 @@ _TEMPLATE_REMEDIES = {
     "tools": f'{_USE_CHATML}, or to train without it, data.ignored_fields = ["tools"]',
     "reasoning": f'{_USE_CHATML}, or to train without it, data.ignored_fields = ["reasoning_content"]',
     "inline_reasoning": _USE_CHATML,
+}
+_CHATML = Alternative("use the template chatml, which shows everything", {"chat_template": "chatml"})
+_PLAIN = Alternative("use the plain template", {"chat_template": "plain"})
+_ALTERNATIVES = {
+    "tools": (_CHATML, Alternative("train without it", {"ignore_field": ["tools"]})),
+    "reasoning": (_CHATML, Alternative("train without it", {"ignore_field": ["reasoning_content"]})),
+    "inline_reasoning": (_CHATML,),
+    "tool_calls": (_CHATML, _PLAIN),
+    "template": (_CHATML, _PLAIN),
 }
 
 
@@ -52,8 +61,6 @@ class Survey:
     """Whether `empty` includes the rows that `data.keep_rows` leaves out."""
     tokens: int
     training_share: float
-    documents: list[CorpusRecord] = field(default_factory=list)
-    """A few records of a text source."""
     examples: list[Example] = field(default_factory=list)
     """The sample's conversations, before they are cut."""
     skipped: Skipped = field(default_factory=Skipped)
@@ -76,7 +83,8 @@ class Survey:
         """Say how many rows are cut or skipped, and why."""
         skipped, about = self._skipped_at(length), "" if self.is_exact else "about "
         shortened = sum(len(each) > length for each in self.examples) - skipped["too_long"]
-        empty = "skipped: empty, or not kept by data.keep_rows" if self.is_filtered else "skipped: empty"
+        empty = "skipped: empty" + ", or not kept by data.keep_rows" * self.is_filtered
+        empty += ", or with a blank prompt" if self.examples else ""
         found = {f"cut to {length:,} tokens": self.scale * shortened, empty: self.empty * with_empty}
         for code, count in skipped.items():
             remedy = f"; {_TEMPLATE_REMEDIES[code]}" if code in _TEMPLATE_REMEDIES else ""
@@ -86,7 +94,11 @@ class Survey:
     def check_usable(self, source: str, length: int) -> None:
         """Raise DataError if most conversations give no example."""
         if self.is_filtered and not self.rows:
-            raise DataError(f"{source}: none of the rows that were read meets data.keep_rows; correct the conditions")
+            problem = f"{source}: none of the rows that were read meets data.keep_rows"
+            unfiltered = Alternative("leave out the conditions", {"keep_rows": None})
+            raise Refusal(problem, remedy="correct the conditions", alternatives=[unfiltered])
+        if not self.rows and not self.tokens and self.empty:
+            raise Refusal(f"{source}: every row that was read is blank", remedy="name the fields that hold the text")
         skipped = self._skipped_at(length)
         if skipped.total() <= len(self.examples) - skipped["too_long"]:
             return
@@ -97,7 +109,16 @@ class Survey:
             "too_large": "split them",
             **_TEMPLATE_REMEDIES,
         }.get(code, 'remove those rows, or set data.chat.template to "plain"')
-        raise DataError(f"{source}: most conversations can't be trained on: {self._reason(code)}; {remedy}")
+        problem = f"{source}: most conversations can't be trained on: {self._reason(code)}"
+        longer = [Alternative("use longer sequences", {"sequence_length": self._longest})]
+        raise Refusal(
+            problem, remedy=remedy, alternatives=longer if code == "too_long" else _ALTERNATIVES.get(code, ())
+        )
+
+    def lost_ends(self, length: int) -> tuple[float, int]:
+        """Return the part of the conversations whose last answer would not end, and a length that holds nearly all."""
+        needed = [int(np.flatnonzero(each & TRAINED).max(initial=0)) + 1 for each in self.examples] or [0]
+        return sum(each > length for each in needed) / len(needed), int(np.quantile(needed, 0.99, method="higher"))
 
     @property
     def _longest(self) -> int:
@@ -120,7 +141,7 @@ def survey(files: FileList, spec: DataSpec, encoder: Encoder, *, length: int, bu
         "is_exact": read_scale == step == 1,
         "rows": round(read_scale * sum(each.ends for each in records)),
         "empty": round(read_scale * empty),
-        "is_filtered": any(each.columns and each.columns.keep for each in files.train),
+        "is_filtered": any(each.is_filtered for each in files.train),
         "training_share": 1.0 if files.heldout else 1.0 - spec.heldout_share,
     }
     if files.is_chat:
@@ -133,8 +154,7 @@ def survey(files: FileList, spec: DataSpec, encoder: Encoder, *, length: int, bu
         return Survey(**common, scale=scale, tokens=tokens, examples=examples, skipped=skipped)
     pieces = records if step == 1 else [piece for each in records for piece in _pieces(each)][::step]
     scale = read_scale * content / max(1, sum(len(each.content) for each in pieces))
-    documents = [next(_pieces(each)) for each in records[:: max(1, len(records) // 8)][:8]]
-    return Survey(**common, scale=scale, tokens=round(scale * encoder.count(pieces)), documents=documents)
+    return Survey(**common, scale=scale, tokens=round(scale * encoder.count(pieces)))
 
 
 def _pieces(record: CorpusRecord) -> Iterator[CorpusRecord]:

@@ -15,13 +15,16 @@ from numpy.typing import NDArray
 from geo_diloco.manifest import DataSpec, RunManifest
 from geo_diloco.training.chat.encoder import cut
 from geo_diloco.training.chat.packing import TOKEN, TRAINED
+from geo_diloco.training.data.chunks import decode_chunk
 from geo_diloco.training.data.corpus import Note, list_files, prepare_chat, run_encoder
-from geo_diloco.training.data.index import FileList
+from geo_diloco.training.data.index import FileList, IndexBuilder, TooSmallError
 from geo_diloco.training.data.local import open_files, source_name
 from geo_diloco.training.data.mixture import Mixture, epoch_size, heldout_sequences, leading
 from geo_diloco.training.data.survey import Survey, survey
 from geo_diloco.training.data.tokenizer import Encoder
 from geo_diloco.training.models.pretrained import write_tokenizer
+
+_CHUNKS_TRIED = 16
 
 Segments = list[tuple[str, bool]]
 """Pieces of text, each with whether it is trained on."""
@@ -45,18 +48,34 @@ class Inspection:
     encoder: Encoder
     sources: list[SampledSource]
 
-    def examples(self, source: SampledSource, count: int, length: int) -> list[Segments]:
-        """Return some rows of a source as the model sees them."""
+    def examples(self, source: SampledSource, count: int, manifest: RunManifest) -> list[Segments]:
+        """Return some examples of a source, or sequences of its text, as a run with this manifest trains on them."""
         if not source.files.is_chat:
-            documents = source.survey.documents[:count]
-            return [[(self.encoder.decode(self.encoder.encode([each])), True)] for each in documents]
+            return [[(self.encoder.decode(each), True)] for each in self._first_rows(source, manifest)[:count]]
         examples = []
-        for example in cut(source.survey.examples, length)[:count]:
+        # The sample is sorted by hash, and the lowest hashes are held out.
+        for example in cut(source.survey.examples, manifest.data.sequence_length)[::-1][:count]:
             flags = (example & TRAINED != 0).tolist()
             borders = [0, *(place for place in range(1, len(flags)) if flags[place] != flags[place - 1]), len(flags)]
             spans = pairwise(borders)
             examples.append([(self.encoder.decode(example[start:stop] & TOKEN), flags[start]) for start, stop in spans])
         return examples
+
+    def _first_rows(self, source: SampledSource, manifest: RunManifest) -> list[NDArray[Any]]:
+        spec = manifest.data
+        size = source.sequences(spec)
+        builder = IndexBuilder(source.files, spec, sequences=size)
+        with closing(builder.reader) as reader:
+            try:
+                index = builder.build(heldout_sequences(manifest, source.files, size), scan=False)
+            except TooSmallError:
+                return []
+            for chunk in map(index.chunk, range(min(index.num_chunks, _CHUNKS_TRIED))):
+                tokens = Encoder.encode(self.encoder, decode_chunk(reader.read(chunk)))
+                rows = Encoder.sequences(self.encoder, tokens, spec.sequence_length)
+                if len(rows) or (spec.chat is not None and len(tokens)):
+                    return list(rows) or [tokens]
+        return []
 
     def sequences(self) -> Iterator[tuple[bool, NDArray[Any]]]:
         """Yield the sequences of the first epoch and then the held-out ones, each with whether it is held out."""

@@ -5,10 +5,27 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Sequence
 
-from geo_diloco.manifest import AdaptiveSpec, DataSpec, LoraSpec, ModelSpec, RunManifest, SourceSpec
+from geo_diloco.manifest import (
+    AdaptiveSpec,
+    DataSpec,
+    LoraSpec,
+    ModelSpec,
+    RowSpec,
+    RunManifest,
+    SourceSpec,
+    stored_form,
+)
 
 MUON_RATE_FACTOR = 3
+_ROW_COMMENTS = {
+    "context_fields": "they follow the prompt, where a row has them",
+    "system_field": "where a row has it",
+    "end_tokens": "removed from the data, since the run adds its own",
+    "drop_nulls": "they only pad the table",
+    "guessed": "a file of another form is guessed anew; without this line, it is refused",
+}
 
 
 def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str:
@@ -145,8 +162,18 @@ def _data_lines(data: DataSpec, model: str | None) -> list[str]:
             _line("train_on", chat.train_on, '"assistant" for the answers, or "all"'),
             _line("packing", chat.packing, "several examples in a sequence, without attention between them"),
         ]
+    lines += _row_lines("data.rows", data.rows)
     for each in data.mix:
         lines += ["\n[[data.mix]]", *_source_lines(each), _line("weight", each.weight, "relative share of the tokens")]
+        lines += _row_lines("data.mix.rows", each.rows)
+    return lines
+
+
+def _row_lines(table: str, descriptions: Sequence[RowSpec]) -> list[str]:
+    lines = []
+    for described in descriptions:
+        lines.append(f"\n[[{table}]]  # how each row is read")
+        lines += [_line(key, value, _ROW_COMMENTS.get(key, "")) for key, value in stored_form(described).items()]
     return lines
 
 
@@ -228,5 +255,7 @@ def _line(key: str, value: object, comment: str = "") -> str:
     """Return a TOML line for a scalar, or nothing for None."""
     if value is None:
         return ""
-    text = f"{key} = " + (f"{value:_}" if key == "tokens" else json.dumps(value, ensure_ascii=False))
+    text = f"{key} = " + (
+        f"{value:_}" if key == "tokens" else json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    )
     return f"{text:<24}  # {comment}" if comment else text

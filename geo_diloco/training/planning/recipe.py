@@ -31,12 +31,13 @@ from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, fallbacks
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.protocol.syncer.delegation import PERIOD_FACTOR
-from geo_diloco.training.chat.sizing import choose_length
+from geo_diloco.training.chat.sizing import STEP, choose_length
 from geo_diloco.training.chat.template import BUILT_IN
 from geo_diloco.training.data.corpus import list_files
 from geo_diloco.training.data.index import BYTES_PER_TOKEN, FileList
 from geo_diloco.training.data.mixture import epoch_size, leading
 from geo_diloco.training.data.sources import is_remote
+from geo_diloco.training.data.sources.advice import Advice, Alternative, Doubt, Refusal
 from geo_diloco.training.data.sources.formats.fields import NoTextError
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
 from geo_diloco.training.evaluation.cost import CPU_FLOPS, GPU_FLOPS, SLOW_S, forward_seconds
@@ -77,6 +78,15 @@ CHAT_EXAMPLES_SEEN = 30_000
 """A chat run takes one to three epochs, aiming at this many examples."""
 CHAT_LENGTH_MAX = {True: 4096, False: 1024}
 """The longest sequence length that is chosen for chats: on GPUs, and on CPUs."""
+LOST_ENDS_MAX = 0.05
+"""`init` warns if this part of the conversations is cut before their last answer ends."""
+LENGTH_MIN = 16
+USEFUL_LENGTH_MIN = 64
+TEXT_LENGTH_MIN = 256
+TEXT_SEQUENCES_MIN = 8
+"""Sequences of plain text fall below that length only if the corpus would otherwise give fewer of them."""
+TEXT_EPOCHS_MAX = 3
+"""A fine-tune on little text takes fewer than `STEPS_MIN` steps rather than more passes than this."""
 SCRIPT_SAMPLES = 256
 """The assumed number of samples in one step of a user's script. The syncer also accepts much larger steps."""
 SCRIPT_INTERVAL = 32
@@ -190,20 +200,32 @@ class Recipe:
 
 
 def make_recipe(
-    model: ModelSpec, data: DataSpec, *, on_gpu: bool, note: Callable[[str], None], wishes: RecipeOptions | None = None
+    model: ModelSpec,
+    data: DataSpec,
+    *,
+    on_gpu: bool,
+    note: Callable[[str], None],
+    wishes: RecipeOptions | None = None,
+    advice: Advice | None = None,
 ) -> Recipe:
     """Read the model's config and sample the corpus. Loads no weights. Raises ModelError or DataError.
 
-    `data.chat` is dropped if the corpus holds no instruction data.
+    `data.chat` is dropped if the corpus holds no instruction data. Doubts about the data are added to `advice`.
     """
     wishes = wishes or RecipeOptions()
-    recipe = replace(_corpus_recipe(model, data, wishes, on_gpu=on_gpu, note=note), learners=wishes.learners)
-    recipe = replace(recipe, has_own_rate=wishes.learning_rate is not None)
+    recipe = _corpus_recipe(model, data, wishes, advice or Advice(), on_gpu=on_gpu, note=note)
+    recipe = replace(recipe, learners=wishes.learners, has_own_rate=wishes.learning_rate is not None)
     return _without_corpus(recipe, data) if wishes.own_data else recipe
 
 
 def _corpus_recipe(
-    model: ModelSpec, data: DataSpec, wishes: RecipeOptions, *, on_gpu: bool, note: Callable[[str], None]
+    model: ModelSpec,
+    data: DataSpec,
+    wishes: RecipeOptions,
+    advice: Advice,
+    *,
+    on_gpu: bool,
+    note: Callable[[str], None],
 ) -> Recipe:
     if model.pretrained is not None:
         name = model.pretrained if is_hub_name(model.pretrained) else _absolute(model.pretrained)
@@ -220,13 +242,22 @@ def _corpus_recipe(
         return Recipe(
             manifest=manifest, parameters=parameters, corpus_bytes=STDLIB_BYTES, corpus_tokens=tokens, on_gpu=on_gpu
         )
-    manifest, files = _list_sources(manifest, note)
+    manifest, files = _list_sources(manifest, note, advice)
     longest = wishes.sequence_length or min(CHAT_LENGTH_MAX[on_gpu], context_length(manifest.model) or 1 << 20)
     with inspect(manifest, note, files=files, length=longest) as found:
-        manifest, tokens, wishes = _fit_data(found, longest, wishes, on_gpu=on_gpu)
-        manifest = choose_settings(manifest, total, tokens, on_gpu=on_gpu, wishes=wishes, trained=parameters)
+        fitted_data, tokens, wishes = _fit_data(found, longest, wishes, on_gpu=on_gpu)
         shown = max(found.sources, key=lambda source: source.files.is_chat)
-        examples = found.examples(shown, 1, manifest.data.sequence_length)
+        may_shorten = wishes.sequence_length is None
+        while True:
+            manifest = choose_settings(fitted_data, total, tokens, on_gpu=on_gpu, wishes=wishes, trained=parameters)
+            examples = found.examples(shown, 1, manifest)
+            if examples or not may_shorten or manifest.data.sequence_length <= LENGTH_MIN:
+                break
+            wishes = replace(wishes, sequence_length=manifest.data.sequence_length // 2)
+    advice.doubts += filter(None, (_cut_answers(each, manifest) for each in found.sources))
+    if may_shorten and (length := manifest.data.sequence_length) < USEFUL_LENGTH_MIN:
+        problem = f"{shown.name}: {tokens:,} tokens allow only sequences of {length}, which teach little; add text"
+        advice.doubts.append(Doubt(problem, []))
     return Recipe(
         manifest=manifest,
         parameters=parameters,
@@ -238,6 +269,23 @@ def _corpus_recipe(
     )
 
 
+def _cut_answers(source: SampledSource, manifest: RunManifest) -> Doubt | None:
+    length = manifest.data.sequence_length
+    share, needed = source.survey.lost_ends(length)
+    if share < LOST_ENDS_MAX:
+        return None
+    problem = (
+        f"{source.name}: {share:.0%} of the conversations lose the end of their answer at {length:,} tokens, so the "
+        "model may not learn to stop"
+    )
+    wanted = STEP * math.ceil(needed / STEP)
+    context = context_length(manifest.model) or wanted
+    if needed <= context:
+        return Doubt(problem, [Alternative("keep them whole", {"sequence_length": min(wanted, context)})])
+    problem += f". They need up to {needed:,} tokens, and this model takes {context:,}; shorten them, or choose another"
+    return Doubt(problem, [Alternative("keep more of them", {"sequence_length": context})] * (context > length))
+
+
 def _without_corpus(recipe: Recipe, asked: DataSpec) -> Recipe:
     """Remove the sample corpus from the recipe of a run whose learners bring their own data.
 
@@ -245,7 +293,8 @@ def _without_corpus(recipe: Recipe, asked: DataSpec) -> Recipe:
     """
     data = recipe.manifest.data
     chat = None if data.tokenizer == "bytes" else data.chat or asked.chat or ChatSpec()
-    own = replace(data, source="stdlib", serve=False, mix=(), chat=chat, own="files")
+    rows = tuple(dict.fromkeys(replace(each, files=()) for part in data.parts() for each in part.rows))
+    own = replace(data, source="stdlib", serve=False, mix=(), chat=chat, own="files", rows=rows)
     return replace(recipe, manifest=replace(recipe.manifest, data=own), sources=(), corpus_bytes=0)
 
 
@@ -312,12 +361,17 @@ def _with_absolute_paths(data: DataSpec) -> DataSpec:
     return replace(data, mix=tuple(mix))
 
 
-def _list_sources(manifest: RunManifest, note: Callable[[str], None]) -> tuple[RunManifest, list[FileList]]:
-    """List the files of each source. In a mixture, column names apply to the sources that have those columns."""
+def _list_sources(
+    manifest: RunManifest, note: Callable[[str], None], advice: Advice
+) -> tuple[RunManifest, list[FileList]]:
+    """List the files of each source. In a mixture, column names apply to the sources that have those columns.
+
+    The manifest that is returned describes their rows.
+    """
     data, files, missing = manifest.data, [], []
     for place, part in enumerate(data.parts()):
         try:
-            files.append(list_files(part.source, part, manifest, note))
+            files.append(list_files(part.source, part, manifest, note, advice=advice))
         except DataError as error:
             if not (data.mix and isinstance(error.__cause__, NoTextError)):
                 raise
@@ -329,14 +383,23 @@ def _list_sources(manifest: RunManifest, note: Callable[[str], None]) -> tuple[R
                 prompt_field=None,
                 answer_field=None,
                 keep_rows=None,
+                rows=(),
             )
             data = replace(data, mix=(*data.mix[:place], plain, *data.mix[place + 1 :]))
-            files.append(list_files(part.source, data.parts()[place], manifest, note))
+            files.append(list_files(part.source, data.parts()[place], manifest, note, advice=advice))
     if len(missing) == len(files):
         raise missing[0]
+    is_described = any(each.rows for each in data.parts())
+    data = data.with_rows([each.descriptions() for each in files])
+    if is_described and not any(each.rows for each in data.parts()):
+        as_text = Alternative("read it as plain text", {"text": None})
+        problem = f"{files[0].name}: has no rows to describe"
+        raise Refusal(problem, remedy="name a table, or leave out the description", alternatives=[as_text])
     if not any(each.is_chat for each in files):
         if data.chat and (data.chat.template or data.chat.train_on != "assistant"):
-            raise DataError("--chat-template and --train-on need instruction data, and this is text; leave them out")
+            as_text = Alternative("train on it as text", {"chat_template": None, "train_on": None})
+            problem = "--chat-template and --train-on need instruction data, and this is text"
+            raise Refusal(problem, remedy="leave them out", alternatives=[as_text])
         data = replace(data, chat=None)
     return replace(manifest, data=data), files
 
@@ -388,12 +451,14 @@ def choose_settings(
     use_muon = not continues and (on_gpu or parameters <= MUON_PARAMETERS_MAX)
     if use_muon and on_gpu:
         step_tokens = _muon_step_tokens(base.model, parameters, budget // wishes.learners)
-    while length > 16 and 4 * length > corpus_tokens * base.data.heldout_share:
+    while length > LENGTH_MIN and _is_too_long(length, corpus_tokens, base.data.heldout_share):
         length //= 2
     length = wishes.sequence_length or min(length, context_length(base.model) or length)
     sized_for = 1 if continues else wishes.learners  # a fine-tune fits itself to its learners
     batch = max(1, min(step_tokens, budget // (STEPS_MIN * sized_for)) // length)
-    run_steps = max(STEPS_MIN if wishes.epochs is None else 1, round(budget / (batch * length)))
+    allowed = max(MERGES_MIN, TEXT_EPOCHS_MAX * corpus_tokens // (batch * length))
+    steps_min = min(STEPS_MIN, allowed) if continues else STEPS_MIN
+    run_steps = max(steps_min if wishes.epochs is None else 1, round(budget / (batch * length)))
     steps = run_steps // sized_for
     rate = min(2e-3, 6e-4 * (125e6 / parameters) ** (1 / 3))
     if continues:
@@ -426,6 +491,13 @@ def choose_settings(
         stop=replace(base.stop, tokens=int(_rounded(run_steps * batch * length, 2 if wishes.epochs is None else 3))),
         evaluation=_choose_evaluation(base, parameters, length, on_gpu=on_gpu),
     )
+
+
+def _is_too_long(length: int, corpus_tokens: int, heldout_share: float) -> bool:
+    """Return whether a corpus is too small for sequences of this length. Only long ones yield to the held-out part."""
+    if length > TEXT_LENGTH_MIN:
+        return 4 * length > corpus_tokens * heldout_share
+    return TEXT_SEQUENCES_MIN * length > corpus_tokens
 
 
 def muon_operations(model: ModelSpec) -> int:

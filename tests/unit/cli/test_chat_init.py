@@ -98,7 +98,7 @@ def test_several_sources_are_weighted_by_size_unless_weights_are_given():
 def test_a_template_without_tool_calls_is_refused_with_a_remedy_that_works():
     call = {"role": "assistant", "tool_calls": [{"function": {"name": "depth", "arguments": "{}"}}]}
     write_chats(Path("chats.jsonl"), [[*each[:1], call] for each in numbered_chats(50)])
-    with pytest.raises(DataError, match=r'leaves out tool calls.*"plain".*--chat-template'):
+    with pytest.raises(DataError, match=r"(?s)leaves out tool calls.*--chat-template plain"):
         init("--data", "chats.jsonl")
     assert '[[ <tool_call>{"name": "depth"' in init("--data", "chats.jsonl", "--chat-template", "plain")[1]
 

@@ -11,8 +11,10 @@ from itertools import groupby
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
+from geo_diloco.training.data.sources import workbooks
+from geo_diloco.training.data.sources.advice import Advice, Alternative, Refusal
 from geo_diloco.training.data.sources.files import Corpus, DataFile, Notes, check_encoding, printable
-from geo_diloco.training.data.sources.formats import Context
+from geo_diloco.training.data.sources.formats import Context, Released
 from geo_diloco.training.data.sources.formats.fields import NoTextError
 from geo_diloco.training.data.sources.location import Location
 from geo_diloco.training.data.sources.probing import probe
@@ -20,19 +22,25 @@ from geo_diloco.training.data.sources.selection import TAR_SUFFIX, is_hidden, pa
 from geo_diloco.training.data.sources.splits import Splits
 from geo_diloco.training.data.sources.stores import matching, split_glob
 from geo_diloco.training.data.sources.stores.retries import RateLimited
-from geo_diloco.training.data.sources.streams import Opener
+from geo_diloco.training.data.sources.streams import Opener, is_sheet
 
 _SAMPLE_ABOVE = 64
 _SAMPLE_FILES = 16
+_DOCUMENT_SHARE_MIN = 0.05
 
 
 def discover(
-    location: Location, spec: DataSpec, *, vocabulary: int | None = None, legacy: bool = False, accounts: bool = True
+    location: Location,
+    spec: DataSpec,
+    *,
+    vocabulary: int | None = None,
+    released: Released | None = None,
+    advice: Advice | None = None,
 ) -> Corpus:
     """The data files of a source, sorted by name. Raises DataError.
 
     If `location` is a local folder that stands in for `spec.source`, the glob of `spec.source` applies to it.
-    `vocabulary` is the number of token ids that the model accepts. For `legacy` and `accounts`, see `Context`.
+    `vocabulary` is the number of token ids that the model accepts. For `released` and `advice`, see `Context`.
     """
     try:
         check_encoding(spec.encoding or "utf-8")
@@ -40,7 +48,7 @@ def discover(
         raise DataError(f'data.encoding: {error}; use a name such as "cp1252" or "shift_jis"') from error
     notes = Notes()
     with closing(Opener(location)) as opener:
-        context = Context(opener, spec, vocabulary, notes, legacy, accounts)
+        context = Context(opener, spec, vocabulary, notes, released, advice)
         files, pattern = _list(context)
         heldout: list[DataFile] = []
         if location.store.single and len(files) == 1:
@@ -48,8 +56,12 @@ def discover(
             if (split := Splits([]).of(name.stem, prose=name.format == "text")) != "train":
                 notes.add(files[0].path, f"named like a {split} split, but trained on: the source is this one file")
         else:
-            train, heldout = select(files, notes, pattern=pattern, legacy=legacy)
-        train, heldout = _resolve(context, train), _resolve(context, heldout)
+            train, heldout = select(files, notes, pattern=pattern, legacy=context.legacy)
+        try:
+            train, heldout = _resolve(context, train), _resolve(context, heldout)
+        except Refusal as refusal:
+            refusal.alternatives = [*_globs(location, train, pattern), *refusal.alternatives]
+            raise
     train, heldout = _of_one_kind(train, heldout, notes)
     if not train:
         reasons = "; ".join(notes.lines()) or "no files found"
@@ -57,9 +69,26 @@ def discover(
             f"{printable(location.source)}: no training data ({reasons}); name a file, folder or glob with text, JSON, "
             "JSON Lines, CSV, Parquet, Arrow or token files"
         )
-    if spec.keep_rows and any(file.columns is None for file in train):
+    if spec.rows and not any(each.guessed for each in spec.rows) and not all(file.is_table for file in train):
+        notes.add(location.source, "the description of the rows does not apply to files without columns")
+    if spec.keep_rows and not all(file.is_filtered for file in train):
         notes.add(location.source, "data.keep_rows does not apply to files without columns")
     return Corpus(location.root, train, heldout, notes.lines())
+
+
+def _globs(location: Location, files: list[DataFile], pattern: str) -> list[Alternative]:
+    """Offer the documents of a folder by themselves, if they are more than a remark beside its tables."""
+    sizes: Counter[str] = Counter()
+    for file in files:
+        if (name := parse_name(file.path)).format == "text" and file.member is None:
+            sizes[file.name[len(name.stem) :]] += file.extent
+    if pattern or location.store.single or not sizes:
+        return []
+    suffix, size = sizes.most_common(1)[0]
+    if size < _DOCUMENT_SHARE_MIN * sum(file.extent for file in files):
+        return []
+    glob = "**/" * any("/" in file.name for file in files) + f"*{suffix}"
+    return [Alternative(f"train on the {suffix} files alone", {"glob": (location.source, glob)})]
 
 
 def _of_one_kind(train: list[DataFile], heldout: list[DataFile], notes: Notes) -> tuple[list[DataFile], list[DataFile]]:
@@ -102,6 +131,9 @@ def _list(context: Context) -> tuple[list[DataFile], str]:
         except ValueError:
             notes.add(name, "left out: the name is not a relative path in UTF-8; rename the file")
             continue
+        if workbooks.is_workbook(name) and context.released is None and f"{parse_name(name).stem}.csv" in sizes:
+            notes.add(name, "left out: also present as CSV")
+            continue
         with context.opener.reporting(file):
             files += [file] if is_hidden(name) else _expanded(context, file)
     return files, pattern
@@ -112,10 +144,29 @@ def _expanded(context: Context, file: DataFile) -> list[DataFile]:
     if file.name.lower().endswith(".zip"):
         sizes = {m.filename: m.file_size for m in context.opener.archive(file).infolist() if not m.is_dir()}
         return [file.replace(member=name, extent=size, weight=size) for name, size in sorted(sizes.items())]
+    if workbooks.is_workbook(file.name) and context.released is None:
+        return _sheets(context, file)
     if TAR_SUFFIX.search(file.name) and not context.legacy:
         spans = sorted(context.opener.tar_members(file).items())
         return [file.replace(member=name, tar_span=span, extent=span[1], weight=span[1]) for name, span in spans]
     return [file]
+
+
+def _sheets(context: Context, file: DataFile) -> list[DataFile]:
+    try:
+        names = context.opener.sheet_names(file)
+    except workbooks.WorkbookError as error:
+        if context.opener.location.store.single:
+            raise
+        context.notes.add(file.name, f"left out: {error}")
+        return []
+    sheets = []
+    for name, is_visible in names.items():
+        if is_visible:
+            sheets.append(file.replace(member=name + workbooks.SHEET_SUFFIX))
+        else:
+            context.notes.add(f"{file.name}/{name}", "left out: a hidden sheet")
+    return sheets
 
 
 def _resolve(context: Context, files: list[DataFile]) -> list[DataFile]:
@@ -125,13 +176,26 @@ def _resolve(context: Context, files: list[DataFile]) -> list[DataFile]:
         suffix = parse_name(file.path).suffix
         sizes[suffix] += file.extent
         groups.setdefault((suffix, suffix and file.name.rpartition(".")[2]), []).append(file)
-    resolved = []
-    for (suffix, _), group in groups.items():
+    resolved: list[DataFile] = []
+    for (suffix, _), group in sorted(groups.items(), key=lambda each: is_sheet(each[1][0])):
+        if is_sheet(group[0]):
+            resolved += _probe_sheets(context, group, is_optional=bool(resolved))
+            continue
         # Small JSON and CSV files beside a corpus in another format are often labels or statistics.
         optional = suffix in ("json", "csv", "tsv") and sizes[suffix] * 4 < sizes.total()
         method = _probe_remote if context.opener.location.remote else _probe_each
         resolved += method(context, group, optional)
     return sorted(resolved, key=lambda file: file.path)
+
+
+def _probe_sheets(context: Context, sheets: list[DataFile], *, is_optional: bool) -> list[DataFile]:
+    """Leave out the sheets without a table that can be read, such as a cover. A cover must not replace the table."""
+    resolved = _probe_each(context, sheets, optional=True)
+    if is_optional or any(each.reading is not None for each in resolved):
+        return resolved
+    largest = max(sheets, key=lambda each: len(context.opener.sheet(each)))
+    is_read = any(each.path == largest.path for each in resolved)
+    return resolved if is_read else resolved + _probe_each(context, [largest], optional=False)
 
 
 def _probe_each(context: Context, files: list[DataFile], optional: bool) -> list[DataFile]:

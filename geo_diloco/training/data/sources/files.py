@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from geo_diloco.errors import DataError
+from geo_diloco.manifest import RowSpec
 
 RECORD_BYTES_MAX = 128 << 20
 SEEK_POINTS_MAX = 1024
@@ -48,7 +49,7 @@ def _is_unset(value: object) -> bool:
 
 
 class Columns(BaseModel):
-    """Dotted paths into a row: to nested or listed text, to messages, or to a prompt and its answer."""
+    """How releases up to 0.6.0 read a row: paths to nested or listed text, to messages, or to a prompt and answer."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -75,6 +76,21 @@ class Columns(BaseModel):
     """Each mark of quality that the first rows share, with its value. A row with another value is an error."""
 
 
+class Reading(BaseModel):
+    """All that decides the records of a file's rows."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    rows: RowSpec
+    keep: _Names = ()
+    """The conditions of `data.keep_rows`."""
+    ignored: _Names = ()
+    marks: tuple[tuple[str, str], ...] = ()
+    """Each mark of quality that the first rows share, with its value. A row with another value is an error."""
+    has_optional_keys: bool = False
+    """Whether each row brings its own keys, so that one may be of another form than the first."""
+
+
 class DataFile(BaseModel):
     """One file and how to read it. Safe to parse from an untrusted index."""
 
@@ -92,7 +108,7 @@ class DataFile(BaseModel):
     """Distance in positions between cheap seek points."""
     format: Format = "text"
     member: str | None = None
-    """Path inside a zip or tar archive."""
+    """Path inside a zip or tar archive, or the name of a sheet with the suffix of CSV."""
     tar_span: tuple[_Count, _Count] | None = Field(default=None, exclude_if=_is_unset)
     """Offset and size of `member` in a decompressed tar archive."""
     compression: Compression | None = None
@@ -100,7 +116,8 @@ class DataFile(BaseModel):
     fallback: _Encoding | None = None
     """The encoding to use where `encoding` fails. With "utf-8", invalid bytes become U+FFFD."""
     field: str = "text"
-    """Column or key that holds the text, unless `columns` is set."""
+    """Column or key that holds the text, unless `reading` or `columns` is set."""
+    reading: Reading | None = Field(default=None, exclude_if=_is_unset)
     columns: Columns | None = Field(default=None, exclude_if=_is_unset)
     delimiter: Literal[",", "\t", ";", "|", "\n"] = ","
     quoting: Literal["double", "backslash", "none"] = "double"
@@ -108,6 +125,12 @@ class DataFile(BaseModel):
     """Whether spaces follow each CSV delimiter."""
     container: Literal["stream", "array", "nested-array", "object"] = "stream"
     """The JSON structure that contains the rows."""
+    under: str | None = Field(default=None, exclude=True)
+    """The key of the list of rows, if that was guessed. Only discovery uses it."""
+    wrapper: tuple[str, str] | None = Field(default=None, exclude_if=_is_unset)
+    """The key of the list of rows and, as members of a JSON object, the other fields that a description names."""
+    has_header: bool | None = Field(default=None, exclude_if=_is_unset)
+    """False for a CSV file whose columns are named by their positions."""
     offset: _Count = 0
     """Bytes before the first token, the first JSON row or the CSV header."""
     dtype: Annotated[str, Field(pattern=r"^[<>|][iu][1248]$")] = "<u2"
@@ -121,7 +144,18 @@ class DataFile(BaseModel):
 
     @property
     def is_chat(self) -> bool:
+        if self.reading is not None:
+            return self.reading.rows.is_chat
         return self.columns is not None and self.columns.text is None
+
+    @property
+    def is_table(self) -> bool:
+        return self.format not in ("text", "tokens")
+
+    @property
+    def is_filtered(self) -> bool:
+        how = self.reading or self.columns
+        return how is not None and bool(how.keep)
 
     def replace(self, **changes: Any) -> DataFile:
         return self.model_copy(update=changes)

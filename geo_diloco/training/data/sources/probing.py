@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 from geo_diloco.training.data.sources.files import SEEK_POINTS_MAX, DataFile, Format
 from geo_diloco.training.data.sources.formats import Context, handler
 from geo_diloco.training.data.sources.formats.encoding import with_encoding
 from geo_diloco.training.data.sources.selection import parse_name
-from geo_diloco.training.data.sources.streams import FormatError, compression_of, decompressed_size, is_plain
+from geo_diloco.training.data.sources.streams import FormatError, compression_of, decompressed_size, is_plain, is_sheet
 
 _HEAD_BYTES = 1 << 15
 _SEEK_BYTES = 1 << 20
@@ -20,6 +21,8 @@ def probe(context: Context, file: DataFile) -> DataFile:
     """The file with its options resolved; its extent is 0 if it has no content. Raises DataError."""
     opener, location = context.opener, context.opener.location
     with opener.reporting(file):
+        if is_sheet(file):
+            file = file.replace(extent=len(opener.sheet(file)), weight=len(opener.sheet(file)))
         head = opener.head(file, _HEAD_BYTES)
         compression = compression_of(head)
         if compression and not file.path.lower().endswith((".bin", ".npy", ".ds")):  # tokens can look like a magic
@@ -35,7 +38,8 @@ def probe(context: Context, file: DataFile) -> DataFile:
             file = with_encoding(context, file, head)
         file = handler(file.format).probe(context, file)
         sequential = file.format in ("json", "csv")
-        if sequential and is_plain(file) and not location.remote and file.extent > 2 * _SEEK_BYTES:
+        is_seekable = (is_plain(file) and not location.remote) or is_sheet(file)
+        if sequential and is_seekable and file.extent > 2 * _SEEK_BYTES:
             return _with_seek_points(context, file)
         if sequential or not is_plain(file) or not location.store.seekable:
             return file.replace(granule=max(file.extent, 1))
@@ -68,7 +72,19 @@ def _with_seek_points(context: Context, file: DataFile) -> DataFile:
     """Record some row offsets in one pass, because CSV and JSON rows cannot be found from the middle of a file."""
     step = max(_SEEK_BYTES, file.extent // SEEK_POINTS_MAX + 1)
     points = [0]
-    for position, _ in handler(file.format).scan(context.opener, file, 0):
+    for position, _ in handler(file.format).scan(context.opener, _one_record_a_row(file), 0):
         if position >= points[-1] + step:
             points.append(position)
-    return file.replace(seek_points=tuple(points[1:]), granule=step)
+    is_one_row = file.reading is not None and len(points) == 1
+    return file.replace(seek_points=tuple(points[1:]), granule=file.extent if is_one_row else step)
+
+
+def _one_record_a_row(file: DataFile) -> DataFile:
+    """Return a file whose scan gives the offsets of the rows themselves, and parses none."""
+    if file.reading is None:
+        return file
+    rows = file.reading.rows
+    if rows.each is None:
+        return file
+    plain = replace(rows, each=None, text=f"{{{rows.each.partition(',')[0]}}}")
+    return file.replace(reading=file.reading.model_copy(update={"rows": plain}))

@@ -13,11 +13,13 @@ import tarfile
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import IO, Any
 
 from geo_diloco.errors import DataError
+from geo_diloco.training.data.sources import workbooks
+from geo_diloco.training.data.sources.advice import Alternative, Refusal
 from geo_diloco.training.data.sources.files import Compression, DataFile, SourceUnavailable, printable
 from geo_diloco.training.data.sources.location import Location
 
@@ -33,11 +35,29 @@ UNPACKED_TARS_MAX = 64
 
 
 class FormatError(Exception):
-    """Invalid content, with its cause and remedy. `Opener.reporting` adds the file, and the line of offset `at`."""
+    """Invalid content, with its cause and remedy. `Opener.reporting` adds the file, and the line of offset `at`.
 
-    def __init__(self, message: str, *, at: int | None = None, row: int | None = None) -> None:
-        super().__init__(message)
+    A remedy that is given apart names settings. `init` replaces it by commands, such as those of `alternatives`.
+    """
+
+    def __init__(
+        self,
+        problem: str,
+        *,
+        at: int | None = None,
+        row: int | None = None,
+        remedy: str = "",
+        alternatives: Sequence[Alternative] = (),
+    ) -> None:
+        super().__init__(f"{problem}; {remedy}" if remedy else problem)
+        self.problem = problem
         self.at, self.row = at, row
+        self.remedy = remedy
+        self.alternatives = alternatives
+
+    def with_remedy_apart(self) -> FormatError:
+        problem, _, remedy = str(self).partition("; ")
+        return type(self)(problem, at=self.at, row=self.row, remedy=remedy, alternatives=self.alternatives)
 
 
 def compression_of(head: bytes) -> Compression | None:
@@ -47,6 +67,10 @@ def compression_of(head: bytes) -> Compression | None:
 def is_transcoded(file: DataFile) -> bool:
     """Whether line and character boundaries can only be found after conversion to UTF-8."""
     return file.encoding != "utf-8" and not file.encoding.startswith(("cp125", "iso8859", "koi8", "mac-"))
+
+
+def is_sheet(file: DataFile) -> bool:
+    return file.member is not None and workbooks.is_workbook(file.name)
 
 
 def is_plain(file: DataFile) -> bool:
@@ -135,9 +159,11 @@ class Opener:
         self._last: tuple[str, IO[bytes]] | None = None
         self._archive: zipfile.ZipFile | None = None
         self._unpacked: dict[str, IO[bytes]] = {}
+        self._sheet: tuple[str, bytes] | None = None
 
     def close(self) -> None:
         self._close_stored()
+        self._sheet = None
         while self._unpacked:
             self._unpacked.popitem()[1].close()
 
@@ -184,11 +210,27 @@ class Opener:
         self._unpacked[file.name].seek(0)
         return self._unpacked[file.name]
 
+    def sheet_names(self, file: DataFile) -> dict[str, bool]:
+        """Return the sheets of a workbook, with whether each is visible."""
+        with self.open_seekable(file) as stream:
+            return workbooks.sheet_names(stream)
+
+    def sheet(self, file: DataFile) -> bytes:
+        """Return the member of a workbook as CSV. The last one is kept."""
+        if self._sheet is None or self._sheet[0] != file.path:
+            name = (file.member or "").removesuffix(workbooks.SHEET_SUFFIX)
+            with self.open_seekable(file.replace(member=None, encoding="utf-8")) as stream:
+                self._sheet = file.path, workbooks.sheet_as_csv(stream, name)
+        return self._sheet[1]
+
     @contextmanager
     def open(self, file: DataFile, offset: int = 0) -> Iterator[IO[bytes]]:
         """The content from byte `offset` on."""
-        stream = self._stored(file) if file.tar_span is None else self._tar(file)
-        if is_plain(file):
+        if is_sheet(file):
+            stream: IO[bytes] = io.BytesIO(self.sheet(file))
+        else:
+            stream = self._stored(file) if file.tar_span is None else self._tar(file)
+        if is_plain(file) or is_sheet(file):
             stream.seek(offset)
             yield stream
             return
@@ -233,9 +275,12 @@ class Opener:
         except ConnectionError as error:
             message = f"{self.location.describe(file.path)}: {error}; check the server and the network"
             raise SourceUnavailable(printable(message)) from error
-        except (FormatError, *_READ_ERRORS) as error:
-            if isinstance(error, FormatError):
-                problem = f"{self._place(file, error)}: {error}"
+        except FormatError as error:
+            problem = printable(f"{self.location.describe(file.path)}{self._place(file, error)}: {error.problem}")
+            raise Refusal(problem, remedy=printable(error.remedy), alternatives=error.alternatives) from error
+        except (workbooks.WorkbookError, *_READ_ERRORS) as error:
+            if isinstance(error, workbooks.WorkbookError):
+                problem = f": {error}"
             elif isinstance(error, UnicodeDecodeError):
                 problem = f": not valid {file.encoding} ({error.reason}); save it as UTF-8 or set data.encoding"
             else:

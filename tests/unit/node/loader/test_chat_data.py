@@ -14,7 +14,7 @@ import pytest
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig, manifest_from_bytes
 from geo_diloco.errors import DataError, ModelError
-from geo_diloco.manifest import ChatSpec, DataSpec, ModelSpec, RunManifest, SourceSpec
+from geo_diloco.manifest import ChatSpec, DataSpec, ModelSpec, RowSpec, RunManifest, SourceSpec
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.loader.data import PeerData
@@ -85,6 +85,49 @@ def test_a_few_conversations_are_enough_and_a_learner_can_bring_others(tmp_path)
     assert len(numbers(run.epochs())) == 2 and len(numbers(run.data().heldout()[0].rows)) == 1
     own = write_chats(tmp_path / "own.jsonl", numbered_chats(100, first=500))
     assert len(set(numbers(run.epochs(data_dir=own))) & set(range(500, 600))) == 95
+
+
+def write_rows(path, make):
+    path.write_text("".join(json.dumps(make(n)) + "\n" for n in range(40)))
+    return path
+
+
+def trained_numbers(rows):
+    return set(numbers(rows[rows & TRAINED != 0]))
+
+
+def test_sites_follow_the_owner_s_description_and_older_peers_must_upgrade(tmp_path):
+    run = Run(tmp_path, own="files", chat=ChatSpec(), rows=(RowSpec(each="asked", prompt="{q}", answer="{a}"),))
+    assert newest_feature(run.manifest, run.manifest.rules()).since == "0.9.0"
+    decoy = {"prompt": "tide", "completion": "#900#"}
+    own = write_rows(tmp_path / "own.jsonl", lambda n: decoy | {"asked": [{"q": "#800#", "a": f"#{n}#"}]})
+    assert len(found := trained_numbers(run.epochs(data_dir=own))) == 38 and max(found) < 40
+    with pytest.raises(DataError, match="no row has an item in 'asked'"):
+        run.epochs(data_dir=write_rows(tmp_path / "other.jsonl", lambda n: decoy))
+
+
+def test_a_better_guess_changes_neither_the_run_s_files_nor_a_site_s(tmp_path, monkeypatch):
+    def pair(n):
+        return {"prompt": f"#{n + 100}#", "completion": f"#{n}#"}
+
+    run = Run(tmp_path, source=str(write_rows(tmp_path / "a.jsonl", pair)), serve=True)
+    assert not run.manifest.data.rows, "older peers could not parse them"
+    alike = write_rows(tmp_path / "alike.jsonl", lambda n: pair(n + 1))
+    unlike = write_rows(tmp_path / "unlike.jsonl", lambda n: {"question": "#200#", "answer": f"#{n}#"})
+    before = run.epochs(data_dir=unlike)
+    other = RowSpec(prompt_field="answer", answer_field="question", guessed=True)
+    monkeypatch.setattr("geo_diloco.training.data.sources.guessing.guess.guess", lambda *_: other)
+    assert np.array_equal(run.epochs(data_dir=unlike), before)
+    assert len(found := trained_numbers(run.epochs(data_dir=alike))) == 38 and max(found) < 100
+
+
+def test_a_site_of_a_released_run_keeps_its_tokens(tmp_path):
+    run = Run(tmp_path, own="files", chat=ChatSpec())
+    own = write_rows(tmp_path / "own.jsonl", lambda n: {"prompt": "", "completion": f"#{n}#", "input": "x" * (n % 2)})
+    assert all(n % 2 for n in numbers(run.epochs(data_dir=own)))
+    assets = tuple(each for each in run.manifest.assets if each.name != "data/rows.json")
+    run.manifest = replace(run.manifest, assets=assets)
+    assert len(set(numbers(run.epochs(data_dir=own)))) == 38
 
 
 def test_a_text_run_refuses_a_learners_chats(tmp_path):

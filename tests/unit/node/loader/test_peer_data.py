@@ -121,7 +121,12 @@ def test_the_cache_saves_downloads_survives_damage_and_keeps_its_limit(tmp_path)
 
 def test_without_serve_only_the_index_can_be_fetched(tmp_path):
     run = Run(tmp_path, write(tmp_path / "a.jsonl"))
-    assert [asset.name for asset in run.manifest.assets] == ["data/files.json.zst", INDEX_ASSET, "data/summary.json"]
+    assert [asset.name for asset in run.manifest.assets] == [
+        "data/files.json.zst",
+        INDEX_ASSET,
+        "data/rows.json",
+        "data/summary.json",
+    ]
     assert run.store.blobs.sweep({asset.digest for asset in run.manifest.assets}) == 0
 
 
@@ -229,7 +234,7 @@ def test_an_asset_cannot_name_a_file_outside_its_folder(tmp_path, name):
 
 def test_damaged_assets_are_found_and_foreign_files_are_never_published(tmp_path):
     run = Run(tmp_path, write(tmp_path / "c" / "a.txt"))
-    files, index, _ = run.manifest.assets
+    files, index, *_ = run.manifest.assets
     (run.folder.assets / files.name).unlink()
     (run.folder.assets / index.name).write_bytes(b"x" * index.size)
     assert run.store.restore(run.manifest.assets) == [index]

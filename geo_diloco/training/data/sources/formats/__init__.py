@@ -10,13 +10,16 @@ from __future__ import annotations
 import importlib
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Protocol, cast
+from typing import Literal, Protocol, cast
 
 from geo_diloco.manifest import DataSpec
+from geo_diloco.training.data.sources.advice import Advice
 from geo_diloco.training.data.sources.files import CorpusRecord, DataFile, Format, Notes
 from geo_diloco.training.data.sources.streams import Opener
 
 Scan = Generator[tuple[int, Callable[[], CorpusRecord]], None, None]
+Released = Literal["0.1", "0.3", "0.6"]
+"""The first release with the rules that a stored run follows, if it states no description of its rows."""
 
 
 @dataclass(frozen=True)
@@ -27,10 +30,19 @@ class Context:
     spec: DataSpec
     vocabulary: int | None
     notes: Notes
-    legacy: bool = False
-    """Choose files and columns as releases before 0.3.0 did, so that their runs keep their token stream."""
-    accounts: bool = True
-    """Use, name or refuse every field of a row. Runs from before 0.6.0 do not, and so keep their token stream."""
+    released: Released | None = None
+    advice: Advice | None = None
+    """Given by `init`, which also completes the descriptions that it will write down."""
+
+    @property
+    def legacy(self) -> bool:
+        """Whether files and columns are chosen as releases before 0.3.0 did."""
+        return self.released == "0.1"
+
+    @property
+    def accounts(self) -> bool:
+        """Whether the released code uses, names or refuses every field of a row, as it did from 0.6.0 on."""
+        return self.released == "0.6"
 
 
 class Handler(Protocol):

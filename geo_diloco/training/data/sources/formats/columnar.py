@@ -8,17 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import partial
 from typing import IO, Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from geo_diloco.training.data.sources.files import SEEK_POINTS_MAX, CorpusRecord, DataFile
-from geo_diloco.training.data.sources.formats import Context, Scan, columns, fields, seek_point
+from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point, tables
+from geo_diloco.training.data.sources.released import columns
+from geo_diloco.training.data.sources.rows.filters import without_nulls
 from geo_diloco.training.data.sources.streams import FormatError, Opener
 
 _BATCH_BYTES = 1 << 20
+_Batches = Iterator[tuple[dict[str, Any], Iterator[tuple[int, int]]]]
+"""The used columns of each batch, with the index and the position of each of its rows."""
 
 
 @contextmanager
@@ -44,24 +48,18 @@ def _kind(dtype: Any) -> fields.Kind:
 
 
 def _with_field(context: Context, file: DataFile, schema: Any, first_batch: Callable[[], Any]) -> DataFile:
-    @cache
     def sample() -> list[Any]:
         batch = first_batch()
-        count = min(100, 1 + columns.SAMPLE_BYTES * batch.num_rows // max(batch.nbytes, 1))
-        return [_plain(row) for row in batch.slice(0, count).to_pylist()]
+        count = min(tables.SAMPLE_ROWS, 1 + tables.SAMPLE_BYTES * batch.num_rows // max(batch.nbytes, 1))
+        return [without_nulls(row) for row in batch.slice(0, count).to_pylist()]
 
-    return columns.resolve(context, file, {field.name: _kind(field.type) for field in schema}, sample)
-
-
-def _plain(value: Any) -> Any:
-    """Drop null fields: a struct column gives each row the fields of all other rows."""
-    if isinstance(value, dict):
-        return {key: _plain(each) for key, each in value.items() if each is not None}
-    return [_plain(each) for each in value] if isinstance(value, list) else value
+    return tables.resolve(context, file, {field.name: _kind(field.type) for field in schema}, sample)
 
 
 def _check_field(file: DataFile, schema: Any) -> None:
-    if schema.names.count(file.field) != 1:
+    if file.reading is not None and not tables.needed(file, schema.names):
+        raise FormatError("none of the columns of the other files; give all files the same columns")
+    if file.reading is None and schema.names.count(file.field) != 1:
         raise FormatError(f"expected one column {file.field!r}; give all files the same columns")
 
 
@@ -69,11 +67,28 @@ def _record(file: DataFile, batch: dict[str, Any], index: int, row: int | None) 
     try:
         if file.columns is not None:
             values = {name: column[index].as_py() for name, column in batch.items()}
-            return columns.record_of_row(file, _plain(values), row=row)
+            return columns.record_of_row(file, without_nulls(values), row=row)
         value = batch[file.field][index].as_py()
         return fields.record_of(value.decode() if isinstance(value, bytes) else value, file.field, row=row)
     except UnicodeDecodeError as error:
         raise FormatError(f"{file.field!r} is not valid UTF-8; correct or remove the row", row=row) from error
+
+
+def _row(file: DataFile, batch: dict[str, Any], index: int) -> Any:
+    """Return a row of a file with a `reading`. An item's null field stays, or its parent's would show through."""
+    assert file.reading is not None
+    row = {name: column[index].as_py() for name, column in batch.items()}
+    return row if file.reading.rows.each and file.reading.rows.messages_field is None else without_nulls(row)
+
+
+def _entries(file: DataFile, start: int, batches: _Batches) -> Scan:
+    rows = None if file.reading is None else tables.RowScan(file, start)
+    for batch, places in batches:
+        for index, position in places:
+            if rows is not None:
+                yield from rows.entries(position, partial(_row, file, batch, index))
+            else:
+                yield position, partial(_record, file, batch, index, position if file.format == "parquet" else None)
 
 
 def probe(context: Context, file: DataFile) -> DataFile:
@@ -83,17 +98,19 @@ def probe(context: Context, file: DataFile) -> DataFile:
 
 def scan(opener: Opener, file: DataFile, start: int) -> Scan:
     with _open(opener, file) as stream:
-        if file.format == "parquet":
-            yield from _scan_parquet(stream, file, start)
-            return
-        for begin, end, batch in _arrow_batches(stream, file, start):
-            if end > start:
-                _check_field(file, batch.schema)
-                used = {name: batch.column(name) for name in columns.needed(file, batch.schema.names)}
-                for column in used.values():
-                    column.validate(full=True)  # the IPC reader trusts the offsets in the file
-                for index in range(len(batch)):
-                    yield begin + index * (end - begin) // len(batch), partial(_record, file, used, index, None)
+        yield from _entries(
+            file, start, (_scan_parquet if file.format == "parquet" else _scan_arrow)(stream, file, start)
+        )
+
+
+def _scan_arrow(stream: IO[bytes], file: DataFile, start: int) -> _Batches:
+    for begin, end, batch in _arrow_batches(stream, file, start):
+        if end > start:
+            _check_field(file, batch.schema)
+            used = {name: batch.column(name) for name in tables.needed(file, batch.schema.names)}
+            for column in used.values():
+                column.validate(full=True)  # the IPC reader trusts the offsets in the file
+            yield used, ((index, begin + index * (end - begin) // len(batch)) for index in range(len(batch)))
 
 
 def _parquet(stream: IO[bytes]) -> Any:
@@ -106,7 +123,7 @@ def _probe_parquet(context: Context, file: DataFile, stream: IO[bytes]) -> DataF
     if not rows:
         return file.replace(extent=0)
     file = _with_field(context, file, table.schema_arrow, lambda: next(table.iter_batches(100, use_threads=False)))
-    names = columns.needed(file, table.schema_arrow.names)
+    names = tables.needed(file, table.schema_arrow.names)
     groups = [table.metadata.row_group(index) for index in range(table.num_row_groups)]
     prefixes = tuple(f"{name}." for name in names)
     leaves = [index for index, leaf in enumerate(table.schema) if f"{leaf.path}.".startswith(prefixes)]
@@ -117,10 +134,10 @@ def _probe_parquet(context: Context, file: DataFile, stream: IO[bytes]) -> DataF
     return file.replace(extent=rows, weight=max(weight, rows), granule=max(group.num_rows for group in groups))
 
 
-def _scan_parquet(stream: IO[bytes], file: DataFile, start: int) -> Scan:
+def _scan_parquet(stream: IO[bytes], file: DataFile, start: int) -> _Batches:
     table = _parquet(stream)
     _check_field(file, table.schema_arrow)
-    row, names = 0, columns.needed(file, table.schema_arrow.names)
+    row, names = 0, tables.needed(file, table.schema_arrow.names)
     for number in range(table.num_row_groups):
         group = table.metadata.row_group(number)
         if row + group.num_rows <= start:
@@ -129,8 +146,7 @@ def _scan_parquet(stream: IO[bytes], file: DataFile, start: int) -> Scan:
         batch_size = min(1024, 1 + _BATCH_BYTES * group.num_rows // max(group.total_byte_size, 1))
         for batch in table.iter_batches(batch_size, row_groups=[number], columns=names, use_threads=False):
             used = dict(zip(batch.schema.names, batch.columns, strict=True))
-            for index in range(max(start - row, 0), len(batch)):
-                yield row + index, partial(_record, file, used, index, row + index)
+            yield used, ((index, row + index) for index in range(max(start - row, 0), len(batch)))
             row += len(batch)
 
 
@@ -166,7 +182,7 @@ def _probe_arrow(context: Context, file: DataFile, stream: IO[bytes]) -> DataFil
     batch.validate(full=True)
     file = _with_field(context, file, batch.schema, lambda: batch)
     span = max(end - begin, 1)
-    used = sum(batch.column(name).nbytes for name in columns.needed(file, batch.schema.names))
+    used = sum(batch.column(name).nbytes for name in tables.needed(file, batch.schema.names))
     file = file.replace(weight=max(1, used * file.extent // span))
     if indexed:
         return file.replace(granule=span)

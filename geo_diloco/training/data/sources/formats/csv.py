@@ -11,8 +11,12 @@ from functools import partial
 from itertools import islice
 from typing import IO, Any
 
-from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile
-from geo_diloco.training.data.sources.formats import Context, Scan, columns, fields, messages, seek_point
+from geo_diloco.training.data.sources.advice import Sample
+from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, Reading
+from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point, tables
+from geo_diloco.training.data.sources.released import columns
+from geo_diloco.training.data.sources.rows import messages
+from geo_diloco.training.data.sources.rows.examples import required_paths, used_columns
 from geo_diloco.training.data.sources.streams import FormatError, Opener, decode
 
 _DELIMITERS = ",\t;|"
@@ -58,6 +62,8 @@ def _rows(stream: IO[bytes], file: DataFile, position: int) -> Iterator[tuple[in
 
 
 def _names(file: DataFile, header: list[str]) -> list[str]:
+    if file.has_header is False:
+        return list(map(str, range(len(header))))
     return [decode(cell.encode("latin-1"), file, file.offset).strip() for cell in header]
 
 
@@ -66,13 +72,18 @@ def _check_width(row: list[str], least: int, most: int, at: int) -> None:
         raise FormatError(f"the row has {len(row)} fields and the header {most}; {_REMEDY}", at=at)
 
 
-def _values(file: DataFile, names: list[str], row: list[str], at: int) -> dict[str, Any]:
-    """Return a row by column, with lists of messages parsed and with line ends that do not depend on the writer."""
+def _texts(file: DataFile, names: list[str], row: list[str], at: int) -> dict[str, Any]:
+    """Return a row by column, with line ends that do not depend on the writer."""
     cells = (decode(cell.encode("latin-1"), file, at).replace("\r\n", "\n").replace("\r", "\n") for cell in row)
-    values = {}
-    for name, cell in zip(names, cells, strict=False):
-        parsed = messages.parse_nested(cell)
-        values[name] = parsed if messages.is_conversation(parsed, turns=False) else cell
+    return dict(zip(names, cells, strict=False))
+
+
+def _values(file: DataFile, names: list[str], row: list[str], at: int) -> dict[str, Any]:
+    """Like `_texts`, with lists of messages parsed."""
+    values = _texts(file, names, row, at)
+    for name, cell in values.items():
+        if messages.is_conversation(parsed := messages.parse_nested(cell), turns=False):
+            values[name] = parsed
     return values
 
 
@@ -80,6 +91,9 @@ def scan(opener: Opener, file: DataFile, start: int) -> Scan:
     with opener.open(file, file.offset) as stream:
         header = next((row for _, row in _rows(stream, file, file.offset)), [])
     names = _names(file, header)
+    if file.reading is not None:
+        yield from _scan_described(opener, file, start, header)
+        return
     if file.field not in names:
         raise FormatError(f"no column {file.field!r}; give all files the same header", at=file.offset)
     column = names.index(file.field)
@@ -91,11 +105,34 @@ def scan(opener: Opener, file: DataFile, start: int) -> Scan:
         cell = row[column] if column < len(row) else ""
         return fields.record_of(decode(cell.encode("latin-1"), file, at), file.field)
 
+    for position, row in _data_rows(opener, file, start, header):
+        yield position, partial(parse, position, row)
+
+
+def _data_rows(opener: Opener, file: DataFile, start: int, header: list[str]) -> Iterator[tuple[int, list[str]]]:
     first = seek_point(file, start, file.offset)
     with opener.open(file, first) as stream:
         for position, row in _rows(stream, file, first):
-            if row != header or (len(row) == 1 and position > file.offset):  # concatenated files repeat the header
-                yield position, partial(parse, position, row)
+            is_data = file.has_header is False or (len(row) == 1 and position > file.offset)
+            if row != header or is_data:  # concatenated files repeat the header
+                yield position, row
+
+
+def _scan_described(opener: Opener, file: DataFile, start: int, header: list[str]) -> Scan:
+    assert file.reading is not None
+    names = _names(file, header)
+    if not (used := tables.needed(file, names)):
+        raise FormatError("none of the columns of the other files; give all files the same header", at=file.offset)
+    least = names.index(used[0]) + 1
+    by_column = _values if file.reading.rows.prompt_field else _texts
+
+    def load(at: int, row: list[str]) -> dict[str, Any]:
+        _check_width(row, least, len(header), at)
+        return by_column(file, names, row, at)
+
+    rows = tables.RowScan(file, start)
+    for position, row in _data_rows(opener, file, start, header):
+        yield from rows.entries(position, partial(load, position, row))
 
 
 def probe(context: Context, file: DataFile) -> DataFile:
@@ -104,6 +141,9 @@ def probe(context: Context, file: DataFile) -> DataFile:
         return file.replace(extent=0)
     file, header = _with_header(context, file, head)
     file, rows = _with_quoting(context, file, len(header))
+    if _names_positions(context) and not _has_known_name(context, _names(file, header)):
+        file = file.replace(has_header=False)
+        rows.insert(0, header)
     names = _names(file, header)
     kinds: dict[str, fields.Kind] = {}
     for index, name in enumerate(names):
@@ -111,16 +151,18 @@ def probe(context: Context, file: DataFile) -> DataFile:
         is_text = fields.is_text_name(name, context.spec.text_field) or not all(map(_NOT_TEXT.fullmatch, cells))
         kinds[name] = "chat" if cells and all(map(_MESSAGES.match, cells)) else "text" if is_text else "other"
     if not _has_known_name(context, names) and not _is_header(names):
+        if context.advice is not None:
+            context.advice.sample = Sample([_names(file, each) for each in (header, *rows)])
         raise fields.NoTextError(
-            f"the first row ({', '.join(repr(name[:40]) for name in names[:10])}) does not look like a header; add "
-            "one, or name its columns with data.text_field, or with data.prompt_field and data.answer_field",
+            f"the first row ({', '.join(repr(name[:40]) for name in names[:10])}) does not look like a header",
+            remedy="add one, or name its columns with data.text_field, or with data.prompt_field and data.answer_field",
             at=file.offset,
         )
     if not rows and not context.legacy and _is_header(names):
         return file.replace(extent=0)
     lenient = file.replace(fallback=file.fallback or "latin-1")  # a bad byte is reported with its line when it is read
-    file = columns.resolve(context, file, kinds, lambda: [_values(lenient, names, row, 1) for row in rows])
-    for name in columns.needed(file, names):
+    file = tables.resolve(context, file, kinds, lambda: [_values(lenient, names, row, 1) for row in rows])
+    for name in tables.needed(file, names):
         if names.count(name) > 1:
             raise FormatError(f"two columns are named {name!r}; rename one", at=file.offset)
     return file
@@ -128,7 +170,15 @@ def probe(context: Context, file: DataFile) -> DataFile:
 
 def _has_known_name(context: Context, names: list[str]) -> bool:
     is_text = any(fields.is_text_name(name, context.spec.text_field) for name in names)
-    return is_text or (not context.legacy and columns.names_instructions(context.spec, names))
+    is_described = any(used_columns(Reading(rows=each), names) for each in context.spec.own_rows)
+    if context.spec.own_rows and not _names_positions(context):
+        return is_described
+    return is_described or is_text or (not context.legacy and columns.names_instructions(context.spec, names))
+
+
+def _names_positions(context: Context) -> bool:
+    paths = [path for each in context.spec.own_rows for path in required_paths(each)]
+    return bool(paths) and all(path.partition(".")[0].isdecimal() for path in paths)
 
 
 def _is_header(names: list[str]) -> bool:

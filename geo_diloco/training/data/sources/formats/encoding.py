@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections.abc import Iterator
+from contextlib import suppress
 
+from geo_diloco.training.data.sources.advice import Alternative
 from geo_diloco.training.data.sources.files import DataFile
 from geo_diloco.training.data.sources.formats import Context
 from geo_diloco.training.data.sources.streams import FormatError, is_transcoded
@@ -16,6 +19,7 @@ _MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
+_CANDIDATES = ("euc_kr", "shift_jis", "gb2312", "big5", "cp1251", "cp1253", "cp1256", "cp1250")
 _REMEDY = 'save the file as UTF-8 or set data.encoding, for example to "cp1251" or "shift_jis"'
 
 
@@ -70,6 +74,17 @@ def _not_utf8(context: Context, file: DataFile, given: str | None, sample: bytes
     # Western text has single accented letters among ASCII ones. Other scripts have runs of high bytes.
     in_runs = sum(map(len, re.findall(rb"[\x80-\xff]{3,}", sample)))
     if in_runs * 4 > invalid or multibyte * 20 > invalid or re.search(rb"[\x00\x81\x8d\x8f\x90\x9d]", sample):
-        raise FormatError(f"not UTF-8, and the encoding cannot be inferred; {_REMEDY}", at=at)
+        problem = "not UTF-8, and the encoding cannot be inferred"
+        raise FormatError(problem, at=at, remedy=_REMEDY, alternatives=list(_encodings(sample)))
     context.notes.add(file.path, "not UTF-8, read as Windows-1252; set data.encoding if that is wrong")
     return file.replace(encoding="cp1252")
+
+
+def _encodings(sample: bytes) -> Iterator[Alternative]:
+    """Yield the common encodings in which the sample is valid, each with some words by which the user can tell."""
+    for name in _CANDIDATES:
+        with suppress(UnicodeDecodeError):
+            text = codecs.getincrementaldecoder(name)().decode(sample)
+            is_garbled = re.search("[\uff61-\uff9f]{3}", text)  # other scripts look like half-width katakana
+            if not is_garbled and (words := re.search(r"[^\x00-\x7f].{0,30}", text)):
+                yield Alternative(f"read it as {words[0].strip()!r}", {"encoding": name})

@@ -6,21 +6,32 @@ import codecs
 import json
 import re
 from collections import deque
-from collections.abc import Iterator
-from functools import cache, partial
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice
 from typing import IO, Any
 
-from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile
-from geo_diloco.training.data.sources.formats import Context, Scan, columns, fields, instructions, messages, seek_point
+from geo_diloco.training.data.sources.advice import Sample
+from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, Reading
+from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point, tables
+from geo_diloco.training.data.sources.released import columns, instructions
+from geo_diloco.training.data.sources.rows import messages
+from geo_diloco.training.data.sources.rows.examples import used_columns
+from geo_diloco.training.data.sources.rows.paths import first_key
+from geo_diloco.training.data.sources.rows.scopes import WrittenNumber
 from geo_diloco.training.data.sources.splits import split_named
 from geo_diloco.training.data.sources.streams import FormatError, Opener, decode
 
 _DECODER = json.JSONDecoder(strict=False)
+_SPELLING_DECODER = json.JSONDecoder(strict=False, parse_float=WrittenNumber)
 _SPACE = re.compile("(?:[ \t\r\n\x1a]+|\xef\xbb\xbf)*")  # concatenated files have byte order marks between rows
-_SAMPLE_ROWS = 100
+NESTING_MAX = 100
+_WRAPPER_BYTES_MAX = 1 << 16
 _TOO_LONG = f"a row is longer than {RECORD_BYTES_MAX >> 20} MiB; split the document"
 
+_TOO_DEEP = f"a row is nested over {NESTING_MAX} levels deep; flatten or remove it"
+
+_Members = dict[str, tuple[str, int, Any]]
 _Rows = Iterator[tuple[int, bytes]]
 
 
@@ -65,6 +76,8 @@ class _Cursor:
         while True:
             try:
                 end = _DECODER.raw_decode(self._buffer, self._index)[1]
+            except RecursionError as error:
+                raise FormatError(_TOO_DEEP, at=self.position) from error
             except json.JSONDecodeError as error:
                 incomplete = error.msg.startswith("Unterminated") or len(self._buffer) - error.pos < 64
                 if not (incomplete and self._fill()):
@@ -107,11 +120,34 @@ def _rows(opener: Opener, file: DataFile, start: int) -> _Rows:
             position += len(line)
 
 
-def _load(file: DataFile, at: int, data: bytes) -> Any:
+def _load(file: DataFile, at: int, data: bytes, decoder: json.JSONDecoder = _DECODER) -> Any:
     try:
-        return _DECODER.decode(decode(data, file, at))
-    except (json.JSONDecodeError, RecursionError) as error:
-        raise _invalid(getattr(error, "msg", "nested too deeply"), at) from error
+        return decoder.decode(decode(data, file, at))
+    except RecursionError as error:
+        raise FormatError(_TOO_DEEP, at=at) from error
+    except json.JSONDecodeError as error:
+        raise _invalid(error.msg, at) from error
+
+
+def _checked_row(file: DataFile, at: int, data: bytes, decoder: json.JSONDecoder = _SPELLING_DECODER) -> Any:
+    """Load a row, and refuse one that is nested too deeply."""
+    row = _load(file, at, data, decoder)
+    level = [row] if data.count(b"[") + data.count(b"{") > NESTING_MAX else []
+    for _ in range(NESTING_MAX if level else 0):
+        members = (each.values() if isinstance(each, dict) else each for each in level)
+        level = [each for values in members for each in values if isinstance(each, dict | list)]
+    if level and isinstance(row, dict | list):
+        raise FormatError(_TOO_DEEP, at=at)
+    return row
+
+
+def _wrapping(file: DataFile) -> Callable[[Any], Any]:
+    """Return a function that puts a row back into the file's object, if a description begins at that."""
+    if file.wrapper is None:
+        return lambda row: row
+    key, others = file.wrapper
+    parent = _SPELLING_DECODER.decode(f"{{{others}}}")
+    return lambda row: {**parent, key: [row]}
 
 
 def _record(file: DataFile, at: int, data: bytes) -> CorpusRecord:
@@ -136,34 +172,50 @@ def _record(file: DataFile, at: int, data: bytes) -> CorpusRecord:
 
 
 def scan(opener: Opener, file: DataFile, start: int) -> Scan:
+    if file.reading is None:
+        for position, data in _rows(opener, file, start):
+            yield position, partial(_record, file, position, data)
+        return
+    rows = tables.RowScan(file, start)
+    wrap = _wrapping(file)
+
+    def load(at: int, data: bytes) -> Any:
+        return wrap(_checked_row(file, at, data))
+
     for position, data in _rows(opener, file, start):
-        yield position, partial(_record, file, position, data)
+        span = len(data) if file.format == "json" else 0  # JSON Lines are not read from before `start`
+        yield from rows.entries(position, partial(load, position, data), span)
 
 
 def probe(context: Context, file: DataFile) -> DataFile:
     file = _with_layout(context, file).replace(field=context.spec.text_field)
     kinds: dict[str, fields.Kind] = {}
-    for position, data in islice(_rows(context.opener, file, 0), _SAMPLE_ROWS):
+    for position, data in islice(_rows(context.opener, file, 0), tables.SAMPLE_ROWS):
         row = _load(file, position, data)
         if isinstance(row, dict):
             kinds |= {key: fields.kind_of(row[key]) for key in row if kinds.get(key, "null") in ("null", "other")}
         elif fields.kind_of(row) == "chat" or messages.is_conversation(row):
             kinds[""] = "chat"
-        elif fields.kind_of(row) in ("tokens", "other"):
-            raise fields.NoTextError("the row is not an object or a string; write one per document", at=position)
-        if kinds.get(file.field) == "text":
+        elif fields.kind_of(row) in ("tokens", "other") and not context.spec.own_rows:
+            if context.advice is not None:
+                context.advice.sample = Sample([row], file.under)
+            raise fields.NoTextError(
+                "the row is not an object or a string", at=position, remedy="write one per document"
+            )
+        if kinds.get(file.field) == "text" and (context.released or context.spec.chat is None):
             break
 
-    @cache
     def sample() -> list[Any]:
         rows, size = [], 0
-        for position, data in islice(_rows(context.opener, file, 0), _SAMPLE_ROWS):
-            rows.append(_load(file, position, data))
-            if (size := size + len(data)) > columns.SAMPLE_BYTES:
+        for position, data in islice(_rows(context.opener, file, 0), tables.SAMPLE_ROWS):
+            rows.append((_load if context.released else _checked_row)(file, position, data, _DECODER))
+            if (size := size + len(data)) > tables.SAMPLE_BYTES:
                 break
-        return rows
+        return list(map(_wrapping(file), rows))
 
-    return columns.resolve(context, file, kinds, sample) if kinds else file
+    if not kinds and not (context.spec.own_rows and file.extent):
+        return file
+    return tables.resolve(context, file, kinds, sample).replace(under=None)
 
 
 def _with_layout(context: Context, file: DataFile) -> DataFile:
@@ -188,14 +240,14 @@ def _with_layout(context: Context, file: DataFile) -> DataFile:
             cursor.value()
         end, following = cursor.position, cursor.peek()
     if not following:
-        return _unwrapped(context, file, members, begin)
+        return _described(context, file, members) or _unwrapped(context, file, members, begin)
     first = context.opener.head(file, min(cursor.position - begin, RECORD_BYTES_MAX), begin)
     return file.replace(format="jsonl") if first.find(b"\n") >= end - begin else file
 
 
-def _members(cursor: _Cursor, file: DataFile) -> dict[str, tuple[str, int, Any]]:
+def _members(cursor: _Cursor, file: DataFile) -> _Members:
     """Summarise an object's first keys: each value's first character, its offset and its first non-null item."""
-    members: dict[str, tuple[str, int, Any]] = {}
+    members: _Members = {}
     cursor.take("{")
     while cursor.peek() != "}":
         key = str(_load(file, *cursor.value()))
@@ -215,7 +267,35 @@ def _members(cursor: _Cursor, file: DataFile) -> dict[str, tuple[str, int, Any]]
     return members
 
 
-def _unwrapped(context: Context, file: DataFile, members: dict[str, tuple[str, int, Any]], begin: int) -> DataFile:
+def _described(context: Context, file: DataFile, members: _Members) -> DataFile | None:
+    """Lay out a file of one JSON object whose keys the user's description names. Return None if it names none."""
+    for described in context.spec.own_rows:
+        reading = Reading(rows=described, keep=context.spec.keep_rows or ())
+        named = used_columns(reading, members)
+        key = first_key(members, described.each or "")
+        if key is None or described.each is None:
+            if named or described.each == "*":
+                return file
+            continue
+        rest = described.each[len(key) :]
+        needs_whole_list = "," in rest or re.match(r"\.-?\d", rest) or (described.answer_if and not rest)
+        others = {name: members[name][1] for name in named if name != key}
+        if members[key][0] != "[" or needs_whole_list or (parent := _small_values(context, file, others)) is None:
+            return file
+        return file.replace(container="nested-array", offset=members[key][1] + 1, wrapper=(key, parent))
+    return None
+
+
+def _small_values(context: Context, file: DataFile, offsets: dict[str, int]) -> str | None:
+    """Return the values at these offsets as the members of a JSON object, or None if that is large."""
+    pairs = []
+    for name, offset in offsets.items():
+        with context.opener.open(file, offset) as stream:
+            pairs.append(f"{json.dumps(name)}:{decode(_Cursor(stream, offset).value()[1], file, offset)}")
+    return ",".join(pairs) if sum(map(len, pairs)) <= _WRAPPER_BYTES_MAX else None
+
+
+def _unwrapped(context: Context, file: DataFile, members: _Members, begin: int) -> DataFile:
     """Interpret a file of one JSON object: as a single row, a table by column or row number, or a wrapper of rows."""
     wanted = context.spec.text_field
     named = [wanted] if wanted in members else [key for key in members if fields.is_text_name(key, wanted)]
@@ -224,6 +304,8 @@ def _unwrapped(context: Context, file: DataFile, members: dict[str, tuple[str, i
     chat_keys = (*instructions.MESSAGES_NAMES, *messages.PROMPT_NAMES, *messages.ANSWER_NAMES)
     chats = (first for key, (_, _, first) in members.items() if messages.key_of(key) in chat_keys)
     if not context.legacy and any(messages.is_conversation([first], turns=False) for first in chats):
+        return file
+    if context.released is None and {"mapping", "current_node"} <= members.keys():
         return file
     if members and all(key.isdigit() for key in members):
         return file.replace(container="object", offset=begin + 1)
@@ -236,10 +318,13 @@ def _unwrapped(context: Context, file: DataFile, members: dict[str, tuple[str, i
         or [key for key in usable if len(members) == 1 or key in ("data", "rows", "items", "records", "lines")]
     )
     if len(keys) > 1:
+        if context.advice is not None:
+            context.advice.sample = Sample([{key: [members[key][2]] for key in keys}])
         raise fields.NoTextError(f"several lists could hold the rows ({', '.join(keys[:10])}); save one list per file")
     if not keys:
         return file
     others = ", ".join(repr(key) for key in lists[:10] if key != keys[0])
     context.notes.add(file.path, f"reading the rows under {keys[0]!r}" + (f"; left out: {others}" if others else ""))
     opening, offset, _ = members[keys[0]]
-    return file.replace(container="nested-array" if opening == "[" else "object", offset=offset + 1)
+    under = None if context.released else keys[0]
+    return file.replace(container="nested-array" if opening == "[" else "object", offset=offset + 1, under=under)

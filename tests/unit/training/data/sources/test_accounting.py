@@ -35,8 +35,8 @@ def reply(text, rank, *replies, role="assistant", **more):
 
 def read(path, **keys):
     """Return the conversations of a file, and the notes on it."""
-    accounts = keys.pop("accounts", True)
-    corpus = discover(Location(str(path)), DataSpec(source=str(path), chat=ChatSpec(), **keys), accounts=accounts)
+    released = keys.pop("released", None)
+    corpus = discover(Location(str(path)), DataSpec(source=str(path), chat=ChatSpec(), **keys), released=released)
     file = corpus.train[0]
     reader = Reader(Location(corpus.root))
     try:
@@ -145,11 +145,11 @@ BAD_IF_ODD = {
 
 
 @pytest.mark.parametrize("form", READ)
-@pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
-def test_a_form_gives_its_conversation(tmp_path, form, suffix):
+@pytest.mark.parametrize(("suffix", "released"), [("jsonl", None), ("parquet", None), ("jsonl", "0.6")])
+def test_a_form_gives_its_conversation(tmp_path, form, suffix, released):
     make, expected = READ[form]
     (tmp_path / f"rows.{suffix}").write_bytes({"jsonl": jsonl, "parquet": parquet}[suffix]([*map(make, range(12))]))
-    conversations, _ = read(tmp_path / f"rows.{suffix}")
+    conversations, _ = read(tmp_path / f"rows.{suffix}", released=released)
     assert len(conversations) == 12 and conversations[0] == expected
 
 
@@ -160,11 +160,12 @@ def test_options_in_a_csv_file(tmp_path):
 
 
 @pytest.mark.parametrize("form", BAD_IF_ODD)
-def test_rated_rows_are_refused_and_both_remedies_work(tmp_path, form):
+@pytest.mark.parametrize("released", [None, "0.6"])
+def test_rated_rows_are_refused_and_both_remedies_work(tmp_path, form, released):
     path = written(tmp_path, BAD_IF_ODD[form])
     with pytest.raises(DataError, match="rated in") as refusal:
-        read(path)
-    keep, ignore = remedies(refusal.value)
+        read(path, released=released)
+    keep, ignore = (each | {"released": released} for each in remedies(refusal.value))
     assert [each[-1]["content"] for each in read(path, **keep)[0]] == ["Hello"] * 6
     assert len(read(path, **ignore)[0]) == 12
 
@@ -268,8 +269,8 @@ def test_other_fields_are_named_with_their_share_unless_they_are_harmless(tmp_pa
 
 
 def test_a_run_from_before_the_accounting_reads_its_files_as_it_did(tmp_path):
-    assert read(written(tmp_path, READ["positions"][0]), accounts=False)[0][0] == said("Which fruit 0?", "1")
-    assert len(read(written(tmp_path, BAD_IF_ODD["messages"]), accounts=False)[0]) == 12
+    assert read(written(tmp_path, READ["positions"][0]), released="0.3")[0][0] == said("Which fruit 0?", "1")
+    assert len(read(written(tmp_path, BAD_IF_ODD["messages"]), released="0.3")[0]) == 12
 
 
 @pytest.fixture
@@ -299,7 +300,7 @@ def test_only_the_greeting_is_trained_on(init):
 )
 def test_a_template_that_drops_a_part_is_refused_and_both_remedies_work(init, make, field, shown):
     written(Path(), make)
-    with pytest.raises(DataError, match=f'leaves out the.*template = "chatml".*ignored_fields = \\["{field}"\\]'):
+    with pytest.raises(DataError, match=f"(?s)leaves out the.*--chat-template chatml.*--ignore-field {field}"):
         init()
     assert shown in init("--chat-template chatml")
     assert shown not in (text := init(f"--ignore-field {field}")) and "12 conversations" in text
@@ -307,7 +308,7 @@ def test_a_template_that_drops_a_part_is_refused_and_both_remedies_work(init, ma
 
 def test_init_keeps_the_good_rows_and_counts_the_others(init):
     written(Path(), BAD_IF_ODD["messages"], 40)
-    with pytest.raises(DataError, match=r"--keep-rows sets data\.keep_rows"):
+    with pytest.raises(DataError, match="--keep-rows label=true"):
         init()
     text = init("--keep-rows label=true")
     assert "Go away" not in text and "20 row(s) skipped: empty, or not kept" in text

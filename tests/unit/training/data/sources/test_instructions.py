@@ -4,16 +4,16 @@ import gzip
 import io
 import json
 import tarfile
-from contextlib import closing
 
 import pytest
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import ChatSpec, DataSpec
-from geo_diloco.training.data.sources import Location, Reader, discover
+from geo_diloco.training.data.sources import Location, discover
 from tests.support.chats import turns
 from tests.support.corpora import DOCUMENTS, arrow, contents, find, jsonl, parquet, table, write
 from tests.support.corpus_servers import file_server
+from tests.support.rows import conversations_of
 
 PAIRS = [(f'Gauge {n}, "naïve";\nhow high?', f"It read {n} €,\nat most.") for n in range(30)]
 EXPECTED = [{"messages": turns(*pair, system="Be brief.")} for pair in PAIRS]
@@ -69,10 +69,7 @@ CONTAINERS = {
 
 
 def conversations(source, **spec):
-    corpus = find(source, **{"chat": ChatSpec(), **spec})
-    with closing(Reader(Location(corpus.root))) as reader:
-        records = [record for file in corpus.train for record in reader.read(file, 0, file.extent)]
-    return [json.loads(record.content) for record in records if record.content]
+    return conversations_of(find(source, **{"chat": ChatSpec(), **spec}))
 
 
 def converted(tmp_path, *rows, name="a.jsonl", **spec):
@@ -83,6 +80,8 @@ def converted(tmp_path, *rows, name="a.jsonl", **spec):
 def test_each_form_gives_the_same_conversations_in_each_container(tmp_path, form):
     for name in CONTAINERS:
         assert converted(tmp_path, *(FORMS[form](*pair) for pair in PAIRS), name=name) == EXPECTED, name
+        released = discover(Location(str(tmp_path / name)), DataSpec(chat=ChatSpec()), released="0.6")
+        assert conversations_of(released) == EXPECTED, name
 
 
 def test_a_table_without_rows_is_left_out(tmp_path):
@@ -272,5 +271,5 @@ def test_earlier_runs_keep_their_files_and_columns(tmp_path):
         tmp_path, {"a.jsonl": rows * 9, "c.tar": tarred({"d.jsonl": rows}, "w"), "page_files/x.min.js": b"f();" * 400}
     )
     spec = DataSpec(source=str(tmp_path))
-    assert contents(discover(Location(spec.source), spec, legacy=True)) == ["b"] * 18 + ["f();" * 400]
+    assert contents(discover(Location(spec.source), spec, released="0.1")) == ["b"] * 18 + ["f();" * 400]
     assert [file.path for file in find(tmp_path).train] == ["a.jsonl", "c.tar/d.jsonl"]

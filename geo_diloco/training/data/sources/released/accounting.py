@@ -11,8 +11,11 @@ from typing import Any
 
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.sources.files import Columns, DataFile
-from geo_diloco.training.data.sources.formats import Context, fields, filters, instructions
-from geo_diloco.training.data.sources.formats.messages import (
+from geo_diloco.training.data.sources.formats import Context, fields
+from geo_diloco.training.data.sources.released import instructions
+from geo_diloco.training.data.sources.released.unread import PROMPT_NAME, Unread, unread_fields
+from geo_diloco.training.data.sources.rows import filters
+from geo_diloco.training.data.sources.rows.messages import (
     ANSWER_NAMES,
     is_conversation,
     is_transcript,
@@ -20,8 +23,7 @@ from geo_diloco.training.data.sources.formats.messages import (
     parse_nested,
     to_text,
 )
-from geo_diloco.training.data.sources.formats.paths import lookup
-from geo_diloco.training.data.sources.formats.unread import PROMPT_NAME, Unread, unread_fields
+from geo_diloco.training.data.sources.rows.paths import lookup
 from geo_diloco.training.data.sources.streams import FormatError
 
 
@@ -33,8 +35,8 @@ def account_for_chat(context: Context, file: DataFile, rows: list[Any]) -> DataF
     if columns.is_tree:  # the ranking has used the ratings, and the other replies are left out on purpose
         unread = [each for each in unread if not each.path.startswith(f"{columns.messages}.")]
     if context.accounts:
-        _check_listed_answers(columns, rows)
-        marks = _check_chat_fields(unread)
+        check_listed_answers(columns, rows)
+        marks = check_chat_fields(unread)
         _check_has_user(columns, rows)
         file = file.replace(columns=columns.model_copy(update={"marks": tuple(marks.items()) or None}))
     named = [each for each in unread if not each.is_harmless]
@@ -42,7 +44,7 @@ def account_for_chat(context: Context, file: DataFile, rows: list[Any]) -> DataF
     if any(len(each) > 1 for each in _listed_answers(columns, rows)):
         is_first = instructions.lists_alternatives(columns.answer or "")
         text += " (only the first of several answers)" if is_first else " (a list is joined as lines)"
-    remark = f"{text}; not read: {_shares_text(named)}" if named else text
+    remark = f"{text}; not read: {shares_text(named)}" if named else text
     context.notes.add(file.path, remark, kind=f"{text} {sorted(each.path for each in named)}")
     return file
 
@@ -55,11 +57,11 @@ def account_for_text(context: Context, file: DataFile, rows: list[Any]) -> None:
     named = [each for each in _unread(columns, rows) if not each.is_harmless]
     is_guessed = context.spec.text_field == DataSpec.text_field and key_of(path) != DataSpec.text_field
     if is_guessed:
-        _check_text_fields(named, path)
+        check_text_fields(named, path)
     if named:
-        largest = _likely_answer(named)
+        largest = likely_answer(named)
         remark = (
-            f"reading {path!r} as plain text; not read: {_shares_text(named)}; to train on {largest!r} as the answer, "
+            f"reading {path!r} as plain text; not read: {shares_text(named)}; to train on {largest!r} as the answer, "
             f"set data.prompt_field = {path!r} and data.answer_field = {largest!r}"
         )
         context.notes.add(file.path, remark, kind=f"{path} {sorted(each.path for each in named)}")
@@ -89,11 +91,11 @@ def _unread(columns: Columns, rows: list[Any]) -> list[Unread]:
     else:
         unread = unread_fields(rows, lambda row: lookup(row, columns.text or ""))
     if chosen := re.fullmatch(r"(.+)\.(\d+)\..+", columns.answer or ""):  # one item of a list of answers
-        unread = [_of_item(each, chosen[1], chosen[2], rows) for each in unread]
+        unread = [of_item(each, chosen[1], chosen[2], rows) for each in unread]
     return [each for each in unread if each.values and key_of(each.path) not in selecting]
 
 
-def _of_item(field: Unread, parent: str, index: str, rows: list[Any]) -> Unread:
+def of_item(field: Unread, parent: str, index: str, rows: list[Any]) -> Unread:
     if not field.path.startswith(f"{parent}."):
         return field
     path = f"{parent}.{index}{field.path.removeprefix(parent)}"
@@ -111,7 +113,7 @@ def _listed_answers(columns: Columns, rows: list[Any]) -> list[list[Any]]:
     return [each for each in lists if isinstance(each[0], str) or to_text(each).startswith("[{")]
 
 
-def _check_listed_answers(columns: Columns, rows: list[Any]) -> None:
+def check_listed_answers(columns: Columns, rows: list[Any]) -> None:
     """Refuse a list of answers whose first may be a bad one or only a step, or that would be read as one."""
     lists, path = _listed_answers(columns, rows), columns.answer or ""
     if not lists:
@@ -166,7 +168,7 @@ def _check_has_user(columns: Columns, rows: list[Any]) -> None:
         )
 
 
-def _check_chat_fields(unread: Sequence[Unread]) -> Mapping[str, str]:
+def check_chat_fields(unread: Sequence[Unread]) -> Mapping[str, str]:
     """Raise FormatError if a field that decides the meaning of a conversation is unread.
 
     Return the marks of quality that are the same in all these rows. Later rows must have the same values.
@@ -188,14 +190,14 @@ def _check_chat_fields(unread: Sequence[Unread]) -> Mapping[str, str]:
     return {each.path: str(each.values[0]) for each in marks}
 
 
-def _check_text_fields(unread: Sequence[Unread], text: str) -> None:
+def check_text_fields(unread: Sequence[Unread], text: str) -> None:
     """Raise NoTextError if the column that was guessed to be plain text is only a part of instruction data."""
     found = [each.path for each in unread if each.holds_instructions or each.offers_options]
     if unread and PROMPT_NAME.fullmatch(key_of(text)):
         raise fields.NoTextError(
             f"{text!r} holds questions, but no column has a usual name for the answer (found: "
             f"{_names([each.path for each in unread])}); set data.prompt_field = {text!r} and the answer's column, "
-            f"such as data.answer_field = {_likely_answer(unread)!r}, or for plain text, data.text_field = {text!r}"
+            f"such as data.answer_field = {likely_answer(unread)!r}, or for plain text, data.text_field = {text!r}"
         )
     if found:
         raise fields.NoTextError(
@@ -204,14 +206,14 @@ def _check_text_fields(unread: Sequence[Unread], text: str) -> None:
         )
 
 
-def _likely_answer(unread: Sequence[Unread]) -> str:
+def likely_answer(unread: Sequence[Unread]) -> str:
     def likelihood(field: Unread) -> tuple[bool, bool, float]:
         return not (field.marks_quality or field.offers_options), field.holds_answers, field.share
 
     return max(unread, key=likelihood).path
 
 
-def _quality_error(paths: Sequence[str], conditions: Sequence[str], **where: int | None) -> FormatError:
+def _quality_error(paths: Sequence[str], conditions: Sequence[str], **where: Any) -> FormatError:
     return FormatError(
         f"the rows are rated in {_names(paths)}, and bad answers would be trained on like good ones; to keep the good "
         f"rows, set data.keep_rows = {json.dumps(conditions, ensure_ascii=False)}, or to keep all, {_ignoring(paths)}",
@@ -227,7 +229,7 @@ def _names(paths: Sequence[str]) -> str:
     return ", ".join(repr(path[:60]) for path in paths[:10])
 
 
-def _shares_text(unread: Sequence[Unread]) -> str:
+def shares_text(unread: Sequence[Unread]) -> str:
     """List the largest fields with their part of the text."""
     largest = sorted(unread, key=lambda each: -each.share)
     parts = [f"{each.path[:60]!r} ({max(each.share, 0.01):.0%} of the text)" for each in largest[:10]]

@@ -9,12 +9,13 @@ from typing import Any
 
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.sources.files import Columns, CorpusRecord, DataFile
-from geo_diloco.training.data.sources.formats import Context, accounting, fields, filters, instructions, unread
-from geo_diloco.training.data.sources.formats.messages import is_blank, is_conversation, key_of
-from geo_diloco.training.data.sources.formats.paths import first_key, leaves, lookup
+from geo_diloco.training.data.sources.formats import Context, fields
+from geo_diloco.training.data.sources.released import accounting, instructions, unread
+from geo_diloco.training.data.sources.rows import filters
+from geo_diloco.training.data.sources.rows.messages import is_blank, is_conversation, key_of
+from geo_diloco.training.data.sources.rows.paths import first_key, leaves, lookup
 from geo_diloco.training.data.sources.streams import FormatError
 
-SAMPLE_BYTES = 4 << 20
 TEXT_FRACTION_MIN = 0.2
 """The smallest fraction of the rows' text that a column needs to be guessed as the text column."""
 _DERIVED_NAME = re.compile(r"(.*[_.])?(html|xml|markup|wikitext|embeddings?|vectors?)([_.].*)?")
@@ -41,11 +42,11 @@ def resolve(
 
     @cache
     def rows() -> list[Any]:
-        return [filters.without(row, spec.ignored_fields or ()) for row in sample()]
+        return [instructions.without(row, spec.ignored_fields or ()) for row in sample()]
 
     ignored = set(map(key_of, spec.ignored_fields or ()))
     kinds = {name: kind for name, kind in kinds.items() if key_of(name) not in ignored}
-    file = _with_columns(context, file, kinds, rows)
+    file = with_columns(context, file, kinds, rows)
     if spec.keep_rows or (spec.ignored_fields and file.is_chat):
         _check_conditions(spec.keep_rows or (), sample())
         columns = file.columns or Columns(text=file.field)
@@ -67,7 +68,7 @@ def _check_conditions(conditions: Iterable[str], rows: list[Any]) -> None:
             raise fields.NoTextError(f"no column {path!r} (found: {found}); name one of them in data.keep_rows")
 
 
-def _with_columns(
+def with_columns(
     context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], sample: Callable[[], list[Any]]
 ) -> DataFile:
     spec, wanted = context.spec, context.spec.text_field

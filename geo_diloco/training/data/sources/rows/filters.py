@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import operator
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from geo_diloco.manifest import ROW_CONDITION
-from geo_diloco.training.data.sources.formats.messages import is_blank, key_of, parse_nested
-from geo_diloco.training.data.sources.formats.paths import lookup
+from geo_diloco.training.data.sources.rows.messages import is_blank, key_of, parse_nested
+from geo_diloco.training.data.sources.rows.paths import lookup
 
 _COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {
     "=": operator.eq,
@@ -52,11 +52,11 @@ def path_of(condition: str) -> str:
     return _parts(condition)[0]
 
 
-def is_kept(row: Any, conditions: Iterable[str]) -> bool:
+def is_kept(row: Any, conditions: Iterable[str], find: Callable[[Any, str], list[Any]] = values_at) -> bool:
     """Return whether a row meets all conditions. A row without the field meets only one with `!=`."""
     for path, sign, text in map(_parts, conditions):
         wanted = comparable(text)
-        values = [comparable(each) for each in values_at(row, path)] or [""]
+        values = [comparable(each) for each in find(row, path)] or [""]
         for value in values:
             is_met = _COMPARISONS[sign](value, wanted) if type(value) is type(wanted) else sign == "!="
             if not is_met:
@@ -64,21 +64,29 @@ def is_kept(row: Any, conditions: Iterable[str]) -> bool:
     return True
 
 
-def without(row: Any, names: Collection[str]) -> Any:
-    """Return a row without these fields. A name is a dotted path, or a key at any depth."""
-    return _without(with_nested_parsed(row), "", {key_of(name) for name in names}, row) if names else row
+def without_paths(row: Any, paths: Iterable[str]) -> Any:
+    """Return a row without the fields at these paths, which begin at its top. Text is never changed."""
+    for path in paths:
+        row = _without_path(row, key_of(path))
+    return row
 
 
-def _without(value: Any, path: str, names: set[str], original: Any = None) -> Any:
+def _without_path(value: Any, path: str) -> Any:
+    first, _, rest = path.partition(".")
+    if isinstance(value, list) and first.isdecimal() and rest:
+        return [_without_path(each, rest) if place == int(first) else each for place, each in enumerate(value)]
     if isinstance(value, list):
-        return [_without(each, path, names) for each in value]
+        return [_without_path(each, path) for each in value]
     if not isinstance(value, dict):
         return value
-    kept = {}
-    for key, each in value.items():
-        name = key_of(str(key))
-        if name not in names and path + name not in names:
-            rest = _without(each, f"{path}{name}.", names)
-            is_unchanged = original is not None and rest == each  # text that looks like JSON stays as it was written
-            kept[key] = original[key] if is_unchanged else rest
-    return kept
+    kept = {key: each for key, each in value.items() if key_of(str(key)) != path}
+    return {
+        key: _without_path(each, rest) if rest and key_of(str(key)) == first else each for key, each in kept.items()
+    }
+
+
+def without_nulls(value: Any) -> Any:
+    """Drop null fields: a table gives each row the fields of all other rows."""
+    if isinstance(value, dict):
+        return {key: without_nulls(each) for key, each in value.items() if each is not None}
+    return [without_nulls(each) for each in value] if isinstance(value, list) else value

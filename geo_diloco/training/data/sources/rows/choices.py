@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from geo_diloco.training.data.sources.files import Columns
-from geo_diloco.training.data.sources.formats.messages import (
+from geo_diloco.training.data.sources.rows.messages import (
     by_key,
     first_of,
     is_blank,
@@ -16,7 +16,7 @@ from geo_diloco.training.data.sources.formats.messages import (
     parse_nested,
     to_text,
 )
-from geo_diloco.training.data.sources.formats.paths import lookup
+from geo_diloco.training.data.sources.rows.paths import lookup
 from geo_diloco.training.data.sources.streams import FormatError
 
 PROMPT_NAMES = ("question_stem", "ctx", "goal", "sentence")

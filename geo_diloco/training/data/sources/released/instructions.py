@@ -4,25 +4,26 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.sources.files import Columns, Conversation
-from geo_diloco.training.data.sources.formats import choices, fields, filters, messages
-from geo_diloco.training.data.sources.formats.messages import Message, first_of, is_blank, key_of
-from geo_diloco.training.data.sources.formats.paths import leaves, lookup
-from geo_diloco.training.data.sources.formats.unread import REASONING_NAME
+from geo_diloco.training.data.sources.formats import fields
+from geo_diloco.training.data.sources.released.unread import REASONING_NAME
+from geo_diloco.training.data.sources.rows import choices, filters, messages
+from geo_diloco.training.data.sources.rows.messages import Message, first_of, is_blank, key_of
+from geo_diloco.training.data.sources.rows.paths import leaves, lookup
 from geo_diloco.training.data.sources.streams import FormatError
 
 MESSAGES_NAMES = ("messages", "conversations", "conversation", "contents", "dialogue", "dialog", "chat", "turns")
-_SYSTEM_NAMES = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
-_CONTEXT_NAMES = ("context", "passage", "input", "question")
+SYSTEM_NAMES = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
+CONTEXT_NAMES = ("context", "passage", "input", "question")
 """Context columns, which are appended to the prompt in this order."""
 _PASSAGE_NAMES = ("article", "story", "paragraph")
-_TOOLS_NAMES = ("tools", "functions")
+TOOLS_NAMES = ("tools", "functions")
 _MEDIA_NAMES = ("image", "images", "image_url", "image_path", "audio", "audios", "video", "videos")
-OPTIONAL_NAMES = frozenset({*_SYSTEM_NAMES, *_CONTEXT_NAMES, *_TOOLS_NAMES, *_MEDIA_NAMES, "history"})
+OPTIONAL_NAMES = frozenset({*SYSTEM_NAMES, *CONTEXT_NAMES, *TOOLS_NAMES, *_MEDIA_NAMES, "history"})
 """Columns that are read wherever a row has them."""
 _WEAK_PAIRS = (
     *(("source", "target"), ("src", "tgt"), ("context", "response"), ("q", "a")),
@@ -168,7 +169,7 @@ def _refuse_bad_labels(rows: list[dict[str, Any]]) -> None:
 
 def to_conversation(columns: Columns, row: Any) -> Conversation | None:
     """Return None for an empty row. Raises FormatError."""
-    row = filters.without(row, columns.ignored or ())
+    row = without(row, columns.ignored or ())
     extras = messages.by_key(row) if isinstance(row, dict) else {}
     for path in (columns.messages, columns.prompt, columns.answer):
         extras.pop(key_of(path or ""), None)
@@ -185,10 +186,10 @@ def to_conversation(columns: Columns, row: Any) -> Conversation | None:
         turns[-1].setdefault("reasoning_content", reasoning.removeprefix("<think>").removesuffix("</think>"))
     if any(not is_blank(messages.parse_nested(extras.get(name))) for name in _MEDIA_NAMES):
         raise FormatError(messages.IMAGES)
-    if turns[0]["role"] != "system" and not is_blank(system := first_of(extras, _SYSTEM_NAMES)):
+    if turns[0]["role"] != "system" and not is_blank(system := first_of(extras, SYSTEM_NAMES)):
         turns.insert(0, messages.message("system", system))
     conversation: dict[str, Any] = {"messages": turns}
-    if not is_blank(tools := messages.parse_nested(first_of(extras, _TOOLS_NAMES))):
+    if not is_blank(tools := messages.parse_nested(first_of(extras, TOOLS_NAMES))):
         conversation["tools"] = messages.to_tools(tools)
     for name in {"tools", "reasoning_content"}.intersection(columns.ignored or ()):  # however the row spells them
         for part in (conversation, *turns):
@@ -199,7 +200,7 @@ def to_conversation(columns: Columns, row: Any) -> Conversation | None:
 
 def _pair(columns: Columns, row: Any, extras: Mapping[str, Any]) -> list[Message]:
     prompt, answer = lookup(row, columns.prompt or ""), lookup(row, columns.answer or "")
-    given = [value for name in _CONTEXT_NAMES if isinstance(value := extras.get(name), str | int | float | list)]
+    given = [value for name in CONTEXT_NAMES if isinstance(value := extras.get(name), str | int | float | list)]
     given += [lookup(row, columns.context)] if columns.context else []
     context = [messages.to_text(value) for value in given if not is_blank(value)]
     if is_blank(prompt) and is_blank(answer):
@@ -241,3 +242,23 @@ def _answer(column: str, answer: Any) -> list[Message]:
         answer = answer.get("text", answer) if isinstance(answer, dict) else answer
         answer = answer[0] if isinstance(answer, list) and answer else answer
     return [messages.message("assistant", answer)]
+
+
+def without(row: Any, names: Collection[str]) -> Any:
+    """Return a row without these fields. A name is a dotted path, or a key at any depth."""
+    return _without(filters.with_nested_parsed(row), "", {key_of(name) for name in names}, row) if names else row
+
+
+def _without(value: Any, path: str, names: set[str], original: Any = None) -> Any:
+    if isinstance(value, list):
+        return [_without(each, path, names) for each in value]
+    if not isinstance(value, dict):
+        return value
+    kept = {}
+    for key, each in value.items():
+        name = key_of(str(key))
+        if name not in names and path + name not in names:
+            rest = _without(each, f"{path}{name}.", names)
+            is_unchanged = original is not None and rest == each  # text that looks like JSON stays as it was written
+            kept[key] = original[key] if is_unchanged else rest
+    return kept

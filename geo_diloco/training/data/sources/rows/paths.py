@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from geo_diloco.training.data.sources.formats.messages import is_blank, is_conversation, key_of
+from geo_diloco.training.data.sources.rows.messages import is_blank, is_conversation, key_of
 
 DEPTH_MAX = 4
 LEAVES_MAX = 1000

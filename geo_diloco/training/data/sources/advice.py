@@ -1,0 +1,48 @@
+"""Other ways to read a source, which `init` tries out and offers to its user."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from geo_diloco.errors import DataError
+
+
+class Alternative(NamedTuple):
+    purpose: str
+    """Completes "To ...", as in "train on the first answer"."""
+    options: Mapping[str, Any]
+    """Options of `init`, by their names in Python. `glob` narrows a folder of `--data`."""
+
+
+class Doubt(NamedTuple):
+    """A way of reading that works, but probably not as the user means it."""
+
+    problem: str
+    alternatives: Sequence[Alternative]
+
+
+class Refusal(DataError):
+    """Data that can't be read with the present settings."""
+
+    def __init__(self, problem: str, *, remedy: str = "", alternatives: Sequence[Alternative] = ()) -> None:
+        super().__init__(problem, remedy=remedy)
+        self.alternatives = alternatives
+
+
+class Sample(NamedTuple):
+    """The first rows of a file."""
+
+    rows: list[Any]
+    under: str | None = None
+    """The key of the list that holds them, if the file is one JSON object."""
+
+
+@dataclass
+class Advice:
+    """Collects what `init` needs to advise its user."""
+
+    doubts: list[Doubt] = field(default_factory=list)
+    sample: Sample = field(default_factory=lambda: Sample([]))
+    """From the table that was opened last."""

@@ -1,0 +1,168 @@
+"""Choose the description by which a file is read: one that the manifest states, or else a guess."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+from geo_diloco.manifest import DataSpec, RowSpec
+from geo_diloco.training.data.sources.advice import Alternative, Sample
+from geo_diloco.training.data.sources.files import Conversation, DataFile, Reading
+from geo_diloco.training.data.sources.formats import Context, fields
+from geo_diloco.training.data.sources.guessing import guess
+from geo_diloco.training.data.sources.guessing.review import review
+from geo_diloco.training.data.sources.guessing.suggestions import field_paths
+from geo_diloco.training.data.sources.released.unread import is_harmless_name
+from geo_diloco.training.data.sources.rows import filters
+from geo_diloco.training.data.sources.rows.examples import RowReader, required_paths
+from geo_diloco.training.data.sources.rows.messages import is_blank, key_of
+from geo_diloco.training.data.sources.rows.paths import first_key
+from geo_diloco.training.data.sources.rows.scopes import Scope, keys_of, with_best
+from geo_diloco.training.data.sources.streams import FormatError
+
+_NAMED_FIELDS = ("text_field", "messages_field", "prompt_field", "answer_field")
+Rows = Callable[[], list[Any]]
+
+
+def resolve(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], sample: Rows) -> DataFile:
+    """Return the file with its `reading`, or with its `field` if that is all. Raises FormatError."""
+    spec = context.spec
+    ignored = _removed_fields(spec)
+    kinds = {name: kind for name, kind in kinds.items() if key_of(name) not in map(key_of, ignored)}
+
+    @cache
+    def rows() -> list[Any]:
+        return [filters.without_paths(row, ignored) for row in sample()]
+
+    if context.advice is not None:
+        context.advice.sample = Sample(rows(), None if spec.own_rows else file.under)
+    if (stated := _stated(spec, file, kinds, rows)) is not None:
+        try:
+            return _read_as(stated, context, file, kinds, rows, is_new=False)
+        except FormatError:
+            if not stated.guessed:  # a guess for another file may leave out a decisive field of this one
+                raise
+    return _read_as(_guessed(context, file, kinds, rows), context, file, kinds, rows, is_new=True)
+
+
+def _removed_fields(spec: DataSpec) -> tuple[str, ...]:
+    """Return the ignored fields, except those by which rows are kept."""
+    selecting = set(map(filters.path_of, spec.keep_rows or ()))
+    return tuple(name for name in spec.ignored_fields or () if name not in selecting)
+
+
+def _read_as(
+    described: RowSpec, context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], rows: Rows, *, is_new: bool
+) -> DataFile:
+    spec = context.spec
+    is_init = context.advice is not None
+    if is_init and not described.guessed and described.messages_field is not None:
+        described = guess.with_chat_defaults(described, rows())
+    if is_init or (is_new and spec.chat is not None):
+        described = replace(described, end_tokens=described.end_tokens or _end_tokens(described, rows()))
+    described = replace(described, files=())
+    reading = Reading(rows=described, keep=spec.keep_rows or (), ignored=_removed_fields(spec))
+    for path in map(filters.path_of, reading.keep):
+        if not _has_field(described, path, rows()):
+            unfiltered = Alternative("leave out the conditions", {"keep_rows": None})
+            problem = f"no column {path!r} ({_found(rows())})"
+            raise fields.NoTextError(problem, remedy="name one of them in data.keep_rows", alternatives=[unfiltered])
+    is_plain = described == RowSpec(text_field=described.text_field, guessed=True) and not reading.keep
+    is_one_column = is_plain and kinds.get(described.text_field or "") in ("text", "tokens", "null")
+    has_others = any(name != described.text_field and not is_harmless_name(name) for name in kinds)
+    if is_init or has_others or not is_one_column:
+        reading = review(context, file, reading, rows(), is_new=is_new)
+    if is_one_column:
+        return file.replace(field=described.text_field)
+    return file.replace(reading=reading.model_copy(update={"has_optional_keys": file.format in ("json", "jsonl")}))
+
+
+def _stated(spec: DataSpec, file: DataFile, kinds: Mapping[str, fields.Kind], rows: Rows) -> RowSpec | None:
+    """Return the manifest's description of this file, or None if it may be guessed. Raises FormatError."""
+    complete = [each for each in spec.rows if each.is_complete and not _is_overruled(each, spec)]
+    complete.sort(key=lambda each: (file.path not in each.files, bool(each.files)))
+    misfits = []
+    for described in complete:
+        if not (misfit := _misfit(described, kinds, rows)):
+            return described
+        misfits += [] if described.guessed else [misfit]
+    if misfits:
+        raise fields.NoTextError(
+            f"{misfits[0]} ({_found(rows())})",
+            remedy="give the file the fields that [[data.rows]] of the manifest names",
+        )
+    return None
+
+
+def _is_overruled(described: RowSpec, spec: DataSpec) -> bool:
+    """Return whether the user has named another column since the description was guessed."""
+    named = (key for key in _NAMED_FIELDS if getattr(spec, key) != getattr(DataSpec, key))
+    return described.guessed and any(
+        key_of(getattr(described, key) or "") != key_of(getattr(spec, key)) for key in named
+    )
+
+
+def _misfit(described: RowSpec, kinds: Mapping[str, fields.Kind], rows: Rows) -> str:
+    """Return why a description does not fit a file, or ""."""
+    if kinds.get(described.text_field or "") in ("text", "tokens") and described.each is None:
+        return ""
+    if described.each is not None and not any(_scopes(replace(described, best=None), rows())):
+        return f"no row has an item in {described.each!r}"
+    if described.best is not None and not any(_scopes(described, rows())):
+        return f"no row has a list that is rated by a number in {described.best!r}"
+    missing = [path for path in required_paths(described) if not _has_field(described, path, rows())]
+    is_blank_column = [first_key(kinds, path) == path and not described.guessed for path in missing]
+    if not all(is_blank_column):
+        return f"no row has the field {missing[is_blank_column.index(False)]!r}"
+    if described.guessed or described.answer_if is not None:
+        return "" if any(map(len, _contents(described, rows()))) else "no row gives an example"
+    return ""
+
+
+def _scopes(described: RowSpec, rows: list[Any]) -> Iterator[Scope]:
+    reader = RowReader(Reading(rows=described))
+    for scope in (scope for row in rows for group in reader.groups(row) for scope in group):
+        if (rated := scope if described.best is None else with_best(scope, described.best)) is not None:
+            yield rated
+
+
+def _has_field(described: RowSpec, path: str, rows: list[Any]) -> bool:
+    values = (scope.find(keys_of(path)) for scope in _scopes(described, rows))
+    return any(each == "" or not is_blank(each) for each in values)
+
+
+def _contents(described: RowSpec, rows: list[Any]) -> Iterator[Any]:
+    reader = RowReader(Reading(rows=described))
+    for row in rows:
+        with suppress(FormatError, RecursionError):  # reported with its line when it is read
+            yield from (each.content for each in reader.records(row))
+
+
+def _guessed(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], rows: Rows) -> RowSpec:
+    try:
+        described = guess.guess(context, file, kinds, rows)
+    except FormatError as error:
+        raise error.with_remedy_apart() from error
+    if not (partial := [each for each in context.spec.rows if not each.is_complete]):
+        return described
+    if not described.is_chat:
+        raise fields.NoTextError("the rows are plain text, which has no system turn", remedy="describe them as chats")
+    return replace(described, system=partial[0].system)
+
+
+def _end_tokens(described: RowSpec, rows: list[Any]) -> tuple[str, ...]:
+    texts = []
+    for content in _contents(described, rows):
+        if isinstance(content, Conversation):
+            texts += [each["content"] for each in json.loads(content)["messages"] if each["role"] == "assistant"]
+        elif isinstance(content, str):
+            texts.append(content)
+    return guess.end_tokens(texts)
+
+
+def _found(rows: list[Any]) -> str:
+    return "found: " + ", ".join(repr(path[:60]) for path in field_paths(rows)[:20])

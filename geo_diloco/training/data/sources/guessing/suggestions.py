@@ -1,0 +1,231 @@
+"""Propose descriptions for rows of any shape. `init` tries each one before it shows it, and the user decides."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any
+
+from geo_diloco.training.data.sources.advice import Alternative, Sample
+from geo_diloco.training.data.sources.released.unread import is_harmless_name
+from geo_diloco.training.data.sources.rows import filters, messages
+from geo_diloco.training.data.sources.rows.messages import is_blank, key_of, parse_nested
+from geo_diloco.training.data.sources.rows.scopes import LOWEST, Keys
+
+ITEMS_MAX = 100
+FIELDS_MAX = 200
+DEPTH_MAX = 8
+_PROMPT = r"question|prompt|instruction|quer(y|ie)|problem|request|stem|user|human|task|source|src|input"
+_ANSWER = r"answer|response|completion|solution|output|repl(y|ie)|chosen|summar(y|ie)|highlight|target|tgt|code|sql"
+_LABEL = r"label|categor(y|ie)|class|intent|sentiment|decision"
+_CONTEXT = r"context|passage|article|stor(y|ie)|document|paragraph|support|evidence|dialog(ue)?|input|schema"
+_NO_ANSWER = r"rejected|incorrect|wrong|distractor\d?|plausible|critique|rationale|review|span|start|end|test|system"
+_RATING = r"score|rating|reward|votes?|upvotes|rank"
+_SPEAKER = r"author|speaker|sender|from|role|user|username|who"
+_ASSISTANT = r"assistant|gpt|bot|agent|model|ai"
+_CONTENT = r"content|text|message|body|utterance|value"
+
+
+@dataclass
+class _Field:
+    keys: Keys
+    lists: tuple[int, ...]
+    """The lengths of the beginnings of `keys` that lead to lists."""
+    values: list[Any] = field(default_factory=list)
+
+    @property
+    def path(self) -> str:
+        return ".".join(self.keys)
+
+    @property
+    def size(self) -> int:
+        return sum(len(str(each)) for each in self.values)
+
+    @property
+    def is_text(self) -> bool:
+        return any(isinstance(filters.comparable(each), str) for each in self.values)
+
+    @property
+    def is_wordy(self) -> bool:
+        return any(isinstance(each, str) and (" " in each.strip() or not each.isascii()) for each in self.values)
+
+    @property
+    def holder(self) -> Keys:
+        """The path of the innermost list."""
+        return self.keys[: self.lists[-1]] if self.lists else ()
+
+    def is_named(self, words: str) -> bool:
+        """A general last key, such as `text`, takes its meaning from the key before it."""
+        is_general = len(self.keys) > 1 and re.fullmatch(rf"(\w+_)?({_CONTENT})s?", key_of(self.keys[-1]))
+        return _has_word(self.keys[-2] if is_general else self.keys[-1], words)
+
+
+def _has_word(key: str, words: str) -> bool:
+    name = key_of(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", key))
+    return bool(re.search(rf"(^|_)({words})s?(_|\d*$)", name))
+
+
+def is_answer_name(path: str) -> bool:
+    return _has_word(path.rpartition(".")[2], f"{_ANSWER}|{_LABEL}")
+
+
+def shortened(value: Any, depth: int = DEPTH_MAX) -> Any:
+    """Return a value with only the first items of its lists."""
+    if isinstance(value, list) and depth:
+        return [shortened(each, depth - 1) for each in value[:ITEMS_MAX]]
+    if isinstance(value, dict) and depth:
+        return {key: shortened(each, depth - 1) for key, each in islice(value.items(), FIELDS_MAX)}
+    return value
+
+
+def field_paths(rows: list[Any]) -> list[str]:
+    return [each.path for each in _fields(Sample(rows))]
+
+
+def _fields(sample: Sample) -> list[_Field]:
+    found: dict[Keys, _Field] = {}
+
+    def visit(value: Any, keys: Keys, lists: tuple[int, ...]) -> None:
+        nested = parse_nested(value)
+        value = nested if isinstance(nested, list) else value
+        is_numbered = isinstance(value, dict) and bool(keys) and all(str(key).isdecimal() for key in value)
+        is_tuple = isinstance(value, list) and (not keys or len(keys) in lists)
+        if len(keys) > DEPTH_MAX or is_blank(value):
+            return
+        if is_tuple or (isinstance(value, dict) and not is_numbered):
+            for key, each in enumerate(value) if is_tuple else value.items():
+                if not re.search(r'[{}",\n]|^$', str(key)):
+                    visit(each, (*keys, str(key)), lists)
+        elif isinstance(value, list | dict):
+            for each in value.values() if isinstance(value, dict) else value:
+                visit(each, keys, (*lists, len(keys)))
+        elif keys and (keys in found or len(found) < FIELDS_MAX):
+            found.setdefault(keys, _Field(keys, lists)).values.append(value)
+
+    for row in sample.rows if sample.under is None else [{sample.under: sample.rows}]:
+        visit(shortened(row), (), ())
+    return list(found.values())
+
+
+def suggestions(sample: Sample) -> list[Alternative]:
+    """Return ways to read the rows, the likeliest first."""
+    found = _fields(sample)
+    texts = [each for each in found if each.is_text and not any(_has_word(key, _NO_ANSWER) for key in each.keys)]
+    texts.sort(key=lambda each: -each.size)
+    plain = [_described(f"read {each.path!r} as plain text", each, text=_named(each, each)) for each in texts[:1]]
+    chats = [*_conversations(sample), *chat_logs(sample)]
+    return [*chats, *([] if chats else _pairs(found)), *plain]
+
+
+def _conversations(sample: Sample) -> Iterator[Alternative]:
+    """Name the columns that hold whole conversations or preferred answers."""
+    first = next((row for row in sample.rows if isinstance(row, dict) and row), {})
+    values = {name: parse_nested(each) for name, each in first.items() if not _has_word(name, _NO_ANSWER)}
+    chats = [name for name, each in values.items() if messages.is_conversation(each) or messages.is_transcript(each)]
+    chosen = [name for name in values if _has_word(name, "chosen|preferred")]
+    prompts = [name for name in values if name not in chosen and (name in chats or _has_word(name, _PROMPT))]
+    for name in chosen[:1]:
+        if name in chats and len(values[name]) > 1:
+            yield Alternative("train on the preferred conversations", {"messages_field": name})
+        elif prompts:
+            yield Alternative("train on the preferred answers", {"prompt_field": prompts[0], "answer_field": name})
+    for name in [] if chosen else chats[:2]:
+        yield Alternative(f"train on the conversations in {name!r}", {"messages_field": name})
+
+
+def chat_logs(sample: Sample) -> list[Alternative]:
+    """Describe a list of messages with named speakers. Its answers are a bot's, or else those of the main replier."""
+    found = [each for each in _fields(sample) if each.lists]
+    contents = [each for each in found if re.fullmatch(_CONTENT, key_of(each.keys[-1])) and each.is_wordy]
+    if not contents:
+        return []
+    content = max(contents, key=lambda each: each.size)
+    beside = [each for each in found if each.holder == content.holder and each is not content]
+    repeating = [each for each in beside if 1 < len(set(map(str, each.values))) <= len(each.values) / 2]
+    bots = [each for each in repeating if _has_word(each.keys[-1], "bot")]
+    speakers = [each for each in repeating if any(_has_word(key, _SPEAKER) for key in each.keys[len(each.holder) :])]
+    if not bots and not speakers:
+        return []
+    if any(each.is_wordy and each.size > content.size / 2 for each in beside if each not in repeating):
+        return []
+    speaker = bots[0] if bots else min(speakers, key=lambda each: (not each.is_text, _has_word(each.keys[-1], "id")))
+    first, *later = map(str, speaker.values)
+    repliers = Counter(each for each in later if each != first)
+    replier = max(repliers, key=lambda name: (_has_word(name, _ASSISTANT), repliers[name]))
+    names = ["true"] if bots else [replier] + [first] * (not _has_word(replier, _ASSISTANT))
+    said = _named(content, content)
+    conditions = [f"{'.'.join(speaker.keys[len(speaker.holder) :])}={name}" for name in names]
+    return [
+        _described(f"train on the messages with {each} as answers", content, prompt=said, answer=said, answer_if=each)
+        for each in conditions
+    ]
+
+
+def _pairs(found: list[_Field]) -> Iterator[Alternative]:
+    usable = [each for each in found if not any(_has_word(key, _NO_ANSWER) for key in each.keys)]
+    usable = [each for each in usable if each.is_named(_LABEL) or not _is_identifier(each)]
+    prompts = [each for each in usable if each.is_text and not each.is_named(f"{_ANSWER}|{_LABEL}")]
+    prompts.sort(key=lambda each: (not each.is_named(_PROMPT), not each.is_wordy, each.is_named(_CONTEXT)))
+    for prompt in prompts[:1]:
+        answers = [each for each in usable if each is not prompt and (each.is_text or is_answer_name(each.path))]
+        answers.sort(key=lambda each: _unlikeliness(each, prompt))
+        for answer in answers[:1] + [each for each in answers[1:2] if is_answer_name(each.path)]:
+            passages = [each for each in usable if each.is_named(_CONTEXT) and each.is_wordy]
+            context = [each for each in passages if each is not prompt and each is not answer]
+            yield _pair(prompt, answer, context[:2], found)
+
+
+def _is_identifier(each: _Field) -> bool:
+    return is_harmless_name(each.keys[-1]) and not each.is_wordy
+
+
+def _unlikeliness(answer: _Field, prompt: _Field) -> tuple[bool, ...]:
+    is_beside = answer.keys[: len(prompt.holder)] == prompt.holder or len(answer.values) == len(prompt.values)
+    is_varied = len(set(map(str, answer.values))) > 1
+    is_named = answer.is_named(_ANSWER)
+    return not is_varied, not is_beside, not is_named, not answer.is_named(_LABEL), not answer.is_wordy
+
+
+def _pair(prompt: _Field, answer: _Field, context: list[_Field], found: list[_Field]) -> Alternative:
+    options = {"prompt": "\n\n".join(_named(each, prompt) for each in (*context, prompt))}
+    purpose = f"train on {answer.path!r} as the answer to {prompt.path!r}"
+    own_lists = [length for length in answer.lists if answer.keys[:length] != prompt.keys[:length]]
+    is_parallel = prompt.lists and own_lists and answer.keys[: len(prompt.holder)] != prompt.holder
+    keys = list(answer.keys)
+    if is_parallel and len(answer.values) == len(prompt.values):
+        options["each"] = f"{'.'.join(prompt.holder)},{'.'.join(answer.holder)}"
+        prompt = _Field(prompt.keys, ())
+        options["prompt"] = "\n\n".join(_named(each, prompt) for each in (*context, prompt))
+    elif own_lists and (rating := _rating(answer, found)) is not None:
+        options["best"] = LOWEST * _has_word(rating.keys[-1], "rank") + _relative(rating.keys, prompt)
+        purpose = f"train on the best {answer.path!r} by {rating.keys[-1]!r} as the answer to {prompt.path!r}"
+    else:
+        for length in reversed(own_lists):
+            keys.insert(length, "0")
+        purpose = purpose.replace("train on", "train on the first", 1) if own_lists else purpose
+    return _described(purpose, prompt, **options, answer=f"{{{_relative(tuple(keys), prompt)}}}")
+
+
+def _rating(answer: _Field, found: list[_Field]) -> _Field | None:
+    """Return the number that rates the items of the answer's list, or that stands in a list beside it."""
+    numbers = [each for each in found if each.lists and not each.is_text and _has_word(each.keys[-1], _RATING)]
+    beside = [each for each in numbers if each.holder == answer.holder or each.keys[:-1] == answer.keys[:-1]]
+    return min(beside, key=lambda each: (not _has_word(each.keys[-1], "overall|total"), len(each.keys)), default=None)
+
+
+def _relative(keys: Keys, main: _Field) -> str:
+    """Return the path by which an item of the main field's list sees a field."""
+    shared = [length for length in main.lists if keys[:length] == main.keys[:length]]
+    return ".".join(keys[min(max(shared, default=0), len(keys) - 1) :])
+
+
+def _named(each: _Field, main: _Field) -> str:
+    return f"{{{_relative(each.keys, main)}}}"
+
+
+def _described(purpose: str, main: _Field, **options: str) -> Alternative:
+    each = {"each": ".".join(main.holder)} if main.lists else {}
+    return Alternative(purpose, each | options)

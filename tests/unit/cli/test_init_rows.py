@@ -1,0 +1,229 @@
+"""`init` on rows of many shapes: what the model gets, directly or by the first command that a message prints."""
+
+import json
+import re
+import shlex
+import tomllib
+from itertools import groupby, pairwise
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from transformers import AutoTokenizer
+from typer.testing import CliRunner
+
+from geo_diloco.cli.app import app, main
+from geo_diloco.config import load_manifest
+from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.training.data.corpus import list_files
+from tests.support.chats import save_chat_model
+from tests.support.corpora import jsonl, table
+from tests.support.row_shapes import COUNT, SHAPES, WRONG, asked, passage, told
+from tests.support.rows import conversations_of
+
+PAIRS = [{"question": asked(n), "answer": told(n)} for n in range(COUNT)]
+CHATML = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("rows") / "tiny"
+    save_chat_model(folder, CHATML)
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch, model):
+    monkeypatch.chdir(tmp_path)
+    Path("tiny").symlink_to(model, target_is_directory=True)
+
+
+def run(*words, **options):
+    """Return all that a command says, with its error if it has one."""
+    result = CliRunner().invoke(app, list(words), **options)
+    if result.exception and not isinstance(result.exception, DataError):
+        raise result.exception
+    return result.stderr + result.stdout + str(result.exception or "")
+
+
+def init(data, *flags, **options):
+    return run("init", "--model", "tiny", "--lora", "--device", "cpu", "--data", data, *flags, **options)
+
+
+def commands(said):
+    return [shlex.split(line)[1:] for line in re.findall(r"(?m)^  (geo-diloco init .*)", said)]
+
+
+def retry(said):
+    said = run(*commands(said)[0])
+    assert "wrote run.toml" in said and not commands(said)
+    return said
+
+
+def examples():
+    """Return the turns of each conversation as the written manifest gives them. Untrained answers are in lists."""
+    manifest = load_manifest(Path("run.toml"))
+    files = list_files(manifest.data.source, manifest.data, manifest, lambda text: None)
+    chats = (each["messages"] for each in conversations_of(files))
+    return [tuple([m["content"]] if m.get("weight") == 0 else m["content"] for m in each) for each in chats]
+
+
+def sequences():
+    """Return each training sequence as pieces of text, with whether the loss covers them."""
+    tokenizer = AutoTokenizer.from_pretrained("tiny")
+    found = []
+    for row in map(json.loads, CliRunner().invoke(app, ["preview", "run.toml", "--json"]).stdout.splitlines()):
+        runs = groupby(zip(row["input_ids"], row["labels"], strict=True), lambda pair: pair[1] != -100)
+        pieces = [(tokenizer.decode([token for token, _ in run]), is_trained) for is_trained, run in runs]
+        found += [pieces] if row["split"] == "train" else []
+    return found
+
+
+@pytest.mark.parametrize("shape", SHAPES, ids=lambda each: each.name)
+def test_a_public_shape_gives_its_examples_with_at_most_one_retry(shape):
+    Path(shape.name).write_bytes(shape.content())
+    said = init(shape.name)
+    assert bool(commands(said)) == shape.needs_retry, said
+    if shape.needs_retry:
+        retry(said)
+    found = examples()
+    assert shape.turns in found and len(found) >= COUNT / 2
+    assert all(WRONG not in turns[1::2] for turns in found)
+
+
+def test_the_manifest_states_the_guess_and_is_followed():
+    Path("rows.jsonl").write_bytes(jsonl([row | {"id": "x"} for row in PAIRS]))
+    init("rows.jsonl")
+    text = Path("run.toml").read_text()
+    (stated,) = tomllib.loads(text)["data"]["rows"]
+    assert (stated["prompt_field"], stated["answer_field"]) == ("question", "answer")
+    Path("run.toml").write_text(text.replace('prompt_field = "question"', 'prompt_field = "id"'))
+    assert examples()[0] == ("x", told(0))
+
+
+def test_files_of_several_forms_each_keep_their_description():
+    Path("data").mkdir()
+    Path("data/a.jsonl").write_bytes(jsonl(PAIRS))
+    Path("data/b.jsonl").write_bytes(jsonl(PAIRS))
+    Path("data/c.csv").write_bytes(table([{"question": "Which?", "A": "nail", "B": "pear", "answer": "B"}] * 2))
+    init("data")
+    assert [each.files for each in load_manifest(Path("run.toml")).data.rows] == [(), ("c.csv",)]
+    assert examples()[-1] == ("Which?\n\nA. nail\nB. pear", "B. pear")
+
+
+def test_templates_switch_off_the_guesses_and_blank_examples_are_counted():
+    rows = [row | {"context": passage(0), "system": "Unseen.", "score": n} for n, row in enumerate(PAIRS)]
+    Path("rows.csv").write_bytes(table([*rows, rows[0] | {"question": " "}, rows[0] | {"answer": ""}]))
+    said = init("rows.csv", "--system", "Be {{brief}}.", "--prompt", r"Q:\n{question}", "--answer", "A: {answer}")
+    assert examples()[0] == ("Be {brief}.", f"Q:\n{asked(0)}", f"A: {told(0)}")
+    assert "1 row(s) skipped: empty, or with a blank prompt" in said and "1 row(s) skipped: no answer" in said
+    assert "not read: 'context'" in said and "warning" not in said
+
+
+def test_a_system_turn_can_be_added_to_a_guess():
+    Path("rows.jsonl").write_bytes(jsonl([*PAIRS, {"question": None, "answer": "Ask."}, {"answer": "Ask."}]))
+    assert "2 row(s) skipped: empty, or with a blank prompt" in init("rows.jsonl", "--system", "Be brief.")
+    assert examples()[0] == ("Be brief.", asked(0), told(0))
+
+
+def test_a_context_beside_named_columns_is_offered_back():
+    Path("rows.jsonl").write_bytes(jsonl([row | {"evidence": passage(n)} for n, row in enumerate(PAIRS)]))
+    said = init("rows.jsonl", "--prompt-field", "question", "--answer-field", "answer")
+    assert "warning: " in said and "wrote run.toml" in said
+    retry(said)
+    assert examples()[0] == (f"{passage(0)}\n\n{asked(0)}", told(0))
+
+
+@pytest.mark.parametrize(("typed", "is_chat"), [("\n", True), ("7\n2\n", False)])
+def test_a_terminal_gets_a_question(monkeypatch, typed, is_chat):
+    terminal = SimpleNamespace(isatty=lambda: True)
+    monkeypatch.setattr("geo_diloco.cli.init.sys", SimpleNamespace(stdin=terminal, stderr=terminal))
+    Path("rows.jsonl").write_bytes(jsonl([{"text": passage(n), "code": told(n)} for n in range(COUNT)]))
+    said = init("rows.jsonl", input=typed)
+    assert "1. train on 'code' as the answer to 'text'\n  2. go on as it is" in said
+    assert load_manifest(Path("run.toml")).data.rows[0].is_chat == is_chat
+
+
+def test_a_field_that_the_error_names_can_be_ignored():
+    judged = [{"response": told(0), "review": {"Rationale": "Judged by a reader."}}]
+    Path("rows.jsonl").write_bytes(jsonl([{"instruction": asked(n), "completions": judged} for n in range(COUNT)]))
+    said = init("rows.jsonl", "--answer-field", "completions.0.response")
+    assert "completions.0.review.Rationale" in commands(said)[0]
+    retry(said)
+    assert examples()[0] == (asked(0), told(0))
+
+
+def test_a_mistyped_field_is_refused_with_the_file_s_own_and_hostile_names_stay_text(monkeypatch, capsys):
+    name = "it's  $(my) `answer`"
+    Path("my rows.csv").write_bytes(table([{"question": asked(n), name: told(n)} for n in range(COUNT)]))
+    words = ["init", "--model", "tiny", "--data", "my rows.csv", "--prompt", "{question}", "--answer", "{answr}"]
+    monkeypatch.setattr("sys.argv", ["geo-diloco", *words])
+    with pytest.raises(SystemExit):
+        main()
+    said = capsys.readouterr().err
+    assert "error GD-104: " in said and "no row has the field 'answr'" in said
+    retry(said)
+    assert examples()[0] == (asked(0), told(0))
+
+
+@pytest.mark.parametrize(
+    ("flags", "problem"),
+    [
+        ("--prompt {question}", "nothing without --answer"),
+        ("--each qas", "nothing without --prompt and --answer, --text or --messages-field"),
+        ("--text {a} --prompt {a} --answer {b}", "nothing beside --prompt"),
+        ("""--prompt {question} --answer '{"a": 1}'""", "{{ and }} for a brace itself"),
+        ("--prompt {a} --answer {b} --answer-field b", "give one of them"),
+    ],
+)
+def test_an_incomplete_description_is_refused(flags, problem):
+    with pytest.raises(ConfigError, match=re.escape(problem)):
+        init("rows.jsonl", *shlex.split(flags))
+
+
+def test_a_folder_of_documents_with_a_large_table_gets_a_glob():
+    Path("book").mkdir()
+    Path("book/api.json").write_text(json.dumps({"paths": {f"/{n}": {"get": passage(n)} for n in range(200)}}))
+    for page in range(4):
+        Path(f"book/{page}.md").write_text(" ".join(map(passage, range(20))))
+    said = init("book")
+    assert "book/*.md" in commands(said)[0] and "4 documents" in retry(said)
+
+
+def test_an_unknown_encoding_is_offered_with_its_words():
+    rows = [{"question": f"Где стоит лампа {n}?", "answer": "Лампа стоит на полке."} for n in range(COUNT)]
+    Path("rows.csv").write_bytes(table(rows).decode().encode("cp1251"))
+    retry(init("rows.csv"))
+    assert examples()[0] == tuple(rows[0].values())
+
+
+def test_answers_that_lose_their_end_get_a_length_that_holds_them():
+    Path("rows.jsonl").write_bytes(jsonl([row | {"answer": row["answer"] * 4} for row in PAIRS]))
+    said = init("rows.jsonl", "--sequence-length", "64")
+    assert "100% of the conversations lose the end of their answer" in said
+    assert "no row is cut or skipped" in retry(said)
+
+
+def test_a_small_text_gets_fewer_steps_and_init_shows_one_of_its_sequences():
+    Path("notes.txt").write_text("\n".join(map(passage, range(30))))
+    said = init("notes.txt")
+    manifest = load_manifest(Path("run.toml"))
+    assert manifest.data.sequence_length == 128 and manifest.stop.tokens < 100 * 128 and "no row is cut" not in said
+    shown = re.search(r"(?s)\n  \[\[(.*?)\]\]", said)[1].replace("\n  ", "\n")
+    assert shown in ["".join(text for text, _ in each) for each in sequences()]
+
+
+def test_the_model_sees_the_described_turns_and_is_trained_on_the_answers_with_one_end():
+    rows = [{"q": asked(n), "parts": [{"a": f"{told(n)}<|im_end|>"}]} for n in range(COUNT)]
+    Path("rows.jsonl").write_bytes(jsonl(rows))
+    said = init("rows.jsonl", "--each", "parts", "--prompt", "{q}", "--answer", "{a}")
+    pieces = [piece for each in sequences() for piece in each]
+    trained = {text for text, is_trained in pieces if is_trained}
+    assert len(trained) > COUNT / 2 and trained <= {f"{told(n)}<|im_end|>\n" for n in range(COUNT)}
+    assert re.search(r"\[\[(Lamp.*)", said)[1] + "\n" in trained
+    for (before, _), (answer, is_trained) in pairwise(pieces):
+        number = is_trained and answer.split()[1]
+        assert not number or before.endswith(f"user\n{asked(number)}<|im_end|>\n<|im_start|>assistant\n")
