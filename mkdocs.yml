@@ -92,6 +92,7 @@ nav:
       - reference/init.md
       - reference/learner.md
       - reference/corpora.md
+      - reference/rows.md
       - reference/memory.md
       - reference/formats.md
       - reference/guarantees.md
