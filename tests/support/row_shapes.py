@@ -137,6 +137,16 @@ SHAPES = [
     Shape("summaries.csv", lambda n: {"article": passage(n), "highlights": told(n)}, (passage(0), told(0)), table),
     Shape("wmt.jsonl", lambda n: {"translation": {"de": asked(n), "en": told(n)}}),
     Shape("plural.csv", lambda n: {"Questions": asked(n), "Answers": told(n)}, write=table),
+    Shape(
+        "titled.csv",
+        lambda n: {"Customer": asked(n), "Reply": told(n)},
+        write=lambda rows: b"Our shop\r\n\r\n" + table(rows, delimiter=";"),
+    ),
+    Shape(
+        "titled_at_length.csv",
+        lambda n: {"Customer": asked(n), "Reply": told(n)},
+        write=lambda rows: b"What people asked in our shop, March 2026\n" + table(rows),
+    ),
     Shape("plural.xlsx", lambda n: {"Frage": asked(n), "Antwort": told(n)}, write=workbook),
     Shape("sentences.tsv", lambda n: (asked(n), told(n)), write=headerless),
     Shape("pairs.json", lambda n: [asked(n), told(n)], write=document()),

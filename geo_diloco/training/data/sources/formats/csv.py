@@ -21,6 +21,8 @@ from geo_diloco.training.data.sources.streams import FormatError, Opener, decode
 
 _DELIMITERS = ",\t;|"
 _ONE_COLUMN = "\n"
+_CHECKED_ROWS = 10
+_TITLE_LINES_MAX = 3
 _REMEDY = 'put fields that contain a delimiter, quote or line break in quotes, and write a quote as ""'
 _NOT_TEXT = re.compile(r"[\d\s.,:/+%eETZ-]*|true|false", re.IGNORECASE)
 _MESSAGES = re.compile(r"""\[\s*\{\s*["'](role|content|from)["']\s*:""")
@@ -188,6 +190,7 @@ def _is_header(names: list[str]) -> bool:
 def _with_header(context: Context, file: DataFile, head: bytes) -> tuple[DataFile, list[str]]:
     """Find the header: the first row that names the text column and is wider than all above it, else the first row."""
     candidates = []
+    headed = False
     offset, widths = 0, dict.fromkeys(_DELIMITERS, 0)
     for line in head.splitlines(keepends=True)[:30]:
         for delimiter in _DELIMITERS if not re.match(rb'(\xef\xbb\xbf)?("?sep=|# |\s*$)', line) else "":
@@ -197,7 +200,10 @@ def _with_header(context: Context, file: DataFile, head: bytes) -> tuple[DataFil
                 for _, row in islice(_rows(io.BytesIO(head[offset:]), option, offset), 1):
                     names = _names(option, row)
                     width = sum(map(bool, names))
-                    if width > widths[delimiter]:
+                    # A title may have as many commas as the header.
+                    is_after_title = context.released is None and width > 1 and not headed and _is_header(names)
+                    if width > widths[delimiter] or (width == widths[delimiter] and is_after_title):
+                        headed = headed or (width > 1 and _is_header(names))
                         candidates.append(((not _has_known_name(context, names), offset, -len(row)), option, row))
                         widths[delimiter] = width
         offset += len(line)
@@ -208,9 +214,22 @@ def _with_header(context: Context, file: DataFile, head: bytes) -> tuple[DataFil
         for _, option, row in candidates:
             if option.delimiter == file.delimiter and len(row) == len(header) and _is_header(row):
                 file, header = option, row
+    is_title = len(header) == 1 or not _is_header(_names(file, header))
+    if unnamed and is_title and context.released is None and not _names_positions(context):
+        wider = ((option, row) for _, option, row in candidates if len(row) > 1 and _is_header(_names(option, row)))
+        wider = (each for each in wider if len(head[: each[0].offset].strip().splitlines()) <= _TITLE_LINES_MAX)
+        file, header = next((each for each in wider if _heads_a_table(head, *each)), (file, header))
     if head[: file.offset].strip():
         context.notes.add(file.path, "left out: the lines above the header")
     return file.replace(delimiter=_ONE_COLUMN) if len(header) == 1 else file, header
+
+
+def _heads_a_table(head: bytes, file: DataFile, header: list[str]) -> bool:
+    """Return whether the next rows are all as wide as this one."""
+    with suppress(FormatError):
+        rows = islice(_rows(io.BytesIO(head[file.offset :]), file, file.offset), 1, _CHECKED_ROWS)
+        return {len(row) for _, row in rows} == {len(header)}
+    return False
 
 
 def _with_quoting(context: Context, file: DataFile, width: int) -> tuple[DataFile, list[list[str]]]:
