@@ -68,6 +68,8 @@ def _formats(given: Mapping[str, Any]) -> dict[str, object]:
                     f"{option_flag(name)} and {option_flag(template)} name the same part; give one of them"
                 )
             rows |= {name: formats.pop(name)} if template == "messages" else {template: f"{{{formats.pop(name)}}}"}
+    if "answer_if" in rows:
+        rows.setdefault("each", "*")
     if rows:
         _check(rows)
     return formats | ({"rows": [rows]} if rows else {})

@@ -554,16 +554,16 @@ def row_conflicts(rows: RowSpec, name: Callable[[str], str] = str) -> Iterator[t
     given = {key for key, value in vars(rows).items() if value is not None}
     contents = [key for key in ("prompt", "prompt_field", "messages_field", "text", "text_field") if key in given]
     if len(contents) > 1:
-        yield contents[1], f"nothing beside {name(contents[0])}"
+        yield contents[1], f"either this or {name(contents[0])}"
     if "system" in given and not rows.is_chat:
-        yield "system", "nothing beside plain text"
+        yield "system", "this only for conversations, not for plain text"
     partners = {"prompt": "answer", "answer": "prompt", "prompt_field": "answer_field", "answer_field": "prompt_field"}
     for key, needed in (*partners.items(), ("answer_if", "each"), ("answer_if", "answer")):
         if key in given and needed not in given:
-            yield key, f"nothing without {name(needed)}"
+            yield key, f"this only with {name(needed)}"
     content = f"{name('prompt')} and {name('answer')}, {name('text')} or {name('messages_field')}"
     if not contents:
-        yield from ((key, f"nothing without {content}") for key in ("each", "best") if key in given)
+        yield from ((key, f"this only with {content}") for key in ("each", "best") if key in given)
     if not contents and "system" not in given:
         yield "prompt", f"a description with {content}"
 

@@ -186,6 +186,31 @@ SHAPES = [
         write=document(lambda rows: {"guild": {"name": "Shop"}, "messages": flat(rows)}),
     ),
     Shape(
+        "telegram.json",
+        lambda n: [
+            {"from": "Ada", "text": asked(n), "text_entities": [{"type": "plain", "text": asked(n)}]},
+            {"from": "The Clerk", "text": [told(n)[:5], {"type": "bold", "text": told(n)[5:]}], "text_entities": []},
+        ],
+        write=document(lambda rows: {"name": "Shop", "messages": flat(rows)}),
+    ),
+    Shape(
+        "slack.json",
+        lambda n: [{"user": "U1", "text": asked(n), "ts": f"{n}.1"}, {"user": "U2", "text": told(n), "ts": f"{n}.2"}],
+        write=document(flat),
+    ),
+    Shape(
+        "spider.json",
+        lambda n: {"query": told(n), "query_toks": told(n).split(), "question": asked(n)},
+        write=document(),
+    ),
+    Shape(
+        "hotpot.json",
+        lambda n: {"question": asked(n), "answer": told(n), "context": [["Shop", [passage(n)]]]},
+        (f"{asked(0)}\n\nShop\n{passage(0)}", told(0)),
+        document(),
+        needs_retry=False,
+    ),
+    Shape(
         "multiwoz.json",
         lambda n: {
             "dialogue_id": f"d{n}",

@@ -172,9 +172,9 @@ def test_a_mistyped_field_is_refused_with_the_file_s_own_and_hostile_names_stay_
 @pytest.mark.parametrize(
     ("flags", "problem"),
     [
-        ("--prompt {question}", "nothing without --answer"),
-        ("--each qas", "nothing without --prompt and --answer, --text or --messages-field"),
-        ("--text {a} --prompt {a} --answer {b}", "nothing beside --prompt"),
+        ("--prompt {question}", "only with --answer"),
+        ("--each qas", "only with --prompt and --answer, --text or --messages-field"),
+        ("--text {a} --prompt {a} --answer {b}", "either this or --prompt"),
         ("""--prompt {question} --answer '{"a": 1}'""", "{{ and }} for a brace itself"),
         ("--prompt {a} --answer {b} --answer-field b", "give one of them"),
     ],

@@ -21,6 +21,8 @@ class Doubt(NamedTuple):
 
     problem: str
     alternatives: Sequence[Alternative]
+    path: str = ""
+    """The file of a source that it concerns."""
 
 
 class Refusal(DataError):

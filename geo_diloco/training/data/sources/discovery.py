@@ -62,7 +62,7 @@ def discover(
         except Refusal as refusal:
             refusal.alternatives = [*_globs(location, train, pattern), *refusal.alternatives]
             raise
-    train, heldout = _of_one_kind(train, heldout, notes)
+    train, heldout = _of_one_kind(context, train, heldout)
     if not train:
         reasons = "; ".join(notes.lines()) or "no files found"
         raise DataError(
@@ -91,13 +91,20 @@ def _globs(location: Location, files: list[DataFile], pattern: str) -> list[Alte
     return [Alternative(f"train on the {suffix} files alone", {"glob": (location.source, glob)})]
 
 
-def _of_one_kind(train: list[DataFile], heldout: list[DataFile], notes: Notes) -> tuple[list[DataFile], list[DataFile]]:
-    """Keep either the conversation files or the text files, whichever make up most of the source."""
+def _of_one_kind(
+    context: Context, train: list[DataFile], heldout: list[DataFile]
+) -> tuple[list[DataFile], list[DataFile]]:
+    """Keep either the conversation files or the text files, whichever are described or make up most."""
     is_chat = 2 * sum(file.weight for file in train if file.is_chat) > sum(file.weight for file in train)
+    if context.spec.own_rows and any(file.reading for file in train):
+        is_chat = context.spec.own_rows[0].is_chat
     kinds = "text beside conversations" if is_chat else "conversations beside text"
-    for file in (*train, *heldout):
-        if file.is_chat != is_chat:
-            notes.add(file.path, f"left out: {kinds}; to mix them, give each kind its own --data")
+    others = {file.path for file in (*train, *heldout) if file.is_chat != is_chat}
+    context.notes.forget(others)
+    for path in others:
+        context.notes.add(path, f"left out: {kinds}; to mix them, give each kind its own --data")
+    if context.advice is not None:
+        context.advice.doubts[:] = [each for each in context.advice.doubts if each.path not in others]
     return [each for each in train if each.is_chat == is_chat], [each for each in heldout if each.is_chat == is_chat]
 
 

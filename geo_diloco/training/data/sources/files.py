@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -194,6 +195,10 @@ class Notes:
         if kind is not None:
             remark = self._first_of_kind.setdefault(kind, remark)
         self._names.setdefault(remark, []).append(name)
+
+    def forget(self, names: Collection[str]) -> None:
+        remaining = {remark: [each for each in found if each not in names] for remark, found in self._names.items()}
+        self._names = {remark: found for remark, found in remaining.items() if found}
 
     def lines(self) -> list[str]:
         lines = []

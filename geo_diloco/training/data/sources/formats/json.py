@@ -18,7 +18,7 @@ from geo_diloco.training.data.sources.released import columns, instructions
 from geo_diloco.training.data.sources.rows import messages
 from geo_diloco.training.data.sources.rows.examples import used_columns
 from geo_diloco.training.data.sources.rows.paths import first_key
-from geo_diloco.training.data.sources.rows.scopes import WrittenNumber
+from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES, WrittenNumber
 from geo_diloco.training.data.sources.splits import split_named
 from geo_diloco.training.data.sources.streams import FormatError, Opener, decode
 
@@ -226,6 +226,8 @@ def _with_layout(context: Context, file: DataFile) -> DataFile:
         if not opening:
             return file.replace(extent=0)
         members = {}
+        if opening == "[" and any(each.answer_if and each.each == ALL_VALUES for each in context.spec.own_rows):
+            return file  # the whole list is one chat log
         if opening == "[":
             cursor.take("[")
             items = cursor.items("]")
@@ -274,7 +276,7 @@ def _described(context: Context, file: DataFile, members: _Members) -> DataFile 
         named = used_columns(reading, members)
         key = first_key(members, described.each or "")
         if key is None or described.each is None:
-            if named or described.each == "*":
+            if named or described.each == ALL_VALUES:
                 return file
             continue
         rest = described.each[len(key) :]

@@ -21,7 +21,7 @@ from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.examples import RowReader, required_paths
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of
 from geo_diloco.training.data.sources.rows.paths import first_key
-from geo_diloco.training.data.sources.rows.scopes import Scope, keys_of, with_best
+from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES, Scope, keys_of, with_best
 from geo_diloco.training.data.sources.streams import FormatError
 
 _NAMED_FIELDS = ("text_field", "messages_field", "prompt_field", "answer_field")
@@ -110,6 +110,8 @@ def _misfit(described: RowSpec, kinds: Mapping[str, fields.Kind], rows: Rows) ->
     """Return why a description does not fit a file, or ""."""
     if kinds.get(described.text_field or "") in ("text", "tokens") and described.each is None:
         return ""
+    if described.answer_if and described.each == ALL_VALUES and not isinstance(rows()[0], list):
+        return "the messages of a chat log must be one JSON list"
     if described.each is not None and not any(_scopes(replace(described, best=None), rows())):
         return f"no row has an item in {described.each!r}"
     if described.best is not None and not any(_scopes(described, rows())):

@@ -18,7 +18,7 @@ from geo_diloco.training.data.sources.released.unread import Unread, unread_fiel
 from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.examples import RowReader, required_paths
 from geo_diloco.training.data.sources.rows.messages import key_of
-from geo_diloco.training.data.sources.rows.scopes import LOWEST
+from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES, LOWEST
 from geo_diloco.training.data.sources.streams import FormatError
 
 DOUBTED_SHARE = 0.3
@@ -40,7 +40,7 @@ def review(context: Context, file: DataFile, reading: Reading, rows: list[Any], 
     except FormatError as error:
         raise error.with_remedy_apart() from error
     named = [each for each in unread if not each.is_harmless]
-    text = f"reading {_reading_text(described)}"
+    text = f"reading {_reading_text(described, rows)}"
     if named or described.is_chat:
         remark = f"{text}; not read: {accounting.shares_text(named)}" if named else text
         if named and described.text_field is not None and context.advice is None:  # `init` gives commands
@@ -137,8 +137,10 @@ def _doubts(context: Context, file: DataFile, described: RowSpec, unread: list[U
     assert context.advice is not None
     sample = context.advice.sample
     where = context.opener.location.describe(file.path)
-    if not described.is_chat and (logs := chat_logs(sample)):
-        return [Doubt(f"{where}: the rows look like the messages of a chat, but each would be a text by itself", logs)]
+    is_one_list = file.container == "array"
+    if not described.is_chat and (logs := chat_logs(sample._replace(under=ALL_VALUES) if is_one_list else sample)):
+        problem = f"{where}: the rows look like the messages of a chat, but each would be a text by itself"
+        return [Doubt(problem, logs, file.path)]
     lost = [each for each in unread if not _OTHER_ANSWER.search(key_of(each.path)) and not _is_copy(each, read)]
     is_labelled = not described.is_chat and described.text_field is not None
     answers = [each for each in lost if each.holds_answers or (is_labelled and is_answer_name(each.path))]
@@ -150,7 +152,7 @@ def _doubts(context: Context, file: DataFile, described: RowSpec, unread: list[U
     if not alternatives:
         return []
     shares = accounting.shares_text(list({each.path: each for each in left_out}.values()))
-    return [Doubt(f"{where}: the model would not see {shares}", alternatives)]
+    return [Doubt(f"{where}: the model would not see {shares}", alternatives, file.path)]
 
 
 def _is_copy(field: Unread, read: str) -> bool:
@@ -164,7 +166,7 @@ def _last_keys(alternative: Alternative) -> set[str]:
     return {path.rpartition(".")[2] for path in required_paths(RowSpec(**templates))}
 
 
-def _reading_text(described: RowSpec) -> str:
+def _reading_text(described: RowSpec, rows: list[Any]) -> str:
     if described.text_field is not None:
         return f"{described.text_field!r} as plain text"
     if described.text is not None or described.prompt is not None:
@@ -180,6 +182,8 @@ def _reading_text(described: RowSpec) -> str:
         text = f"the formatted chats ({described.messages_form}) in {place} as conversations"
     else:
         text = f"conversations from {place}"
+    if context := [name for name in described.context_fields if any(filters.values_at(row, name) for row in rows)]:
+        text += f", with the context in {', '.join(map(repr, context))}"
     if described.option_fields:
         text += f", with the options in {', '.join(map(repr, described.option_fields[:10]))}"
     if described.first_option is not None:

@@ -13,7 +13,7 @@ from geo_diloco.training.data.sources.advice import Alternative, Sample
 from geo_diloco.training.data.sources.released.unread import is_harmless_name
 from geo_diloco.training.data.sources.rows import filters, messages
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of, parse_nested
-from geo_diloco.training.data.sources.rows.scopes import LOWEST, Keys
+from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES, LOWEST, Keys
 
 ITEMS_MAX = 100
 FIELDS_MAX = 200
@@ -22,7 +22,9 @@ _PROMPT = r"question|prompt|instruction|quer(y|ie)|problem|request|stem|user|hum
 _ANSWER = r"answer|response|completion|solution|output|repl(y|ie)|chosen|summar(y|ie)|highlight|target|tgt|code|sql"
 _LABEL = r"label|categor(y|ie)|class|intent|sentiment|decision"
 _CONTEXT = r"context|passage|article|stor(y|ie)|document|paragraph|support|evidence|dialog(ue)?|input|schema"
-_NO_ANSWER = r"rejected|incorrect|wrong|distractor\d?|plausible|critique|rationale|review|span|start|end|test|system"
+_NO_ANSWER = (
+    r"rejected|incorrect|wrong|distractor\d?|plausible|critique|rationale|review|span|start|end|test|system|toks"
+)
 _RATING = r"score|rating|reward|votes?|upvotes|rank"
 _SPEAKER = r"author|speaker|sender|from|role|user|username|who"
 _ASSISTANT = r"assistant|gpt|bot|agent|model|ai"
@@ -51,6 +53,10 @@ class _Field:
     @property
     def is_wordy(self) -> bool:
         return any(isinstance(each, str) and (" " in each.strip() or not each.isascii()) for each in self.values)
+
+    @property
+    def repeats(self) -> bool:
+        return len(set(map(str, self.values))) <= len(self.values) / 2
 
     @property
     def holder(self) -> Keys:
@@ -117,7 +123,7 @@ def suggestions(sample: Sample) -> list[Alternative]:
     texts.sort(key=lambda each: -each.size)
     plain = [_described(f"read {each.path!r} as plain text", each, text=_named(each, each)) for each in texts[:1]]
     chats = [*_conversations(sample), *chat_logs(sample)]
-    return [*chats, *([] if chats else _pairs(found)), *plain]
+    return [*chats, *([] if chats else [*chat_logs(sample._replace(under=ALL_VALUES)), *_pairs(found)]), *plain]
 
 
 def _conversations(sample: Sample) -> Iterator[Alternative]:
@@ -142,9 +148,9 @@ def chat_logs(sample: Sample) -> list[Alternative]:
     contents = [each for each in found if re.fullmatch(_CONTENT, key_of(each.keys[-1])) and each.is_wordy]
     if not contents:
         return []
-    content = max(contents, key=lambda each: each.size)
+    content = min(contents, key=lambda each: (len(each.keys), -each.size))
     beside = [each for each in found if each.holder == content.holder and each is not content]
-    repeating = [each for each in beside if 1 < len(set(map(str, each.values))) <= len(each.values) / 2]
+    repeating = [each for each in beside if each.repeats and len(set(map(str, each.values))) > 1]
     bots = [each for each in repeating if _has_word(each.keys[-1], "bot")]
     speakers = [each for each in repeating if any(_has_word(key, _SPEAKER) for key in each.keys[len(each.holder) :])]
     if not bots and not speakers:
@@ -168,7 +174,7 @@ def _pairs(found: list[_Field]) -> Iterator[Alternative]:
     usable = [each for each in found if not any(_has_word(key, _NO_ANSWER) for key in each.keys)]
     usable = [each for each in usable if each.is_named(_LABEL) or not _is_identifier(each)]
     prompts = [each for each in usable if each.is_text and not each.is_named(f"{_ANSWER}|{_LABEL}")]
-    prompts.sort(key=lambda each: (not each.is_named(_PROMPT), not each.is_wordy, each.is_named(_CONTEXT)))
+    prompts.sort(key=_unlikeliness_as_prompt)
     for prompt in prompts[:1]:
         answers = [each for each in usable if each is not prompt and (each.is_text or is_answer_name(each.path))]
         answers.sort(key=lambda each: _unlikeliness(each, prompt))
@@ -182,16 +188,28 @@ def _is_identifier(each: _Field) -> bool:
     return is_harmless_name(each.keys[-1]) and not each.is_wordy
 
 
+def _unlikeliness_as_prompt(each: _Field) -> tuple[bool, ...]:
+    is_name = each.repeats and each.is_named(_SPEAKER)
+    return (
+        is_name,
+        not each.is_named("question"),
+        not each.is_named(_PROMPT),
+        not each.is_wordy,
+        each.is_named(_CONTEXT),
+    )
+
+
 def _unlikeliness(answer: _Field, prompt: _Field) -> tuple[bool, ...]:
     is_beside = answer.keys[: len(prompt.holder)] == prompt.holder or len(answer.values) == len(prompt.values)
     is_varied = len(set(map(str, answer.values))) > 1
-    is_named = answer.is_named(_ANSWER)
+    is_named = answer.is_named(f"{_ANSWER}|query")
     return not is_varied, not is_beside, not is_named, not answer.is_named(_LABEL), not answer.is_wordy
 
 
 def _pair(prompt: _Field, answer: _Field, context: list[_Field], found: list[_Field]) -> Alternative:
     options = {"prompt": "\n\n".join(_named(each, prompt) for each in (*context, prompt))}
     purpose = f"train on {answer.path!r} as the answer to {prompt.path!r}"
+    purpose += "".join(f", with {each.path!r} before it" for each in context[:1])
     own_lists = [length for length in answer.lists if answer.keys[:length] != prompt.keys[:length]]
     is_parallel = prompt.lists and own_lists and answer.keys[: len(prompt.holder)] != prompt.holder
     keys = list(answer.keys)
@@ -201,7 +219,7 @@ def _pair(prompt: _Field, answer: _Field, context: list[_Field], found: list[_Fi
         options["prompt"] = "\n\n".join(_named(each, prompt) for each in (*context, prompt))
     elif own_lists and (rating := _rating(answer, found)) is not None:
         options["best"] = LOWEST * _has_word(rating.keys[-1], "rank") + _relative(rating.keys, prompt)
-        purpose = f"train on the best {answer.path!r} by {rating.keys[-1]!r} as the answer to {prompt.path!r}"
+        purpose = purpose.replace("train on", "train on the best", 1) + f", by {rating.keys[-1]!r}"
     else:
         for length in reversed(own_lists):
             keys.insert(length, "0")

@@ -8,7 +8,7 @@ from typing import Any
 from geo_diloco.manifest import RowSpec
 from geo_diloco.training.data.sources.rows import choices, filters, forms, messages
 from geo_diloco.training.data.sources.rows.messages import Message, is_blank, key_of, message, parse_nested
-from geo_diloco.training.data.sources.rows.scopes import Scope, WrittenNumber, keys_of
+from geo_diloco.training.data.sources.rows.scopes import Scope, WrittenNumber, keys_of, text_of
 from geo_diloco.training.data.sources.streams import FormatError
 
 MEDIA_NAMES = ("image", "images", "image_url", "image_path", "audio", "audios", "video", "videos")
@@ -81,7 +81,7 @@ class ColumnReader:
             raise FormatError(f"has {prompt!r:.40} as its prompt", remedy="write one row per example")
         text = _text(prompt)
         given = (row.get(name) for name in rows.context_fields)
-        context = [_text(each) for each in given if isinstance(each, str | int | float | list)]
+        context = [text_of(each) for each in given if isinstance(each, str | int | float | list)]
         context = [each for each in context if len(each) < REPEATED_CHARACTERS_MIN or each not in text]
         if not any(each.strip() for each in (text, *context)):
             return []

@@ -37,7 +37,7 @@ class Scope(NamedTuple):
     chosen: tuple[tuple[Keys, Any], ...] = ()
     """The paths of other lists, each with the item that stands for it."""
     best: Any = None
-    """The best-rated item, whose fields are seen first."""
+    """The best-rated item, whose fields are seen where no level has them."""
 
     def find(self, keys: Keys) -> Any:
         """Return the value at a path, which begins at the innermost level that has its first key."""
@@ -46,14 +46,14 @@ class Scope(NamedTuple):
             for path, item in self.chosen:
                 if inner[: len(path)] == path:
                     return walk(item, inner[len(path) :])
-            if isinstance(self.best, dict) and keys[0] in self.best:
-                return walk(self.best, keys)
         if not keys[0]:
             return self._descend(0, keys[1:])
         for depth in range(len(self.steps), -1, -1):
             level = self.levels[depth]
             if isinstance(level, dict) and keys[0] in level:
                 return self._descend(depth, keys)
+        if isinstance(self.best, dict) and keys[0] in self.best:
+            return walk(self.best, keys)
         found = (self._descend(depth, keys) for depth in range(len(self.steps), -1, -1))
         return next((each for each in found if each is not None and each != []), None)
 
@@ -101,7 +101,7 @@ def walk(value: Any, keys: Keys) -> Any:
 
 
 def text_of(value: Any) -> str:
-    """Return a string unchanged, a list of plain values as lines, and anything else as JSON."""
+    """Return a string unchanged, plain values as lines, typed parts as one text, and anything else as JSON."""
     if isinstance(value, str):
         return value
     if isinstance(value, WrittenNumber):
@@ -112,9 +112,15 @@ def text_of(value: Any) -> str:
         return value.decode("utf-8", "replace")
     if isinstance(value, list) and not any(isinstance(each, dict) for each in value):
         return "\n".join(filter(None, map(text_of, value)))
+    if isinstance(value, list) and all(isinstance(each, str) or _is_text_part(each) for each in value):
+        return "".join(each if isinstance(each, str) else each["text"] for each in value)
     if isinstance(value, list | dict | bool):
         return json.dumps(value, ensure_ascii=False, default=str)
     return str(value)
+
+
+def _is_text_part(value: Any) -> bool:
+    return isinstance(value, dict) and "type" in value and isinstance(value.get("text"), str)
 
 
 def items_of(value: Any) -> list[Any]:

@@ -126,7 +126,11 @@ def test_values_keep_their_spelling_and_no_path_reaches_python(tmp_path):
 
 
 def test_the_best_item_and_the_conditions_apply_to_each_example(tmp_path):
-    rated = [{"text": "poor", "score": "9"}, {"text": "good", "score": "10"}, {"text": "unrated"}]
+    rated = [
+        {"text": "poor", "score": "9"},
+        {"text": "good", "score": "10", "q": "the answer's own"},
+        {"text": "unrated"},
+    ]
     asked = [{"q": "1", "answers": rated}, {"q": "2", "answers": rated[2:]}, {"q": "3", "answers": rated, "old": True}]
     for answer in ("{text}", "{answers.text}", "{qas.answers.text}"):
         rows = RowSpec(each="qas", best="answers.score", prompt="{q}", answer=answer)
