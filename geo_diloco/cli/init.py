@@ -26,7 +26,7 @@ from geo_diloco.system import quote, rename
 if TYPE_CHECKING:
     from geo_diloco.manifest import RunManifest
     from geo_diloco.numerics.fragments import Layout
-    from geo_diloco.training.data.sources.advice import Advice
+    from geo_diloco.training.data.sources.advice import DataAdvice
     from geo_diloco.training.planning.recipe import Recipe
 
 _LEARNERS_MAX = 10_000
@@ -168,12 +168,10 @@ def init(
         raise ConfigError("--model, --from and --factory each name the model; give one of them")
     goal = _script_keys(script, maximize, minimize, labels)
     if script:
-        _refuse_with_script(data=data, own_data=own_data, from_scratch=from_scratch, learning_rate=learning_rate)
-        _refuse_with_script(device=device, sequence_length=sequence_length)
-        _refuse_with_script(learners=learners, syncer_link=syncer_link, uplink=uplink, step_seconds=step_seconds)
+        _refuse_with_script(command)
     model = str(_model_of_run(from_run, path)) if from_run else model
     model_keys = _model_keys(model, revision, labels, from_scratch=from_scratch, lora=lora)
-    data_keys(command.options)
+    data_keys(command.options)  # refuses flags that do not go together
     wishes = _checked_overrides(epochs=epochs, learning_rate=learning_rate, sequence_length=sequence_length)
     fleet = _fleet_flags(learners, syncer_link, uplink, step_seconds)
     if script:
@@ -197,9 +195,10 @@ def _script_keys(script: bool, maximize: str | None, minimize: str | None, label
     return {"maximize": maximize or "", "minimize": minimize or ""}
 
 
-def _refuse_with_script(**flags: object) -> None:
-    for key, value in flags.items():
-        if value:
+def _refuse_with_script(command: InitCommand) -> None:
+    training = ("data", "own_data", "from_scratch", "learning_rate", "device", "sequence_length")
+    for key in (*training, "learners", "syncer_link", "uplink", "step_seconds"):
+        if command.options[key]:
             raise ConfigError(
                 f"{option_flag(key)} does not apply with --script, which leaves training to you; leave it out"
             )
@@ -315,7 +314,7 @@ def _fitted_manifest(
     from geo_diloco.training.planning.presets import demo_model_config
     from geo_diloco.training.planning.recipe import RecipeOptions, make_recipe, to_toml
 
-    def plan(chosen: Mapping[str, Any], note: Callable[[str], None], advice: Advice) -> Recipe:
+    def plan(chosen: Mapping[str, Any], note: Callable[[str], None], advice: DataAdvice) -> Recipe:
         changes = {"model": model or {"config": demo_model_config()}, "data": data_keys(chosen)}
         asked = changed_manifest(RunManifest(), changes, source="init")
         fixed = RecipeOptions(**wishes | {"sequence_length": chosen["sequence_length"]})

@@ -18,10 +18,10 @@ from geo_diloco.errors import DataError, UserError
 from geo_diloco.system import command_line
 
 if TYPE_CHECKING:
-    from geo_diloco.training.data.sources.advice import Advice, Alternative, Doubt
+    from geo_diloco.training.data.sources.advice import Alternative, DataAdvice, Doubt
     from geo_diloco.training.planning.recipe import Recipe
 
-    Plan = Callable[[Mapping[str, Any], Callable[[str], None], Advice], Recipe]
+    Plan = Callable[[Mapping[str, Any], Callable[[str], None], DataAdvice], Recipe]
 
 OFFERS_MAX = 3
 TRIALS_MAX = 8
@@ -71,14 +71,14 @@ class _Offer(NamedTuple):
 
 def advised(command: InitCommand, plan: Plan, *, can_ask: bool) -> Recipe:
     """Return the recipe of the command, or of the one that the user prefers to it. Raises UserError."""
-    from geo_diloco.training.data.sources.advice import Advice
+    from geo_diloco.training.data.sources.advice import DataAdvice
 
     @cache
     def note(text: str) -> None:
         say(f"note: {_with_flags(text)}", err=True)
 
     while True:
-        advice = Advice()
+        advice = DataAdvice()
         try:
             recipe = plan(command.options, note, advice)
         except DataError as error:
@@ -89,18 +89,18 @@ def advised(command: InitCommand, plan: Plan, *, can_ask: bool) -> Recipe:
         command = other
 
 
-def _alternatives(error: DataError, advice: Advice) -> list[Alternative]:
-    from geo_diloco.training.data.sources.advice import Refusal
+def _alternatives(error: DataError, advice: DataAdvice) -> list[Alternative]:
+    from geo_diloco.training.data.sources.advice import DataRefusal
     from geo_diloco.training.data.sources.guessing.suggestions import suggestions
 
-    if not isinstance(error, Refusal):
+    if not isinstance(error, DataRefusal):
         return []
     return list(error.alternatives) or suggestions(advice.sample)
 
 
 def _offers(command: InitCommand, plan: Plan, alternatives: Iterable[Alternative]) -> list[_Offer]:
     """Return the commands that work. One that is refused for another reason is tried with that refusal's remedy."""
-    from geo_diloco.training.data.sources.advice import Advice, Refusal
+    from geo_diloco.training.data.sources.advice import DataAdvice, DataRefusal
 
     waiting = [_Offer(each.purpose, command.changed(each.options)) for each in alternatives]
     tried = {str(command)}
@@ -111,8 +111,8 @@ def _offers(command: InitCommand, plan: Plan, alternatives: Iterable[Alternative
             continue
         tried.add(str(trial))
         try:
-            plan(trial.options, lambda text: None, Advice())
-        except Refusal as refusal:
+            plan(trial.options, lambda text: None, DataAdvice())
+        except DataRefusal as refusal:
             remedies = refusal.alternatives[:1]
             waiting[:0] = [_Offer(f"{purpose}, and {each.purpose}", trial.changed(each.options)) for each in remedies]
         except UserError:

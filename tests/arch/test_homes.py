@@ -32,6 +32,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "platformdirs": ("config/peer.py", "demo/files.py"),
     "prometheus_client": ("monitoring/", "runtime/bootstrap/"),
     "psutil": ("bench/", "node/", "system/", "tools/", "training/"),
+    "openpyxl": ("training/data/",),
     "pyarrow": ("training/data/",),
     "pydantic": (
         "common/machine_settings.py",

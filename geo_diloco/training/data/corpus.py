@@ -17,7 +17,7 @@ from geo_diloco.training.chat.isolation import isolates, may_isolate
 from geo_diloco.training.chat.template import install_template, read_templates
 from geo_diloco.training.data.index import FileList
 from geo_diloco.training.data.sources import Location, discover
-from geo_diloco.training.data.sources.advice import Advice
+from geo_diloco.training.data.sources.advice import DataAdvice
 from geo_diloco.training.data.sources.formats import Released
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
 from geo_diloco.training.models.builder import GENERATION_CONFIG, build_skeleton, vocabulary_of
@@ -33,7 +33,7 @@ def list_files(
     note: Note,
     *,
     released: Released | None = None,
-    advice: Advice | None = None,
+    advice: DataAdvice | None = None,
 ) -> FileList:
     """List the files of a source that the user chose, and report what is left out or inferred."""
     vocabulary = vocabulary_of(manifest.model)

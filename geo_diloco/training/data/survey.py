@@ -19,7 +19,7 @@ from geo_diloco.training.data.chunks import record_hash
 from geo_diloco.training.data.index import FileList
 from geo_diloco.training.data.order import CorpusOrder
 from geo_diloco.training.data.sources import Conversation, CorpusRecord, Location, Reader, is_remote
-from geo_diloco.training.data.sources.advice import Alternative, Refusal
+from geo_diloco.training.data.sources.advice import Alternative, DataRefusal
 from geo_diloco.training.data.tokenizer import Encoder
 
 SAMPLE_BYTES = 1 << 20
@@ -96,9 +96,11 @@ class Survey:
         if self.is_filtered and not self.rows:
             problem = f"{source}: none of the rows that were read meets data.keep_rows"
             unfiltered = Alternative("leave out the conditions", {"keep_rows": None})
-            raise Refusal(problem, remedy="correct the conditions", alternatives=[unfiltered])
+            raise DataRefusal(problem, remedy="correct the conditions", alternatives=[unfiltered])
         if not self.rows and not self.tokens and self.empty:
-            raise Refusal(f"{source}: every row that was read is blank", remedy="name the fields that hold the text")
+            raise DataRefusal(
+                f"{source}: every row that was read is blank", remedy="name the fields that hold the text"
+            )
         skipped = self._skipped_at(length)
         if skipped.total() <= len(self.examples) - skipped["too_long"]:
             return
@@ -111,7 +113,7 @@ class Survey:
         }.get(code, 'remove those rows, or set data.chat.template to "plain"')
         problem = f"{source}: most conversations can't be trained on: {self._reason(code)}"
         longer = [Alternative("use longer sequences", {"sequence_length": self._longest})]
-        raise Refusal(
+        raise DataRefusal(
             problem, remedy=remedy, alternatives=longer if code == "too_long" else _ALTERNATIVES.get(code, ())
         )
 

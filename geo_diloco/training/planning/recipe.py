@@ -37,7 +37,7 @@ from geo_diloco.training.data.corpus import list_files
 from geo_diloco.training.data.index import BYTES_PER_TOKEN, FileList
 from geo_diloco.training.data.mixture import epoch_size, leading
 from geo_diloco.training.data.sources import is_remote
-from geo_diloco.training.data.sources.advice import Advice, Alternative, Doubt, Refusal
+from geo_diloco.training.data.sources.advice import Alternative, DataAdvice, DataRefusal, Doubt
 from geo_diloco.training.data.sources.formats.fields import NoTextError
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
 from geo_diloco.training.evaluation.cost import CPU_FLOPS, GPU_FLOPS, SLOW_S, forward_seconds
@@ -206,14 +206,14 @@ def make_recipe(
     on_gpu: bool,
     note: Callable[[str], None],
     wishes: RecipeOptions | None = None,
-    advice: Advice | None = None,
+    advice: DataAdvice | None = None,
 ) -> Recipe:
     """Read the model's config and sample the corpus. Loads no weights. Raises ModelError or DataError.
 
     `data.chat` is dropped if the corpus holds no instruction data. Doubts about the data are added to `advice`.
     """
     wishes = wishes or RecipeOptions()
-    recipe = _corpus_recipe(model, data, wishes, advice or Advice(), on_gpu=on_gpu, note=note)
+    recipe = _corpus_recipe(model, data, wishes, advice or DataAdvice(), on_gpu=on_gpu, note=note)
     recipe = replace(recipe, learners=wishes.learners, has_own_rate=wishes.learning_rate is not None)
     return _without_corpus(recipe, data) if wishes.own_data else recipe
 
@@ -222,7 +222,7 @@ def _corpus_recipe(
     model: ModelSpec,
     data: DataSpec,
     wishes: RecipeOptions,
-    advice: Advice,
+    advice: DataAdvice,
     *,
     on_gpu: bool,
     note: Callable[[str], None],
@@ -362,7 +362,7 @@ def _with_absolute_paths(data: DataSpec) -> DataSpec:
 
 
 def _list_sources(
-    manifest: RunManifest, note: Callable[[str], None], advice: Advice
+    manifest: RunManifest, note: Callable[[str], None], advice: DataAdvice
 ) -> tuple[RunManifest, list[FileList]]:
     """List the files of each source. In a mixture, column names apply to the sources that have those columns.
 
@@ -394,12 +394,12 @@ def _list_sources(
     if is_described and not any(each.rows for each in data.parts()):
         as_text = Alternative("read it as plain text", {"text": None})
         problem = f"{files[0].name}: has no rows to describe"
-        raise Refusal(problem, remedy="name a table, or leave out the description", alternatives=[as_text])
+        raise DataRefusal(problem, remedy="name a table, or leave out the description", alternatives=[as_text])
     if not any(each.is_chat for each in files):
         if data.chat and (data.chat.template or data.chat.train_on != "assistant"):
             as_text = Alternative("train on it as text", {"chat_template": None, "train_on": None})
             problem = "--chat-template and --train-on need instruction data, and this is text"
-            raise Refusal(problem, remedy="leave them out", alternatives=[as_text])
+            raise DataRefusal(problem, remedy="leave them out", alternatives=[as_text])
         data = replace(data, chat=None)
     return replace(manifest, data=data), files
 

@@ -25,7 +25,7 @@ class Doubt(NamedTuple):
     """The file of a source that it concerns."""
 
 
-class Refusal(DataError):
+class DataRefusal(DataError):
     """Data that can't be read with the present settings."""
 
     def __init__(self, problem: str, *, remedy: str = "", alternatives: Sequence[Alternative] = ()) -> None:
@@ -33,7 +33,7 @@ class Refusal(DataError):
         self.alternatives = alternatives
 
 
-class Sample(NamedTuple):
+class RowSample(NamedTuple):
     """The first rows of a file."""
 
     rows: list[Any]
@@ -42,9 +42,9 @@ class Sample(NamedTuple):
 
 
 @dataclass
-class Advice:
+class DataAdvice:
     """Collects what `init` needs to advise its user."""
 
     doubts: list[Doubt] = field(default_factory=list)
-    sample: Sample = field(default_factory=lambda: Sample([]))
+    sample: RowSample = field(default_factory=lambda: RowSample([]))
     """From the table that was opened last."""

@@ -12,7 +12,7 @@ from itertools import groupby
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.sources import workbooks
-from geo_diloco.training.data.sources.advice import Advice, Alternative, Refusal
+from geo_diloco.training.data.sources.advice import Alternative, DataAdvice, DataRefusal
 from geo_diloco.training.data.sources.files import Corpus, DataFile, Notes, check_encoding, printable
 from geo_diloco.training.data.sources.formats import Context, Released
 from geo_diloco.training.data.sources.formats.fields import NoTextError
@@ -35,7 +35,7 @@ def discover(
     *,
     vocabulary: int | None = None,
     released: Released | None = None,
-    advice: Advice | None = None,
+    advice: DataAdvice | None = None,
 ) -> Corpus:
     """The data files of a source, sorted by name. Raises DataError.
 
@@ -59,7 +59,7 @@ def discover(
             train, heldout = select(files, notes, pattern=pattern, legacy=context.legacy)
         try:
             train, heldout = _resolve(context, train), _resolve(context, heldout)
-        except Refusal as refusal:
+        except DataRefusal as refusal:
             refusal.alternatives = [*_globs(location, train, pattern), *refusal.alternatives]
             raise
     train, heldout = _of_one_kind(context, train, heldout)

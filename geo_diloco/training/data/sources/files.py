@@ -77,7 +77,7 @@ class Columns(BaseModel):
     """Each mark of quality that the first rows share, with its value. A row with another value is an error."""
 
 
-class Reading(BaseModel):
+class RowReading(BaseModel):
     """All that decides the records of a file's rows."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -118,7 +118,7 @@ class DataFile(BaseModel):
     """The encoding to use where `encoding` fails. With "utf-8", invalid bytes become U+FFFD."""
     field: str = "text"
     """Column or key that holds the text, unless `reading` or `columns` is set."""
-    reading: Reading | None = Field(default=None, exclude_if=_is_unset)
+    reading: RowReading | None = Field(default=None, exclude_if=_is_unset)
     columns: Columns | None = Field(default=None, exclude_if=_is_unset)
     delimiter: Literal[",", "\t", ";", "|", "\n"] = ","
     quoting: Literal["double", "backslash", "none"] = "double"

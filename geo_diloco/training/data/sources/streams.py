@@ -19,7 +19,7 @@ from typing import IO, Any
 
 from geo_diloco.errors import DataError
 from geo_diloco.training.data.sources import workbooks
-from geo_diloco.training.data.sources.advice import Alternative, Refusal
+from geo_diloco.training.data.sources.advice import Alternative, DataRefusal
 from geo_diloco.training.data.sources.files import Compression, DataFile, SourceUnavailable, printable
 from geo_diloco.training.data.sources.location import Location
 
@@ -277,7 +277,7 @@ class Opener:
             raise SourceUnavailable(printable(message)) from error
         except FormatError as error:
             problem = printable(f"{self.location.describe(file.path)}{self._place(file, error)}: {error.problem}")
-            raise Refusal(problem, remedy=printable(error.remedy), alternatives=error.alternatives) from error
+            raise DataRefusal(problem, remedy=printable(error.remedy), alternatives=error.alternatives) from error
         except (workbooks.WorkbookError, *_READ_ERRORS) as error:
             if isinstance(error, workbooks.WorkbookError):
                 problem = f": {error}"

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Literal, Protocol, cast
 
 from geo_diloco.manifest import DataSpec
-from geo_diloco.training.data.sources.advice import Advice
+from geo_diloco.training.data.sources.advice import DataAdvice
 from geo_diloco.training.data.sources.files import CorpusRecord, DataFile, Format, Notes
 from geo_diloco.training.data.sources.streams import Opener
 
@@ -31,7 +31,7 @@ class Context:
     vocabulary: int | None
     notes: Notes
     released: Released | None = None
-    advice: Advice | None = None
+    advice: DataAdvice | None = None
     """Given by `init`, which also completes the descriptions that it will write down."""
 
     @property

@@ -11,8 +11,8 @@ from functools import partial
 from itertools import islice
 from typing import IO, Any
 
-from geo_diloco.training.data.sources.advice import Sample
-from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, Reading
+from geo_diloco.training.data.sources.advice import RowSample
+from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, RowReading
 from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point, tables
 from geo_diloco.training.data.sources.released import columns
 from geo_diloco.training.data.sources.rows import messages
@@ -154,7 +154,7 @@ def probe(context: Context, file: DataFile) -> DataFile:
         kinds[name] = "chat" if cells and all(map(_MESSAGES.match, cells)) else "text" if is_text else "other"
     if not _has_known_name(context, names) and not _is_header(names):
         if context.advice is not None:
-            context.advice.sample = Sample([_names(file, each) for each in (header, *rows)])
+            context.advice.sample = RowSample([_names(file, each) for each in (header, *rows)])
         raise fields.NoTextError(
             f"the first row ({', '.join(repr(name[:40]) for name in names[:10])}) does not look like a header",
             remedy="add one, or name its columns with data.text_field, or with data.prompt_field and data.answer_field",
@@ -172,7 +172,7 @@ def probe(context: Context, file: DataFile) -> DataFile:
 
 def _has_known_name(context: Context, names: list[str]) -> bool:
     is_text = any(fields.is_text_name(name, context.spec.text_field) for name in names)
-    is_described = any(used_columns(Reading(rows=each), names) for each in context.spec.own_rows)
+    is_described = any(used_columns(RowReading(rows=each), names) for each in context.spec.own_rows)
     if context.spec.own_rows and not _names_positions(context):
         return is_described
     return is_described or is_text or (not context.legacy and columns.names_instructions(context.spec, names))

@@ -11,8 +11,8 @@ from functools import partial
 from itertools import islice
 from typing import IO, Any
 
-from geo_diloco.training.data.sources.advice import Sample
-from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, Reading
+from geo_diloco.training.data.sources.advice import RowSample
+from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, RowReading
 from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point, tables
 from geo_diloco.training.data.sources.released import columns, instructions
 from geo_diloco.training.data.sources.rows import messages
@@ -198,7 +198,7 @@ def probe(context: Context, file: DataFile) -> DataFile:
             kinds[""] = "chat"
         elif fields.kind_of(row) in ("tokens", "other") and not context.spec.own_rows:
             if context.advice is not None:
-                context.advice.sample = Sample([row], file.under)
+                context.advice.sample = RowSample([row], file.under)
             raise fields.NoTextError(
                 "the row is not an object or a string", at=position, remedy="write one per document"
             )
@@ -272,7 +272,7 @@ def _members(cursor: _Cursor, file: DataFile) -> _Members:
 def _described(context: Context, file: DataFile, members: _Members) -> DataFile | None:
     """Lay out a file of one JSON object whose keys the user's description names. Return None if it names none."""
     for described in context.spec.own_rows:
-        reading = Reading(rows=described, keep=context.spec.keep_rows or ())
+        reading = RowReading(rows=described, keep=context.spec.keep_rows or ())
         named = used_columns(reading, members)
         key = first_key(members, described.each or "")
         if key is None or described.each is None:
@@ -321,7 +321,7 @@ def _unwrapped(context: Context, file: DataFile, members: _Members, begin: int) 
     )
     if len(keys) > 1:
         if context.advice is not None:
-            context.advice.sample = Sample([{key: [members[key][2]] for key in keys}])
+            context.advice.sample = RowSample([{key: [members[key][2]] for key in keys}])
         raise fields.NoTextError(f"several lists could hold the rows ({', '.join(keys[:10])}); save one list per file")
     if not keys:
         return file

@@ -10,8 +10,8 @@ from functools import cache
 from typing import Any
 
 from geo_diloco.manifest import DataSpec, RowSpec
-from geo_diloco.training.data.sources.advice import Alternative, Sample
-from geo_diloco.training.data.sources.files import Conversation, DataFile, Reading
+from geo_diloco.training.data.sources.advice import Alternative, RowSample
+from geo_diloco.training.data.sources.files import Conversation, DataFile, RowReading
 from geo_diloco.training.data.sources.formats import Context, fields
 from geo_diloco.training.data.sources.guessing import guess
 from geo_diloco.training.data.sources.guessing.review import review
@@ -39,7 +39,7 @@ def resolve(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], 
         return [filters.without_paths(row, ignored) for row in sample()]
 
     if context.advice is not None:
-        context.advice.sample = Sample(rows(), None if spec.own_rows else file.under)
+        context.advice.sample = RowSample(rows(), None if spec.own_rows else file.under)
     if (stated := _stated(spec, file, kinds, rows)) is not None:
         try:
             return _read_as(stated, context, file, kinds, rows, is_new=False)
@@ -65,7 +65,7 @@ def _read_as(
     if is_init or (is_new and spec.chat is not None):
         described = replace(described, end_tokens=described.end_tokens or _end_tokens(described, rows()))
     described = replace(described, files=())
-    reading = Reading(rows=described, keep=spec.keep_rows or (), ignored=_removed_fields(spec))
+    reading = RowReading(rows=described, keep=spec.keep_rows or (), ignored=_removed_fields(spec))
     for path in map(filters.path_of, reading.keep):
         if not _has_field(described, path, rows()):
             unfiltered = Alternative("leave out the conditions", {"keep_rows": None})
@@ -126,7 +126,7 @@ def _misfit(described: RowSpec, kinds: Mapping[str, fields.Kind], rows: Rows) ->
 
 
 def _scopes(described: RowSpec, rows: list[Any]) -> Iterator[Scope]:
-    reader = RowReader(Reading(rows=described))
+    reader = RowReader(RowReading(rows=described))
     for scope in (scope for row in rows for group in reader.groups(row) for scope in group):
         if (rated := scope if described.best is None else with_best(scope, described.best)) is not None:
             yield rated
@@ -138,7 +138,7 @@ def _has_field(described: RowSpec, path: str, rows: list[Any]) -> bool:
 
 
 def _contents(described: RowSpec, rows: list[Any]) -> Iterator[Any]:
-    reader = RowReader(Reading(rows=described))
+    reader = RowReader(RowReading(rows=described))
     for row in rows:
         with suppress(FormatError, RecursionError):  # reported with its line when it is read
             yield from (each.content for each in reader.records(row))

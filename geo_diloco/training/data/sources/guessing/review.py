@@ -10,7 +10,7 @@ from typing import Any
 
 from geo_diloco.manifest import DataSpec, RowSpec
 from geo_diloco.training.data.sources.advice import Alternative, Doubt
-from geo_diloco.training.data.sources.files import DataFile, Reading
+from geo_diloco.training.data.sources.files import DataFile, RowReading
 from geo_diloco.training.data.sources.formats import Context, fields
 from geo_diloco.training.data.sources.guessing.suggestions import chat_logs, is_answer_name, shortened, suggestions
 from geo_diloco.training.data.sources.released import accounting
@@ -26,7 +26,7 @@ DOUBTED_SHARE = 0.3
 _OTHER_ANSWER = re.compile(r"rejected|non_preferred|incorrect|wrong")
 
 
-def review(context: Context, file: DataFile, reading: Reading, rows: list[Any], *, is_new: bool) -> Reading:
+def review(context: Context, file: DataFile, reading: RowReading, rows: list[Any], *, is_new: bool) -> RowReading:
     """Return the reading with the marks of quality that the rows share. Raises FormatError."""
     described = reading.rows
     rows = shortened(rows)
@@ -56,7 +56,7 @@ def review(context: Context, file: DataFile, reading: Reading, rows: list[Any], 
 class _Texts:
     """Gives all that a row's records hold as one text, which is empty for a row that can't be read."""
 
-    def __init__(self, reading: Reading) -> None:
+    def __init__(self, reading: RowReading) -> None:
         self._reader = RowReader(reading.model_copy(update={"keep": ()}))
 
     def of(self, row: Any) -> str:
@@ -72,7 +72,7 @@ class _Texts:
         return []
 
 
-def _unread(reading: Reading, rows: list[Any], texts: _Texts) -> list[Unread]:
+def _unread(reading: RowReading, rows: list[Any], texts: _Texts) -> list[Unread]:
     """Return the fields that reach no record, select none, and were not ignored by the user."""
     described = reading.rows
     is_tree = described.messages_form in ("replies", "chatgpt")

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
 
-from geo_diloco.training.data.sources.advice import Alternative, Sample
+from geo_diloco.training.data.sources.advice import Alternative, RowSample
 from geo_diloco.training.data.sources.released.unread import is_harmless_name
 from geo_diloco.training.data.sources.rows import filters, messages
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of, parse_nested
@@ -88,10 +88,10 @@ def shortened(value: Any, depth: int = DEPTH_MAX) -> Any:
 
 
 def field_paths(rows: list[Any]) -> list[str]:
-    return [each.path for each in _fields(Sample(rows))]
+    return [each.path for each in _fields(RowSample(rows))]
 
 
-def _fields(sample: Sample) -> list[_Field]:
+def _fields(sample: RowSample) -> list[_Field]:
     found: dict[Keys, _Field] = {}
 
     def visit(value: Any, keys: Keys, lists: tuple[int, ...]) -> None:
@@ -116,7 +116,7 @@ def _fields(sample: Sample) -> list[_Field]:
     return list(found.values())
 
 
-def suggestions(sample: Sample) -> list[Alternative]:
+def suggestions(sample: RowSample) -> list[Alternative]:
     """Return ways to read the rows, the likeliest first."""
     found = _fields(sample)
     texts = [each for each in found if each.is_text and not any(_has_word(key, _NO_ANSWER) for key in each.keys)]
@@ -126,7 +126,7 @@ def suggestions(sample: Sample) -> list[Alternative]:
     return [*chats, *([] if chats else [*chat_logs(sample._replace(under=ALL_VALUES)), *_pairs(found)]), *plain]
 
 
-def _conversations(sample: Sample) -> Iterator[Alternative]:
+def _conversations(sample: RowSample) -> Iterator[Alternative]:
     """Name the columns that hold whole conversations or preferred answers."""
     first = next((row for row in sample.rows if isinstance(row, dict) and row), {})
     values = {name: parse_nested(each) for name, each in first.items() if not _has_word(name, _NO_ANSWER)}
@@ -142,7 +142,7 @@ def _conversations(sample: Sample) -> Iterator[Alternative]:
         yield Alternative(f"train on the conversations in {name!r}", {"messages_field": name})
 
 
-def chat_logs(sample: Sample) -> list[Alternative]:
+def chat_logs(sample: RowSample) -> list[Alternative]:
     """Describe a list of messages with named speakers. Its answers are a bot's, or else those of the main replier."""
     found = [each for each in _fields(sample) if each.lists]
     contents = [each for each in found if re.fullmatch(_CONTENT, key_of(each.keys[-1])) and each.is_wordy]

@@ -11,7 +11,7 @@ from typing import Any
 from geo_diloco.manifest import RowSpec
 from geo_diloco.manifest.templates import parse_template
 from geo_diloco.training.data.sources.advice import Alternative
-from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, Conversation, CorpusRecord, Reading
+from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, Conversation, CorpusRecord, RowReading
 from geo_diloco.training.data.sources.formats.fields import is_metadata_name, record_of
 from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.columns import MEDIA_NAMES, ColumnReader
@@ -56,7 +56,7 @@ def required_paths(rows: RowSpec) -> list[str]:
     return list(dict.fromkeys(filter(None, paths)))
 
 
-def used_columns(reading: Reading, names: Iterable[str]) -> list[str]:
+def used_columns(reading: RowReading, names: Iterable[str]) -> list[str]:
     """Return the columns of a table that its records may depend on."""
     rows = reading.rows
     names = list(names)
@@ -72,7 +72,7 @@ def used_columns(reading: Reading, names: Iterable[str]) -> list[str]:
 class RowReader:
     """Reads the rows of one file. Methods raise FormatError without a position."""
 
-    def __init__(self, reading: Reading) -> None:
+    def __init__(self, reading: RowReading) -> None:
         self._reading = reading
         self._rows = rows = reading.rows
         self._each = Each(rows.each) if rows.each else None
