@@ -149,11 +149,12 @@ def _guessed(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind],
         described = guess.guess(context, file, kinds, rows)
     except FormatError as error:
         raise error.with_remedy_apart() from error
-    if not (partial := [each for each in context.spec.rows if not each.is_complete]):
-        return described
-    if not described.is_chat:
+    stated = context.spec.rows
+    if described.is_chat:
+        return replace(described, system=next((each.system for each in stated if each.system), None))
+    if not all(each.is_complete for each in stated):
         raise fields.NoTextError("the rows are plain text, which has no system turn", remedy="describe them as chats")
-    return replace(described, system=partial[0].system)
+    return described
 
 
 def _end_tokens(described: RowSpec, rows: list[Any]) -> tuple[str, ...]:

@@ -170,6 +170,12 @@ def test_rows_past_the_limits_are_refused_with_their_line(tmp_path, monkeypatch)
         described(tmp_path, jsonl([{"q": ["x", "y"], "a": ["z"]}] * 2), RowSpec(each="q,a", prompt="{q}", answer="{a}"))
 
 
+def test_a_file_that_is_guessed_anew_keeps_the_owner_s_system_turn(tmp_path):
+    rows = RowSpec(prompt_field="prompt", answer_field="completion", system="Be brief.", guessed=True)
+    corpus = described(tmp_path, jsonl([{"question": "Where?", "answer": "Here."}] * 2), rows)
+    assert pairs(corpus)[0] == ("Be brief.", "Where?", "Here.")
+
+
 def test_nulls_that_pad_a_table_are_dropped_and_others_stay(tmp_path):
     call = {"type": "function", "function": {"name": "find", "arguments": {"item": "lamp", "shelf": None}}}
     question = {"role": "user", "content": "Where?"}
