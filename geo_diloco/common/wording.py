@@ -394,6 +394,7 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.TIME_LIMIT: "{minutes:g} minutes are over",
     Why.COMMIT_LIMIT: "{commits} commits made",
     Why.SAMPLE_LIMIT: "budget of {samples} samples reached",
+    Why.SCRIPTS_ENDED: "the learners' scripts have ended",
     Why.TOKEN_LIMIT: "token budget of {tokens} reached",
     # Several reasons
     Why.ALL: "{parts:; |}",

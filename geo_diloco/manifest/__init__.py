@@ -604,6 +604,7 @@ class RunManifest:
             codec_down=self.codec_down,
             adaptive=self._still_adaptive(),
             script=self.script,
+            ends_with_scripts=self.data.own == "script",
         )
 
     def _still_adaptive(self) -> AdaptiveSpec | None:
@@ -641,6 +642,8 @@ class RunRules:
     adaptive: AdaptiveSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
     """The settings that the syncer plans, with the manifest's values. None if all are fixed."""
     script: ScriptSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
+    ends_with_scripts: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """The learners' scripts bring the data, so the run is over when they are."""
     revision: int = CORE_REVISION
     """The revision of the core's policies.
 

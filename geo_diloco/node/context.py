@@ -20,6 +20,7 @@ from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import ChainCopy
+from geo_diloco.runtime.storage.description import DescriptionStore
 from geo_diloco.runtime.storage.disk import DiskQuota
 from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.storage.snapshots import SnapshotStore
@@ -57,6 +58,7 @@ class NodeContext:
         self.may_serve = self.kind == "syncer"
         grant = self.invite.grant if self.invite else None
         self.may_elect = self.may_serve or (self.config.elector and not (grant and grant.role == "viewer"))
+        self.description = DescriptionStore(self.run_dir.root)
         self.policy = PolicyStore(self.manifest, self.run_dir.root)
         self.access = AccessControl(self.manifest, self.policy, self._principal())
         self.needed_role = NEEDED_ROLES[self.kind]

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
+from geo_diloco.common.description import Description
 from geo_diloco.common.observability import Counters
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.wording import text_of
@@ -307,6 +308,17 @@ class Endpoints:
             return Contacts((self.address,) if self.address else ()).before(self._book.known)
         locator = self._node.locator
         return locator.own_contacts().before(Contacts(locator.named())).before(self._book.known)
+
+    def description(self, offered: Description, author: PeerId | None) -> Description:
+        store = self._ctx.description
+        if offered and author is not None and self._ctx.manifest.script is not None:
+            if not self.has_begun or not self._node.core.serves:
+                raise Refusal(503, "not-now", "this peer is not the syncer now")
+            try:
+                store.offer(offered, author, has_work=self._node.core.ledger.num_commits > 0)
+            except OSError as exc:
+                raise Refusal(507, "disk-full", "the description can't be stored") from exc
+        return store.parts
 
     @property
     def owner(self) -> PeerId:

@@ -434,7 +434,10 @@ def _why_absent(parameter: Tensor | None) -> str:
     if parameter.requires_grad:
         return "is tied to another tensor here but not there"
     # Its zero deltas would shrink everyone's updates and distort the screening of contributions.
-    return "is frozen here but trained there; set requires_grad=True, or found a run whose model freezes it"
+    return (
+        "is frozen here but trained there; to unfreeze it later, set requires_grad=True now and keep its learning rate "
+        "at 0 until then; to keep it frozen, found a run that lists its module in model.frozen"
+    )
 
 
 def _lookup(tensors: Mapping[str, Tensor], spec: TensorSpec) -> Tensor:

@@ -313,6 +313,8 @@ class StopRequested:
     reason: str
     within_ms: int = field(default=0, metadata=OPTIONAL)
     """If positive, a learner submits all unmerged work and waits at most this long for it to be merged."""
+    has_ended: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Whether the script came to its own end, without being asked to stop."""
 
 
 @dataclass(frozen=True, slots=True)

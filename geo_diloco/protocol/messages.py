@@ -546,6 +546,8 @@ class Goodbye:
 
     kind: Literal["goodbye"] = "goodbye"
     reason: Text
+    has_ended: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Whether the learner's script came to its own end. Never set for a syncer older than version 0.10.0."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

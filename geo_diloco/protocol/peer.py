@@ -480,6 +480,7 @@ class PeerMachine:
         if self._leaving_until is not None or self._ready_to_leave:
             return []
         self._leaving_until, self._lifecycle.is_leaving = MonoMs(now + LEAVE_MS), True
+        self._session.has_script_ended = event.has_ended
         outcome: Outcome = [] if self._syncer is None else self._lifecycle.hand_over(HandoverAsked(None))
         if self._rules.policies.plans_roster:
             outcome += self._chain.handle_election_event(LeaveAsked(event.within_ms or self.election.leave_ms), now)

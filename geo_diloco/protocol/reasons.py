@@ -363,6 +363,7 @@ class Why:
     TIME_LIMIT = Code[float]("minutes")
     COMMIT_LIMIT = Code[int]("commits")
     SAMPLE_LIMIT = Code[int]("samples")
+    SCRIPTS_ENDED = Code[()]()
     TOKEN_LIMIT = Code[int]("tokens")
 
     # Several reasons

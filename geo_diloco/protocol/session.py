@@ -80,6 +80,7 @@ class Session:
         self.deadline: MonoMs | None = None
         """When an unanswered Hello counts as refused."""
         self._hello_growth = 1
+        self.has_script_ended = False
 
     # -- connections ----------------------------------------------------------------------------------------------
 
@@ -160,7 +161,7 @@ class Session:
         report = [] if self._learner is None else self._learner.report_shares()
         return [
             *report,
-            self._send(self.syncer, Goodbye(reason=Why.LEAVING())),
+            self._send(self.syncer, Goodbye(reason=Why.LEAVING(), has_ended=self.has_script_ended)),
             CloseConnection(self.syncer, Why.LEAVING()),
         ]
 

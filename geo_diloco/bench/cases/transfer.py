@@ -19,6 +19,7 @@ from typing import Any
 
 from geo_diloco.bench.harness.relay import Flows, Relay, shaped_flows
 from geo_diloco.bench.harness.usage import check_memory
+from geo_diloco.common.description import Description
 from geo_diloco.config.quantities import bytes_per_s
 from geo_diloco.errors import ConfigError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import Digest, PeerId, RunId, RunManifest
@@ -94,6 +95,9 @@ class BlobPeer:
         return None
 
     def status(self) -> dict[str, Any]:
+        return {}
+
+    def description(self, offered: Description, author: PeerId | None) -> Description:
         return {}
 
     def contacts(self) -> Contacts:

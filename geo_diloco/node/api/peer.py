@@ -21,10 +21,11 @@ from torch.utils.data import Sampler, SequentialSampler
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import UserError
-from geo_diloco.manifest import RunManifest, ScriptSpec
+from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.fitting import PeerFitting
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.reading import PeerReader
+from geo_diloco.node.api.script import ScriptDescriber
 from geo_diloco.node.api.session import PeerSession
 from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold_slot
@@ -40,13 +41,17 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.chat.batch import Batch, as_batch, model_inputs
 from geo_diloco.training.chat.isolation import disable_cache
 from geo_diloco.training.integrations.dataset import PeerDataset
+from geo_diloco.training.integrations.fingerprint import describe_data
 from geo_diloco.training.integrations.hooks import LossGetter, StepHooks, TrainingFinished, unwrap_optimizers
-from geo_diloco.training.integrations.lightning import lightning_callback_class
+from geo_diloco.training.integrations.lightning import LightningHooks, lightning_callback_class
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount
 from geo_diloco.training.integrations.rows import LeasedSampler
+from geo_diloco.training.integrations.schedules import OWN_LOOP_SCHEDULE
+from geo_diloco.training.integrations.workload import ScriptPeer
 from geo_diloco.training.learner.step import Learner, LearnerSetup
 from geo_diloco.training.models.builder import build_model, load_lora_base
 from geo_diloco.training.models.frozen import Placement
+from geo_diloco.training.models.script_model import with_run_names
 from geo_diloco.training.state.local import Optimizers, TrainingState, check_model_and_optimizers
 
 if TYPE_CHECKING:
@@ -89,6 +94,7 @@ class Peer:
         invite.check_role(serves=config.can_serve)
         self._invite = invite
         self._session = PeerSession(self)
+        self._script = ScriptDescriber(self._session)
         self._fitting = PeerFitting(config, self._session)
         self.device: torch.device = self._fitting.device
         """The device to train on, chosen by the `device` setting."""
@@ -138,6 +144,8 @@ class Peer:
             self._hooks.remove()
         is_normal_end = kind in (None, TrainingFinished)
         is_exit_after_step = kind is SystemExit and self._learner is not None and self._learner.finished
+        if kind is None and self._learner is not None:
+            self._learner._end_script()
         self.close(save=is_normal_end or is_exit_after_step)
         failure = self._session.supervisor.failure
         if failure is not None and (is_normal_end or kind is SystemExit):
@@ -302,13 +310,19 @@ class Peer:
             learner = peer.learner(model, torch.optim.AdamW(model.parameters()))
             ```
         """
-        return self._start_learner(model, optimizer, self._check_model(model, optimizer), sets_learning_rate)
+        view = self._run_view(model, optimizer)
+        return self._start_learner(model, view, optimizer, self._check_model(view), sets_learning_rate)
 
-    def _check_model(self, model: nn.Module, optimizer: Optimizers) -> Layout:
-        manifest = self.manifest
+    def _run_view(self, model: nn.Module, optimizer: Optimizers) -> nn.Module:
+        """Return a module that has the model's parameters under the run's names."""
         if self._learner is not None:
             raise UserError("a peer has one learner, and this peer already has one; reuse what peer.learner returned")
         check_model_and_optimizers(model, optimizer)
+        spec = self.manifest.model
+        return model if spec.architecture is None else with_run_names(model, spec)
+
+    def _check_model(self, model: nn.Module) -> Layout:
+        manifest = self.manifest
         layout = learner_layout(model, manifest, self._layout)
         load_lora_base(model, manifest.model, self._assets)
         if manifest.data.chat is not None:
@@ -317,19 +331,23 @@ class Peer:
 
     def _start_learner(
         self,
+        script_model: nn.Module,
         model: nn.Module,
         optimizer: Optimizers,
         layout: Layout,
         sets_learning_rate: bool,
         state: TrainingState | None = None,
     ) -> Learner:
+        """`model` is the result of `_run_view` for `script_model`."""
         manifest = self.manifest
-        device = next(model.parameters()).device
+        device = next(script_model.parameters()).device
+        description = self._script.describe(script_model, manifest.model, self._assets)
         self._fitting.check_device(device)
         self._check_resources(layout)
         self._fitting.check_script(manifest, layout, model)
         self._fitting.check_arithmetic(manifest, layout)
         initial, handler = self._session.start_learner(layout, device_text(device, self.world_size))
+        self._script.state(description)
         if self.config.can_serve and not self.finished:
             self._session.start_sidecar(self._invite, self.config)
         if self.finished or handler.allotment is None:
@@ -349,6 +367,8 @@ class Peer:
         )
         self._learner = Learner(model, optimizer, handler.mailbox, setup, state)
         self._layout = layout
+        if description:
+            self._script.state_problem_when_known(script_model, self._learner.optimizers[0])
         if initial.checkpoint is not None and (step := self._learner.num_steps) > initial.checkpoint.step:
             self._session.log.note(
                 "resume",
@@ -356,7 +376,9 @@ class Peer:
                 f"the token count goes back to the checkpoint's {initial.checkpoint.tokens:,}",
             )
         if not self.finished:
-            self._session.log.note("training", _training_text(model, self.device, self.dtype, self._run_dir.root))
+            self._session.log.note(
+                "training", _training_text(script_model, self.device, self.dtype, self._run_dir.root)
+            )
         if initial.checkpoint is None and not self.finished:
             # Save before the first step, so that a learner whose work was merged always has a checkpoint.
             self._learner.save()
@@ -406,7 +428,7 @@ class Peer:
         optimizers = unwrap_optimizers(optimizer)
         meter = StepMeter(tokens, counts_rows=self.manifest.script is not None)
         learner = self.learner(model, optimizers, sets_learning_rate=sets_learning_rate)
-        self._hooks = StepHooks(learner, optimizers, meter, loss)
+        self._hooks = StepHooks(learner, optimizers, meter, loss, model)
         return learner
 
     def trainer_callback(self, *, tokens: TokenCount = None) -> LearnerCallback:
@@ -429,7 +451,7 @@ class Peer:
 
         if self.manifest.script is None:
             return trainer.LearnerCallback(self.learner, tokens, self.device)
-        return trainer.ScriptRunCallback(self.learner, self.manifest.script, self._take_rows, self.device)
+        return trainer.ScriptRunCallback(self._script_peer("trainer_callback"))
 
     def attach_trainer(self, trainer: Any) -> None:
         """Make a trainer of transformers, TRL or Lightning this peer's learner, in a run from `init --script`.
@@ -449,18 +471,21 @@ class Peer:
             trainer.train()
             ```
         """
-        script = self._script_spec("attach_trainer")
+        peer = self._script_peer("attach_trainer")
+        spec = self.manifest.model
         if (callback_class := lightning_callback_class(trainer)) is not None:
-            trainer.callbacks.append(callback_class(self.learner, self.layout, script, self._take_rows))
+            others = [each for each in trainer.callbacks if not isinstance(each, LightningHooks)]
+            trainer.callbacks = [*others, callback_class(peer, self.layout if spec.architecture is None else None)]
             trainer.fit = self._leaving_after(trainer.fit)
         elif hasattr(trainer, "add_callback"):
-            from geo_diloco.training.integrations.trainer import lift_epoch_limit
+            from geo_diloco.training.integrations import trainer as integration
             from geo_diloco.training.models.reference import align_reference
 
             if hasattr(trainer, "ref_model"):
-                align_reference(trainer.model, trainer.ref_model, self.manifest.model, self._assets)
-            trainer.add_callback(self.trainer_callback())
-            lift_epoch_limit(trainer, lambda text: self._session.log.note("trainer", text, level="warning"))
+                align_reference(trainer.model, trainer.ref_model, spec, self._assets)
+            self._script.processing = integration.processing_of(trainer)
+            integration.replace_callback(trainer, integration.ScriptRunCallback(peer, trainer))
+            integration.lift_epoch_limit(trainer, lambda text: self._session.log.note("trainer", text, level="warning"))
             trainer.train = self._leaving_after(trainer.train)
         else:
             raise UserError(
@@ -489,32 +514,39 @@ class Peer:
             loader = DataLoader(dataset, batch_size=32, sampler=peer.sampler(dataset))
             ```
         """
-        self._script_spec("sampler")
+        self._script_peer("sampler")
         if self._learner is None:
             raise UserError("call peer.learner or peer.attach before peer.sampler: only learners get data")
         if not isinstance(dataset, Sized) or not len(dataset):
             raise UserError("peer.sampler needs a data set with a length and at least one row")
         self._learner._declare_workload(rows=len(dataset), samples=0, step_samples=0)
+        self._script.state(describe_data(dataset, range(len(dataset)), 0))
+        if any("initial_lr" in group for each in self._learner.optimizers for group in each.param_groups):
+            self._learner.warn("schedule", OWN_LOOP_SCHEDULE)
 
         def take_own(num_rows: int, count: int) -> list[int]:
             return self._take_rows(num_rows, count * self.world_size)[self.rank :: self.world_size]
 
         return LeasedSampler(SequentialSampler(dataset), take_own)
 
-    def _script_spec(self, call: str) -> ScriptSpec:
+    def _script_peer(self, call: str) -> ScriptPeer:
         if self.manifest.script is None:
             raise UserError(
                 f"peer.{call} needs a run from `geo-diloco init --script`; in this run, use peer.trainer_callback() or "
                 "peer.attach"
             )
-        return self.manifest.script
+        return ScriptPeer(self.learner, self.manifest.script, self._take_rows, self._script.state, self.device)
 
     def _leaving_after(self, train: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a trainer's method. A notebook's cell may have left the wrapper of an earlier peer."""
+        train = getattr(train, "_without_peer", train)
+
         @wraps(train)
         def train_and_leave(*arguments: Any, **options: Any) -> Any:
             with self:
                 return train(*arguments, **options)
 
+        train_and_leave._without_peer = train  # type: ignore[attr-defined]
         return train if self._is_entered else train_and_leave
 
     def _take_rows(self, num_rows: int, count: int) -> list[int]:

@@ -125,15 +125,22 @@ class DistributedPeer(Peer):
             self._fitting.use(settings)
 
     def learner(self, model: nn.Module, optimizer: Optimizers, *, sets_learning_rate: bool = True) -> Learner:
-        def start(_: object) -> None:
-            self._start_learner(model, optimizer, layout, sets_learning_rate, state)
+        view = model
 
-        layout = self._call("peer.learner", lambda layouts: layouts[0], lambda: self._check_model(model, optimizer))
-        self._calls.gather("peer.learner", lambda: len(layout.bind(model)))
+        def start(_: object) -> None:
+            self._start_learner(model, view, optimizer, layout, sets_learning_rate, state)
+
+        def check() -> Layout:
+            nonlocal view
+            view = self._run_view(model, optimizer)
+            return self._check_model(view)
+
+        layout = self._call("peer.learner", lambda layouts: layouts[0], check)
+        self._calls.gather("peer.learner", lambda: len(layout.bind(view)))
         assert self._files is not None
         self._averager = GradientAverager(model, optimizer, self._group, lambda text: learner.warn("ranks", text))
         try:
-            state = DistributedState(model, optimizer, layout, self._calls, self._files)
+            state = DistributedState(view, optimizer, layout, self._calls, self._files)
             self._group.forget_addresses()
             self._call("peer.learner", start)
         except BaseException:

@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial
 
+from geo_diloco.common.description import description_bytes
 from geo_diloco.common.observability import TaskProgress
 from geo_diloco.errors import BackupError, BlobError, GeoDilocoError
 from geo_diloco.manifest import Seq
@@ -174,6 +175,8 @@ class BackupScheduler:
         with suppress(FileNotFoundError):
             invites = (ctx.run_dir.root / INVITES_FILE).read_bytes()
             current["invites"] = len(invites), invites  # the list only grows
+        if self._core.serves and ctx.description.parts:
+            current["description"] = time.time_ns(), description_bytes(ctx.description.parts)
         if self._core.serves:
             addresses = Contacts(self._locator.named()).addresses
             current["contacts"] = time.time_ns(), Contacts(tuple(sorted(addresses))).to_json()

@@ -6,6 +6,8 @@ import math
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -109,7 +111,7 @@ class Archiver:
             return False
         best = best_snapshot(self._kept)
         to_beat = best.loss if best is not None and best.sequences == sequences else None
-        is_best = loss is not None and (to_beat is None or loss < to_beat)
+        is_best = loss is not None and (to_beat is None or loss < to_beat or (is_final and loss == to_beat))
         return is_best or (self._is_period_over() and not is_final and (self._slots > 1 or best is None))
 
     def can_hold(self, commit: int, *, is_final: bool) -> bool:
@@ -130,6 +132,8 @@ class Archiver:
         sequences: int = 0,
     ) -> None:
         """Save the weights if `wants` accepts them. `fragments` is read only in that case. A failure is logged."""
+        if is_final and loss is not None:
+            self._correct_loss(commit, loss, sequences)
         if not self.wants(commit, loss, is_final=is_final, sequences=sequences):
             return
         ctx, self._tried_at = self._ctx, self._clock()
@@ -147,12 +151,24 @@ class Archiver:
         try:
             if self._make_room():
                 self._archive.add(record, fragments)
-                self._prune(self._slots)
+                may_be_corrected = is_final and ctx.manifest.script is not None
+                if may_be_corrected:  # the snapshot that it has beaten may then be the best again
+                    self._kept = self._archive.records()
+                else:
+                    self._prune(self._slots)
             else:
                 text = "no room for a rollback snapshot; free some disk space or raise --max-disk"
                 ctx.log.note("snapshots", text, level="warning", cause="disk_full")
         except OSError as exc:
             ctx.log.note("snapshots", f"a rollback snapshot was not saved: {exc}", level="warning", cause=exc)
+
+    def _correct_loss(self, commit: int, loss: float, sequences: int) -> None:
+        """Give weights that are already saved the loss of a later measurement."""
+        for record in self._kept:
+            if record.commit == commit and record.loss != loss:
+                with suppress(OSError):
+                    self._archive.write_record(replace(record, loss=loss, sequences=sequences))
+                self._kept = self._archive.records()
 
     def _make_room(self) -> bool:
         """Delete periodic snapshots until one more fits, and return whether it does. The best one is never deleted."""

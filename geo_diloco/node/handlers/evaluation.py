@@ -39,6 +39,7 @@ from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.effects import Audit, Evaluate, HoldWeights, KeepLearnerLoss
 from geo_diloco.protocol.events import Audited, Evaluated, EvaluationTimed
 from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss, completed_rollback, is_partly_restored
+from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.outer_state import audit_losses
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -467,31 +468,38 @@ class EvaluationHandler:
 
     async def _follow_metric(self, driver: Driver) -> None:
         """Offer a script run's weights to the archive periodically, and whenever the chain records its metric."""
-        seen = driver.core.ledger.heldout[-1:]
 
-        def has_new_record() -> bool:
-            return driver.core.ledger.heldout[-1:] != seen
+        def news() -> object:
+            return driver.core.ledger.heldout[-1:], _final_cost(driver)
 
+        def has_news() -> bool:
+            return news() != seen
+
+        seen = news()
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(ARCHIVE_POLL_S):
-                    await driver.wait_until(has_new_record)
-            seen = driver.core.ledger.heldout[-1:]
+                    await driver.wait_until(has_news)
+            seen = news()
             await self._archive_by_metric(driver)
 
     async def _archive_by_metric(self, driver: Driver) -> None:
-        """Offer Theta to the archive, with the newest recorded cost unless that is more than a sweep old."""
+        """Offer Theta to the archive, with the newest recorded cost unless that is more than a sweep old.
+
+        The final Theta gets the newest cost in any case, also one that learners report after the chain has ended.
+        """
         async with self._model_lock:
             await driver.wait_until(lambda: driver.core.state_ledger() is not None)
             ledger = driver.core.state_ledger() or driver.core.ledger
+            is_final = driver.core.ledger.finished is not None
             cost = None
             for seq, commits, _, recorded in loss_curve(ledger.heldout[-1:], ledger.totals):
-                if seq >= completed_rollback(ledger.heads) and ledger.num_commits - commits <= len(ledger.heads):
+                is_recent = is_final or ledger.num_commits - commits <= len(ledger.heads)
+                if seq >= completed_rollback(ledger.heads) and is_recent:
                     cost = recorded
-            is_final = driver.core.ledger.finished is not None
-            if is_partly_restored(ledger.heads) or not self._archiver.wants(
-                ledger.num_commits, cost, is_final=is_final
-            ):
+            if (final_cost := _final_cost(driver)) is not None:
+                cost = final_cost
+            if is_partly_restored(ledger.heads) or not (is_final or self._archiver.wants(ledger.num_commits, cost)):
                 return
             commit, thetas = await self._ctx.worker.call(self._thetas)
             offer = partial(self._archiver.offer, commit, cost, map(thetas.pop, [0] * len(thetas)), is_final=is_final)
@@ -626,3 +634,12 @@ class EvaluationHandler:
             self._mapped.close()
         for pool in (self._foreground, self._background):
             pool.shutdown(wait=False, cancel_futures=True)
+
+
+def _final_cost(driver: Driver) -> float | None:
+    """Return the cost that a finished script run's learners have reported last, if this peer is their syncer."""
+    core = driver.core
+    if core.ledger.finished is None:
+        return None
+    value = dict(core.status(driver.now()).metrics).get(selected_metric(core.rules.script))
+    return None if value is None else signed(core.rules.script, value)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import text_of
@@ -20,7 +21,7 @@ from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Append, Need
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Received
-from geo_diloco.protocol.messages import Envelope, Hello, LearnerLoss, Message
+from geo_diloco.protocol.messages import Envelope, Goodbye, Hello, LearnerLoss, Message
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import CLOSE_PROTOCOL, ControlLink
 from geo_diloco.runtime.wire.identity import Identity
@@ -303,6 +304,9 @@ class Links:
             self._dial(effect)
 
     def _send_on(self, effect: Send, link: ControlLink) -> None:
+        if isinstance(effect.message, Goodbye) and not (link.release and link.release.knows_ended_scripts):
+            effect = replace(effect, message=replace(effect.message, has_ended=False))
+
         def seal() -> str:
             try:
                 return self._sealer.seal(effect, link)

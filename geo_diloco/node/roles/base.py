@@ -21,6 +21,7 @@ from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.evaluators import record_evaluators
 from geo_diloco.node.folder.rundir import disk_failure
 from geo_diloco.node.handlers.catchup import CatchUpHandler
+from geo_diloco.node.handlers.description import DescriptionHandler
 from geo_diloco.node.handlers.elector import ElectorHandler, read_vote_record
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.links import Links, Sealer
@@ -158,6 +159,11 @@ class Node(ABC):
         self.keeper = SnapshotKeeper(driver, ctx.worker, ctx.snapshots, log=ctx.log, save_ledger=save_ledger)
         ctx.store.on_damaged = self._blob_damaged
         self._elector = ElectorHandler(ctx, driver, self.links, sources)
+        self.description = DescriptionHandler(ctx, self.core, transfers.session, self._syncer_connection)
+
+    def _syncer_connection(self) -> tuple[int, str]:
+        urls = self.sources.urls()
+        return (self.reconnector.connection, urls[0]) if urls else (0, "")
 
     @abstractmethod
     def status(self) -> dict[str, Any]:
@@ -209,6 +215,8 @@ class Node(ABC):
         self._spawn(self.locator.contact_updater().run(), name="contacts")
         self._spawn(self._end_if_stranded(), name="stranded")
         self._spawn(PolicyHandler(self.ctx, self.driver, self.links).run(), name="policy")
+        if self.ctx.manifest.script is not None:
+            self._spawn(self.description.run(), name="description")
         self._spawn(self.compactor.run(), name="compaction")
         catch_up = CatchUpHandler(self.ctx, self.driver, self.transfers, self.sources.urls)
         self._spawn(catch_up.run(self.follower.refused, lambda: self.reconnector.connection != 0), name="catch up")

@@ -74,7 +74,7 @@ from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryFactory, Ent
 from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
 from geo_diloco.protocol.syncer.fleet import FleetView, learner_views
 from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
-from geo_diloco.protocol.syncer.membership import Membership
+from geo_diloco.protocol.syncer.membership import Member, Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
 from geo_diloco.protocol.syncer.released.planner import Planner
 from geo_diloco.protocol.syncer.rollback import RollbackQueue
@@ -120,6 +120,7 @@ class SyncerMachine:
         self._durable: Durable | None = None
         self._cut_off_since: MonoMs | None = None
         self._draining = False
+        self._has_script_ended = False
         self._stop_rule = StopRule(rules, stretch_of(ledger.amended))
         self.amendment_queue = AmendmentQueue(term_info.run, manifest_rules, ledger, self._stop_rule)
         self._evaluation_schedule = EvaluationSchedule(rules.evaluation)
@@ -298,6 +299,8 @@ class SyncerMachine:
             if self._membership.median_us(reported_only=True) is not None:
                 self._stop_rule.begin(self._ledger, now)
             self._stop_rule.check(self._ledger, now)
+            if (scripts_end_at := self._scripts_end_at()) is not None and now >= scripts_end_at:
+                self._stop_rule.reason = Why.SCRIPTS_ENDED()
             if self._rollback_queue.hold_reason:
                 self._roll_back()
             elif not self._draining:
@@ -347,6 +350,7 @@ class SyncerMachine:
             self.delegation.deadline,
             self._membership.next_share_expiry(),
             self._stop_rule.deadline,
+            self._scripts_end_at(),
             self._closing.deadline,
         ]
         opens_no_rounds = self._stop_rule.reason is not None or self._closing.has_begun
@@ -494,6 +498,7 @@ class SyncerMachine:
             case ShareReport() if member.trains and self._rules.leased_shares:
                 self._allocator.report(sender, message, now)
             case Goodbye():
+                self._note_script_end(member, message)
                 self._allocator.left(sender, now)
                 self._membership.left(sender, now)
                 return [*self._collectors.disconnected(sender, now), *self._inbox.left(sender)]
@@ -507,6 +512,15 @@ class SyncerMachine:
             case _:
                 return [self._refuse(sender, "unexpected", Why.NOT_FOR_SYNCER(message.kind))]
         return []
+
+    def _note_script_end(self, member: Member, goodbye: Goodbye) -> None:
+        """The last learner to leave decides: one that was interrupted means to come back."""
+        has_say = member.trains and member.step > 0 and not self._standings.is_suspect(member.peer)
+        if has_say and self._rules.ends_with_scripts:
+            self._has_script_ended = goodbye.has_ended
+
+    def _scripts_end_at(self) -> MonoMs | None:
+        return self._membership.learners_gone_at() if self._has_script_ended and not self.is_ending else None
 
     def disconnected(self, peer: PeerId, now: MonoMs) -> list[Effect]:
         self._membership.disconnected(peer, now)

@@ -318,6 +318,14 @@ class Membership:
         """Return how many learners were training at their last report and have not said `Goodbye`."""
         return sum(member.is_active and not member.said_goodbye for member in self._members.values())
 
+    def learners_gone_at(self) -> MonoMs | None:
+        """Return from when no learner is expected back, or None while one is connected."""
+        learners = [each for each in self._members.values() if each.trains]
+        if any(each.connected for each in learners):
+            return None
+        lost = (each.disconnected_at or 0 for each in learners if not each.said_goodbye)
+        return MonoMs(max((at + AWAY_MS for at in lost), default=0))
+
     def take_rate_changed(self) -> list[PeerId]:
         """Return the peers that have reported progress, or whose liveness has changed, since the last call."""
         paced, self._rate_changed = self._rate_changed, {}

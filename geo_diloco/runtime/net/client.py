@@ -21,6 +21,7 @@ import aiohttp
 from aiohttp.http_exceptions import HttpProcessingError
 from blake3 import blake3
 
+from geo_diloco.common.description import DESCRIPTION_BYTES_MAX, Description, description_bytes, parse_description
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import Digest, PeerId, RunId, run_id_from_bytes
@@ -449,6 +450,18 @@ async def post_order(session: Session, base_url: str, order: Callable[[str], str
             deadline.touch()
             await raise_for_status(response)
             return (await read_bounded(response, _ERROR_BYTES_MAX, deadline)).decode("utf-8", "replace")
+
+
+async def exchange_description(session: Session, base_url: str, offered: Description) -> Description | None:
+    """Offer parts of a script run's description, if any, and return the run's. A peer before 0.10.0 gives None."""
+    url = f"{base_url}/v1/description"
+    request = session.post(url, data=description_bytes(offered)) if offered else session.get(url)
+    async with translate_http_errors(url), Deadline(STALL_S) as deadline, request as response:
+        deadline.touch()
+        if response.status == 404:
+            return None
+        await raise_for_status(response)
+        return parse_description(await read_bounded(response, DESCRIPTION_BYTES_MAX, deadline))
 
 
 async def fetch_status(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from geo_diloco.common.description import DESCRIPTION_BYTES_MAX, Description, description_bytes, parse_description
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, TransferError
@@ -118,6 +119,9 @@ class ServerPort(BlobPort, Protocol):
     def contacts(self) -> Contacts:
         """Return the addresses of this peer and of others, for a client that can't reach a bootstrap."""
 
+    def description(self, offered: Description, author: PeerId | None) -> Description:
+        """Return a script run's description, after taking what it lacks from `offered`. May raise Refusal."""
+
     @property
     def owner(self) -> PeerId:
         """The peer id of the run's founder."""
@@ -203,6 +207,8 @@ class HttpServer:
             ("GET", "/v1/snapshot", self._snapshot),
             ("GET", "/v1/status", self._status),
             ("GET", "/v1/contacts", self._contacts),
+            ("GET", "/v1/description", self._description),
+            ("POST", "/v1/description", self._description),
             ("GET", "/v1/control", self._control),
             ("GET", "/v1/order", self._order_nonce),
             ("POST", "/v1/order", self._order),
@@ -360,6 +366,15 @@ class HttpServer:
     async def _contacts(self, request: web.Request) -> web.StreamResponse:
         return await self._respond(request, self._port.contacts().to_json(), "application/json")
 
+    async def _description(self, request: web.Request) -> web.StreamResponse:
+        body = await _read_all(request, "a description", DESCRIPTION_BYTES_MAX) if request.method == "POST" else b"{}"
+        rights = rights_of(request)
+        try:
+            description = self._port.description(parse_description(body), None if rights is None else rights.peer)
+        except RemoteProtocolError as exc:
+            raise Refusal(400, "bad-description", str(exc)) from exc
+        return await self._respond(request, description_bytes(description), "application/json")
+
     async def _respond(self, request: web.Request, body: bytes, content_type: str) -> web.StreamResponse:
         self.counters.control_out += len(body)
         return await write_response(request, [body], headers={}, content_type=content_type)
@@ -372,11 +387,7 @@ class HttpServer:
         return await self._respond(request, nonce.encode(), "text/plain")
 
     async def _order(self, request: web.Request) -> web.StreamResponse:
-        length = request.content_length
-        if length is None or length > 2 * ORDER_BYTES_MAX:
-            raise Refusal(413, "too-large", f"an order needs a Content-Length of at most {2 * ORDER_BYTES_MAX}")
-        async with aclosing(read_body(request, length)) as chunks:
-            text = b"".join([chunk async for chunk in chunks])
+        text = await _read_all(request, "an order", 2 * ORDER_BYTES_MAX)
         try:
             order, signer = open_order(text)
         except RemoteProtocolError as exc:
@@ -483,3 +494,11 @@ class HttpServer:
             link.close(reason, code=CLOSE_REFUSED)
             return None
         return first
+
+
+async def _read_all(request: web.Request, what: str, bytes_max: int) -> bytes:
+    length = request.content_length
+    if length is None or length > bytes_max:
+        raise Refusal(413, "too-large", f"{what} needs a Content-Length of at most {bytes_max}")
+    async with aclosing(read_body(request, length)) as chunks:
+        return b"".join([chunk async for chunk in chunks])

@@ -62,8 +62,8 @@ def _comparable(snapshots: Sequence[ArchivedSnapshot]) -> list[ArchivedSnapshot]
 
 
 def best_snapshot(snapshots: Sequence[ArchivedSnapshot]) -> ArchivedSnapshot | None:
-    """Return the snapshot with the lowest comparable loss. `snapshots` are oldest first."""
-    return min(_comparable(snapshots), key=lambda each: each.loss or 0.0, default=None)
+    """Return the newest snapshot with the lowest comparable loss. `snapshots` are oldest first."""
+    return min(reversed(_comparable(snapshots)), key=lambda each: each.loss or 0.0, default=None)
 
 
 def thinned(snapshots: Sequence[ArchivedSnapshot], count: int) -> list[ArchivedSnapshot]:
@@ -153,12 +153,16 @@ class SnapshotArchive:
             for p, theta in enumerate(fragments):
                 digests.append(fragment_digest(theta))
                 atomic_write(folder / f"{p}.f32", theta.numpy().data.cast("B"))
-            stored = _RECORD.dump_json(replace(record, digests=tuple(digests)), exclude={"is_discarded"})
-            atomic_write(folder / RECORD_FILE, stored)
+            self.write_record(replace(record, digests=tuple(digests)))
             system.sync_folder(self.root)
         except BaseException:
             shutil.rmtree(folder, ignore_errors=True)
             raise
+
+    def write_record(self, record: ArchivedSnapshot) -> None:
+        """Store the record of weights that are in the archive. Raises OSError."""
+        stored = _RECORD.dump_json(record, exclude={"is_discarded"})
+        atomic_write(self.root / str(record.commit) / RECORD_FILE, stored)
 
     def prune(self, count: int) -> list[ArchivedSnapshot]:
         """Delete all but `count` snapshots, and any unfinished ones. Return those that are kept. Raises OSError."""

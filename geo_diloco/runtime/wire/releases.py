@@ -111,6 +111,11 @@ class PeerRelease:
         """Whether the release accepts a dense last contribution in a run whose codecs are all sparse."""
         return not self.is_before("0.8.0")
 
+    @property
+    def knows_ended_scripts(self) -> bool:
+        """Whether the release accepts a `Goodbye` that says that the script has ended."""
+        return not self.is_before("0.10.0")
+
     def __str__(self) -> str:
         return f"geo-diloco {self.version} (wire {self.wire})"
 

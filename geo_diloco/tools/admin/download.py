@@ -21,9 +21,10 @@ from geo_diloco.node.search import fetch_authority, is_findable, known_contacts,
 from geo_diloco.node.startup.base_model import fetch_base
 from geo_diloco.node.startup.download import SnapshotDownload
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Finished, Snapshot
-from geo_diloco.runtime.net.client import Session, fetch_entries, fetch_snapshot, fetch_status
+from geo_diloco.runtime.net.client import Session, exchange_description, fetch_entries, fetch_snapshot, fetch_status
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
+from geo_diloco.runtime.storage.description import DescriptionStore
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext, make_transfer_context
 from geo_diloco.runtime.wire.authorization import Principal
@@ -38,6 +39,7 @@ from geo_diloco.training.models.base_files import ORIGINALS
 from geo_diloco.training.models.base_weights import base_assets
 from geo_diloco.training.models.heads import is_always_merged
 from geo_diloco.training.models.initial_adapter import INITIAL_ADAPTER
+from geo_diloco.training.models.script_settings import needs_full_model
 
 SEARCH_S = 45.0
 """How long to search for the syncer. This allows for a failover with the default lease."""
@@ -84,8 +86,12 @@ async def download(
             async with signer.until_refused(map(url_from_address, (*contacts, *invite.contacts))):
                 syncer = await _find_syncer(transfers.session, invite, contacts)
             assets = {each.name: BlobRef(Digest(each.digest), each.size) for each in model_assets(syncer.manifest)}
-            await asyncio.to_thread(_check_fits, syncer, folder, merge=merge)
             try:
+                if syncer.manifest.script is not None:
+                    description = await exchange_description(transfers.session, syncer.url, {}) or {}
+                    DescriptionStore(folder.root).replace(description)
+                    merge = merge or needs_full_model(description, syncer.manifest.model)
+                await asyncio.to_thread(_check_fits, syncer, folder, merge=merge)
                 if needs_base(syncer.manifest, merge=merge):
                     await _download_base(transfers, syncer, folder, log)
                 snapshot, tail = await _newest_state(transfers.session, syncer, log)

@@ -38,17 +38,19 @@ from geo_diloco.node.resources.weights import parameters_in_files
 from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.storage.assets import file_ref
+from geo_diloco.runtime.storage.description import read_description
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin.download import download, model_assets
 from geo_diloco.tools.admin.status import is_under_way
-from geo_diloco.tools.admin.stopped import stopped_status
+from geo_diloco.tools.admin.stopped import folder_archive, stopped_status
 from geo_diloco.tools.admin.weights import StoredWeights, from_archive, stored_weights
 from geo_diloco.training.models.buffers import unsynchronised_statistics
 from geo_diloco.training.models.builder import build_model, initial_trainable, run_layout
 from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
 from geo_diloco.training.models.merging import plan_merge
+from geo_diloco.training.models.script_settings import needs_full_model
 from geo_diloco.training.models.tokenizer_files import open_tokenizer
 
 READ_ATTEMPTS = 3
@@ -98,7 +100,7 @@ def export(
         if snapshot is not None:
             if isinstance(source, Invite):
                 raise ConfigError("--snapshot reads a local folder; give that of a founder or standby, not an invite")
-            model, weights = _load_newest(lambda: [from_archive(serving_folder(source), snapshot)], load)
+            model, weights = _load_newest(lambda: [_snapshot_weights(serving_folder(source), snapshot)], load)
         elif isinstance(source, Invite):
             candidates = _weights_for_invite(source, contacts, scratch, log, merge=merge)
             model, weights = _load_newest(lambda: candidates, load)
@@ -112,7 +114,12 @@ def export(
         metadata = {"commit": weights.commit, "final": weights.is_final, **_results(weights, manifest)}
         if weights.unmerged:
             metadata |= {"unmerged_fragments": list(weights.unmerged), "fragments": len(weights.digests)}
-        write_model(model, manifest, draft, assets=weights.folder.assets, dtype=dtype, facts=metadata, merge=merge)
+        description = read_description(weights.folder.root)
+        if not merge and needs_full_model(description, manifest.model):
+            merge = True
+            log.note("export", "an adapter can't hold what the script has set, so this is the merged model")
+        assets = weights.folder.assets
+        write_model(model, manifest, draft, assets=assets, dtype=dtype, facts=metadata, merge=merge, script=description)
     if weights.folder is not scratch or known_folders():  # for `remove`
         record_export(manifest.run_id(), weights.commit)
     if snapshot is None:
@@ -139,9 +146,8 @@ def _report_caveats(weights: StoredWeights, facts: dict[str, Any], log: EventLog
 def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     """Return the tokens, losses and metrics of this model, as far as the folder knows them."""
     last = last_status(weights.folder)
-    status = ended_status(manifest.run_id(), [weights.folder]) or stopped_status(weights.folder) or last
-    curve = status.curve or (status.reported.curve if status.reported else [])
-    rows = [row for row in curve if row[1] <= weights.commit]
+    status = _status_of(weights.folder, manifest)
+    rows = [row for row in _curve(status) if row[1] <= weights.commit]
     tokens = {row[1]: row[2] for row in rows} | {status.commits: status.tokens_total}
     found = _token_facts(weights.tokens or tokens.get(weights.commit), weights.tokens_discarded)
     if unchanged_problem(status) and status.commits in (None, weights.commit) and weights.heldout_loss is None:
@@ -210,6 +216,37 @@ def _parse_source(source: Path | str | Invite) -> Path | Invite:
     raise RunDirError(
         f"{str(source)[:200]} is not a folder; give a peer's run directory, or the run's invite (gd1-...)"
     )
+
+
+def _snapshot_weights(folder: RunDir, name: str | int) -> StoredWeights:
+    """Return a snapshot. The final model takes the place of the "best" one if the archive lacks it and it is no worse.
+
+    A standby's archive does not follow the syncer's measurements, and a full disk keeps weights out of any archive.
+    """
+    archived = from_archive(folder, name)
+    if str(name).strip().lower() != "best" or archived.heldout_loss is None:
+        return archived
+    with suppress(RunDirError, OSError):  # snapshots stay usable beside a damaged chain
+        final = next((each for each in stored_weights(folder) if each.is_final), None)
+        measured = {each.commit: each for each in folder_archive(folder).records() if each.loss is not None}
+        if final is None or final.commit in measured or archived.commit not in measured:
+            return archived
+        manifest = read_manifest(folder)
+        status = _status_of(folder, manifest)
+        first_seq = max(final.rollback, sequences_amended_at(status))
+        costs = [signed(manifest.script, value) for seq, _, _, value in _curve(status) if seq >= first_seq]
+        is_comparable = bool(measured[archived.commit].sequences) or not sequences_amended_at(status)
+        if costs and (costs[-1] <= archived.heldout_loss or not is_comparable):
+            return final
+    return archived
+
+
+def _status_of(folder: RunDir, manifest: RunManifest) -> RunStatus:
+    return ended_status(manifest.run_id(), [folder]) or stopped_status(folder) or last_status(folder)
+
+
+def _curve(status: RunStatus) -> Sequence[tuple[int, int, int, float]]:
+    return status.curve or (status.reported.curve if status.reported else [])
 
 
 def _weights_in_folder(root: Path) -> list[StoredWeights]:
@@ -289,6 +326,7 @@ def _use_files_if_needed(stack: ExitStack, folder: Path, log: EventLog, manifest
 
 def _load(weights: StoredWeights, *, merge: bool, make_room: Callable[[RunManifest], None]) -> nn.Module:
     folder, manifest = weights.folder, read_manifest(weights.folder)
+    merge = merge or needs_full_model(read_description(folder.root), manifest.model)
     for asset in model_assets(manifest, with_base=merge):
         if file_ref(folder.assets / asset.name).digest != asset.digest:
             raise BlobError(f"assets/{asset.name} is damaged")

@@ -30,6 +30,7 @@ from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.chain import StoredBase, base_path
+from geo_diloco.runtime.storage.description import DESCRIPTION_FILE
 from geo_diloco.runtime.storage.disk import DiskError, atomic_write
 from geo_diloco.runtime.storage.policy import POLICY_FILE, PolicyStore
 from geo_diloco.runtime.storage.store import BlobStore
@@ -320,6 +321,8 @@ class _Restorer:
         atomic_write(base_path(folder.chain), base.to_bytes())
         atomic_write(folder.chain, "".join(f"{each.to_line()}\n" for each in record.entries).encode())
         atomic_write(folder.layout, record.layout.encode())
+        if description := next((body for body, _ in self._documents("description")), b""):
+            atomic_write(folder.root / DESCRIPTION_FILE, description)
         if backup.is_finished:
             (folder.root / RESTORED_FILE).unlink()
         else:

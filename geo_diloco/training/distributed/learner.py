@@ -72,6 +72,14 @@ class DistributedLearner(Learner):
         if self._inner is not None:
             self._inner._declare_workload(rows=rows, samples=samples, step_samples=step_samples)
 
+    def _end_script(self) -> None:
+        if self._inner is not None:
+            self._inner._end_script()
+
+    @property
+    def _token_limit(self) -> int | None:
+        return self._limit
+
     @property
     def progress(self) -> float:
         return self._progress
@@ -118,15 +126,15 @@ class DistributedLearner(Learner):
     def _call(
         self, name: str, method: Callable[[Learner, list[Any]], T], argument: Callable[[], object] = lambda: None
     ) -> T:
-        def lead(arguments: list[Any]) -> tuple[T, tuple[int, int, int], tuple[bool, str, float, float]]:
+        def lead(arguments: list[Any]) -> tuple[T, tuple[int, int, int, int | None], tuple[bool, str, float, float]]:
             inner = self._inner
             assert inner is not None
             result = method(inner, arguments)
-            counts = inner.num_steps, inner.num_tokens, inner.cursor
+            counts = inner.num_steps, inner.num_tokens, inner.cursor, inner._token_limit
             return result, counts, (inner.finished, inner.finish_reason, inner.seconds_waited, inner.progress)
 
         result, counts, progress = self._leader_call(name, lead, argument)
-        self.num_steps, self.num_tokens, self._cursor = counts
+        self.num_steps, self.num_tokens, self._cursor, self._limit = counts
         self.finished, self.finish_reason, self.seconds_waited, self._progress = progress
         return result
 

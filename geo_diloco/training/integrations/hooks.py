@@ -40,8 +40,15 @@ class StepHooks:
     """
 
     def __init__(
-        self, learner: Learner, optimizers: Sequence[Optimizer], meter: StepMeter, loss: LossGetter | None = None
+        self,
+        learner: Learner,
+        optimizers: Sequence[Optimizer],
+        meter: StepMeter,
+        loss: LossGetter | None = None,
+        model: nn.Module | None = None,
     ) -> None:
+        """`model` is the one that the script calls, if that is not the learner's."""
+        model = learner.model if model is None else model
         self._learner, self._meter, self._loss = learner, meter, loss
         self._last_optimizer = optimizers[-1]
         self._skips = SkipLimit()
@@ -50,10 +57,10 @@ class StepHooks:
         self._is_over = learner.should_stop()
         self._data_has_ended = False
         eager = torch.compiler.disable
-        self._handles = meter.watch(learner.model)
+        self._handles = meter.watch(model)
         if self._handles:
             # Prepended, so that FSDP2 has not gathered any parameters when the hook raises.
-            self._handles.append(learner.model.register_forward_pre_hook(eager(self._before_forward), prepend=True))  # type: ignore[no-untyped-call]
+            self._handles.append(model.register_forward_pre_hook(eager(self._before_forward), prepend=True))  # type: ignore[no-untyped-call]
         self._handles += [each.register_step_pre_hook(eager(self._before_step)) for each in optimizers]  # type: ignore[no-untyped-call]
         self._handles.append(optimizers[-1].register_step_post_hook(eager(self._after_step)))  # type: ignore[no-untyped-call]
         self._handles.append(register_scaler_hook(self._after_scaler))

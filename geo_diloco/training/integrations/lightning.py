@@ -6,21 +6,22 @@ import math
 import signal
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import suppress
 from fractions import Fraction
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
-from geo_diloco.errors import LayoutError, UserError
-from geo_diloco.manifest import ScriptSpec
+from geo_diloco.errors import UserError
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.training.integrations.rows import TakeRows, divide_loader
+from geo_diloco.training.integrations.rows import divide_loader
+from geo_diloco.training.integrations.schedules import ScriptSchedule
 from geo_diloco.training.integrations.skips import SkipLimit, was_skipped
-from geo_diloco.training.integrations.workload import UNDIVIDED, SharedWorkload
+from geo_diloco.training.integrations.workload import UNDIVIDED, ScriptPeer, SharedWorkload
 from geo_diloco.training.learner.step import Learner
+from geo_diloco.training.models.script_model import part_with_layout
+
+_ONE_DEVICE = "start a process for each GPU, join first, and pass devices=[peer.device.index] to the Trainer"
 
 
 def lightning_callback_class(trainer: object) -> type[LightningHooks] | None:
@@ -37,16 +38,14 @@ class LightningHooks:
 
     learner: Learner
     _workload: SharedWorkload
+    _schedule: ScriptSchedule
 
-    def __init__(
-        self, make_learner: Callable[..., Learner], layout: Layout, script: ScriptSpec, take: TakeRows
-    ) -> None:
-        self._make_learner = make_learner
+    def __init__(self, peer: ScriptPeer, layout: Layout | None) -> None:
+        """`layout` is that of a factory's model, which the module may hold under any name."""
+        self._peer = peer
         self._layout = layout
-        self._script = script
-        self._take = take
-        self._lengths: dict[str, int] = {}
-        """The script's own length, by the interval of a scheduler."""
+        self._frequencies: list[tuple[Any, int]] = []
+        """The schedulers that follow the run, each with the frequency at which Lightning would step it."""
         self._global_step = 0
         self._skips = SkipLimit()
         self._has_updated = False
@@ -54,10 +53,14 @@ class LightningHooks:
 
     def on_fit_start(self, trainer: Any, module: nn.Module) -> None:
         if trainer.world_size > 1:
-            raise UserError("a Lightning learner trains on one device; pass devices=1, and start one for each GPU")
-        self.learner = self._make_learner(
-            _run_model(module, self._layout), trainer.optimizers, sets_learning_rate=False
-        )
+            raise UserError(f"a Lightning learner trains on one device; {_ONE_DEVICE}")
+        self._schedule = ScriptSchedule([config.scheduler for config in trainer.lr_scheduler_configs])
+        model = module if self._layout is None else part_with_layout(module, self._layout)
+        self.learner = self._peer.make_learner(model, trainer.optimizers, sets_learning_rate=False)
+        reserved = self._peer.device
+        used = trainer.strategy.root_device
+        if used.type == reserved.type and reserved.index not in (None, used.index):
+            self.learner.warn("device", f"Lightning takes {used}, not this peer's {reserved}; {_ONE_DEVICE}")
         for config in trainer.lr_scheduler_configs:
             self.learner.register_scheduler(config.scheduler)
         for optimizer in self.learner.optimizers:
@@ -68,33 +71,40 @@ class LightningHooks:
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would skip the last checkpoint
         loader = trainer.train_dataloader
-        rows = divide_loader(loader, self._take)
+        indices = divide_loader(loader, self._peer.take_rows)
         accumulated = trainer.accumulate_grad_batches
-        if rows is None:
+        if indices is None:
             self.learner.warn("data", UNDIVIDED)
             step_samples = Fraction((getattr(loader, "batch_size", None) or 1) * accumulated)
         else:
-            step_samples = Fraction(rows, math.ceil(len(loader) / accumulated))
+            step_samples = Fraction(len(indices), math.ceil(len(loader) / accumulated))
             _restart_loader(trainer)
         steps = trainer.estimated_stepping_batches
-        self._lengths = {"step": max(0, steps) if math.isfinite(steps) else 0, "epoch": trainer.max_epochs}
+        steps = max(0, steps) if math.isfinite(steps) else 0
+        rows = 0 if indices is None else len(indices)
         self._workload = SharedWorkload(
-            self.learner, self._script, rows=rows or 0, step_samples=step_samples, steps=self._lengths["step"]
+            self.learner, self._peer.script, rows=rows, step_samples=step_samples, steps=steps
         )
         self._workload.declare()
+        self._peer.state(self._workload.description(getattr(loader, "dataset", None), indices))
+        self._take_over_schedulers(trainer, steps)
         self.learner.carry_out_orders()
-        self._advance_schedules(trainer)
+        self._schedule.move_to(self._workload.progress)
         self._global_step = trainer.global_step
 
     def on_train_epoch_start(self, trainer: Any, module: nn.Module) -> None:
         if trainer.reload_dataloaders_every_n_epochs:
-            divide_loader(trainer.train_dataloader, self._take)
+            divide_loader(trainer.train_dataloader, self._peer.take_rows)
 
     def on_train_batch_end(self, trainer: Any, module: nn.Module, outputs: Any, batch: Any, index: int) -> None:
         if trainer.global_step != self._global_step:
             self._global_step = trainer.global_step
             self._step(trainer, outputs)
         self._stop_if_over(trainer)
+
+    def on_train_end(self, trainer: Any, module: nn.Module) -> None:
+        for config, frequency in self._frequencies:
+            config.frequency = frequency
 
     def on_validation_end(self, trainer: Any, module: nn.Module) -> None:
         if not trainer.sanity_checking:
@@ -108,7 +118,7 @@ class LightningHooks:
         self._has_updated = False
         self._skips.record(skipped=skipped)
         is_over = self.learner.should_stop() if skipped else self._count_step(trainer, outputs)
-        self._advance_schedules(trainer)
+        self._schedule.move_to(self._workload.progress)
         if not is_over:
             _postpone_end(trainer)
 
@@ -120,9 +130,16 @@ class LightningHooks:
         unscaled = None if loss is None else loss * trainer.accumulate_grad_batches
         return self.learner.step(self._workload.take_samples(), unscaled)
 
-    def _advance_schedules(self, trainer: Any) -> None:
+    def _take_over_schedulers(self, trainer: Any, steps: int) -> None:
+        epoch_steps = trainer.num_training_batches / trainer.accumulate_grad_batches
+        epochs = math.ceil(steps / math.ceil(epoch_steps)) if 0 < epoch_steps < math.inf else trainer.max_epochs or 0
         for config in trainer.lr_scheduler_configs:
-            self._workload.advance(config.scheduler, self._lengths[config.interval] // config.frequency)
+            length = (steps if config.interval == "step" else epochs) // config.frequency
+            if warning := self._schedule.follow(config.scheduler, length):
+                self.learner.warn("schedule", warning)
+            else:
+                self._frequencies.append((config, config.frequency))
+                config.frequency = sys.maxsize
 
     def _report(self, trainer: Any) -> None:
         self.learner.report_metrics({name: float(value) for name, value in trainer.callback_metrics.items()})
@@ -150,14 +167,3 @@ def _restart_loader(trainer: Any) -> None:
         if fetcher is None:
             raise UserError("the run cannot divide the data for this Lightning's loader workers; pass num_workers=0")
         iter(fetcher)
-
-
-def _run_model(module: nn.Module, layout: Layout) -> nn.Module:
-    """Return the module, or the part of it that has all its trained parameters under the run's names."""
-    trained = {each for each in module.parameters() if each.requires_grad}
-    candidates = [each for each in module.modules() if trained <= set(each.parameters())]
-    for candidate in candidates:
-        with suppress(LayoutError):
-            layout.bind(candidate)
-            return candidate
-    return module  # the learner's error names the difference

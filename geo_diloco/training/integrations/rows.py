@@ -5,7 +5,7 @@ Only row numbers are leased. The script's loader still reads, collates and prefe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import chain, repeat
 from typing import Any
 
@@ -65,19 +65,19 @@ class LeasedSampler(Sampler[int]):
             yield int(self.indices[int(replacements[index])])
 
 
-def divide_loader(loader: Any, take: TakeRows) -> int | None:
-    """Make a loader read leased rows, and return the rows in an epoch.
+def divide_loader(loader: Any, take: TakeRows) -> Sequence[int] | None:
+    """Make a loader read leased rows, and return the indices of an epoch's rows.
 
     Return None for a stream, and for a sampler that chooses rows by their content, such as their class or length.
     """
     batches: Any = getattr(loader, "batch_sampler", None)
     while hasattr(batches, "batch_sampler"):  # Accelerate's wrappers
         batches = batches.batch_sampler
-    if type(batches) is not BatchSampler:
+    if getattr(type(batches), "__iter__", None) is not BatchSampler.__iter__:
         return None
     sampler = batches.sampler
     is_uniform = isinstance(sampler, RandomSampler | SequentialSampler | SubsetRandomSampler)
     repeats = getattr(sampler, "mini_repeat_count", None)  # TRL samples each prompt several times
     if is_uniform or repeats:
         sampler = batches.sampler = LeasedSampler(sampler, take, max(1, batches.batch_size // (repeats or 1)))
-    return len(sampler.indices) if isinstance(sampler, LeasedSampler) else None
+    return sampler.indices if isinstance(sampler, LeasedSampler) else None

@@ -14,13 +14,13 @@ from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from geo_diloco.errors import UserError
-from geo_diloco.manifest import ScriptSpec
 from geo_diloco.training.integrations.dataset import PeerDataset
 from geo_diloco.training.integrations.hooks import TrainingFinished, unwrap_optimizers
 from geo_diloco.training.integrations.meter import StepMeter, TokenCount
-from geo_diloco.training.integrations.rows import TakeRows, divide_loader
+from geo_diloco.training.integrations.rows import divide_loader
+from geo_diloco.training.integrations.schedules import SchedulerState, ScriptSchedule
 from geo_diloco.training.integrations.skips import SkipLimit, was_skipped
-from geo_diloco.training.integrations.workload import UNDIVIDED, SharedWorkload
+from geo_diloco.training.integrations.workload import UNDIVIDED, ScriptPeer, SharedWorkload
 from geo_diloco.training.learner.step import Learner
 
 _NOT_METRICS = ("epoch", "num_tokens", "total_flos", "_runtime", "_per_second")
@@ -132,20 +132,28 @@ class ScriptRunCallback(LearnerCallback):
     """Also divides the trainer's data, counts samples, and lets the run decide the schedule's position and the end."""
 
     _workload: SharedWorkload
-    _script_steps: int
+    _schedule: ScriptSchedule
 
-    def __init__(
-        self, make_learner: Callable[..., Learner], script: ScriptSpec, take: TakeRows, device: torch.device
-    ) -> None:
-        super().__init__(make_learner, device=device)
-        self._script = script
-        self._take = take
+    def __init__(self, peer: ScriptPeer, trainer: Any = None) -> None:
+        """`trainer` is None if the script has added the callback itself."""
+        super().__init__(peer.make_learner, device=peer.device)
+        self._peer = peer
+        self._trainer = trainer
+        self._before_scheduler: SchedulerState | None = None
+        self._eval_strategy: Any = None
+        self._evaluated_step = -1
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         wants_best = args.load_best_model_at_end
         args.load_best_model_at_end = False
         args.ignore_data_skip = True
+        self._eval_strategy = args.eval_strategy
+        scheduler = getattr(kw["lr_scheduler"], "scheduler", kw["lr_scheduler"])  # Accelerate's wrapper
+        self._schedule = ScriptSchedule([scheduler])
+        warning = self._schedule.follow(scheduler, state.max_steps)
         super().on_train_begin(args, state, control, **kw)
+        if warning:
+            self.learner.warn("schedule", warning)
         if wants_best:
             self.learner.warn("trainer", "load_best_model_at_end is ignored; use `geo-diloco export --snapshot best`")
 
@@ -153,34 +161,67 @@ class ScriptRunCallback(LearnerCallback):
         state.max_steps = max(state.max_steps, state.global_step + 2)  # so this is never the last step
         if not self._micro_batches:  # the run may be far ahead of a learner that joins or resumes
             self.learner.carry_out_orders()
-            self._workload.advance(kw["lr_scheduler"], self._script_steps)
+            self._schedule.move_to(self._workload.progress)
+
+    def on_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **kw: Any) -> None:
+        self._before_scheduler = self._schedule.state()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
+        if self._before_scheduler is not None:  # undo the trainer's own step of the scheduler
+            self._before_scheduler.restore()
         super().on_step_end(args, state, control, **kw)
-        self._workload.advance(kw["lr_scheduler"], self._script_steps)
+        self._schedule.move_to(self._workload.progress)
         if self.learner.control.leave_reason is not None and args.world_size == 1:
             args.eval_strategy = type(args.eval_strategy)("no")  # the last checkpoint must not wait for an evaluation
         elif self._workload.passed_milestone() and not control.should_training_stop:
             control.should_log = True
-            control.should_evaluate |= args.eval_strategy != "no"
+            self._add_evaluation(args, state, control)
+
+    def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
+        self._evaluated_step = state.global_step
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
+        if self._evaluated_step != state.global_step:  # or the run could not tell whether its final model is the best
+            self._add_evaluation(args, state, control)
+        args.eval_strategy = self._eval_strategy
+        super().on_train_end(args, state, control, **kw)
+
+    def _add_evaluation(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
+        """Evaluate for the run alone. The script's callbacks, best metric and scheduler must not count it."""
+        if args.eval_strategy == "no" or control.should_evaluate:
+            return
+        if self._trainer is None:
+            control.should_evaluate = "EarlyStoppingCallback" not in state.stateful_callbacks
+            return
+        handler = self._trainer.callback_handler
+        callbacks = handler.callbacks
+        should_log = control.should_log
+        handler.callbacks = [self]
+        try:
+            self._trainer.evaluate()
+        finally:
+            handler.callbacks = callbacks
+            control.should_log = should_log
 
     def _begin_counting(self, args: TrainingArguments, state: TrainerState, parts: dict[str, Any]) -> None:
         loader = parts["train_dataloader"]
-        rows = divide_loader(loader, self._take)
-        if rows is None:
+        indices = divide_loader(loader, self._peer.take_rows)
+        if indices is None:
             self.learner.warn("data", UNDIVIDED)
             rows = len(loader.dataset) if isinstance(loader.dataset, Sized) else 0
+        else:
+            rows = len(indices)
         accumulated = args.gradient_accumulation_steps
         if rows:
             step_samples = Fraction(rows, math.ceil(len(loader) / accumulated))
         else:
             uses = (getattr(args, "num_generations", None) or 1) * getattr(args, "num_iterations", 1)
             step_samples = Fraction(args.train_batch_size * accumulated * args.world_size, uses)
-        self._script_steps = state.max_steps
         self._workload = SharedWorkload(
-            self.learner, self._script, rows=rows, step_samples=step_samples, steps=state.max_steps
+            self.learner, self._peer.script, rows=rows, step_samples=step_samples, steps=state.max_steps
         )
         self._workload.declare(self._steps_per_report)
+        self._peer.state(self._workload.description(loader.dataset, indices))
 
     def _count_update(self) -> None:
         self._workload.count_step()
@@ -196,7 +237,7 @@ def lift_epoch_limit(trainer: Any, warn: Callable[[str], None]) -> None:
     """Let a trainer go on past its last epoch. A run needs that after lost work, or if it has more epochs."""
     warning = (
         "with this version of transformers, the trainer stops after its own epochs even if the run needs more; "
-        "if it does, start the script again"
+        "if it does, raise them"
     )
     plan_training = getattr(trainer, "set_initial_training_values", None)
     if plan_training is None:
@@ -211,6 +252,19 @@ def lift_epoch_limit(trainer: Any, warn: Callable[[str], None]) -> None:
         return plan
 
     trainer.set_initial_training_values = without_limit
+
+
+def replace_callback(trainer: Any, callback: LearnerCallback) -> None:
+    """Add the callback in place of an earlier peer's, which a notebook's cell leaves behind."""
+    for earlier in [each for each in trainer.callback_handler.callbacks if isinstance(each, LearnerCallback)]:
+        trainer.remove_callback(earlier)
+    trainer.add_callback(callback)
+
+
+def processing_of(trainer: Any) -> Any:
+    """Return the tokenizer or processor that `save_model` would save."""
+    own = getattr(trainer, "processing_class", None)
+    return own if own is not None else getattr(getattr(trainer, "data_collator", None), "tokenizer", None)
 
 
 def _gpu_warning(args: TrainingArguments, reserved: torch.device | None) -> str | None:

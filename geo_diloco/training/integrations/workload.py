@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
-import warnings
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from fractions import Fraction
-from typing import Any
 
 import torch
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
+from geo_diloco.common.description import Description
 from geo_diloco.manifest import ScriptSpec
+from geo_diloco.training.integrations.fingerprint import describe_data
+from geo_diloco.training.integrations.rows import TakeRows
 from geo_diloco.training.learner.step import Learner
 
 MILESTONES_MIN = 5
@@ -19,6 +21,17 @@ UNDIVIDED = (
     "the run cannot divide a stream or a custom sampler's rows, so learners may train on the same ones; use a data set "
     "with a length and the default sampler, or give each machine its own part"
 )
+
+
+@dataclass(frozen=True)
+class ScriptPeer:
+    """What the callbacks of a script run need of their peer."""
+
+    make_learner: Callable[..., Learner]
+    script: ScriptSpec
+    take_rows: TakeRows
+    state: Callable[[Description], None]
+    device: torch.device
 
 
 class SharedWorkload:
@@ -33,6 +46,8 @@ class SharedWorkload:
         own_samples = _nearest(steps * step_samples)
         self._budget = script.epochs * rows or float(steps * step_samples)
         self._milestones = max(MILESTONES_MIN, self._budget // rows if rows else 0)
+        self._merged = learner.progress
+        self._progress = learner.progress
         self._milestone = int(self.progress * self._milestones)
         self._declared = {"rows": rows, "samples": own_samples}
         torch.seed()  # with the script's seed, all learners would sample and drop out alike
@@ -40,14 +55,26 @@ class SharedWorkload:
     def declare(self, steps_per_report: int = 1) -> None:
         self._learner._declare_workload(**self._declared, step_samples=_nearest(steps_per_report * self._step_samples))
 
+    def description(self, dataset: object, indices: Sequence[int] | None) -> Description:
+        """Return what learners compare of their data. Rows that the run does not divide are meant to differ."""
+        return describe_data(dataset, indices, self._declared["samples"]) if indices is not None else {}
+
     @property
     def progress(self) -> float:
-        """The completed fraction of the run. Merges lag, so a learner that is alone knows it better."""
-        own = (self._learner.num_tokens + self._pending) / self._budget if self._budget else 0
-        is_extended = own > 1
-        return self._learner.progress if is_extended else max(float(own), self._learner.progress)
+        """The completed fraction of the run. It goes back only if the run's own does, as after an extension."""
+        merged = self._learner.progress
+        self._progress = merged if merged < self._merged else max(merged, self._progress)
+        self._merged = merged
+        return self._progress
 
     def count_step(self) -> None:
+        """Merges lag by an interval, so spread the rest of the run over the steps that this learner has left."""
+        limit = self._learner._token_limit
+        progress = self.progress
+        if limit is None:
+            self._progress = min(1.0, progress + float(self._step_samples / self._budget)) if self._budget else progress
+        elif (left := limit - self._learner.num_tokens - self._pending) > 0:
+            self._progress = progress + (1 - progress) * min(1.0, float(self._step_samples / left))
         self._pending += self._step_samples
 
     def take_samples(self) -> int:
@@ -60,21 +87,6 @@ class SharedWorkload:
         previous = self._milestone
         self._milestone = int(self.progress * self._milestones)
         return self._milestone > previous
-
-    def advance(self, scheduler: Any, length: int) -> None:
-        """Move a schedule of `length` steps or epochs to the run's progress, and never past its last rate."""
-        scheduler = getattr(scheduler, "scheduler", scheduler)  # Accelerate's wrapper
-        follows_time = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
-        if not follows_time or length < 1:
-            return
-        position = min(int(self.progress * length + 1e-6), length - 1)
-        if isinstance(scheduler, LambdaLR):  # the others compute each rate from the one before
-            scheduler.last_epoch = position - 1
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", category=UserWarning)  # about moving before the optimizer's first step
-            for _ in range(position - scheduler.last_epoch):
-                scheduler.step()
-        scheduler.last_epoch = min(scheduler.last_epoch, length - 1)
 
 
 def _nearest(value: Fraction) -> int:

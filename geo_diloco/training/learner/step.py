@@ -124,6 +124,7 @@ class Learner:
 
     _counts_all_ranks = False
     """Whether each rank passes the work of all ranks to `step`. They may share a single prompt."""
+    _has_script_ended = False
 
     def __init__(
         self,
@@ -252,7 +253,7 @@ class Learner:
         return False
 
     def _is_at_limit(self) -> bool:
-        token_limit = getattr(self._port, "token_limit", None)  # a script's own port may predate limits
+        token_limit = self._token_limit
         return token_limit is not None and self.num_tokens >= token_limit
 
     def _wait_at_limit(self) -> bool:
@@ -378,6 +379,15 @@ class Learner:
                 int(max(0, min(each, SAMPLES_MAX))) for each in (rows, samples, step_samples)
             )
             self._port.send(WorkloadDeclared(DeclaredWork(rows=rows, samples=samples, step_samples=step_samples)))
+
+    def _end_script(self) -> None:
+        """Note that the script has come to its end, unless it was told to stop or took no step."""
+        self._has_script_ended = self.num_steps > self._first_step and not (self.finished or self._port.is_over)
+
+    @property
+    def _token_limit(self) -> int | None:
+        """The value of `num_tokens` at which the syncer expects the run's budget to be trained."""
+        return getattr(self._port, "token_limit", None)  # a script's own port may predate limits
 
     @property
     def progress(self) -> float:
@@ -548,7 +558,8 @@ class Learner:
         self.carry_out_orders()
         save_s = self._port.estimate_save_s(self._state_bytes())
         plan = plan_leave(self.control.seconds_left(), save_s)
-        self._port.send(StopRequested("leaving", within_ms=max(1, round(plan.upload_s * 1000))))
+        within_ms = max(1, round(plan.upload_s * 1000))
+        self._port.send(StopRequested("leaving", within_ms=within_ms, has_ended=self._has_script_ended))
         is_released = False
         while not is_released and ((left_s := self.control.seconds_left()) is None or left_s > plan.reserved_s):
             is_released = self._port.wait_released(LEAVE_POLL_S)

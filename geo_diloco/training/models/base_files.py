@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +22,11 @@ from geo_diloco.training.models.vocabulary import vocabulary_of, with_text_setti
 
 ORIGINALS = "original/"
 CONFIG = "config.json"
-_TOKENIZER_CONFIG = "tokenizer_config.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
 _TEMPLATE = "chat_template.jinja"
 _MODEL_FILES = (CONFIG, "preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json")
 _TOKENIZER_FILES = (
-    *(_TOKENIZER_CONFIG, "tokenizer.json", "special_tokens_map.json", "added_tokens.json", "vocab.json", "merges.txt"),
+    *(TOKENIZER_CONFIG, "tokenizer.json", "special_tokens_map.json", "added_tokens.json", "vocab.json", "merges.txt"),
     *("vocab.txt", "tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "tekken.json"),
     *(_TEMPLATE, "chat_template.json", "normalizer.json"),
 )
@@ -57,7 +57,7 @@ def has_original_config(assets: Path | None) -> bool:
 def copy_tokenizer_files(asset_names: Iterable[str], assets: Path, folder: Path) -> None:
     """Copy data files only: the founder chose the names, and must not be able to add code or other weights."""
     originals = [name for name in (*_TOKENIZER_FILES, *_MODEL_FILES[1:]) if (assets / ORIGINALS / name).exists()]
-    has_own_tokenizer = _TOKENIZER_CONFIG in originals and bool({"tokenizer.json", "vocab.json"} & {*originals})
+    has_own_tokenizer = TOKENIZER_CONFIG in originals and bool({"tokenizer.json", "vocab.json"} & {*originals})
     for name in originals:
         shutil.copyfile(assets / ORIGINALS / name, folder / name)
     for asset in asset_names:
@@ -67,22 +67,22 @@ def copy_tokenizer_files(asset_names: Iterable[str], assets: Path, folder: Path)
         if kind == "tokenizer" and is_data and not is_replaced:
             (folder / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(assets / asset, folder / name)
-    if _TOKENIZER_CONFIG not in originals and (folder / _TOKENIZER_CONFIG).exists():
-        _write(folder / _TOKENIZER_CONFIG, _tokenizer_config_for_version_4(_read(folder / _TOKENIZER_CONFIG)))
+    if TOKENIZER_CONFIG not in originals and (folder / TOKENIZER_CONFIG).exists():
+        _write(folder / TOKENIZER_CONFIG, _tokenizer_config_for_version_4(_read(folder / TOKENIZER_CONFIG)))
 
 
 def write_tokenizer_files(manifest: RunManifest, assets: Path, folder: Path) -> None:
     """Write the tokenizer and the processor, with the run's chat template."""
     copy_tokenizer_files((asset.name for asset in manifest.assets), assets, folder)
     chat = manifest.data.chat
-    if (assets / ORIGINALS / _TOKENIZER_CONFIG).exists() and chat is not None and chat.template is not None:
+    if (assets / ORIGINALS / TOKENIZER_CONFIG).exists() and chat is not None and chat.template is not None:
         _add_tokens(assets / "tokenizer" / "tokenizer.json", folder)
-        _replace_template((assets / "tokenizer" / _TEMPLATE).read_text("utf-8"), folder)
+        replace_template((assets / "tokenizer" / _TEMPLATE).read_text("utf-8"), folder)
 
 
 def _add_tokens(used: Path, folder: Path) -> None:
     """Add the tokens that the run's template needed to each file that lists the added tokens."""
-    definition, config = _read(folder / "tokenizer.json"), _read(folder / _TOKENIZER_CONFIG)
+    definition, config = _read(folder / "tokenizer.json"), _read(folder / TOKENIZER_CONFIG)
     tokens = _read(used)["added_tokens"]
     listed = {each["content"] for each in config.get("added_tokens_decoder", {}).values()}
     present = {each["content"] for each in definition["added_tokens"]}
@@ -91,17 +91,17 @@ def _add_tokens(used: Path, folder: Path) -> None:
     new = [each for each in tokens if each["content"] not in listed and each["content"] in CHATML_TOKENS]
     if new and "added_tokens_decoder" in config:
         entries = {str(each["id"]): {key: each[key] for key in each if key != "id"} for each in new}
-        _write(folder / _TOKENIZER_CONFIG, config | {"added_tokens_decoder": config["added_tokens_decoder"] | entries})
+        _write(folder / TOKENIZER_CONFIG, config | {"added_tokens_decoder": config["added_tokens_decoder"] | entries})
     if missing and ((folder / "added_tokens.json").exists() or (folder / "tokenizer.model").exists()):
         before = _read(folder / "added_tokens.json") if (folder / "added_tokens.json").exists() else {}
         _write(folder / "added_tokens.json", before | {each["content"]: each["id"] for each in missing})
 
 
-def _replace_template(template: str, folder: Path) -> None:
+def replace_template(template: str, folder: Path) -> None:
     """Write the template to both places in which tools look for it."""
     (folder / _TEMPLATE).write_bytes(template.encode())
     (folder / "chat_template.json").unlink(missing_ok=True)
-    _write(folder / _TOKENIZER_CONFIG, _read(folder / _TOKENIZER_CONFIG) | {"chat_template": template})
+    _write(folder / TOKENIZER_CONFIG, _read(folder / TOKENIZER_CONFIG) | {"chat_template": template})
 
 
 def _tokenizer_config_for_version_4(saved: Mapping[str, Any]) -> dict[str, Any]:
@@ -121,7 +121,7 @@ def write_config(spec: ModelSpec, assets: Path | None, folder: Path, *, dtype: s
     saved = _read(folder / CONFIG)
     original = _read(assets / ORIGINALS / CONFIG) if assets is not None and has_original_config(assets) else {}
     if not original or not (is_whole or original.get("model_type") == saved.get("model_type")):
-        _write(folder / CONFIG, _config_for_version_4(saved))
+        _write(folder / CONFIG, with_rope_for_version_4(saved))
         return False
     config = _with_dtype(without_code(original), dtype)
     if vocabulary_of(ModelSpec(config=config)) != vocabulary_of(spec) and (spec.stored_vocab_size or spec.from_scratch):
@@ -153,9 +153,9 @@ def _parts(config: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
     return {key: value for key, value in config.items() if key.endswith("_config") and isinstance(value, Mapping)}
 
 
-def _config_for_version_4(saved: Mapping[str, Any]) -> dict[str, Any]:
+def with_rope_for_version_4(saved: Mapping[str, Any]) -> dict[str, Any]:
     """Add the keys for rotary embeddings that transformers 4 reads. Without them it silently uses its defaults."""
-    config = {**saved, **{key: _config_for_version_4(part) for key, part in _parts(saved).items()}}
+    config = {**saved, **{key: with_rope_for_version_4(part) for key, part in _parts(saved).items()}}
     rope = config.get("rope_parameters")
     if not isinstance(rope, Mapping):
         return config
@@ -171,6 +171,11 @@ def _config_for_version_4(saved: Mapping[str, Any]) -> dict[str, Any]:
     if config.get("model_type") == "gpt_neox":
         config |= {"rotary_emb_base": rope["rope_theta"], "rotary_pct": rope.get("partial_rotary_factor", 0.25)}
     return config
+
+
+def change_json(path: Path, change: Callable[[dict[str, Any]], Mapping[str, Any]]) -> None:
+    """Rewrite a file of settings. A missing one counts as empty."""
+    _write(path, change(_read(path) if path.exists() else {}))
 
 
 def _read(path: Path) -> dict[str, Any]:

@@ -20,7 +20,8 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from geo_diloco import system
-from geo_diloco.errors import ConfigError, DataError, LayoutError
+from geo_diloco.common.description import Description
+from geo_diloco.errors import ConfigError, DataError, LayoutError, ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
 from geo_diloco.numerics.parameters import plain_buffers, plain_name
@@ -32,6 +33,8 @@ from geo_diloco.training.models.families import set_balancing_loss
 from geo_diloco.training.models.heads import is_always_merged
 from geo_diloco.training.models.hub import no_progress_bar
 from geo_diloco.training.models.merging import write_merged
+from geo_diloco.training.models.script_inputs import write_inputs
+from geo_diloco.training.models.script_settings import write_settings
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 
@@ -85,11 +88,13 @@ def write_model(
     dtype: str = "float32",
     facts: Mapping[str, object] | None = None,
     merge: bool = False,
+    script: Description | None = None,
 ) -> None:
     """Write weights, configs, tokenizer, a README and `geo_diloco.json` with `facts`. Casts the model in place.
 
     Of a LoRA model it writes the adapter, or with `merge` the base model with the adapter added to its weights.
     If the model's base is not loaded, that is read from `assets` one tensor at a time; see `plan_merge`.
+    `script` has the settings that a run took from its scripts.
     """
     spec = manifest.model
     folder.mkdir(exist_ok=True)
@@ -128,6 +133,8 @@ def write_model(
         if not write_config(spec, assets, folder, dtype=dtype, is_whole=merges_files):
             described["transformers_version"] = version("transformers")
         _write_modelfile(manifest, assets, folder)
+    if script and spec.architecture is not None and assets is not None:
+        _write_script_settings(script, manifest.model, assets, folder)
     if spec.revision is not None:
         described |= {"base_model": spec.pretrained, "base_revision": spec.revision}
     if spec.factory is not None:
@@ -136,6 +143,17 @@ def write_model(
     (folder / "README.md").write_text(model_card(manifest, folder, model, described), "utf-8")
     for path in folder.glob("*.safetensors"):  # safetensors ignores the umask
         shutil.copymode(folder / "README.md", path)
+
+
+def _write_script_settings(script: Description, spec: ModelSpec, assets: Path, folder: Path) -> None:
+    try:
+        write_settings(script, spec, assets, folder)
+        write_inputs(script, folder)
+    except (ValueError, TypeError, KeyError, AttributeError) as error:  # any learner may have written them
+        raise ModelError(
+            f"the settings that the run took from its first learner are malformed ({error!r:.100})",
+            remedy="to export without them, remove description.json from a peer's folder, and export that folder",
+        ) from error
 
 
 def _float32_modules(model: Any) -> Sequence[str]:
@@ -199,6 +217,8 @@ def _save_buffers(model: nn.Module, names: Sequence[str], folder: Path) -> None:
 def _save_pretrained(model: Any, folder: Path, assets: Path | None) -> None:
     set_balancing_loss(model, enabled=False)
     generation = assets / GENERATION_CONFIG if assets and (assets / GENERATION_CONFIG).exists() else None
+    if generation is not None and not model.can_generate():  # a classifier, whose base was a language model
+        generation = None
     if generation is not None:  # transformers refuses to save some published generation configs
         model.generation_config = type(model.generation_config)()
     with no_progress_bar():

@@ -13,6 +13,7 @@ from geo_diloco.numerics.parameters import named_trainable, plain_parameters, un
 from geo_diloco.training.models.base_weights import read_base
 from geo_diloco.training.models.builder import build_skeleton, initial_trainable, load_tensor
 from geo_diloco.training.models.lora import check_adapters
+from geo_diloco.training.models.script_model import with_run_names
 
 _ADAPTER = "ref"
 """TRL takes the adapter of this name as the reference, and the base if there is none."""
@@ -29,7 +30,7 @@ def align_reference(model: Any, reference: Any, spec: ModelSpec, assets: Path) -
     if reference is None:
         _align_adapter(model, spec, assets)
     elif spec.lora is None and getattr(unwrap(reference), "name_or_path", None) == model.name_or_path:
-        targets = plain_parameters(reference)
+        targets = plain_parameters(with_run_names(reference, spec))
         for name, tensor in read_base(build_skeleton(spec), assets):
             if name not in targets:
                 continue
@@ -42,13 +43,14 @@ def _align_adapter(model: Any, spec: ModelSpec, assets: Path) -> None:
     if spec.lora is None:
         return
     initial = initial_trainable(spec, assets=assets)
-    check_adapters(model, spec.lora, initial)
+    view = with_run_names(model, spec)
+    check_adapters(view, spec.lora, initial)
     if _ADAPTER not in model.peft_config:
-        if spec.lora.adapter is None:  # a new adapter changes nothing, so the base is the initial model
+        if spec.lora.adapter is None and not spec.lora.token_ids:  # the base is then the initial model
             return
         with torch.random.fork_rng(devices=[]):
             model.add_adapter(_ADAPTER, model.peft_config["default"])
-    targets = plain_parameters(model)
+    targets = plain_parameters(view)
     for name, tensor in named_trainable(initial).items():
-        target = targets[name.replace(".default", f".{_ADAPTER}")]
-        load_tensor(name, target.requires_grad_(False), tensor.detach())
+        if (target := targets.get(name.replace(".default", f".{_ADAPTER}"))) is not None:  # or the script lacks it
+            load_tensor(name, target.requires_grad_(False), tensor.detach())

@@ -17,10 +17,11 @@ class TokenRowsLayer(TrainableTokensLayer):  # type: ignore[misc]
 
     def forward_adapters(self, x: Tensor, active_adapters: Any, *args: Any, **kwargs: Any) -> Tensor:
         output: Tensor = self.base_layer(x, *args, **kwargs)
-        if self.disable_adapters or self.merged or "default" not in active_adapters:
+        adapter = next((name for name in active_adapters if name in self.token_indices), None)
+        if self.disable_adapters or self.merged or adapter is None:
             return output
-        rows = self.trainable_tokens_delta["default"]
-        ids = torch.tensor(self.token_indices["default"], device=x.device)  # in ascending order
+        rows = self.trainable_tokens_delta[adapter]
+        ids = torch.tensor(self.token_indices[adapter], device=x.device)  # in ascending order
         if isinstance(self.base_layer, nn.Embedding):
             places = torch.searchsorted(ids, x.contiguous()).clamp_max(len(ids) - 1)
             scale = self._get_embed_scale()

@@ -208,6 +208,9 @@ class RememberingPort:
     def status(self) -> dict[str, Any]:
         return {"name": "run", "role": self.role} | self.more_status
 
+    def description(self, offered, author):
+        return {}
+
     def contacts(self) -> Contacts:
         return self.known
 
