@@ -18,6 +18,8 @@ GAIN_LEARNERS_MAX = 8
 """The learning rate and the momentum follow the number of learners up to this many."""
 SCRIPT_GAIN_MAX = 4
 """The same limit for a script run."""
+SCRIPT_SETTLING_SHARE = 0.15
+"""The last part of a script run, which has no outer momentum."""
 
 
 def total_steps(rules: RunRules) -> float:
@@ -77,6 +79,16 @@ def script_outer(learners: int) -> tuple[float, float]:
     Over the following merges, the mean of their deltas moves Theta by eta / (1 - mu) times its length.
     """
     return 1.0, 1 - 1 / min(learners, SCRIPT_GAIN_MAX)
+
+
+def is_settling(rules: RunRules, progress: float, unmerged_tokens: int) -> bool:
+    """Return whether a script run is so near its end that outer momentum would do harm.
+
+    It keeps moving the weights after the script has lowered its rate, so that neither training nor the statistics of
+    BatchNorm can follow them.
+    """
+    unmerged = unmerged_tokens / rules.stop.tokens if rules.stop.tokens else 0.0
+    return rules.script is not None and progress + unmerged >= 1 - SCRIPT_SETTLING_SHARE
 
 
 def script_first_beta(beta: float, learners: int) -> float:

@@ -21,6 +21,7 @@ from geo_diloco.protocol.syncer.pacing import SWEEP_COMMITS_MIN
 from geo_diloco.tuning.fitting import TOLERANCE, fitted, job_of, manifest_plan
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import Job, Schedule, best_schedule, schedule_with
+from geo_diloco.tuning.sharing import is_settling
 
 REVIEW_MS = 500
 SETTLE_MS = 5_000
@@ -99,6 +100,8 @@ class _TermTuner:
             return _with_first_interval(sized, rules_with_plan(rules, sized), fleet, max(1, len(learners)))
         if not learners or rules.adaptive is None:
             return current
+        if is_settling(rules, fleet.progress, fleet.unmerged_tokens):
+            return replace(current, mu=0.0) if current.mu else current
         speeds = self._measure_speeds(learners)
         self._step_tokens.append(median_low(each.step_tokens or rules.tokens_per_step for each in learners))
         wanted = fitted(rules, speeds, current, is_sticky=speeds.keys() == self._planned_for)

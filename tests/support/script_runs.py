@@ -19,6 +19,19 @@ def command(*arguments):
 def script_run(root, *flags):
     if not (root / "base").exists():
         save_chat_model(root / "base")
-    command("init", root / "run.toml", "--model", root / "base", "--script", *flags)
-    with geo_diloco.found(geo_diloco.load_manifest(root / "run.toml"), run_dir=root / "founder", port=0) as founder:
+    summary = command("init", root / "run.toml", "--model", root / "base", "--script", *flags)
+    (root / "init.txt").write_text(summary)
+    with start(root / "run.toml", root / "founder") as founder:
         yield str(founder.invite)
+
+
+def start(manifest, folder, **settings):
+    return geo_diloco.found(geo_diloco.load_manifest(manifest), run_dir=folder, port=0, **settings)
+
+
+def train_in(invite, trainer, **settings):
+    """Run the two lines and `train`, and return the peer's log."""
+    peer = geo_diloco.join(invite, **settings)
+    peer.attach_trainer(trainer)
+    trainer.train()
+    return (peer.run_dir / "log.jsonl").read_text()

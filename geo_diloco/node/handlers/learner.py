@@ -199,7 +199,7 @@ class LearnerHandler:
     def _run_finished(self, effect: RunFinished) -> None:
         async def finish() -> None:
             await self._ctx.worker.call(lambda: None)  # waits for the adoptions that are already queued
-            self.mailbox.finish(text_of(effect.reason))
+            self.mailbox.finish(text_of(effect.reason), is_final=True)
             self.finished.set()
             self.started.set()
 

@@ -102,11 +102,11 @@ class Mailbox(Reporter):
             self._is_closed = True
             self._changed.notify_all()
 
-    def finish(self, reason: str) -> None:
+    def finish(self, reason: str, *, is_final: bool = False) -> None:
         """Order the training thread to finish. Earlier orders are still carried out, but waits for new ones end."""
         with self._changed:
             self.is_over = True
-            self._orders.append(FinishOrder(reason))
+            self._orders.append(FinishOrder(reason, is_final))
             self._changed.notify_all()
 
     def fail(self, failure: BaseException) -> None:

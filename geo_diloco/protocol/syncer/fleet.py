@@ -47,6 +47,8 @@ class FleetView:
     update_share: float
     """The size of the latest updates, as a fraction of what is typical for their codec."""
     num_servers: float
+    unmerged_tokens: int = 0
+    """The work that the connected learners have reported and that `progress` lacks."""
 
 
 def learner_views(membership: Membership, pacer: Pacer, rules: RunRules, now: MonoMs) -> tuple[LearnerView, ...]:

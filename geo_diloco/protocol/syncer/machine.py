@@ -66,6 +66,7 @@ from geo_diloco.protocol.plan import FleetPlan, is_valid
 from geo_diloco.protocol.reasons import Reason, Text, Why
 from geo_diloco.protocol.status import Bottleneck, LearnerStatus, RoundStatus, SlowStandby, StandingStatus, Waiting
 from geo_diloco.protocol.syncer.allocator import ShareAllocator
+from geo_diloco.protocol.syncer.budget import unmerged_tokens
 from geo_diloco.protocol.syncer.cadence import Cadence
 from geo_diloco.protocol.syncer.closing import Closing
 from geo_diloco.protocol.syncer.collectors import Collectors
@@ -390,6 +391,9 @@ class SyncerMachine:
             merge_ms=self._rounds.merge_ms,
             update_share=self._rounds.update_share,
             num_servers=pacer.num_servers,
+            unmerged_tokens=sum(
+                unmerged_tokens(each, self._ledger.num_elements) for each in self._membership.connected()
+            ),
         )
 
     def _greeted(self, now: MonoMs) -> None:

@@ -66,6 +66,8 @@ class FinishOrder:
     """Stop training, because the run has finished or this peer is leaving."""
 
     reason: str
+    is_final: bool = False
+    """Whether the run has finished, and the earlier orders have brought its final weights."""
 
 
 Order = SampleOrder | AdoptOrder | ResetOrder | DiscardOrder | CatchUpOrder | FinishOrder

@@ -676,6 +676,8 @@ class Learner:
         elif isinstance(order, DiscardOrder):
             self._discard(order.fragment)
         else:
+            if self._setup.manifest.script is not None and order.is_final and not self.finished:
+                self.replica.discard_work()  # so that the script evaluates and saves the model that `export` gives
             self.finished = True
             self.finish_reason = order.reason
 
