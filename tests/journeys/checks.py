@@ -1,13 +1,14 @@
 """The checks by which every journey is judged."""
 
 import json
+import re
 
 import pytest
 import torch
 import transformers
 
 from geo_diloco.runtime.storage.chain import read_entries
-from tests.journeys import models, reference, task
+from tests.journeys import models, reference, script, task
 
 IMPROVEMENT_MIN = 0.5
 """The part of the plain loop's improvement that a run must reach. A busy host merges less often, which costs some."""
@@ -79,12 +80,13 @@ def status_is_true(run, status, export):
     assert run.budget <= status["tokens_total"] <= run.trained()
 
     merged = {each["peer"]: each["tokens_merged"] for each in status["learners"] + status["contributors"]}
+    rounding = len(commits)  # each credit is rounded down, which shows in a count of samples
     summaries = {name: json.loads((run.root / name / "summary.json").read_text()) for name in run.learners}
     assert merged.keys() == {each["peer"] for each in summaries.values()}
     for name, own in summaries.items():
         assert 0 < merged[own["peer"]] <= run.trained_by(name)
-        assert merged[own["peer"]] == pytest.approx(own["tokens_merged"], rel=0.01)
-    assert sum(merged.values()) == pytest.approx(status["tokens_total"], rel=0.01)
+        assert merged[own["peer"]] == pytest.approx(own["tokens_merged"], rel=0.01, abs=rounding)
+    assert sum(merged.values()) == pytest.approx(status["tokens_total"], rel=0.01, abs=rounding * len(merged))
 
     assert export.facts["final"] == (export.facts["commit"] == len(commits))
     assert export.facts["final"] or run.journey.output.snapshot
@@ -94,6 +96,9 @@ def reported_loss_is_true(run, status, export):
     """Measure the export on the run's held-out rows."""
     if run.journey.data.stays_on_site:
         assert not status["heldout"]
+        return
+    if run.journey.data.is_script:
+        _script_is_kept(run, export)
         return
     rows = [json.loads(line) for line in run.command("preview", "run.toml", "--json").splitlines() if line[:1] == "{"]
     rows = [row for row in rows if row.pop("split") == "heldout"]
@@ -106,6 +111,17 @@ def reported_loss_is_true(run, status, export):
         assert losses[export.facts["commit"]] <= losses[status["commits"]]
     if "heldout_loss" in export.facts:
         assert export.facts["heldout_loss"] == pytest.approx(losses[export.facts["heldout_commit"]])
+
+
+def _script_is_kept(run, export):
+    """The export has the script's settings, and no higher loss than the learners measured at their end."""
+    assert transformers.GenerationConfig.from_pretrained(export.folder).max_new_tokens == script.MAX_NEW_TOKENS
+    last = float(re.findall(r"'eval_loss': '?([\d.e-]+)", run.log(run.learners[-1]))[-1])
+    loss = reference.unseen_loss(export.model, export.tokenizer, is_chat=True)
+    if export.facts["final"]:
+        assert loss == pytest.approx(last, abs=0.01)
+    else:
+        assert export.facts["reported_metrics"]["eval_loss"] <= last + 0.001
 
 
 def loss_is_close_to_a_plain_loops(run, export):

@@ -44,6 +44,8 @@ class Data(Choice):
     write: Callable
     is_chat: bool = True
     stays_on_site: bool = False
+    is_script: bool = False
+    """Whether the learners run `script.py`, which has the rows, instead of `join`."""
     init_flags: tuple = ()
 
 
@@ -143,6 +145,7 @@ UNPAIRED = [
     Midway("calm", events.nothing),
     Network("thinnest", join_flags=("--max-up", "64kbit")),
     Fleet("8", 8, epochs=6),
+    Data("script", "jsonl", task.write_messages, is_script=True),
 ]
 """Values that only named journeys use, because their pairs would add little or cost too much."""
 
@@ -153,6 +156,11 @@ PINNED = [
     "founder_killed-gemma3_base-frugal-continued-text-private-invite-1",
     "learner_killed-llama_bf16-default-lora-messages-private-best-8",
     "calm-llama_bf16-default-full-messages-thinnest-syncer_folder-1",
+    # Script runs. What the script sets must survive each event, and reach each kind of export.
+    "takeover-llama_bf16-default-lora-script-relay-syncer_folder-3",
+    "extend-moe_bf16-default-full-script-private-invite-1",
+    "founder_killed-llama_bf16-v060-full-script-open-best-3",
+    "learner_killed-llama_bf16-default-continued-script-thin-learner_folder-1",
 ]
 """Journeys that every seed has."""
 

@@ -26,7 +26,7 @@ def read_steps(steps):
     return list(map(int, steps.read_text().split())) if steps.exists() else []
 
 
-def _limit_training(steps):
+def limit_training(steps):
     from geo_diloco.training.learner.step import Learner
 
     step = Learner.step
@@ -80,7 +80,7 @@ def main():
     from geo_diloco.__main__ import main as run_command
 
     if sys.argv[1] == "join":
-        _limit_training(Path(os.environ[STEPS_VARIABLE]))
+        limit_training(Path(os.environ[STEPS_VARIABLE]))
     if sys.argv[1] in ("start", "extend"):
         _linger_until_told()
     if sys.argv[1] == "bootstrap":

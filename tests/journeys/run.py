@@ -11,7 +11,7 @@ from contextlib import suppress
 import psutil
 
 from geo_diloco.node import folder_status
-from tests.journeys import command, task
+from tests.journeys import command, script, task
 from tests.support.forks import FORK_CHILDREN, REPOSITORY, start_of
 from tests.support.peers import Peers
 from tests.support.ports import free_port
@@ -59,9 +59,9 @@ class Run(Peers):
 
     # ---- commands
 
-    def begin(self, name, *arguments, variables=None, code=REPOSITORY):
+    def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command):
         environment = self._environment | (variables or {})
-        self.start(name, *arguments, module=command.__name__, environment=environment, code=code, cwd=self.root)
+        self.start(name, *arguments, module=module.__name__, environment=environment, code=code, cwd=self.root)
 
     def command(self, *arguments):
         """Run a command that must succeed, and return its output."""
@@ -120,6 +120,9 @@ class Run(Peers):
 
     def init(self, pairs, epochs):
         journey = self.journey
+        if journey.data.is_script:
+            self._init_script(epochs)
+            return
         data = self.root / f"rows.{journey.data.suffix}"
         journey.data.write(data, pairs)
         flags = [*journey.training.init_flags, *journey.network.init_flags, *journey.data.init_flags]
@@ -136,11 +139,19 @@ class Run(Peers):
             raise Refused(self.log("init"))
         self._edit_manifest(epochs)
 
+    def _init_script(self, epochs):
+        flags = *self.journey.training.init_flags, *self.journey.network.init_flags
+        self.command("init", "run.toml", "--model", self.start_folder, "--script", "--minimize", "eval_loss", *flags)
+        self._edit_manifest(epochs)
+
     def _edit_manifest(self, epochs):
         manifest = self.root / "run.toml"
         text = manifest.read_text()
-        self.budget = int(tomllib.loads(text)["stop"]["tokens"] * epochs / PLANNED_EPOCHS)
-        text = re.sub(r"(?m)^tokens = .*", f"tokens = {self.budget}", text)
+        if self.journey.data.is_script:
+            self.budget = int(epochs * task.NUM_ROWS)
+        else:
+            self.budget = int(tomllib.loads(text)["stop"]["tokens"] * epochs / PLANNED_EPOCHS)
+            text = re.sub(r"(?m)^tokens = .*", f"tokens = {self.budget}", text)
         if self.journey.midway.needs_standby:
             text += "\n[election]\none_machine = true\n"
         manifest.write_text(text)
@@ -225,24 +236,33 @@ class Run(Peers):
         journey = self.journey
         variables = {command.STEPS_VARIABLE: str(self._steps(name))}
         flags = ["--run-dir", name, "--device", "cpu", "--pace", PACE_MS]
+        if journey.data.is_script:
+            flags = [name, "--pace-ms", PACE_MS]
         flags += [*journey.training.join_flags, *journey.network.join_flags]
         if journey.data.stays_on_site:
             flags += ["--data-dir", self._site_data(name)]
         if name != self.learners[0]:
-            self.begin(name, "join", self.learner_invite, *flags, variables=variables)
+            self._begin_learner(name, self.learner_invite, *flags, variables=variables)
             return
         invite = self.learner_invite
         if journey.midway.needs_standby:
             invite = self.invite
             flags += ["--port", self._standby_port, *(self._relay_flags or ("--announce", "127.0.0.1"))]
-        arguments = "join", invite, *flags, *journey.machine.join_flags
+        arguments = invite, *flags, *journey.machine.join_flags
         if journey.machine.ranks == 1:
-            self.begin(name, *arguments, variables=variables, code=_code_of(journey.machine.release))
+            self._begin_learner(name, *arguments, variables=variables, code=_code_of(journey.machine.release))
             return
         ranks = f"--nproc-per-node={journey.machine.ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
         environment = self._environment | variables | {"PYTHONPATH": str(REPOSITORY)}
         torchrun = self.python, FORK_CHILDREN, "-c", AGENT, *ranks, "-m", command.__name__
-        self.launch(name, *torchrun, *arguments, environment=environment, cwd=self.root)
+        self.launch(name, *torchrun, "join", *arguments, environment=environment, cwd=self.root)
+
+    def _begin_learner(self, name, *arguments, **options):
+        journey = self.journey
+        if journey.data.is_script:
+            self.begin(name, journey.epochs, journey.training.learning_rate, *arguments, module=script, **options)
+        else:
+            self.begin(name, "join", *arguments, **options)
 
 
 def _is_alive(process):

@@ -47,7 +47,7 @@ def classifier(label=int, **config):
         tokenizer = T.AutoTokenizer.from_pretrained(base)
         model = T.AutoModelForSequenceClassification.from_pretrained(base, **config)
         rows = [{**tokenizer(text), "labels": label(is_good)} for text, is_good in sentences()]
-        return T.Trainer(adapt(model), T.TrainingArguments(**arguments), train_dataset=rows, processing_class=tokenizer)
+        return T.Trainer(adapt(model), T.TrainingArguments(**arguments), None, rows, rows[:8], tokenizer)
 
     return make
 
@@ -152,7 +152,7 @@ def transcribe(folder):
     speech = T.pipeline("automatic-speech-recognition", str(folder))
     settings = T.GenerationConfig.from_pretrained(folder)
     text = speech(SOUND, generate_kwargs={"generation_config": settings})["text"]
-    return [text, settings.language, settings.task, speech.tokenizer.prefix_tokens]
+    return [text, settings.language, settings.task, T.AutoTokenizer.from_pretrained(folder).prefix_tokens]
 
 
 PICTURES = [PIL.Image.fromarray(np.random.RandomState(seed).randint(0, 255, (20, 20, 3), "uint8")) for seed in (0, 1)]

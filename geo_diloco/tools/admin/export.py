@@ -14,6 +14,7 @@ from typing import Any
 from torch import nn
 
 from geo_diloco import system
+from geo_diloco.common.description import Description
 from geo_diloco.common.observability import EventLog, compared_sizes, stderr_log
 from geo_diloco.config import checked_contacts
 from geo_diloco.errors import (
@@ -115,9 +116,7 @@ def export(
         if weights.unmerged:
             metadata |= {"unmerged_fragments": list(weights.unmerged), "fragments": len(weights.digests)}
         description = read_description(weights.folder.root)
-        if not merge and needs_full_model(description, manifest.model):
-            merge = True
-            log.note("export", "an adapter can't hold what the script has set, so this is the merged model")
+        merge = _report_description(description, manifest, log, merge=merge)
         assets = weights.folder.assets
         write_model(model, manifest, draft, assets=assets, dtype=dtype, facts=metadata, merge=merge, script=description)
     if weights.folder is not scratch or known_folders():  # for `remove`
@@ -128,6 +127,20 @@ def export(
         log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}")
     _report_caveats(weights, metadata, log)
     return Path(to)
+
+
+def _report_description(description: Description, manifest: RunManifest, log: EventLog, *, merge: bool) -> bool:
+    """Say what a script run's description means for its export, and return whether that is a merged model."""
+    if manifest.model.architecture is not None and not description:
+        text = (
+            "this peer knows nothing that a script has set in the config or tokenizer, so those are the base's; if a "
+            "learner ran 0.10.0 or newer, export its folder instead"
+        )
+        log.note("description", text)
+    if merge or not needs_full_model(description, manifest.model):
+        return merge
+    log.note("description", "an adapter can't hold what the script has set, so this is the merged model")
+    return True
 
 
 def _report_caveats(weights: StoredWeights, facts: dict[str, Any], log: EventLog) -> None:

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from geo_diloco.errors import UserError
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.training.integrations.rows import divide_loader
-from geo_diloco.training.integrations.schedules import ScriptSchedule
+from geo_diloco.training.integrations.schedules import OWN_LOOP_SCHEDULE, ScriptSchedule
 from geo_diloco.training.integrations.skips import SkipLimit, was_skipped
 from geo_diloco.training.integrations.workload import UNDIVIDED, ScriptPeer, SharedWorkload
 from geo_diloco.training.learner.step import Learner
@@ -131,6 +131,9 @@ class LightningHooks:
         return self.learner.step(self._workload.take_samples(), unscaled)
 
     def _take_over_schedulers(self, trainer: Any, steps: int) -> None:
+        if trainer.lr_scheduler_configs and not trainer.lightning_module.automatic_optimization:
+            self.learner.warn("schedule", OWN_LOOP_SCHEDULE)
+            return
         epoch_steps = trainer.num_training_batches / trainer.accumulate_grad_batches
         epochs = math.ceil(steps / math.ceil(epoch_steps)) if 0 < epoch_steps < math.inf else trainer.max_epochs or 0
         for config in trainer.lr_scheduler_configs:

@@ -102,7 +102,9 @@ def _processor_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
         kind, _, name = key.partition(".")
         if name == f"{kind}_type":
             return kind in _PROCESSOR_KINDS and bool(_PROCESSOR_CLASS.fullmatch(str(value)))
-        selects_code = names_code(name) or name.endswith(("_class", "_type", "_file", "_path"))
+        selects_code = names_code(name) or name.endswith(
+            ("_class", "_type", "_file", "_path", "_implementation", "pipelines")
+        )
         return kind in _PROCESSOR_KINDS and name.isidentifier() and not selects_code and is_plain(value)
 
     return {key: value for key, value in settings.items() if is_admitted(key, value)}

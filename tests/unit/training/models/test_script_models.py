@@ -8,6 +8,7 @@ import peft
 import pytest
 import torch
 import transformers
+from safetensors.torch import load_file, save_file
 
 from geo_diloco.cli.init import init
 from geo_diloco.config import load_manifest, manifest_from_bytes, manifest_from_toml
@@ -18,6 +19,7 @@ from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.wire.releases import oldest_release
 from geo_diloco.training.models.builder import build_model, initial_trainable, load_lora_base, run_layout
 from geo_diloco.training.models.export import write_model
+from geo_diloco.training.models.initial_adapter import INITIAL_ADAPTER
 from geo_diloco.training.models.pretrained import prepare_model
 from geo_diloco.training.models.reference import align_reference
 
@@ -132,3 +134,41 @@ def test_bad_flags_are_refused(tmp_path, flags, message):
 def test_a_bad_script_section_is_refused(line):
     with pytest.raises(ManifestError, match=r"script\."):
         manifest_from_toml(f'[model]\nfactory = "a:b"\n[script]\n{line}')
+
+
+def test_the_reference_has_the_initial_rows_of_trained_tokens(tmp_path):
+    save(tmp_path)
+    init(tmp_path / "run.toml", model=str(tmp_path / "base"), script=True, lora=True)
+    manifest = load_manifest(tmp_path / "run.toml")
+    manifest = replace(manifest, model=replace(manifest.model, lora=replace(manifest.model.lora, token_ids=(5, 6))))
+    assets = AssetStore.create(tmp_path / "assets").root
+    manifest, _ = prepare_model(manifest, assets, print)
+    rows = {name: each + 1 for name, each in load_file(assets / INITIAL_ADAPTER).items()}
+    save_file(rows, assets / INITIAL_ADAPTER)
+    model = build_model(manifest.model, assets=assets)
+    initial = logits(model)
+    align_reference(model, None, manifest.model, assets)
+    for parameter in named_trainable(model).values():
+        parameter.data += 1
+    model.set_adapter("ref")
+    torch.testing.assert_close(logits(model), initial)
+
+
+def test_a_description_can_name_no_code(tmp_path):
+    save(tmp_path)
+    manifest, assets = found(tmp_path)
+    code = {"auto_map": {"AutoModel": "a.B"}, "tokenizer_class": "a", "model_type": "a", "_attn_implementation": "a"}
+    code |= {"custom_pipelines": {}, "hidden_act": "a/b", "vocab_file": "a", "cache_implementation": "a"}
+    processor = {f"image_processor.{key}": value for key, value in code.items()}
+    processor["image_processor.image_processor_type"] = "a.BImageProcessor"
+    script = {"config": code, "generation": code, "tokenizer": code, "processor": processor, "problem": code}
+    model = initial_trainable(manifest.model, assets=assets)
+    for name, description in {"plain": None, "described": script}.items():
+        write_model(model, manifest, tmp_path / name, assets=assets, script=description)
+    plain, described = (
+        {path.name: json.loads(path.read_text()) for path in (tmp_path / name).glob("*.json")}
+        for name in ("plain", "described")
+    )
+    assert described == plain
+    with pytest.raises(ModelError, match="malformed"):
+        write_model(model, manifest, tmp_path / "x", assets=assets, script={"embedding": {"modules": [["os.B", {}]]}})
