@@ -40,6 +40,8 @@ LIVENESS_MS = 25_000
 """
 LIVENESS_LEASES = 4
 """One for the old promises, two for a winner whose voter has joined a rival's term, and one for a roster change."""
+LIVENESS_WRITES = 16
+"""The votes, entries and updates that are written one after another before a learner adopts a version."""
 DRAIN_MS = 20_000
 """Time after the run's end in which every peer must learn of it."""
 LOG_LINES_SHOWN = 60
@@ -194,6 +196,7 @@ class Run:
         """
         clock = self.world.clock
         wait_ms = LIVENESS_MS + LIVENESS_LEASES * int(self.plan.election.lease_seconds * 1000)
+        wait_ms += LIVENESS_WRITES * self.plan.times.disk[1]
         interventions, before = self.world.num_interventions, self._versions()
 
         def is_live() -> bool:
