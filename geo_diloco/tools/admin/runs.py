@@ -28,13 +28,23 @@ from geo_diloco.node.folder.rundir import (
 )
 from geo_diloco.protocol.messages import Commit, Reform, ending_of
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
+from geo_diloco.runtime.storage.description import DESCRIPTION_FILE
 
 ROLES = ("founder", "standby", "learner", "follower")
 """The roles of peer folders, most preferred first."""
 ID_PREFIX_MIN = 6
 _PEER_FILES = (
     *("abandoned", "access.json", "access.lock", "backup-location", "chain-base.jsonl", "credential", "*.damaged"),
-    *("data-consent", "dht.key", "extension.json", "heldout.json", "invite-learner.txt", "invites.json", "lock"),
+    *(
+        "data-consent",
+        DESCRIPTION_FILE,
+        "dht.key",
+        "extension.json",
+        "heldout.json",
+        "invite-learner.txt",
+        "invites.json",
+        "lock",
+    ),
     *("log.[0-9]*.jsonl", "restored", STANDBY_FOLDER, "tape.[0-9]*.jsonl"),
 )
 """The files that a peer writes besides those in `RunDir`. Any other file belongs to the user."""
