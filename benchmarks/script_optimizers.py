@@ -30,6 +30,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import geo_diloco
 from geo_diloco.demo.processes import Children
+from geo_diloco.node import export
 
 MODULE = "benchmarks.script_optimizers"
 BATCH = 16
@@ -128,7 +129,7 @@ def run_score(task: str, model: Any, root: Path, seed: int) -> float:
             if learner.process.wait(LIMIT_S):
                 raise RuntimeError(learner.output().decode())
         children.end([founder], signal.SIGTERM, limit_s=LIMIT_S)
-    geo_diloco.export(root / "founder", root / "model")
+    export(root / "founder", root / "model")
     if task == "resnet":
         return accuracy(task, type(model).from_pretrained(root / "model"))
     load_model(model, root / "model" / "model.safetensors")
