@@ -46,6 +46,7 @@ _COMMANDS = {
     "rotate-token": "access.commands:rotate_token",
     "access": "access.commands:access",
     "export": "export:export",
+    "chat": "chat:chat",
     "snapshots": "export:snapshots",
     "rollback": "export:rollback",
     "tensorboard": "monitor.tensorboard:tensorboard",

@@ -33,11 +33,15 @@ def export(
     merge: Annotated[
         bool, typer.Option("--merge", help="LoRA runs: write a full model instead of the adapter.")
     ] = False,
+    show_rows: Annotated[
+        bool, typer.Option("--show-rows", help="Let the model card show held-out rows, even of a private run.")
+    ] = False,
 ) -> None:
     """Write the merged model and its tokenizer as a folder for transformers' from_pretrained."""
     from geo_diloco.node import export as export_run
 
     flags: dict[str, Any] = {"dtype": dtype, "contacts": contacts, "snapshot": snapshot, "merge": merge or None}
+    flags["show_rows"] = show_rows or None
     given = {name: value for name, value in flags.items() if value is not None}
     with keep_talking("exporting"):
         source = locate(run_dir, newest=True) if snapshot is None else locate(run_dir, SERVERS)

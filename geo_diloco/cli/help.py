@@ -17,7 +17,7 @@ _SERVING = {
 }
 SECTIONS = {
     "": {
-        "Everyday commands": "demo init preview start join status dashboard doctor export runs",
+        "Everyday commands": "demo init preview start join status dashboard doctor export chat runs",
         "Control a peer on this machine": "pause resume leave",
         "Manage a run": "amend finish extend remove handover snapshots rollback reform restore bootstrap tensorboard",
         "Decide who takes part": "invite revoke pardon rotate-token access",
@@ -26,7 +26,7 @@ SECTIONS = {
     "init": {
         "Other beginnings": "--from --factory --own-data",
         "Your own trainer": "--script --maximize --minimize --labels",
-        "Training": "--epochs --learning-rate --sequence-length",
+        "Training": "--epochs --learning-rate --sequence-length --test-data",
         "Describe the rows": "--prompt --answer --system --text --each --best --answer-if --keep-rows --ignore-field",
         "Instruction data": "--messages-field --prompt-field --answer-field --chat-template --train-on",
         "Fleet and links": "--learners --syncer-link --uplink --step-seconds",
@@ -69,6 +69,7 @@ EXAMPLES = {
     "dashboard": "my-run",
     "doctor": "invite.txt",
     "export": "my-run --to my-model",
+    "chat": "my-model --compare",
     "amend": "my-run --set learning_rate=1e-4 --set interval_steps=48",
     "finish": "my-run --wait",
     "extend": "my-run --set tokens=20000000",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
@@ -88,6 +89,9 @@ BestFlag = Annotated[
 AnswerIfFlag = Annotated[
     str | None, typer.Option(metavar="CONDITION", help="Read --each as a chat log with these answers, e.g. author=Ada.")
 ]
+TestDataFlag = Annotated[
+    str | None, typer.Option(metavar="FILE", help="Rows to measure the model on. [default: 5% of --data]")
+]
 PrivateFlag = Annotated[bool, typer.Option("--private", help="Only peers with an invite can read or train the run.")]
 OwnDataFlag = Annotated[
     bool, typer.Option("--own-data", help="Each learner trains on its own files. --data is then only a sample.")
@@ -156,6 +160,7 @@ def init(
     prompt: PromptFlag = None,
     answer: AnswerFlag = None,
     text: TextFlag = None,
+    test_data: TestDataFlag = None,
 ) -> None:
     """Write a run manifest: the model, data and settings of a run.
 
@@ -167,8 +172,7 @@ def init(
     if sum(map(bool, (model, from_run, factory))) > 1:
         raise ConfigError("--model, --from and --factory each name the model; give one of them")
     goal = _script_keys(script, maximize, minimize, labels)
-    if script:
-        _refuse_with_script(command)
+    _refuse_with_script(command)
     model = str(_model_of_run(from_run, path)) if from_run else model
     model_keys = _model_keys(model, revision, labels, from_scratch=from_scratch, lora=lora)
     data_keys(command.options)  # refuses flags that do not go together
@@ -181,7 +185,7 @@ def init(
     else:
         wishes |= {key: True for key, value in (("has_weights", weight), ("own_data", own_data)) if value}
         written, summary = _corpus_manifest(model_keys, command, wishes, device, fleet, private=private)
-    _write_manifest(path, written, private=private)
+    _write_manifest(path, _with_distinct_name(written), private=private)
     advice = "start the run" if script else "edit it if you like, then start the run"
     options.answer(f"{summary}wrote {path}; {advice}: geo-diloco start {quote(str(path))}")
 
@@ -196,6 +200,8 @@ def _script_keys(script: bool, maximize: str | None, minimize: str | None, label
 
 
 def _refuse_with_script(command: InitCommand) -> None:
+    if not command.options["script"]:
+        return
     training = ("data", "own_data", "from_scratch", "learning_rate", "device", "sequence_length")
     for key in (*training, "learners", "syncer_link", "uplink", "step_seconds"):
         if command.options[key]:
@@ -240,6 +246,15 @@ def _corpus_manifest(
         return manifest_template(), ""
     on_gpu = device == "cuda" if device else _ask_for_gpus()
     return _fitted_manifest(model, command, wishes | {"learners": fleet.learners or 1}, on_gpu, fleet, private=private)
+
+
+def _with_distinct_name(text: str) -> str:
+    from geo_diloco.tools.admin.runs import distinct_name
+
+    def numbered(line: re.Match[str]) -> str:
+        return f'name = "{distinct_name(line[1])}"'
+
+    return re.sub(r'(?m)^name = "([^"\\]*)"$', numbered, text, count=1)
 
 
 def _write_manifest(path: Path, text: str, *, private: bool) -> None:

@@ -32,6 +32,10 @@ def data_keys(options: Mapping[str, Any]) -> dict[str, object]:
     given = {name: options[name] for name in dependent if options[name] not in (None, [])}
     describes_sites = options["own_data"] and not weights
     given_with("--data", data=sources or describes_sites or None, **given)
+    if options["test_data"] and (not sources or options["own_data"]):
+        raise ConfigError(
+            "--test-data needs a corpus of the run's own; give --data without --own-data, or leave it out"
+        )
     formats = _formats(given)
     chat = {"template": options["chat_template"], "train_on": options["train_on"] or "assistant"}
     if not sources:
@@ -45,6 +49,8 @@ def data_keys(options: Mapping[str, Any]) -> dict[str, object]:
     if len(sources) > 1:
         pairs = zip(sources, weights or [1.0] * len(sources), strict=True)
         keys = {"mix": [{"source": source, "weight": weight, **formats} for source, weight in pairs]}
+    if options["test_data"]:
+        keys["test_source"] = options["test_data"]
     is_text = "text_field" in given or "text" in given or sources[0] == "stdlib"
     if len(sources) > 1 or not is_text or options["chat_template"] or options["train_on"]:
         keys["chat"] = chat

@@ -6,9 +6,10 @@ import json
 import os
 import re
 import sys
+import time
 from collections.abc import Collection
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -49,7 +50,7 @@ def locate(
         if takes_invite and not known:
             raise RunDirError(f"this machine has no run, and {INVITE_VARIABLE} is not set; give an invite or a folder")
         run = find_run(None)
-    elif any(text == each.name or (len(text) >= ID_PREFIX_MIN and each.run.startswith(text)) for each in known):
+    elif any(each.has_name(text) or (len(text) >= ID_PREFIX_MIN and each.run.startswith(text)) for each in known):
         run = find_run(text)
     else:
         return text
@@ -57,23 +58,55 @@ def locate(
 
 
 def runs(as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list, with the folders.")] = False) -> None:
-    """List this machine's runs.
+    """List this machine's runs, with their data, settings and results.
 
     Other commands take a run's name, or the first characters of its id, in place of a folder.
     """
-    from geo_diloco.common.observability import printable, size_text
+    from geo_diloco.tools.admin.results import run_results
     from geo_diloco.tools.admin.runs import local_runs
 
-    found = [each.summary() for each in local_runs()]
-    rows = [("ID", "NAME", "ROLE", "STATE", "PROGRESS", "SIZE")]
+    found = [each.summary() | run_results(each) for each in local_runs()]
+    if as_json:
+        answer(json.dumps(found))
+    else:
+        answer(_table(found) if found else "no runs yet; see `geo-diloco join` or `geo-diloco init`")
+
+
+def _table(found: list[dict[str, Any]]) -> str:
+    from geo_diloco.common.observability import printable, size_text
+
+    found = sorted(found, key=lambda each: each["created_at"])
+    sets = list(dict.fromkeys(each["heldout_rows"] for each in found if each["heldout_rows"]))
+    rows = [("ID", "NAME", "ROLE", "STATE", "PROGRESS", "SIZE", "DATE", "DATA", "SETTINGS", "RESULT")]
     for each in found:
-        facts = each["run"][:8], printable(each["name"])[:40], ", ".join(each["roles"]), each["state"]
-        rows.append((*facts, f"{each['progress']:.0%}", size_text(each["bytes"])))
+        facts = each["run"][:8], printable(each["name"])[:60], ", ".join(each["roles"]), each["state"]
+        date = time.strftime("%Y-%m-%d", time.localtime(each["created_at"]))
+        data = printable(", ".join(each["data"]))[:40]
+        amounts = f"{each['progress']:.0%}", size_text(each["bytes"])
+        rows.append((*facts, *amounts, date, data, _settings_text(each), printable(_result_text(each, found, sets))))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    table = "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
-    answer(
-        json.dumps(found) if as_json else table if found else "no runs yet; see `geo-diloco join` or `geo-diloco init`"
-    )
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    if sum(each["heldout_loss"] is not None for each in found) > 1:
+        lines.append("\nCompare losses only between runs with the same test set, which were measured on the same rows.")
+    return "\n".join(lines)
+
+
+def _settings_text(run: dict[str, Any]) -> str:
+    parts = ["LoRA" if run["lora_rank"] else "all weights"]
+    parts += [f"{run['epochs']:.2g} epochs"] if run["epochs"] else []
+    parts += [f"rate {run['learning_rate']:g}"] if run["learning_rate"] else []
+    return ", ".join(parts)
+
+
+def _result_text(run: dict[str, Any], found: list[dict[str, Any]], sets: list[str]) -> str:
+    if run["heldout_loss"] is None:
+        return ", ".join(f"{name} {value:.4g}" for name, value in run["reported"].items())
+    text = f"loss {run['heldout_loss']:.3f}"
+    if run["heldout_rows"] is None:
+        return text
+    alike = [each["heldout_loss"] for each in found if each["heldout_rows"] == run["heldout_rows"]]
+    rank = ", the lowest" if len(alike) > 1 and run["heldout_loss"] == min(alike) else ""
+    return f"{run['verdict'].replace('_', ' ')}; {text} on test set {sets.index(run['heldout_rows']) + 1}{rank}"
 
 
 def remove(

@@ -127,6 +127,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "batch_size": {"ge": 1, "le": 1 << 16},
         "num_shares": {"ge": 1, "le": 100_000},
         "leased_shares": {"ge": 0, "le": 100_000},
+        "test_source": _NOT_EMPTY,
         "heldout_share": {"gt": 0.0, "le": 0.5},
         "seed": _SEED,
     },

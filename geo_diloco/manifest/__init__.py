@@ -256,6 +256,8 @@ class DataSpec:
     """The minimum number of disjoint shares into which the training data is divided."""
     heldout_share: float = 0.05
     """Part of the corpus that is held out, unless it has a validation split."""
+    test_source: str | None = field(default=None, metadata=OPTIONAL, repr=False)
+    """A local file or folder to measure on instead, in the form of `source`. `start` removes the key."""
     seed: int = 0
     serve: bool = field(default=False, metadata=OPTIONAL)
     """The founder and the mirrors serve the corpus to learners."""

@@ -19,7 +19,8 @@ from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.finished import last_status
-from geo_diloco.node.handlers.evaluation import ANSWERS_KEPT, EvaluationResults
+from geo_diloco.node.handlers.answers import AnswerKeeper
+from geo_diloco.node.handlers.evaluation import EvaluationResults
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.links import Links
 from geo_diloco.node.handlers.policy import access_status
@@ -45,6 +46,7 @@ from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.releases import RunFeature, newest_feature
+from geo_diloco.runtime.wire.samples import SampledAnswers, SamplesInfo
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import build_status, epoch_of
 from geo_diloco.version import __version__
@@ -138,10 +140,9 @@ class Endpoints:
         self.disk_bytes = 0
         self.late_heldout: list[tuple[Seq, float]] = []
         """Losses measured after the chain ended."""
-        self.evaluation = EvaluationResults()
         earlier = last_status(ctx.run_dir)
         self.history = TrainingHistory(earlier.training)
-        self.evaluation.answers = earlier.answers[-ANSWERS_KEPT:]
+        self.evaluation = EvaluationResults(AnswerKeeper(ctx, earlier.answers))
         self._epoch_tokens = read_summary(ctx.run_dir.assets).epoch_tokens
         self._heldout_at: dict[int, float] = {}
         self._server = HttpServer(
@@ -274,7 +275,8 @@ class Endpoints:
             metrics=self.evaluation.metrics,
             is_language_model=ctx.manifest.model.factory is None,
             prompts=list(ctx.manifest.evaluation.prompts),
-            answers=self.evaluation.answers,
+            answers=self.evaluation.answers.answers,
+            samples=self._shown_samples(),
             training=list(self.history.rows),
             learning_rate=learning_rate(status),
             epoch=epoch_of(status.tokens_total, self._epoch_tokens),
@@ -298,6 +300,12 @@ class Endpoints:
             **self._transfers.bandwidth.status(),
         ).to_json()
 
+    def _shown_samples(self) -> SamplesInfo | None:
+        """Whoever can read the status can download a served corpus too, but must see no row of another."""
+        samples = self.evaluation.answers.samples
+        is_served = all(part.serve for part in self._ctx.manifest.data.parts())
+        return samples if samples is None or is_served else samples.without_rows()
+
     def _why_full(self, idle_s: float) -> str:
         """Return why the disk is full, or "". Uploads refused for lack of space count only if commits have stalled."""
         waiting = self._server.reservations.why_refusing() if idle_s >= UPLOADS_WAIT_S else ""
@@ -319,6 +327,13 @@ class Endpoints:
             except OSError as exc:
                 raise Refusal(507, "disk-full", "the description can't be stored") from exc
         return store.parts
+
+    def sampled(self, answers: SampledAnswers, author: PeerId | None) -> None:
+        request = self._node.core.evaluation_request_of(author) if self.has_begun and author is not None else None
+        if request is None or request.commits != answers.commits:
+            raise Refusal(403, "not-asked", "the syncer has not asked this peer to measure that commit")
+        if self.evaluation.answers.lacks_sample(answers.commits):
+            self.evaluation.answers.keep(answers)
 
     @property
     def owner(self) -> PeerId:

@@ -87,7 +87,7 @@ from geo_diloco.protocol.events import (
 )
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer, election_of
 from geo_diloco.protocol.learner.machine import LearnerMachine
-from geo_diloco.protocol.messages import ContributionId, Entry, Hello, Reform
+from geo_diloco.protocol.messages import ContributionId, Entry, EvaluationRequest, Hello, Reform
 from geo_diloco.protocol.permissions import may_push, permitted
 from geo_diloco.protocol.plan import closing_codec
 from geo_diloco.protocol.reasons import Reason, Text, Why
@@ -238,6 +238,9 @@ class PeerMachine:
     def greetings_to_plan_for(self) -> int | None:
         """A count that grows when a learner introduces itself, or None unless this peer would take a plan now."""
         return self._syncer.num_greetings if self._syncer is not None and self._syncer.takes_plan else None
+
+    def evaluation_request_of(self, peer: PeerId) -> EvaluationRequest | None:
+        return None if self._syncer is None else self._syncer.delegation.request_of(peer)
 
     def fleet(self, now: MonoMs) -> FleetView | None:
         """Return what a plan depends on, or None unless this peer would take one now."""

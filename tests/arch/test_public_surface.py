@@ -37,6 +37,7 @@ PEER_FLAGS = [
     *("--relay", "--dht-announce"),
 ]
 COMMANDS: dict[str, list[str]] = {
+    "chat": ["--compare", "--device", "--max-tokens", "--rehearse"],
     "dashboard": ["--allow-host", "--contact", "--listen"],
     "demo": [
         "--chaos",
@@ -87,6 +88,7 @@ COMMANDS: dict[str, list[str]] = {
         "--step-seconds",
         "--syncer-link",
         "--system",
+        "--test-data",
         "--text",
         "--text-field",
         "--token-dtype",
@@ -147,7 +149,7 @@ COMMANDS: dict[str, list[str]] = {
     "pardon": ["--contact", "--json"],
     "rotate-token": ["--contact", "--json", "--keep-connected"],
     "access": ["--contact", "--json", "--publish", "--roles", "--tls"],
-    "export": ["--contact", "--dtype", "--merge", "--snapshot", "--to"],
+    "export": ["--contact", "--dtype", "--merge", "--show-rows", "--snapshot", "--to"],
     "snapshots": ["--json"],
     "rollback": ["--cancel", "--key", "--snapshot", "--yes"],
     "restore": ["--force", "--json", "--key", "--run-dir", "--use-revoked"],

@@ -15,8 +15,8 @@ from geo_diloco.bench.memory.run import MemoryPlan
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import EvalSpec, SyncSpec
 from geo_diloco.node.api import founder
-from geo_diloco.node.handlers import evaluation
-from geo_diloco.protocol.syncer import evaluation as measuring
+from geo_diloco.node.handlers import evaluation_model
+from geo_diloco.protocol.syncer import evaluation_model as measuring
 from geo_diloco.runtime.storage import snapshots
 from geo_diloco.training.evaluation.heldout import Evaluator
 from geo_diloco.training.loop.builtin import train
@@ -46,7 +46,7 @@ def test_a_run_ends_while_both_hang_and_its_losses_follow(tmp_path: Path, monkey
 
         monkeypatch.setattr(owner, name, blocked)
 
-    monkeypatch.setattr(evaluation, "MAPPED_BYTES_MIN", 0)
+    monkeypatch.setattr(evaluation_model, "MAPPED_BYTES_MIN", 0)
     monkeypatch.setattr(measuring, "EVALUATION_TIMEOUT_MS", 20)
     monkeypatch.setattr(snapshots, "SAVE_EVERY_COMMITS", 2)
     block(Evaluator, "measure")

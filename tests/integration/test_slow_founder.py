@@ -13,7 +13,7 @@ from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.errors import ModelError
 from geo_diloco.node import amend, export, list_snapshots
 from geo_diloco.node.api.standby import Standby
-from geo_diloco.node.handlers import evaluation
+from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.training.evaluation.heldout import heldout_loss
 from geo_diloco.training.loop.builtin import train
 from tests.support.waiting import LIMIT_S, wait_until
@@ -52,12 +52,12 @@ def learn(founder, folder):
 
 @pytest.fixture
 def slow_founder(monkeypatch):
-    def take_an_hour(handler, measure):
+    def take_an_hour(model, measure):
         for _ in range(36_000):
             time.sleep(0.1)
-            handler._check_interrupt()
+            model.check_interrupt()
 
-    monkeypatch.setattr(evaluation.EvaluationHandler, "_loss", take_an_hour)
+    monkeypatch.setattr(evaluation_model.EvaluationModel, "loss", take_an_hour)
 
 
 def checked_export(folder, batches):

@@ -7,7 +7,9 @@ import pytest
 import torch
 import transformers
 
+from geo_diloco.monitoring.report import report_of
 from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.wire.status import RunStatus
 from tests.journeys import models, reference, script, task
 
 IMPROVEMENT_MIN = 0.5
@@ -111,6 +113,16 @@ def reported_loss_is_true(run, status, export):
         assert losses[export.facts["commit"]] <= losses[status["commits"]]
     if "heldout_loss" in export.facts:
         assert export.facts["heldout_loss"] == pytest.approx(losses[export.facts["heldout_commit"]])
+
+
+def report_raises_no_alarm(run, status):
+    """Every journey learns its task, so a fine-tune's report must say to keep the model."""
+    report = report_of(RunStatus.model_validate(status))
+    if run.journey.data.stays_on_site or run.journey.data.is_script:
+        assert report is None
+        return
+    assert report.verdict == "good", report
+    assert all(each.expected and each.after for each in report.examples), report
 
 
 def _script_is_kept(run, export):

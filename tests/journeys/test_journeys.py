@@ -50,6 +50,7 @@ def test_journey(journey, tmp_path):
         if journey.training.has_adapter:
             checks.exports_agree(journey, *exports)
         checks.reported_loss_is_true(run, status, exports[-1])
+        checks.report_raises_no_alarm(run, status)
         checks.replay_passes(run)
         checks.no_traceback(run)
     checks.loss_is_close_to_a_plain_loops(run, exports[-1])

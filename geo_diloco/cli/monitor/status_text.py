@@ -32,12 +32,15 @@ def status_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
     """Return the title, the verdict and the details. Raises RemoteProtocolError for numbers that are out of range."""
     from geo_diloco.common.observability import printable
     from geo_diloco.monitoring.health import assess
+    from geo_diloco.monitoring.report import report_lines, report_of
 
     try:
         title, *details = map(printable, _lines(status) if verbose else _plain_lines(status))
     except OverflowError as exc:
         raise RemoteProtocolError(f"the response is not a run's status: {exc}") from exc
-    return [title, *verdict_lines(assess(status)), "", *details]
+    report = report_of(status)
+    judgement = [] if report is None else ["", *map(printable, report_lines(report))]
+    return [title, *verdict_lines(assess(status)), "", *details, *judgement]
 
 
 def verdict_lines(health: Health) -> list[str]:

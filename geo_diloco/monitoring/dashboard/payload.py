@@ -6,6 +6,7 @@ import json
 from dataclasses import asdict
 
 from geo_diloco.monitoring.health import Observation
+from geo_diloco.monitoring.report import report_of
 
 SHOWN_FIELDS = {
     *("run", "name", "term", "served_by", "election", "finished", "progress", "commits", "tokens_total"),
@@ -19,9 +20,11 @@ SHOWN_FIELDS = {
 def page_json(observation: Observation) -> str:
     """Return the document that the page polls. Numbers that are not finite become null."""
     status = observation.status
+    report = None if status is None else report_of(status)
     document = {
         "status": None if status is None else status.model_dump(include=SHOWN_FIELDS),
         "health": asdict(observation.health),
+        "report": None if report is None else asdict(report),
         "age_s": observation.age_s,
         "stale": observation.stale,
         "connecting": status is None and not observation.stale,

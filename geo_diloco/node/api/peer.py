@@ -9,7 +9,7 @@ a learner exists, the signal raises SystemExit.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from functools import wraps
 from pathlib import Path
 from types import TracebackType
@@ -40,6 +40,7 @@ from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.chat.batch import Batch, as_batch, model_inputs
 from geo_diloco.training.chat.isolation import disable_cache
+from geo_diloco.training.evaluation.samples import sample_answers
 from geo_diloco.training.integrations.dataset import PeerDataset
 from geo_diloco.training.integrations.fingerprint import describe_data
 from geo_diloco.training.integrations.hooks import LossGetter, StepHooks, TrainingFinished, unwrap_optimizers
@@ -632,6 +633,10 @@ class Peer:
     def _heldout(self, count: int) -> list[Batch]:
         """Implements `EvaluatingPeer`."""
         return self._reader.heldout(count)
+
+    def _sample_answers(self, model: nn.Module, batches: Sequence[Batch], commits: int) -> None:
+        """Implements `EvaluatingPeer`."""
+        self._session.send_samples({"commits": commits, **sample_answers(model, self.manifest, self._assets, batches)})
 
     def _training_batches(self, *, adaptive: bool = False) -> Iterator[Batch]:
         """Implements `TrainingPeer`."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
 
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import UserError
+from geo_diloco.errors import RefusedError, TransferError, UserError
 from geo_diloco.node.api.sidecar import Sidecar
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.thread import NodeThread
@@ -19,6 +21,7 @@ from geo_diloco.node.startup.consent import record_learner
 from geo_diloco.node.startup.join import enter
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.discovery.dht import load_library
+from geo_diloco.runtime.net.client import post_samples
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.learner.step import Learner
 
@@ -90,6 +93,16 @@ class PeerSession:
             self.thread.wait(self.joined.start(layout, trains=False), check=self.check)
         assert self.node is not None
         self.thread.wait(self.node.finished.wait(), check=self.check)
+
+    def send_samples(self, answers: dict[str, Any]) -> None:
+        """Give the syncer the answers for its report, which does without them if that fails."""
+
+        async def send(node: OutboundNode) -> None:
+            with suppress(TransferError, RefusedError, IndexError):
+                await post_samples(node.transfers.session, node.sources.urls()[0], answers)
+
+        if self.node is not None:
+            self.thread.wait(send(self.node))
 
     def start_sidecar(self, invite: Invite, config: PeerConfig) -> None:
         with disk_failures(self.run_dir.root):

@@ -19,6 +19,10 @@ class CorpusSummary(BaseModel):
     sequences: list[Annotated[int, Field(ge=0, le=1 << 60)]] = []
     """Estimated training sequences of each source. Empty if the founder had no corpus."""
     epoch_tokens: Annotated[int, Field(ge=0, le=1 << 80)] = 0
+    left_out: list[int] = []
+    """The `record_key` of each held-out record that repeats a training record, and is therefore not measured."""
+    repeated_answers: Annotated[float, Field(ge=0, le=1)] = 0.0
+    """The share of the measured conversations whose last answer a training row has too."""
 
 
 def has_summary(manifest: RunManifest) -> bool:

@@ -15,6 +15,7 @@ from geo_diloco.manifest import Digest, RunId, Seq
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, read_manifest
+from geo_diloco.node.folder.samples import read_samples
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.base import ledger_from
 from geo_diloco.protocol.chain.ledger import SERIES_MAX, Ledger
@@ -124,6 +125,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
         schedule=schedule_info(rules_at(manifest.rules(), whole.amended, whole.plan)) if whole else last.schedule,
         rules=rule_infos(rules_at(manifest.rules(), whole.amended, whole.plan), whole.amended) if whole else last.rules,
         **{name: getattr(last, name) for name in _MEASURED},
+        samples=read_samples(folder) or last.samples,
         is_language_model=manifest.model.factory is None,
         tokens_total=finished.tokens_total,
         epoch=epoch_of(finished.tokens_total, read_summary(folder.assets).epoch_tokens),

@@ -83,6 +83,7 @@ class PeerData:
             return StdlibSource(spec, self._encoder())
         if self._index is None and not own[0]:
             self._require_trust("data.source", spec.parts()[0].source)  # before the tokenizer is refused
+        left_out = frozenset(read_summary(self._folder.assets).left_out)
         with ExitStack() as stack:
             encoder, sources = stack.enter_context(closing(self._encoder())), []
             for part, source in enumerate(own):
@@ -90,6 +91,7 @@ class PeerData:
                     stack.enter_context(closing(self._open_part(_PartContext(part, encoder, cache), source)))
                 )
                 sources[-1].cache_prefix += f"{part}" if part else ""
+                sources[-1].left_out = left_out
             opened = Mixture(spec, sources, self._sequences(sources)) if spec.mix else sources[0]
             stack.pop_all()
         return opened

@@ -14,9 +14,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.common.observability import printable
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
 from geo_diloco.monitoring.problems import damage_problem
+from geo_diloco.monitoring.report import report_lines, report_of
 from geo_diloco.node.addresses.settings import (
     address_warning,
     bootstraps_of,
@@ -353,7 +355,18 @@ class ListeningNode(Node):
         if not self.core.election.is_finished:  # the run has been extended meanwhile
             return
         await self._evaluation.finish(self.driver, self._endpoints.late_heldout)
+        self._log_report()
         self.finished.set()
+
+    def _log_report(self) -> None:
+        """The owner's terminal also shows the rows of a corpus that is not served."""
+        status = RunStatus.parse(self.status()).model_copy(
+            update={"samples": self._endpoints.evaluation.answers.samples}
+        )
+        if (report := report_of(status)) is not None:
+            for line in filter(None, report_lines(report)):
+                self.ctx.log.forget("report")
+                self.ctx.log.note("report", printable(line))
 
     async def _follow_extensions(self) -> None:
         """Undo `_finish` whenever the owner extends the run, so that this peer stays."""

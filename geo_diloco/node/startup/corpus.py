@@ -35,6 +35,7 @@ from geo_diloco.training.data.index import (
 )
 from geo_diloco.training.data.local import check_has_sequence, chunk_function, source_in, source_name, split_pattern
 from geo_diloco.training.data.mixture import epoch_size, heldout_sequences, leading
+from geo_diloco.training.data.repeats import REPEATS_MAX, RepeatFinder
 from geo_diloco.training.data.sources import Location, is_remote
 from geo_diloco.training.data.sources.formats import Released
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
@@ -132,6 +133,7 @@ def prepare_corpus(
             consequence = "the run has no corpus: every learner needs --data-dir or a loader of its own"
             log.note("data", f"warning {error.code}: {error}. So {consequence}", level="warning")
             write_summary(store.root, CorpusSummary())
+    manifest = replace(manifest, data=replace(manifest.data, test_source=None))  # the list of files has it now
     if spec.own == "files" or spec.source != "stdlib" or spec.mix:
         manifest = store_guesses(manifest, store.root, guesses)
     return manifest if manifest.sync.lockstep else replace(manifest, data=replace(manifest.data, leased_shares=shares))
@@ -155,6 +157,8 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
     """Write each source's index, and the summary. Return the number of shares."""
     spec, length = manifest.data, manifest.data.sequence_length
     sizes, shares = [], []
+    left_out: list[int] = []
+    answers: list[bool] = []
     with closing(run_encoder(manifest, store.root)) as encoder:
         for part, (each, own) in enumerate(zip(files, spec.parts(), strict=True)):
             name, found = source_name(own.source), survey(each, own, encoder, length=length)
@@ -162,16 +166,31 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
             for line in found.loss_lines(length, with_empty=False):
                 log.note("data", f"{name}: {line}", level="warning")
             sizes.append(found.sequences(length, packing=bool(spec.chat and spec.chat.packing)))
-            index = _build_index(manifest, own, each, sizes[-1], encoder, store, log)
+            index, repeats = _build_index(manifest, own, each, sizes[-1], encoder, store, log)
+            left_out += _left_out(repeats, name, log)
+            answers += repeats.answers()
             (store.root / INDEX_ASSET).parent.mkdir(exist_ok=True)
             (store.root / _asset_name(INDEX_ASSET, part)).write_bytes(index.to_bytes())
             (store.root / _asset_name(FILES_ASSET, part)).write_bytes(each.to_bytes())
             shares.append(index.num_shares)
     epoch = epoch_size(spec, sizes) * length
-    write_summary(store.root, CorpusSummary(sequences=sizes, epoch_tokens=epoch))
+    repeated = sum(answers) / max(1, len(answers))
+    summary = CorpusSummary(
+        sequences=sizes, epoch_tokens=epoch, left_out=left_out[:REPEATS_MAX], repeated_answers=repeated
+    )
+    write_summary(store.root, summary)
     budget = f", so stop.tokens is about {manifest.stop.tokens / epoch:.2f} epochs" if manifest.stop.tokens else ""
     log.note("data", f"an epoch has about {epoch:,} tokens{budget}")
     return shares[leading(spec)]
+
+
+def _left_out(repeats: RepeatFinder, name: str, log: EventLog) -> list[int]:
+    if repeats.is_all_repeated:
+        problem = "every held-out row repeats a training row, so the held-out loss will be too kind"
+        log.note("data", f"{name}: {problem}; remove the repeats, or give `init` other --test-data", level="warning")
+    elif keys := repeats.left_out():
+        log.note("data", f"{name}: {len(keys):,} held-out row(s) repeat training rows, and are not measured")
+    return repeats.left_out()
 
 
 def _build_index(
@@ -182,7 +201,7 @@ def _build_index(
     encoder: Encoder,
     store: AssetStore,
     log: EventLog,
-) -> CorpusIndex:
+) -> tuple[CorpusIndex, RepeatFinder]:
     def publish(blob: bytes) -> tuple[str, int]:
         ref = store.add(blob)
         return ref.digest, ref.size
@@ -194,7 +213,8 @@ def _build_index(
     scan = spec.serve or not remote or builder.corpus_bytes <= REMOTE_SCAN_BYTES_MAX
     with closing(builder.reader) as reader:
         progress = TaskProgress(log, "data", f"checking {spec.source}", reader.train.size)
-        index = builder.build(heldout_sequences(manifest, files, sequences), scan=scan, progress=progress.update)
+        wanted = heldout_sequences(manifest, files, sequences)
+        index = builder.build(wanted, scan=scan, finds_repeats=True, progress=progress.update)
         empty = sum(order.num_empty for order in {reader.train, reader.heldout})
         source = ChunkSource(spec, index, chunk_function(reader, index), encoder)
         if not len(source.heldout()):
@@ -208,7 +228,8 @@ def _build_index(
     log.note("data", f"{size}, in {index.num_shares} shares; {held_out} held out; {checked}")
     if not spec.serve and not remote:
         log.note("data", "the corpus stays on this machine: learners need a copy, or set serve = true under [data]")
-    return index
+    assert builder.repeats is not None
+    return index, builder.repeats
 
 
 def find_files(source: str, manifest: RunManifest, folder: RunDir, log: EventLog, part: int = 0) -> FileList:

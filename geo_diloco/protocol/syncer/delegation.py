@@ -60,6 +60,10 @@ class Delegation:
             return False
         return any(map(self._can_measure, self._asked)) or any(map(self._can_measure, self._membership.connected()))
 
+    def request_of(self, peer: PeerId) -> EvaluationRequest | None:
+        """Return the open request, if it went to this peer."""
+        return self._request if any(each.peer == peer for each in self._asked) else None
+
     def candidates(self) -> list[Member]:
         """Return the learners that can measure: reliable ones first, then those with an exact base, then by speed."""
 

@@ -233,7 +233,15 @@ class Daemon:
         return self._lines[-1] if self._lines else ""
 
     async def close(self) -> None:
-        """Stop p2pd and wait until it has exited. Idempotent."""
+        """Stop p2pd and wait until it has exited, even if the caller is cancelled meanwhile. Idempotent."""
+        closing = asyncio.create_task(self._close())
+        try:
+            await asyncio.shield(closing)
+        except asyncio.CancelledError:
+            await asyncio.wait((closing,))
+            raise
+
+    async def _close(self) -> None:
         if self._process.stdin is not None:
             self._process.stdin.close()
         await self._wait_for_watchdog()

@@ -464,6 +464,15 @@ async def exchange_description(session: Session, base_url: str, offered: Descrip
         return parse_description(await read_bounded(response, DESCRIPTION_BYTES_MAX, deadline))
 
 
+async def post_samples(session: Session, base_url: str, answers: dict[str, Any]) -> None:
+    """Send the fields of `SampledAnswers` to the syncer. One before 0.10.0 raises TransferRefused."""
+    url = f"{base_url}/v1/samples"
+    request = session.post(url, data=json.dumps(answers).encode())
+    async with translate_http_errors(url), Deadline(STALL_S) as deadline, request as response:
+        deadline.touch()
+        await raise_for_status(response)
+
+
 async def fetch_status(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> dict[str, Any]:
     """Return a peer's status exactly as it was sent. Read it with `RunStatus.parse`."""
     body, peer = await _get(session, f"{base_url}/v1/status", STATUS_BYTES_MAX, counters)

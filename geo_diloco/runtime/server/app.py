@@ -74,6 +74,7 @@ from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.cache import CacheKey
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.samples import SAMPLE_BYTES_MAX, SampledAnswers
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
 from geo_diloco.runtime.wire.status import RelayInfo
 
@@ -121,6 +122,9 @@ class ServerPort(BlobPort, Protocol):
 
     def description(self, offered: Description, author: PeerId | None) -> Description:
         """Return a script run's description, after taking what it lacks from `offered`. May raise Refusal."""
+
+    def sampled(self, answers: SampledAnswers, author: PeerId | None) -> None:
+        """Take the answers that a learner has generated for the report. May raise Refusal."""
 
     @property
     def owner(self) -> PeerId:
@@ -209,6 +213,7 @@ class HttpServer:
             ("GET", "/v1/contacts", self._contacts),
             ("GET", "/v1/description", self._description),
             ("POST", "/v1/description", self._description),
+            ("POST", "/v1/samples", self._samples),
             ("GET", "/v1/control", self._control),
             ("GET", "/v1/order", self._order_nonce),
             ("POST", "/v1/order", self._order),
@@ -374,6 +379,16 @@ class HttpServer:
         except RemoteProtocolError as exc:
             raise Refusal(400, "bad-description", str(exc)) from exc
         return await self._respond(request, description_bytes(description), "application/json")
+
+    async def _samples(self, request: web.Request) -> web.StreamResponse:
+        body = await _read_all(request, "a sample of answers", SAMPLE_BYTES_MAX)
+        try:
+            answers = SampledAnswers.model_validate_json(body)
+        except ValueError as exc:
+            raise Refusal(400, "bad-samples", "the answers are malformed or too long") from exc
+        rights = rights_of(request)
+        self._port.sampled(answers, None if rights is None else rights.peer)
+        return await self._respond(request, b"", "text/plain")
 
     async def _respond(self, request: web.Request, body: bytes, content_type: str) -> web.StreamResponse:
         self.counters.control_out += len(body)

@@ -29,6 +29,7 @@ ROUTES = (
     RouteRule("GET", "/v1/contacts", "viewer", is_public=True),
     RouteRule("GET", "/v1/description", "viewer", is_public=True),
     RouteRule("POST", "/v1/description", "learner"),
+    RouteRule("POST", "/v1/samples", "learner"),
     RouteRule("HEAD", "/v1/blobs/{digest}", "viewer", is_public=True),
     RouteRule("GET", "/v1/blobs/{digest}", "viewer", is_public=True),
     RouteRule("GET", "/v1/blobs/{digest}/{pieces}", "viewer", is_public=True),

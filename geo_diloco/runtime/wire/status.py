@@ -39,6 +39,7 @@ from geo_diloco.protocol.status import (
 )
 from geo_diloco.runtime.wire.bottleneck import bottleneck_fields
 from geo_diloco.runtime.wire.plan_text import plan_fields
+from geo_diloco.runtime.wire.samples import SamplesInfo
 
 ROUNDS_SHOWN = 12
 CONTRIBUTORS_SHOWN = 1024
@@ -415,6 +416,7 @@ class RunStatus(_StatusModel):
     reported: ReportedInfo | None = None
     prompts: list[str] = []
     answers: list[AnswersInfo] = []  # this peer's first and newest few
+    samples: SamplesInfo | None = None  # for a fine-tune's report
     training: list[TrainingRow] = []  # while this peer was the syncer
     learning_rate: float | None = None  # of the manifest's schedule, now
     tokens_total: int = 0

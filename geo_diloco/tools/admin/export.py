@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import astuple
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,7 @@ from geo_diloco.errors import (
 from geo_diloco.manifest import RunManifest
 from geo_diloco.monitoring.outlook import sequences_amended_at
 from geo_diloco.monitoring.problems import REMEDIES, unchanged_problem
+from geo_diloco.monitoring.report import report_of
 from geo_diloco.node.folder.evaluators import read_evaluators
 from geo_diloco.node.folder.finished import ended_status, folders_of, last_status, newest_folders, recorded_run_end
 from geo_diloco.node.folder.registry import known_folders, record_export
@@ -38,6 +40,7 @@ from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.node.resources.weights import parameters_in_files
 from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.protocol.metrics import selected_metric, signed
+from geo_diloco.runtime.storage.archive import best_snapshot
 from geo_diloco.runtime.storage.assets import file_ref
 from geo_diloco.runtime.storage.description import read_description
 from geo_diloco.runtime.wire.invite import Invite
@@ -49,6 +52,7 @@ from geo_diloco.tools.admin.stopped import folder_archive, stopped_status
 from geo_diloco.tools.admin.weights import StoredWeights, from_archive, stored_weights
 from geo_diloco.training.models.buffers import unsynchronised_statistics
 from geo_diloco.training.models.builder import build_model, initial_trainable, run_layout
+from geo_diloco.training.models.card import add_report
 from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
 from geo_diloco.training.models.merging import plan_merge
 from geo_diloco.training.models.script_settings import needs_full_model
@@ -66,6 +70,7 @@ def export(
     contacts: Sequence[str] = (),
     snapshot: str | int | None = None,
     merge: bool = False,
+    show_rows: bool = False,
 ) -> Path:
     """Write a run's merged model as a folder that `from_pretrained` loads.
 
@@ -79,6 +84,7 @@ def export(
         snapshot: `"best"` or a number from `list_snapshots`, to export that snapshot instead of the newest model.
             Requires the folder of a founder or standby.
         merge: For a LoRA run, whether to export the base model with the adapter merged in, instead of the adapter.
+        show_rows: Whether the model card may show held-out rows of a private run, or of a corpus that is not served.
 
     Returns:
         The output folder.
@@ -98,15 +104,7 @@ def export(
     with staged_folder(Path(to)) as draft, ExitStack() as stack:
         scratch = RunDir(draft.with_name("download"))
         load = partial(_load, merge=merge, make_room=partial(_use_files_if_needed, stack, draft.parent, log))
-        if snapshot is not None:
-            if isinstance(source, Invite):
-                raise ConfigError("--snapshot reads a local folder; give that of a founder or standby, not an invite")
-            model, weights = _load_newest(lambda: [_snapshot_weights(serving_folder(source), snapshot)], load)
-        elif isinstance(source, Invite):
-            candidates = _weights_for_invite(source, contacts, scratch, log, merge=merge)
-            model, weights = _load_newest(lambda: candidates, load)
-        else:
-            model, weights = _load_newest(lambda: _weights_in_folder(source), load)
+        model, weights = _load_newest(_candidates(source, snapshot, contacts, scratch, log, merge=merge), load)
         manifest = read_manifest(weights.folder)
         if not model_assets(manifest):
             _add_local_files(manifest, weights.folder, draft, log)
@@ -119,14 +117,75 @@ def export(
         merge = _report_description(description, manifest, log, merge=merge)
         assets = weights.folder.assets
         write_model(model, manifest, draft, assets=assets, dtype=dtype, facts=metadata, merge=merge, script=description)
+        _add_report(draft, weights, manifest, log, show_rows=show_rows)
     if weights.folder is not scratch or known_folders():  # for `remove`
         record_export(manifest.run_id(), weights.commit)
     if snapshot is None:
         _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
+        _report_better_snapshot(weights, metadata, manifest, log)
     else:
         log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}")
     _report_caveats(weights, metadata, log)
     return Path(to)
+
+
+def _candidates(
+    source: Path | Invite,
+    snapshot: str | int | None,
+    contacts: Sequence[str],
+    scratch: RunDir,
+    log: EventLog,
+    *,
+    merge: bool,
+) -> Callable[[], list[StoredWeights]]:
+    """Return a function that lists the weights to choose from. A live run's folder changes between calls."""
+    if isinstance(source, Invite):
+        if snapshot is not None:
+            raise ConfigError("--snapshot reads a local folder; give that of a founder or standby, not an invite")
+        downloaded = _weights_for_invite(source, contacts, scratch, log, merge=merge)
+        return lambda: downloaded
+    if snapshot is not None:
+        return lambda: [_snapshot_weights(serving_folder(source), snapshot)]
+    return lambda: _weights_in_folder(source)
+
+
+def _add_report(draft: Path, weights: StoredWeights, manifest: RunManifest, log: EventLog, *, show_rows: bool) -> None:
+    """Add the report to the card if these are the weights that it judges, and warn if it advises a change."""
+    status = _status_of(weights.folder, manifest)
+    if not weights.is_final or status.samples is None:
+        return
+    is_public = manifest.admission == "open" and all(part.serve for part in manifest.data.parts())
+    samples = status.samples if is_public or show_rows else status.samples.without_rows()
+    report = report_of(status.model_copy(update={"samples": samples.model_copy(update={"best_snapshot": None})}))
+    if report is None:
+        return
+    add_report(draft, report.summary, report.facts, [astuple(each)[:4] for each in report.examples])
+    if report.advice:
+        log.note("report", f"{report.summary} {report.advice}", level="warning")
+
+
+def _report_better_snapshot(
+    weights: StoredWeights, facts: dict[str, Any], manifest: RunManifest, log: EventLog
+) -> None:
+    metric = selected_metric(manifest.script)
+    own = facts.get("reported_metrics", {}).get(metric) if metric else facts.get("heldout_loss")
+    best = _best_snapshot(weights.folder, manifest)
+    if own is None or best is None:
+        return
+    commit, cost = best
+    is_better = round(cost, 4) < round(signed(manifest.script, own), 4)
+    if is_better and 0 < commit < weights.commit:
+        figures = f"{metric or 'held-out loss'} is {signed(manifest.script, cost):.4f}, and this model's {own:.4f}"
+        log.note("snapshots", f"snapshot {commit} was better: its {figures}; to get it, export with --snapshot best")
+
+
+def _best_snapshot(folder: RunDir, manifest: RunManifest) -> tuple[int, float] | None:
+    """Return the commit and the cost of the best snapshot. A learner's folder knows it only from the report."""
+    archived = best_snapshot(folder_archive(serving_folder(folder.root)).records())
+    if archived is not None and archived.loss is not None:
+        return archived.commit, archived.loss
+    samples = _status_of(folder, manifest).samples
+    return None if samples is None else samples.best_snapshot
 
 
 def _report_description(description: Description, manifest: RunManifest, log: EventLog, *, merge: bool) -> bool:
@@ -260,6 +319,11 @@ def _status_of(folder: RunDir, manifest: RunManifest) -> RunStatus:
 
 def _curve(status: RunStatus) -> Sequence[tuple[int, int, int, float]]:
     return status.curve or (status.reported.curve if status.reported else [])
+
+
+def weights_of(source: str, scratch: RunDir, log: EventLog) -> StoredWeights:
+    """Return the newest weights of a run's folder or invite. A download, with any base, goes to `scratch`."""
+    return max(_candidates(_parse_source(source), None, (), scratch, log, merge=True)(), key=_rank)
 
 
 def _weights_in_folder(root: Path) -> list[StoredWeights]:

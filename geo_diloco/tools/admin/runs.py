@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from collections import defaultdict
 from collections.abc import Collection
@@ -16,6 +17,7 @@ from geo_diloco.common.observability import printable
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import RunId
+from geo_diloco.node.folder.evaluators import EVALUATORS_FILE
 from geo_diloco.node.folder.registry import export_record, exported_commit, known_folders
 from geo_diloco.node.folder.rundir import (
     STANDBY_FOLDER,
@@ -26,6 +28,7 @@ from geo_diloco.node.folder.rundir import (
     read_manifest,
     serving_folder,
 )
+from geo_diloco.node.folder.samples import SAMPLES_FILE
 from geo_diloco.protocol.messages import Commit, Reform, ending_of
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
 from geo_diloco.runtime.storage.description import DESCRIPTION_FILE
@@ -33,6 +36,7 @@ from geo_diloco.runtime.storage.description import DESCRIPTION_FILE
 ROLES = ("founder", "standby", "learner", "follower")
 """The roles of peer folders, most preferred first."""
 ID_PREFIX_MIN = 6
+_NUMBER = re.compile(r"-run([0-9]{1,9})$")
 _PEER_FILES = (
     *("abandoned", "access.json", "access.lock", "backup-location", "chain-base.jsonl", "credential", "*.damaged"),
     *(
@@ -45,7 +49,7 @@ _PEER_FILES = (
         "invites.json",
         "lock",
     ),
-    *("log.[0-9]*.jsonl", "restored", STANDBY_FOLDER, "tape.[0-9]*.jsonl"),
+    *("log.[0-9]*.jsonl", "restored", EVALUATORS_FILE, SAMPLES_FILE, STANDBY_FOLDER, "tape.[0-9]*.jsonl"),
 )
 """The files that a peer writes besides those in `RunDir`. Any other file belongs to the user."""
 
@@ -92,6 +96,10 @@ class LocalRun:
             "folders": [str(each.path) for each in self.folders],
         }
 
+    def has_name(self, name: str) -> bool:
+        """Return whether this is the run's name, or that name without the number that `init` gave it."""
+        return name in (self.name, _NUMBER.sub("", self.name))
+
     def losses(self) -> list[str]:
         """Describe what removing the run would permanently destroy."""
         commits, exported = self.position()[2], exported_commit(self.run)
@@ -118,11 +126,21 @@ def local_runs(*more: Path) -> list[LocalRun]:
     ]
 
 
+def distinct_name(name: str) -> str:
+    """Return the name with the next number among this machine's runs."""
+    numbers = [0]
+    for path in known_folders():
+        with suppress(RunDirError, OSError):
+            if found := re.fullmatch(rf"{re.escape(name)}{_NUMBER.pattern}", read_manifest(RunDir(path)).name):
+                numbers.append(int(found[1]))
+    return f"{name}-run{max(numbers) + 1}"
+
+
 def find_run(name: str | None, *, prefer_running: bool = True) -> LocalRun:
     """Return the run with this name or id prefix, or the only run. Raises RunDirError."""
     runs = found = local_runs()
     if name is not None:
-        found = [each for each in runs if each.name == name]
+        found = [each for each in runs if each.has_name(name)]
         found = found or [each for each in runs if len(name) >= ID_PREFIX_MIN and each.run.startswith(name)]
     if prefer_running and len(running := [each for each in found if each.is_running]) == 1:
         return running[0]

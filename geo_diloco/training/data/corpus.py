@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,7 @@ from geo_diloco.training.chat.encoder import ChatEncoder
 from geo_diloco.training.chat.isolation import isolates, may_isolate
 from geo_diloco.training.chat.template import install_template, read_templates
 from geo_diloco.training.data.index import FileList
-from geo_diloco.training.data.sources import Location, discover
+from geo_diloco.training.data.sources import Corpus, DataFile, Location, discover, is_remote
 from geo_diloco.training.data.sources.advice import DataAdvice
 from geo_diloco.training.data.sources.formats import Released
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
@@ -40,7 +41,33 @@ def list_files(
     corpus = discover(Location(source), part, vocabulary=vocabulary, released=released, advice=advice)
     for line in corpus.notes:
         note(line)
-    return FileList.of(corpus)
+    files = FileList.of(corpus)
+    if part.test_source is None:
+        return files
+    if manifest.data.mix or is_remote(source) or is_remote(part.test_source):
+        raise DataError(
+            "a test file of its own needs a single local source of training data",
+            remedy="leave it out, and put it into a source's folder under a name such as test.jsonl",
+        )
+    described = replace(part, source=part.test_source, rows=part.rows or files.descriptions())
+    return _with_test_files(files, discover(Location(part.test_source), described, vocabulary=vocabulary))
+
+
+def _with_test_files(files: FileList, test: Corpus) -> FileList:
+    """Hold out the test files in place of any others, and name all files below the folder that holds both."""
+    if any(each.is_chat != files.is_chat for each in test.train):
+        kind = "conversations" if files.is_chat else "plain text"
+        raise DataError(f"{test.root}: the test data must be {kind}, as the training data is; give it the same form")
+    try:
+        root = os.path.commonpath([os.path.abspath(files.root), os.path.abspath(test.root)])
+    except ValueError as error:
+        raise DataError("the test data is on another drive than the training data; move it there") from error
+
+    def below_root(folder: str, members: Sequence[DataFile]) -> list[DataFile]:
+        return [each.replace(name=Path(os.path.relpath(Path(folder, each.name), root)).as_posix()) for each in members]
+
+    heldout = below_root(test.root, [*test.train, *test.heldout])
+    return FileList(root=root, train=below_root(files.root, files.train), heldout=heldout)
 
 
 def prepare_chat(manifest: RunManifest, assets: Path, note: Note, model: nn.Module | None = None) -> RunManifest:

@@ -26,6 +26,7 @@ from geo_diloco.training.data.chunks import (
     record_hash,
 )
 from geo_diloco.training.data.order import CorpusOrder
+from geo_diloco.training.data.repeats import RepeatFinder
 from geo_diloco.training.data.sources import Conversation, Corpus, DataFile, Location, Reader, is_remote
 
 CHUNK_BYTES = 1 << 20
@@ -226,9 +227,16 @@ class IndexBuilder:
             self._chunk_bytes = max(self._chunk_bytes, min(16 * unit, self.corpus_bytes // self._num_shares))
         self._block_bytes = CHUNK_BYTES if is_remote(files.root) else local_block
         self.reader = ChunkReader(files, Location(files.root), block_bytes=self._block_bytes, seed=spec.seed)
+        self.repeats: RepeatFinder | None = None
+        """What `build` has found, if it was asked to."""
 
     def build(
-        self, heldout_sequences: int, *, scan: bool, progress: Callable[[int], None] = lambda done: None
+        self,
+        heldout_sequences: int,
+        *,
+        scan: bool,
+        finds_repeats: bool = False,
+        progress: Callable[[int], None] = lambda done: None,
     ) -> CorpusIndex:
         """Raises DataError if the corpus is unreadable or too small. `progress` gets the bytes read so far."""
         order = self.reader.train
@@ -238,6 +246,10 @@ class IndexBuilder:
             heldout, reserved = self._hold_out_by_hash(heldout_sequences), 0
         else:
             heldout, reserved = self._hold_out(heldout_sequences, scan=scan)
+        if finds_repeats:
+            empty = order.num_empty, self.reader.heldout.num_empty
+            self.repeats = RepeatFinder(decode_chunk(self.reader.read(heldout, heldout=True)))
+            order.num_empty, self.reader.heldout.num_empty = empty
         train = Chunk(reserved if self.reader.heldout is order else 0, order.size)
         random_access = self._publish is not None or order.size <= 2 * self._block_bytes * order.num_blocks
         # Every share that begins inside a compressed file or a row group reads it from its start, so use few.
@@ -295,6 +307,8 @@ class IndexBuilder:
         for number in range(index.num_chunks):
             chunk = index.chunk(number)
             if data := self.reader.read(chunk, vocabulary=self._vocabulary):
+                if self.repeats is not None:
+                    self.repeats.compare(decode_chunk(data))
                 yield self._finish(chunk.start, chunk.stop, data)
             progress(chunk.stop)
 

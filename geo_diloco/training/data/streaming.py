@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Container, Generator, Iterator
 from fractions import Fraction
 from typing import Any, Protocol
 
@@ -15,6 +15,7 @@ from geo_diloco.training.data.cache import TokenCache
 from geo_diloco.training.data.chunks import content_digest, decode_chunk
 from geo_diloco.training.data.index import HELDOUT, CorpusIndex
 from geo_diloco.training.data.order import permutation
+from geo_diloco.training.data.repeats import record_key
 from geo_diloco.training.data.tokenizer import Encoder, windows
 
 __all__ = ["CURSOR_STRIDE", "ChunkSource", "DataSource", "Sequences", "resume", "windows"]
@@ -61,6 +62,8 @@ class ChunkSource:
         """The prefix of this source's cache keys. Sources that share a cache need different ones."""
         self.own_sequences = 0
         """The estimated sequences in a learner's own data, if that replaces the run's source."""
+        self.left_out: Container[int] = ()
+        """The `record_key` of the held-out records that repeat training records."""
         self.num_chunks = index.num_chunks
         self._slices = -(-index.num_shares // index.num_chunks)
         self.num_parts = self.num_chunks * self._slices
@@ -105,7 +108,10 @@ class ChunkSource:
         key = f"{self.cache_prefix}-{number}" if data is None else content_digest(data)
         tokens = None if self._cache is None else self._cache.get(key)
         if tokens is None:
-            tokens = self._encoder.encode(decode_chunk(self._read(number) if data is None else data))
+            records = decode_chunk(self._read(number) if data is None else data)
+            if number == HELDOUT and self.left_out:
+                records = (each for each in records if record_key(each) not in self.left_out)
+            tokens = self._encoder.encode(records)
             if self._cache is not None:
                 self._cache.put(key, tokens)
         return tokens

@@ -178,7 +178,7 @@ class Evaluator:
         """Reload the held-out batches at the next measurement. Thread-safe."""
         self._is_stale = True
 
-    def _heldout(self) -> Sequence[Batch]:
+    def batches(self) -> Sequence[Batch]:
         if self._is_stale:
             self._batches, self._is_stale = self._read(), False
         return self._batches
@@ -199,9 +199,9 @@ class Evaluator:
         elif not self.can_measure(model):
             return None
         elif self._weights:
-            loss = self._mixture_loss(model, self._heldout(), before_pass)
+            loss = self._mixture_loss(model, self.batches(), before_pass)
         else:
-            loss = heldout_loss(model, self._until_stopped(self._heldout(), before_pass))
+            loss = heldout_loss(model, self._until_stopped(self.batches(), before_pass))
         return loss if math.isfinite(loss) and not self._stopped else None
 
     def _mixture_loss(self, model: nn.Module, batches: Sequence[Batch], before_pass: Callable[[], None]) -> float:
@@ -217,7 +217,7 @@ class Evaluator:
             return loss if math.isfinite(loss := own_measures(model)["loss"]) else None
         if not self.can_measure(model):
             return None
-        batches = self._heldout()
+        batches = self.batches()
         loss = heldout_loss(model, [audit_batch(batches)] if any(map(len, batches)) else [])
         return loss if math.isfinite(loss) else None
 

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 import torch
+from torch import nn
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import RunManifest
@@ -16,6 +17,7 @@ from geo_diloco.protocol.messages import EvaluationOffer, EvaluationRequest
 from geo_diloco.training.chat.batch import Batch, split_batch
 from geo_diloco.training.evaluation.cost import is_slow_on_cpu
 from geo_diloco.training.evaluation.heldout import Evaluator, heldout_loss
+from geo_diloco.training.evaluation.samples import has_report
 from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted
 from geo_diloco.training.lifecycle.memory import empty_caches
@@ -51,6 +53,9 @@ class EvaluatingPeer(Protocol):
 
     def _heldout(self, count: int) -> Sequence[Batch]:
         """Return up to `count` held-out sequences."""
+
+    def _sample_answers(self, model: nn.Module, batches: Sequence[Batch], commits: int) -> None:
+        """Generate the answers for the run's report, and send them to the syncer."""
 
 
 class SiteEvaluation:
@@ -121,6 +126,8 @@ class RequestedEvaluation:
         try:
             with self._learner.run_weights(), self._precision():
                 loss = self._evaluator.measure(self._learner.model, before_pass=yield_to_closing)
+                if request.is_final or not request.commits:
+                    self._sample_answers(request)
                 kind = self._peer.device.type
                 is_float16 = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == torch.float16
             if loss is None and is_float16:  # the syncer would take this for divergence
@@ -135,6 +142,15 @@ class RequestedEvaluation:
             self._port.send(RequestEvaluated(request.seq, loss))
             return
         empty_caches([self._peer.device])
+
+    def _sample_answers(self, request: EvaluationRequest) -> None:
+        try:
+            if has_report(self._peer.manifest):
+                self._peer._sample_answers(self._learner.model, self._evaluator.batches(), request.commits)
+        except StepInterrupted:
+            raise
+        except Exception as error:  # the model's code may raise anything, and the loss is still wanted
+            self._learner.warn("evaluation", f"the report's prompts can't be answered: {one_line(error)}")
 
 
 def site_evaluation(

@@ -48,6 +48,12 @@ def link_or_copy(source: Path, target: Path) -> None:
         shutil.copyfile(source, target)
 
 
+def stored_precision(spec: ModelSpec) -> torch.dtype:
+    """Return the dtype that a pretrained model's config states for its files."""
+    stated = (spec.config or {}).get("dtype")
+    return {"bfloat16": torch.bfloat16, "float16": torch.float16}.get(str(stated), torch.float32)
+
+
 def stored_dtype(assets: Path) -> torch.dtype:
     """Return the dtype in which most of the base is stored."""
     sizes: Counter[str] = Counter()

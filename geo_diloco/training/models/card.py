@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -52,6 +52,21 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         f"---\n{header.to_yaml()}\n---\n\n# {_text(manifest.name)}\n\n{summary}\n\n"
         f"| Training | |\n|---|---|\n{table}\n\n## Use\n\n```python\n{code}\n```\n"
     )
+
+
+def add_report(folder: Path, verdict: str, facts: Sequence[str], examples: Sequence[Sequence[str]]) -> None:
+    """Append a fine-tune's report to the card. An example is a prompt with its right, first and last answer."""
+    lines = ["", "## Result", "", _text(verdict), "", *(f"- {_text(fact.replace('`', ''))}" for fact in facts)]
+    if examples:
+        lines += ["", "| Prompt | Right answer | Before | After |", "|---|---|---|---|"]
+        lines += [f"| {' | '.join(map(_cell, each))} |" for each in examples]
+    with (folder / "README.md").open("a", encoding="utf-8") as card:
+        card.write("\n".join(lines) + "\n")
+
+
+def _cell(text: str) -> str:
+    """Also escape what would make a link or emphasis of a row's or a model's words."""
+    return re.sub(r"[:_]|(?<=\w)\.(?=\w)", lambda found: f"&#{ord(found[0])};", _text(text))
 
 
 def _is_built_causal(manifest: RunManifest, model: Any) -> bool:

@@ -150,6 +150,7 @@ def _data_lines(data: DataSpec, model: str | None) -> list[str]:
         "\n[data]",
         _line("own", data.own, "each learner names its data with `join --data-dir`"),
         *(() if data.mix else _source_lines(data)[bool(data.own) :]),
+        _line("test_source", data.test_source, "the held-out loss is measured on this"),
         _line("tokenizer", None if data.tokenizer == model else data.tokenizer),
         _line("bos", data.bos, "documents and sequences of plain text begin with the tokenizer's BOS token"),
         _line("sequence_length", data.sequence_length),

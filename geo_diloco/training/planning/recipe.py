@@ -294,7 +294,7 @@ def _without_corpus(recipe: Recipe, asked: DataSpec) -> Recipe:
     data = recipe.manifest.data
     chat = None if data.tokenizer == "bytes" else data.chat or asked.chat or ChatSpec()
     rows = tuple(dict.fromkeys(replace(each, files=()) for part in data.parts() for each in part.rows))
-    own = replace(data, source="stdlib", serve=False, mix=(), chat=chat, own="files", rows=rows)
+    own = replace(data, source="stdlib", serve=False, test_source=None, mix=(), chat=chat, own="files", rows=rows)
     return replace(recipe, manifest=replace(recipe.manifest, data=own), sources=(), corpus_bytes=0)
 
 
@@ -352,6 +352,8 @@ def _with_absolute_paths(data: DataSpec) -> DataSpec:
     """Make local sources absolute, and have the run serve them to learners."""
     if data.chat and data.chat.template not in (None, *BUILT_IN):
         data = replace(data, chat=replace(data.chat, template=_absolute(data.chat.template or "")))
+    if data.test_source is not None and not is_remote(data.test_source):
+        data = replace(data, test_source=_absolute(data.test_source))
     if data.source != "stdlib" and not is_remote(data.source):
         return replace(data, source=_absolute(data.source), serve=True)
     mix = (

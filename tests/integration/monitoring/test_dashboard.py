@@ -25,6 +25,7 @@ from tests.support.browser import check_layout, expect, needs_chromium, open_pag
 from tests.support.commands import CLI
 from tests.support.election_status import election
 from tests.support.owner import Owner
+from tests.support.reports import finished_status
 from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.integration, needs_chromium]
@@ -171,6 +172,25 @@ def large_status() -> RunStatus:
             "collectors": [{"peer": "ef" * 32, "fragments": [1, 3]}],
         }
     )
+
+
+@pytest.mark.slow
+def test_a_finished_fine_tune_shows_its_report() -> None:
+    observed = [Observation(finished_status([2.0, 1.0, 0.5], text=MARKUP))]
+    with serving(lambda: observed[-1]) as url, open_page(url) as page:
+        expect(page.locator("#verdict")).to_contain_text("Keep this model")
+        expect(page.locator("#report")).to_contain_text("went from 2.000 to 0.500")
+        expect(page.locator("#report h3")).to_have_text([MARKUP])
+        answers = [f"{version} {MARKUP}" for version in ("right", "before", "after")]
+        expect(page.locator("#report li p:not(.note)")).to_have_text(answers)
+        assert page.locator("b, img[src=x]").count() == 0
+        check_layout(page, "report")
+
+        observed.append(Observation(finished_status([2.0, 1.0, 1.5])))
+        expect(page.locator("#verdict")).to_contain_text("overfitted")
+        expect(page.locator("#report code")).to_contain_text(["--epochs 1.5"])
+        observed.append(Observation(large_status()))
+        expect(page.locator("#report-card")).to_be_hidden()
 
 
 @pytest.mark.slow

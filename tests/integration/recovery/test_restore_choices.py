@@ -20,7 +20,7 @@ from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.backup import scheduler as backups
 from geo_diloco.node.backup.record import open_record, seal_document
 from geo_diloco.node.backup.repository import BackupRepository
-from geo_diloco.node.handlers import evaluation
+from geo_diloco.node.handlers import archiving
 from geo_diloco.protocol.messages import is_partly_restored
 from geo_diloco.protocol.syncer.rollback import RollbackQueue
 from geo_diloco.runtime.storage.policy import PolicyStore
@@ -80,7 +80,7 @@ def cancel_as_advised(owner, syncer, folder, *more):
 
 
 def test_partly_rolled_back_model_is_not_backed_up_but_can_be_restored(tmp_path, monkeypatch):
-    monkeypatch.setattr(evaluation, "ARCHIVE_POLL_S", 0.2)
+    monkeypatch.setattr(archiving, "ARCHIVE_POLL_S", 0.2)
     owner, location = Owner(tmp_path), tmp_path / "location"
     with found(owner, backup=str(location)) as founder:
         with pytest.raises(RefusedError, match="nothing to cancel"):
@@ -110,7 +110,7 @@ def test_partly_rolled_back_model_is_not_backed_up_but_can_be_restored(tmp_path,
 
 
 def test_a_standby_without_snapshots_cancels_the_rollback_of_its_predecessor(tmp_path, monkeypatch):
-    monkeypatch.setattr(evaluation, "ARCHIVE_POLL_S", 0.2)
+    monkeypatch.setattr(archiving, "ARCHIVE_POLL_S", 0.2)
     owner, folder = Owner(tmp_path), tmp_path / "standby"
     with found(owner) as founder, standby(owner, founder.invite) as successor:
         until(lambda: founder.status()["election"]["standbys"])

@@ -21,7 +21,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, RefusedError
 from geo_diloco.node import export, hand_over, list_snapshots, replay, rollback
 from geo_diloco.node.api.standby import Standby
-from geo_diloco.node.handlers import evaluation
+from geo_diloco.node.handlers import archiving, evaluation_model
 from geo_diloco.node.roles import base
 from geo_diloco.node.services import compaction
 from geo_diloco.protocol.messages import Commit
@@ -146,8 +146,8 @@ def test_rollback_after_compaction_restart_and_handover(tmp_path: Path, monkeypa
     monkeypatch.setattr(base, "ENTRIES_KEPT", 48)
     monkeypatch.setattr(compaction, "COMPACT_FROM", 0)
     monkeypatch.setattr(snapshots, "SAVE_EVERY_COMMITS", 8)
-    monkeypatch.setattr(evaluation, "ARCHIVE_POLL_S", 0.2)
-    monkeypatch.setattr(evaluation, "MAPPED_BYTES_MIN", 0)
+    monkeypatch.setattr(archiving, "ARCHIVE_POLL_S", 0.2)
+    monkeypatch.setattr(evaluation_model, "MAPPED_BYTES_MIN", 0)
     folder, second = tmp_path / "founder", tmp_path / "standby"
     config = PeerConfig(run_dir=second, announce="127.0.0.1", port=0)
 

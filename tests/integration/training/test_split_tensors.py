@@ -13,7 +13,7 @@ import geo_diloco
 from geo_diloco.config import manifest_from_toml
 from geo_diloco.errors import LayoutError
 from geo_diloco.node import export, replay
-from geo_diloco.node.handlers import evaluation
+from geo_diloco.node.handlers import evaluation_model
 from geo_diloco.numerics import fragments
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.training.evaluation.heldout import Evaluator
@@ -55,7 +55,7 @@ def train(peer: geo_diloco.Peer, steps: int) -> None:
 
 def test_split_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fragments, "LARGE_TENSOR", 1000)
-    monkeypatch.setattr(evaluation, "MAPPED_BYTES_MIN", 0)
+    monkeypatch.setattr(evaluation_model, "MAPPED_BYTES_MIN", 0)
     root, own = tmp_path / "founder", tmp_path / "learner"
     with geo_diloco.found(manifest_from_toml(MANIFEST), run_dir=root, port=0) as founder:
         monkeypatch.setattr(fragments, "LARGE_TENSOR", 1 << 40)  # from here on, only the manifest decides

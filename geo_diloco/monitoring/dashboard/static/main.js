@@ -104,11 +104,25 @@ function showReported({ reported }) {
   byId("reported-card").hidden = !rows.length;
 }
 
+const lines = (text) => text.split("\n").flatMap((line, index) => (index ? [element("br", {}), line] : [line]));
+
+function showReport(report) {
+  byId("report-card").hidden = !report;
+  if (!report) return;
+  answer("verdict", report.summary, report.advice ? "warn" : "good");
+  const example = ({ prompt, expected, before, after }) => {
+    const versions = Object.entries({ "Right answer": expected, Before: before, After: after }).filter(([, text]) => text);
+    const items = versions.map(([name, text]) => element("li", {}, note(name), element("p", {}, ...lines(text))));
+    return element("div", {}, element("h3", {}, ...lines(prompt)), element("ul", {}, ...items));
+  };
+  const sentences = [report.advice, ...report.facts].filter(Boolean).map((text) => element("p", {}, ...withCode(text)));
+  fill("report", ...sentences, ...report.examples.map(example));
+}
+
 function showMeasures({ metrics, prompts, answers }) {
   const cards = Object.entries(metrics).slice(0, MEASURES_SHOWN);
   fill("metrics", ...cards.map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, decimal(value)))));
   byId("metrics").hidden = !cards.length;
-  const lines = (text) => text.split("\n").flatMap((line, index) => (index ? [element("br", {}), line] : [line]));
   const version = ({ commits, texts }, index) =>
     element("li", {}, note(commits ? `After ${integer(commits)} commits` : "Before training"), element("p", {}, ...lines(texts[index] ?? "")));
   fill("answers", ...prompts.slice(0, MEASURES_SHOWN).map((prompt, index) =>
@@ -186,6 +200,7 @@ function show() {
   showElection(status, latest.health.failover, isStale);
   showLearners(status, isStale);
   showMeasures(status);
+  showReport(latest.report);
   showReported(status);
   fill("waiting", ...status.waiting.map((each) => element("li", {}, `Fragment ${each.fragment}: ${each.reason}`)));
   byId("waits").hidden = status.finished || !status.waiting.length;

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from geo_diloco.manifest import ModelSpec, RunManifest, Seq, SyncSpec, Version
-from geo_diloco.node.handlers import evaluation
+from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable
 from geo_diloco.protocol.chain.ledger import Ledger
@@ -39,7 +39,7 @@ def test_an_audit_outlives_its_blobs_and_does_not_disturb_measurements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_mapped: bool
 ) -> None:
     if is_mapped:
-        monkeypatch.setattr(evaluation, "MAPPED_BYTES_MIN", 0)
+        monkeypatch.setattr(evaluation_model, "MAPPED_BYTES_MIN", 0)
     model = build_model(MANIFEST.model)
     layout, tensors = layout_from_module(model, num_fragments=1), named_trainable(model)
     model(input_ids=BATCH, labels=BATCH).loss.backward()
@@ -88,8 +88,8 @@ def test_a_gpu_measures_under_autocast_and_repeats_a_float16_overflow(tmp_path, 
         ctx = node_context("syncer", tmp_path, MANIFEST, layout)
         handler = evaluation.EvaluationHandler(ctx, lambda count: [BATCH])
         await handler.prepare()
-        handler._dtype = dtype
-        handler._loss_on_gpu(lambda model: seen.append((torch.eye(2) @ torch.eye(2)).dtype))
+        handler._model.dtype = dtype
+        handler._model._loss_on_gpu(lambda model: seen.append((torch.eye(2) @ torch.eye(2)).dtype))
         handler.close()
         ctx.worker.close()
         ctx.chain.close()

@@ -1,0 +1,203 @@
+"""Judge a finished fine-tune: whether to keep its model, and what to change if not (docs/guides/judging.md)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import zip_longest
+from statistics import fmean
+from typing import Literal
+
+from geo_diloco.common.general_prompts import answered_rightly
+from geo_diloco.monitoring.outlook import sequences_amended_at
+from geo_diloco.runtime.wire.samples import SamplesInfo
+from geo_diloco.runtime.wire.status import RunStatus
+
+Verdict = Literal["good", "learned_little", "got_worse", "overfitted", "forgot"]
+
+LITTLE_SHARE = {True: 0.1, False: 0.02}
+"""A model has learned little if its loss fell by less than this share: on chats, and on text."""
+RISE_SHARE = 0.1
+RISE_MIN = 0.05
+"""A loss has risen from its lowest if it did by both this share and this amount."""
+MEMORISED_SHARE = 0.1
+MEMORISED_LOSS_MIN = 0.5
+"""A model has memorised its rows if their loss is below this share of a held-out loss that is at least this high."""
+KNOWN_MIN = 5
+KEPT_SHARE = 0.7
+"""A model has forgotten if its base knew this many general answers, and it keeps less than this share."""
+REPEATED_SHARE = 0.2
+FEW_ROWS = 10
+
+
+@dataclass(frozen=True)
+class ReportExample:
+    """A held-out or a general prompt. A text is empty where it is unknown."""
+
+    prompt: str
+    expected: str
+    before: str
+    after: str
+    is_general: bool = False
+
+
+@dataclass(frozen=True)
+class FineTuneReport:
+    verdict: Verdict
+    summary: str
+    advice: str
+    """The one change to try. Empty if the model is good."""
+    facts: list[str]
+    examples: list[ReportExample]
+    first_loss: float
+    final_loss: float
+
+
+@dataclass(frozen=True)
+class _Losses:
+    first: float
+    final: float
+    lowest: float
+    lowest_share: float
+    """The share of the run's tokens after which the loss was lowest."""
+    training: float | None
+
+
+def report_of(status: RunStatus) -> FineTuneReport | None:
+    """Return the report, or None unless the run is a finished fine-tune with comparable first and final losses."""
+    samples = status.samples
+    losses = _losses(status)
+    if not status.finished or samples is None or not samples.num_rows or losses is None:
+        return None
+    if samples.after is not None and samples.after.commits != status.commits:  # the run was extended since
+        samples = samples.model_copy(update={"after": None, "best_snapshot": None})
+    known, kept = _general_answers(samples)
+    verdict = _verdict(losses, samples, len(known), len(kept))
+    summary, advice = _words(verdict, status, samples, losses)
+    facts = [*_loss_facts(status, samples, losses), *_answer_facts(samples, len(known), len(kept))]
+    return FineTuneReport(verdict, summary, advice, facts, _examples(samples, known - kept), losses.first, losses.final)
+
+
+def report_lines(report: FineTuneReport) -> list[str]:
+    """Return the report as plain text. The caller must make the lines printable."""
+    lines = list(report.facts)
+    for each in report.examples:
+        parts = {"prompt": each.prompt, "right": each.expected, "before": each.before, "after": each.after}
+        lines += ["", *(f"  {name + ':':8}{_shortened(text)}" for name, text in parts.items() if text)]
+    return [*lines, "", f"Verdict: {report.summary}", *filter(None, [report.advice])]
+
+
+def _shortened(text: str, length: int = 200) -> str:
+    line = " ".join(text.split())
+    return line if len(line) <= length else f"{line[: length - 3]}..."
+
+
+def _losses(status: RunStatus) -> _Losses | None:
+    if not status.curve or status.curve[0][1] or status.curve[0][0] < sequences_amended_at(status):
+        return None
+    rows = [row for row in status.curve[1:] if row[0] >= status.rollback]
+    if not rows or rows[-1][1] != status.commits:
+        return None
+    _, _, tokens, lowest = min(reversed(rows), key=lambda row: row[3])
+    recent = [loss for merged, loss, _ in status.training if merged >= 0.9 * status.tokens_total]
+    training = fmean(recent) if recent else None
+    return _Losses(status.curve[0][3], rows[-1][3], lowest, tokens / max(1, status.tokens_total), training)
+
+
+def _general_answers(samples: SamplesInfo) -> tuple[set[str], set[str]]:
+    """Return the general questions that the base answers rightly, and those of them that the final model does."""
+    if samples.before is None or samples.after is None:
+        return set(), set()
+    known = answered_rightly(samples.before.general)
+    return known, known & answered_rightly(samples.after.general)
+
+
+def _has_risen(lowest: float, final: float) -> bool:
+    return final - lowest > max(RISE_MIN, RISE_SHARE * lowest)
+
+
+def _verdict(losses: _Losses, samples: SamplesInfo, known: int, kept: int) -> Verdict:
+    is_high = losses.final >= MEMORISED_LOSS_MIN
+    has_memorised = is_high and losses.training is not None and losses.training < MEMORISED_SHARE * losses.final
+    has_improved = losses.lowest < losses.first
+    if has_memorised or (has_improved and _has_risen(losses.lowest, losses.final)):
+        return "overfitted"
+    if _has_risen(losses.first, losses.final):
+        return "got_worse"
+    if known >= KNOWN_MIN and kept < KEPT_SHARE * known:
+        return "forgot"
+    if losses.final > (1 - LITTLE_SHARE[samples.is_chat]) * losses.first:
+        return "learned_little"
+    return "good"
+
+
+def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _Losses) -> tuple[str, str]:
+    """Return what the verdict means, and the change to try."""
+    rule = status.rules.get("learning_rate")
+    rate = rule.value if rule is not None and isinstance(rule.value, float) else None
+
+    def with_rate(factor: float) -> str:
+        return "another `--learning-rate`" if rate is None else f"`--learning-rate {factor * rate:.1g}`"
+
+    if verdict == "learned_little":
+        return "The model learned little.", f"Train again with a higher rate: give `init` {with_rate(10)}."
+    if verdict == "got_worse":
+        return "The model got worse.", f"Train again with a lower rate: give `init` {with_rate(0.2)}."
+    if verdict == "overfitted":
+        share = losses.lowest_share if _has_risen(losses.lowest, losses.final) else 1 / 3
+        epochs = max(0.1, round(share * (status.epoch or 1), 1))
+        summary = "The model overfitted: it learned its training rows by heart, at the cost of new ones."
+        return summary, f"Train again for fewer epochs: give `init` `--epochs {epochs:g}`."
+    if verdict == "forgot":
+        summary = (
+            "The model learned your data, but forgot much of what its base knew. For one task, that may not matter."
+        )
+        if not samples.is_chat:
+            return summary, f"Train again with a lower rate: give `init` {with_rate(0.3)}."
+        command = f"geo-diloco chat {samples.base or 'BASE_MODEL'} --rehearse > general.jsonl"
+        return summary, f"Mix in the base's own answers: run `{command}`, and give `init` `--data general.jsonl` too."
+    return "Keep this model. It learned your data, and these checks found no harm.", ""
+
+
+def _loss_facts(status: RunStatus, samples: SamplesInfo, losses: _Losses) -> list[str]:
+    rows = f"{samples.num_rows:,} held-out {'row' if samples.is_chat else 'sequence'}{'s' * (samples.num_rows != 1)}"
+    facts = [f"The loss on {rows} went from {losses.first:.3f} to {losses.final:.3f}."]
+    if samples.is_chat and samples.num_rows < FEW_ROWS:
+        facts.append("So few rows give only a rough figure. `init --test-data` takes a file of your own.")
+    if samples.repeated_answers >= REPEATED_SHARE:
+        facts.append(
+            f"{samples.repeated_answers:.0%} of their answers are also in training rows, so this loss shows how well "
+            "the model recalls those, and not how it writes new ones."
+        )
+    commit, loss = samples.best_snapshot or (0, losses.final)
+    if commit and round(loss, 3) < round(losses.final, 3):
+        command = f"geo-diloco export {status.run[:8]} --snapshot best --to best-model"
+        return [*facts, f"An earlier snapshot was better, with {loss:.3f}: `{command}`"]
+    return [*facts, "No earlier snapshot was better."] if samples.best_snapshot else facts
+
+
+def _answer_facts(samples: SamplesInfo, known: int, kept: int) -> list[str]:
+    if samples.after is None:
+        return ["No machine was quick enough to sample the model's answers, so forgetting was not checked."]
+    facts = []
+    if ends := [each for each in samples.after.ends if each is not None]:
+        facts.append(f"{sum(ends)} of {len(ends)} sampled answers end by themselves.")
+    if samples.before is None:
+        return [*facts, "The base's answers were not sampled, so forgetting was not checked."]
+    total = len(samples.before.general)
+    if known < KNOWN_MIN:
+        return [*facts, f"The base answers {known} of {total} general questions rightly, too few to check forgetting."]
+    return [
+        *facts,
+        f"The base answers {known} of {total} general questions rightly, and the model keeps {kept} of them.",
+    ]
+
+
+def _examples(samples: SamplesInfo, lost: set[str]) -> list[ReportExample]:
+    before, after = ([] if each is None else each.answers for each in (samples.before, samples.after))
+    rows = zip_longest(samples.prompts, samples.expected, before, after, fillvalue="")
+    examples = [ReportExample(*row) for row in rows if row[0]]
+    if lost and samples.before is not None and samples.after is not None:
+        question = next(each for each in samples.before.general if each in lost)
+        answers = samples.before.general[question], samples.after.general.get(question, "")
+        examples.append(ReportExample(question, "", *answers, is_general=True))
+    return examples

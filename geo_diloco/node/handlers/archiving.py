@@ -1,0 +1,139 @@
+"""Bring weights to the snapshot archive that this peer has not measured itself: for learners, or in a script run."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from functools import partial
+
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.handlers.archive import Archiver, HeldWeights
+from geo_diloco.node.handlers.evaluation_model import EvaluationModel, Weights
+from geo_diloco.protocol.chain.series import loss_curve
+from geo_diloco.protocol.messages import EvaluationRequest, completed_rollback, is_partly_restored
+from geo_diloco.protocol.metrics import selected_metric, signed
+from geo_diloco.runtime.driver import Driver
+
+ARCHIVE_POLL_S = 60.0
+
+
+class ArchiveHandler:
+    """Handles `HoldWeights`, and offers Theta to the archive periodically. Runs on the event loop."""
+
+    def __init__(self, ctx: NodeContext, model: EvaluationModel) -> None:
+        self._ctx = ctx
+        self._model = model
+        self.archiver = Archiver(ctx)
+        self._learner_loss: asyncio.Future[float | None] | None = None
+        """The result of the open request to learners, if the archive waits for it."""
+        self._holding = asyncio.Lock()
+
+    def hold_weights(self, driver: Driver, request: EvaluationRequest) -> None:
+        self._model.follow_amendments(driver)
+        self.release_weights(None)
+        if self.archiver.can_hold(request.commits, is_final=request.is_final):
+            self._learner_loss = asyncio.get_running_loop().create_future()
+            pending = self._ctx.worker.begin(self._model.thetas)
+            driver.start(self._archive_held(pending, self._learner_loss, is_final=request.is_final), name="hold")
+
+    def release_weights(self, loss: float | None) -> None:
+        if self._learner_loss is not None and not self._learner_loss.done():
+            self._learner_loss.set_result(loss)
+
+    async def settle(self) -> None:
+        """Return once no held weights are on their way into the archive."""
+        self.release_weights(None)
+        async with self._holding:
+            pass
+
+    async def _archive_held(
+        self, pending: asyncio.Future[Weights], result: asyncio.Future[float | None], *, is_final: bool
+    ) -> None:
+        """Offer weights to the archive once learners have measured them."""
+        offer = partial(self.archiver.offer, is_final=is_final, sequences=self._model.amended_sequences)
+        async with self._holding:
+            commit, thetas = await pending
+            try:
+                held = await asyncio.to_thread(HeldWeights, commit, thetas, self._ctx.run_dir.root)
+            except OSError as exc:
+                self._ctx.log.note("snapshots", f"a rollback snapshot was not saved: {exc}", level="warning", cause=exc)
+                return
+            with closing(held):
+                if (loss := await result) is not None:
+                    async with self._model.lock:
+                        await asyncio.to_thread(offer, held.commit, loss, held.fragments())
+
+    async def run(self, driver: Driver, measure: Callable[[Weights], Awaitable[object]]) -> None:
+        """Archive snapshots on a peer that gets no `Evaluate` effects. A standby calls `measure` for its weights."""
+        core = driver.core
+        model = self._model
+        if self._ctx.manifest.script is not None:
+            await self._follow_metric(driver)
+        seen = -1
+        while True:
+            await asyncio.sleep(ARCHIVE_POLL_S)
+            await driver.wait_until(lambda: core.state_ledger() is not None)
+            model.follow_amendments(driver)
+            ledger = core.state_ledger() or core.ledger
+            measures = model.can_measure and core.rules.evaluation.every_seconds > 0
+            if (measures and core.serves) or ledger.num_commits == seen or is_partly_restored(ledger.heads):
+                continue
+            loss = ledger.heldout[-1][1] if ledger.heldout else None
+            if not self.archiver.wants(ledger.num_commits, loss, sequences=model.amended_sequences):
+                continue
+            seen, thetas = await self._ctx.worker.call(model.thetas)
+            if measures:
+                await measure((seen, thetas))
+            else:
+                async with model.lock:
+                    await model.run(self.archiver.offer, seen, None, map(thetas.pop, [0] * len(thetas)), urgent=False)
+            thetas.clear()
+
+    async def _follow_metric(self, driver: Driver) -> None:
+        """Offer a script run's weights to the archive periodically, and whenever its metric has a new value."""
+
+        def news() -> object:
+            return driver.core.ledger.heldout[-1:], _final_cost(driver)
+
+        def has_news() -> bool:
+            return news() != seen
+
+        seen = news()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ARCHIVE_POLL_S):
+                    await driver.wait_until(has_news)
+            seen = news()
+            await self.archive_by_metric(driver)
+
+    async def archive_by_metric(self, driver: Driver) -> None:
+        """Offer Theta to the archive, with the newest recorded cost unless that is more than a sweep old.
+
+        The final Theta gets the newest cost in any case, also one that learners report after the chain has ended.
+        """
+        async with self._model.lock:
+            await driver.wait_until(lambda: driver.core.state_ledger() is not None)
+            ledger = driver.core.state_ledger() or driver.core.ledger
+            is_final = driver.core.ledger.finished is not None
+            cost = None
+            for seq, commits, _, recorded in loss_curve(ledger.heldout[-1:], ledger.totals):
+                is_recent = is_final or ledger.num_commits - commits <= len(ledger.heads)
+                if seq >= completed_rollback(ledger.heads) and is_recent:
+                    cost = recorded
+            if (final_cost := _final_cost(driver)) is not None:
+                cost = final_cost
+            if is_partly_restored(ledger.heads) or not (is_final or self.archiver.wants(ledger.num_commits, cost)):
+                return
+            commit, thetas = await self._ctx.worker.call(self._model.thetas)
+            offer = partial(self.archiver.offer, commit, cost, map(thetas.pop, [0] * len(thetas)), is_final=is_final)
+            await self._model.run(offer, urgent=False)
+
+
+def _final_cost(driver: Driver) -> float | None:
+    """Return the cost that a finished script run's learners have reported last, if this peer is their syncer."""
+    core = driver.core
+    if core.ledger.finished is None:
+        return None
+    value = dict(core.status(driver.now()).metrics).get(selected_metric(core.rules.script))
+    return None if value is None else signed(core.rules.script, value)

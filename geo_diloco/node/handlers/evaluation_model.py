@@ -1,0 +1,167 @@
+"""The one copy of the model on which a founder or standby measures, audits and generates."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from geo_diloco.manifest import FragmentId
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.machine.hardware import pick_device, pick_dtype
+from geo_diloco.node.resources.weights import MappedWeights
+from geo_diloco.numerics.fragments import gather, scatter_
+from geo_diloco.runtime.driver import Driver
+from geo_diloco.system.processes import lower_thread_priority
+from geo_diloco.training.chat.batch import Batch
+from geo_diloco.training.evaluation.heldout import Evaluator
+from geo_diloco.training.lifecycle.heap import release_free_memory
+from geo_diloco.training.loop.builtin import mixed_precision
+from geo_diloco.training.models.attention import use_fast_attention
+from geo_diloco.training.models.buffers import unsynchronised_statistics
+from geo_diloco.training.models.builder import base_layout, build_model
+from geo_diloco.training.models.frozen import Placement
+from geo_diloco.training.models.kernels import fast_kernels
+
+T = TypeVar("T")
+NICENESS = 10
+MAPPED_BYTES_MIN = 64 << 20
+"""From this size on, a model on the CPU reads its weights from a file, and the end of the run never waits for it."""
+Weights = tuple[int, list[Tensor]]
+"""A commit count, and the fragments of Theta at that count."""
+
+
+class ForwardInterrupted(Exception):
+    """Raised inside a forward pass to abandon it."""
+
+
+class EvaluationModel:
+    """Holds the model, its threads and the held-out data. Methods that use the model block."""
+
+    module: nn.Module
+
+    def __init__(self, ctx: NodeContext, heldout: Callable[[int], Sequence[Batch]]) -> None:
+        """`heldout` reads the given number of held-out sequences. It blocks, and may raise DataError."""
+        self._ctx = ctx
+        self._sequences = ctx.manifest.evaluation.sequences
+        self.evaluator = Evaluator(ctx.manifest, batches=lambda: heldout(self._sequences))
+        self.foreground = ThreadPoolExecutor(1, thread_name_prefix="evaluator")
+        self.background = ThreadPoolExecutor(
+            1, thread_name_prefix="evaluator", initializer=lower_thread_priority, initargs=(NICENESS,)
+        )
+        self.lock = asyncio.Lock()
+        self.interrupt = threading.Event()
+        self.interrupt_audit = threading.Event()
+        self.device = torch.device("cpu")
+        self.dtype = torch.float32
+        self._mapped: MappedWeights | None = None
+
+    @property
+    def can_measure(self) -> bool:
+        return self._ctx.manifest.script is None and self.evaluator.can_measure(self.module)
+
+    @property
+    def is_mapped(self) -> bool:
+        return self._mapped is not None
+
+    @property
+    def amended_sequences(self) -> int:
+        """The number of held-out sequences if an amendment has changed it, and otherwise 0."""
+        return 0 if self._sequences == self._ctx.manifest.evaluation.sequences else self._sequences
+
+    def follow_amendments(self, driver: Driver) -> None:
+        if (sequences := driver.core.rules.evaluation.sequences) != self._sequences:
+            self._sequences = sequences
+            self.evaluator.read_again()
+
+    async def run(self, function: Callable[..., T], *arguments: object, urgent: bool = True) -> T:
+        """Call a function on one of the model's threads. Unless it is `urgent`, that has a low priority."""
+        pool = self.foreground if urgent else self.background
+        return await asyncio.get_running_loop().run_in_executor(pool, function, *arguments)
+
+    def build(self) -> None:
+        """Raises ModelError or ConfigError."""
+        ctx = self._ctx
+        size = 4 * sum(ctx.layout.num_elements)
+        frozen = 4 * sum(base_layout(ctx.manifest.model).num_elements) if ctx.manifest.model.lora else 0
+        device = pick_device("cpu" if ctx.config.device == "auto" else ctx.config.device)  # a GPU is for learners
+        self.device = device
+        if ctx.manifest.model.factory is None:  # a factory's own measures may not expect autocast
+            self.dtype = pick_dtype("auto", device, ctx.manifest.model)
+        release_free_memory()
+        self.module = build_model(ctx.manifest.model, assets=ctx.run_dir.assets, placement=Placement(device)).to(device)
+        if warning := unsynchronised_statistics(self.module, ctx.manifest):
+            ctx.log.note("buffers", warning, level="warning")
+        modules = [each for each in self.module.modules() if not isinstance(each, torch.jit.ScriptModule)]
+        if device.type == "cpu" and size + frozen >= MAPPED_BYTES_MIN:
+            self._mapped = mapped = MappedWeights(self.module, ctx.layout, ctx.run_dir.root)
+            for module in modules:
+                module.register_forward_hook(lambda *_: mapped.release())
+        for module in modules:
+            module.register_forward_pre_hook(self.check_interrupt)
+        release_free_memory()
+
+    def check_interrupt(self, *_: object) -> None:
+        if self.interrupt.is_set() or self.interrupt_audit.is_set():
+            raise ForwardInterrupted
+
+    def thetas(self) -> Weights:
+        """Call this on the node's worker."""
+        outer = self._ctx.outer
+        fragments = [FragmentId(p) for p in range(self._ctx.layout.num_fragments)]
+        return sum(map(outer.version, fragments)), [outer.theta(p) for p in fragments]
+
+    def load(self, thetas: list[Tensor]) -> None:
+        """Load Theta into the model. Empties `thetas`, so that no old version stays in memory while measuring."""
+        for fragment in range(len(thetas) if self.can_measure or self._ctx.manifest.evaluation.prompts else 0):
+            self.check_interrupt()
+            self.load_fragment(fragment, thetas.pop(0))
+
+    def load_fragment(self, fragment: int, vector: Tensor) -> None:
+        if self._mapped is None:
+            scatter_(vector, self._ctx.layout.tensors_of(self.module), self._ctx.layout, fragment)
+        else:
+            self._mapped.load(fragment, vector)
+
+    def fragment(self, number: int) -> Tensor:
+        return gather(self._ctx.layout.tensors_of(self.module), self._ctx.layout, number)
+
+    def fragments(self) -> Iterator[Tensor]:
+        """Read the measured weights back from the model, because Theta has moved on."""
+        for number in range(self._ctx.layout.num_fragments):
+            self.check_interrupt()
+            yield self.fragment(number)
+            if self._mapped is not None:
+                self._mapped.release()
+
+    def loss(self, measure: Callable[[nn.Module], float | None]) -> float | None:
+        try:
+            if self.device.type == "cpu":
+                return measure(self.module)
+            return self._loss_on_gpu(measure)
+        finally:
+            if self._mapped is not None:
+                self._mapped.release()
+
+    def _loss_on_gpu(self, measure: Callable[[nn.Module], float | None]) -> float | None:
+        if self.dtype != torch.float32:
+            with fast_kernels(self.module), mixed_precision(self.device, self.dtype):
+                loss = measure(self.module)
+            if loss is not None or self.dtype != torch.float16:  # an overflow must not look like divergence
+                return loss
+        use_fast_attention(self.module)
+        return measure(self.module)
+
+    def close(self) -> None:
+        """Abandon a running measurement at its next module. The process can't end before its threads have."""
+        self.interrupt.set()
+        self.evaluator.stop()
+        if self._mapped is not None:
+            self._mapped.close()
+        for pool in (self.foreground, self.background):
+            pool.shutdown(wait=False, cancel_futures=True)

@@ -1,0 +1,119 @@
+"""Load a finished model for generation, and stream its greedy answers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from geo_diloco.errors import DataError, ModelError
+from geo_diloco.manifest import ModelSpec
+from geo_diloco.training.lifecycle.memory import is_out_of_memory
+from geo_diloco.training.models.base_weights import stored_precision
+from geo_diloco.training.models.card import GENERATION_FILE
+from geo_diloco.training.models.frozen import Placement, expand_on_use, place_
+from geo_diloco.training.models.hub import load_pretrained, no_progress_bar, one_line
+from geo_diloco.training.models.kernels import use_reference_kernels_on_cpu
+
+Messages = Sequence[dict[str, str]]
+
+
+@dataclass(frozen=True)
+class ChatModel:
+    model: Any
+    tokenizer: Any
+    context: Callable[[], AbstractContextManager[object]] = nullcontext
+    """Holds while it generates, such as one that disables an adapter."""
+
+    def answer(self, messages: Messages, max_tokens: int, show: Callable[[str], object]) -> str:
+        """Return the next message, and pass its parts to `show` as they come. Raises DataError or ModelError."""
+        from transformers import TextStreamer
+
+        parts: list[str] = []
+
+        class Streamer(TextStreamer):  # type: ignore[misc]
+            def on_finalized_text(self, text: str, stream_end: bool = False) -> None:
+                parts.append(text)
+                show(text)
+
+        streamer = Streamer(self.tokenizer, skip_prompt=True, skip_special_tokens=True)
+        self._generate([self._prompt(messages)], max_tokens, streamer=streamer)
+        return "".join(parts)
+
+    def answer_all(self, questions: Sequence[str], max_tokens: int) -> list[tuple[str, bool]]:
+        """Answer separate questions in one batch. Return each answer, and whether it ended by itself."""
+        outputs = self._generate([self._prompt([{"role": "user", "content": each}]) for each in questions], max_tokens)
+        stops = torch.tensor(self.model.generation_config.eos_token_id or []).view(-1).tolist()
+        ends = [next((place for place, token in enumerate(each) if token in stops), None) for each in outputs]
+        texts = (
+            self.tokenizer.decode(each[:end], skip_special_tokens=True) for each, end in zip(outputs, ends, strict=True)
+        )
+        return [(text, end is not None) for text, end in zip(texts, ends, strict=True)]
+
+    def _prompt(self, messages: Messages) -> list[int]:
+        """Without a chat template, the model continues the last message."""
+        if not self.tokenizer.chat_template:
+            return list(self.tokenizer(messages[-1]["content"])["input_ids"])
+        try:
+            return list(self.tokenizer.apply_chat_template(list(messages), add_generation_prompt=True)["input_ids"])
+        except Exception as error:  # a template can raise anything
+            raise ModelError(f"the model's chat template fails ({one_line(error)}); export the model again") from error
+
+    def _generate(self, prompts: Sequence[list[int]], max_tokens: int, **options: Any) -> list[list[int]]:
+        width = max(map(len, prompts))
+        limit = getattr(self.model.config.get_text_config(), "max_position_embeddings", None) or width + max_tokens
+        if width >= limit:
+            raise DataError(f"the conversation has {width:,} tokens, and the model takes {limit:,}; shorten it")
+        device = self.model.device
+        inputs = torch.tensor([[0] * (width - len(each)) + each for each in prompts], device=device)
+        mask = torch.tensor([[0] * (width - len(each)) + [1] * len(each) for each in prompts], device=device)
+        options |= {"do_sample": False, "num_beams": 1, "use_cache": True, "pad_token_id": 0}
+        with self.context(), torch.inference_mode(), no_progress_bar(quiet=True):
+            output = self.model.generate(
+                input_ids=inputs, attention_mask=mask, max_new_tokens=min(max_tokens, limit - width), **options
+            )
+        return list(output[:, width:].tolist())
+
+
+def load_placed(spec: ModelSpec, placement: Placement, *, is_compact: bool) -> Any:
+    """Load a pretrained model. If `is_compact`, it keeps its stored precision, or 4 bits, as a learner's base does."""
+    if not is_compact:
+        model: Any = load_pretrained(spec, placement.dtype).to(placement.device)
+    else:
+        model = load_pretrained(spec, stored_precision(spec)).requires_grad_(False)
+        head = model.get_output_embeddings()
+        for name, parameter in list(model.named_parameters()):
+            owner = model.get_submodule(name.rpartition(".")[0])
+            own = Placement(placement.device, placement.dtype) if owner is head else placement
+            place_(owner, name, parameter, parameter.data, own)
+        expand_on_use(model.to(placement.device), placement.dtype)
+    use_reference_kernels_on_cpu(model)
+    return model.eval()
+
+
+def with_adapter(base: Any, folder: Path, rows: int) -> Any:
+    """Load an adapter onto its base, whose embeddings grow to `rows` if the adapter added tokens."""
+    from peft import PeftModel
+    from transformers import GenerationConfig
+
+    try:
+        with no_progress_bar(quiet=True):
+            fit_embeddings(base, rows)
+            model = PeftModel.from_pretrained(base, os.fspath(folder))
+        if (folder / GENERATION_FILE).exists():
+            model.generation_config = base.generation_config = GenerationConfig.from_pretrained(folder)
+    except Exception as error:  # a damaged folder can raise anything
+        if is_out_of_memory(error):
+            raise
+        raise ModelError(f"the adapter in {folder} can't be loaded ({one_line(error)}); export it again") from error
+    return model.eval()
+
+
+def fit_embeddings(model: Any, rows: int) -> None:
+    if len(model.get_input_embeddings().weight) < rows:
+        model.resize_token_embeddings(rows, mean_resizing=False)

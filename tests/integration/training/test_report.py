@@ -1,0 +1,178 @@
+"""A fine-tune's report, `chat` and `runs`, on real runs of a tiny chat model."""
+
+import json
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+import transformers
+from typer.testing import CliRunner
+
+import geo_diloco
+from geo_diloco.cli.app import app
+from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.node.folder.registry import register_folder
+from geo_diloco.node.handlers import evaluation
+from geo_diloco.runtime.wire.samples import SampledAnswers
+from geo_diloco.training.loop.builtin import train
+from tests.support.chats import numbered_chats, published_template, save_chat_model, turns, write_chats
+from tests.support.prepared import prepared
+from tests.support.waiting import LIMIT_S, wait_until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+TRAINING = numbered_chats(120, words=3)
+UNSEEN = [turns(f"secret {number}", "the tide") for number in range(6)]
+QUESTIONS = ["the tide", "what is <b>this</b>?"]
+
+
+@pytest.fixture(autouse=True)
+def _no_other_runs(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+def command(*arguments, typed=None):
+    return CliRunner().invoke(app, list(map(str, arguments)), input=typed, catch_exceptions=False).stdout
+
+
+def base_folder():
+    return prepared("report-base", lambda folder: save_chat_model(folder, published_template("smollm2")))
+
+
+def init(folder, *flags, test_rows=UNSEEN):
+    data = write_chats(folder / "data" / "chats.jsonl", TRAINING)
+    test = write_chats(folder / "elsewhere" / "mine.jsonl", test_rows)
+    task = ["--model", base_folder(), "--data", data, "--test-data", test, "--device", "cpu", "--private"]
+    command("init", folder / "run.toml", *task, "--epochs", 1, "--learning-rate", 0.02, *flags)
+    return geo_diloco.found(folder / "run.toml", run_dir=folder / "founder", port=0, port_mapping=False)
+
+
+def join(founder, folder):
+    return geo_diloco.join(founder.invite, run_dir=folder / "learner", device="cpu", threads=1, port_mapping=False)
+
+
+def fine_tune(folder, *flags, **options):
+    with init(folder, *flags, **options) as founder:
+        with join(founder, folder) as peer:
+            train(peer)
+        assert founder.wait_finished(LIMIT_S)
+    return folder / "founder"
+
+
+@pytest.fixture
+def run(tmp_path):
+    """A finished LoRA run. Its test file has six new rows, and two that repeat training rows."""
+    shouted = [turn | {"content": turn["content"].upper()} for turn in TRAINING[1]]
+    rows = [*UNSEEN, TRAINING[0], shouted]
+    made = prepared("report-run", lambda folder: fine_tune(folder, "--lora", test_rows=rows))
+    return shutil.copytree(made / "founder", tmp_path / "finished")
+
+
+def samples_of(run):
+    return json.loads(command("status", run, "--json"))["samples"]
+
+
+def greedy(folder, questions, count):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    answers = []
+    for question in questions:
+        inputs = tokenizer.apply_chat_template(turns(question), add_generation_prompt=True, return_tensors="pt")
+        output = model.generate(**inputs, max_new_tokens=count, do_sample=False)
+        answers.append(tokenizer.decode(output[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True))
+    return answers
+
+
+def test_the_report_measures_the_owners_rows_without_those_that_repeat_training_rows(run, tmp_path):
+    samples = samples_of(run)
+    assert samples["num_rows"] == len(UNSEEN)
+    assert samples["expected"] == ["the tide"]
+    command("export", run, "--to", tmp_path / "model", "--merge")
+    assert samples["after"]["answers"] == greedy(tmp_path / "model", samples["prompts"], 20)
+    assert samples["before"]["answers"] != samples["after"]["answers"]
+    shown = command("status", run)
+    assert "The loss on 6 held-out rows went from" in shown
+    assert f"prompt: {samples['prompts'][0]}" in shown
+    assert "Verdict: " in shown
+
+
+def test_the_card_of_a_private_run_shows_rows_only_if_asked(run, tmp_path):
+    for name, flags in {"plain": [], "open": ["--show-rows"]}.items():
+        command("export", run, "--to", tmp_path / name, *flags)
+        assert "The loss on 6 held-out rows" in (tmp_path / name / "README.md").read_text()
+    assert "secret" in (tmp_path / "open/README.md").read_text()
+    assert not [path for path in (tmp_path / "plain").iterdir() if b"secret" in path.read_bytes()]
+
+
+@pytest.mark.parametrize("source", ["finished", "adapter", "model"])
+def test_chat_answers_as_transformers_does(run, tmp_path, source):
+    register_folder(run)
+    command("export", run, "--to", tmp_path / "model", "--merge")
+    command("export", run, "--to", tmp_path / "adapter")
+    tuned = greedy(tmp_path / "model", QUESTIONS, 8)
+    base = greedy(base_folder(), QUESTIONS, 8)
+    assert tuned != base
+
+    def chat(*flags):
+        return command("chat", tmp_path / source, "--max-tokens", 8, *flags, typed="\n\n".join(QUESTIONS))
+
+    def shown(text):
+        return "".join(each if each.isprintable() or each in "\n\t" else "?" for each in text)
+
+    assert chat() == shown("".join(f"{each}\n" for each in tuned))
+    compared = map("you:   {}\nbase:  {}\nmodel: {}\n".format, QUESTIONS, base, tuned)
+    assert chat("--compare") == shown("".join(compared))
+
+
+def test_chat_refuses_a_folder_without_a_model(tmp_path):
+    with pytest.raises(ConfigError, match="is no model, adapter or run"):
+        command("chat", tmp_path)
+
+
+def test_init_takes_what_chat_rehearses(run, tmp_path):
+    command("export", run, "--to", tmp_path / "model", "--merge")
+    rows = command("chat", tmp_path / "model", "--rehearse")
+    (tmp_path / "general.jsonl").write_text(rows)
+    data = ["--data", write_chats(tmp_path / "chats.jsonl", TRAINING), "--data", tmp_path / "general.jsonl"]
+    summary = command("init", tmp_path / "run.toml", "--model", base_folder(), "--lora", *data, "--device", "cpu")
+    assert f"general.jsonl: {len(rows.splitlines())} conversations" in summary
+
+
+def test_runs_have_distinct_names_and_are_compared_only_on_the_same_rows(run, tmp_path):
+    register_folder(run)
+    fine_tune(tmp_path / "full")
+    fine_tune(tmp_path / "other", "--lora", test_rows=UNSEEN[:3])
+    first, full, other = sorted(json.loads(command("runs", "--json")), key=lambda each: each["name"])
+    assert [each["name"][-5:] for each in (first, full, other)] == ["-run1", "-run2", "-run3"]
+    assert first["heldout_rows"] == full["heldout_rows"] != other["heldout_rows"]
+    assert (full["data"], full["lora_rank"], full["learning_rate"]) == (["chats.jsonl"], None, 0.02)
+    (lowest,) = [line for line in command("runs").splitlines() if "the lowest" in line]
+    assert min(first, full, key=lambda each: each["heldout_loss"])["name"] in lowest
+
+
+def test_a_slow_founder_leaves_the_answers_to_a_learner(tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluation, "is_slow_on_cpu", lambda *_: True)
+    monkeypatch.setattr("geo_diloco.node.handlers.answers.sample_answers", None)
+    with ThreadPoolExecutor(1) as pool, init(tmp_path, "--lora") as founder:
+
+        def learn():
+            with join(founder, tmp_path) as peer:
+                wait_until(founder.status, "the status")
+                peer._session.send_samples(SampledAnswers(commits=7, answers=["not asked for"]).model_dump())
+                assert founder.status()["samples"] is None
+                train(peer)
+
+        pool.submit(learn).result()
+        assert founder.wait_finished(LIMIT_S)
+    samples = samples_of(tmp_path / "founder")
+    command("export", tmp_path / "founder", "--to", tmp_path / "model", "--merge")
+    assert samples["after"]["answers"] == greedy(tmp_path / "model", samples["prompts"], 20)
+    assert samples["before"]["commits"] == 0
+
+
+def test_a_test_file_of_another_kind_is_refused(tmp_path):
+    (tmp_path / "notes.txt").write_text("Plain text.\n" * 50)
+    data = ["--data", write_chats(tmp_path / "chats.jsonl", TRAINING), "--test-data", tmp_path / "notes.txt"]
+    with pytest.raises(DataError, match="must be conversations"):
+        command("init", tmp_path / "run.toml", "--model", base_folder(), *data, "--device", "cpu")

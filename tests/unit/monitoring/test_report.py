@@ -1,0 +1,70 @@
+"""The verdict of a fine-tune's report, and its words."""
+
+import pytest
+
+from geo_diloco.cli.monitor.status_text import status_text
+from geo_diloco.monitoring.report import report_lines, report_of
+from geo_diloco.training.models.card import add_report
+from tests.support.reports import finished_status
+
+
+def text_of(status):
+    return "\n".join(report_lines(report_of(status)))
+
+
+@pytest.mark.parametrize(
+    ("losses", "more", "verdict", "advice"),
+    [
+        ([2.0, 1.0, 0.8, 0.7], {}, "good", ""),
+        ([2.0, 0.010, 0.004, 0.012], {}, "good", ""),  # three times its lowest, and still tiny
+        ([2.0, 1.0, 0.8, 0.7], {"known": 4, "kept": 0}, "good", ""),
+        ([3.0, 2.9, 2.9, 2.9], {"is_chat": False}, "good", ""),
+        ([3.0, 2.9, 2.9, 2.9], {}, "learned_little", "--learning-rate 0.002"),
+        ([2.0, 5.0, 4.0, 3.0], {}, "got_worse", "--learning-rate 4e-05"),
+        ([2.0, 1.2, 1.0, 1.4], {}, "overfitted", "--epochs 2"),
+        ([2.0, 1.8], {"training": 0.02}, "overfitted", "--epochs 1"),  # too short for a curve
+        ([2.0, 0.1, 0.01, 0.001], {"kept": 3, "base": "org/base"}, "forgot", "chat org/base --rehearse"),
+    ],
+)
+def test_the_verdict_names_one_change(losses, more, verdict, advice):
+    report = report_of(finished_status(losses, **more))
+    assert report.verdict == verdict
+    assert advice in report.advice
+    assert bool(report.advice) == (verdict != "good")
+
+
+def test_only_a_finished_run_with_a_first_and_a_final_loss_has_a_report():
+    status = finished_status([2.0, 1.0, 0.5])
+    for change in ({"finished": False}, {"samples": None}, {"curve": status.curve[1:]}, {"curve": status.curve[:-1]}):
+        assert report_of(status.model_copy(update=change)) is None
+
+
+def test_the_answers_of_an_earlier_end_are_not_shown_for_an_extended_run():
+    status = finished_status([2.0, 1.0, 0.5])
+    earlier = finished_status([2.0, 1.0], kept=0).samples
+    text = text_of(status.model_copy(update={"samples": earlier}))
+    assert "forgetting was not checked" in text
+    assert "after Hello" not in text
+
+
+def test_the_report_says_when_answers_repeat_and_when_a_snapshot_was_better():
+    plain = text_of(finished_status([2.0, 1.0, 0.9], best_snapshot=(2, 0.9)))
+    assert "No earlier snapshot was better" in plain
+    assert "also in training rows" not in plain
+    text = text_of(finished_status([2.0, 1.0, 1.05], best_snapshot=(1, 1.0), repeated_answers=0.75))
+    assert "better, with 1.000: `geo-diloco export abababab --snapshot best" in text
+    assert "75% of their answers are also in training rows" in text
+
+
+def test_prompts_and_answers_stay_text_in_the_terminal_and_the_card(tmp_path):
+    hostile = "\x1b[2J<img src=x> [link](https://example.com) | **bold**\n# title"
+    status = finished_status([2.0, 1.0], text=hostile)
+    shown = status_text(status.model_dump())
+    assert "**bold**" in shown
+    assert "\x1b" not in shown
+
+    add_report(tmp_path, "Keep it.", [], [[hostile] * 4])
+    row = (tmp_path / "README.md").read_text().splitlines()[-1]
+    assert row.count("title") == 4
+    assert row.count("|") == 5
+    assert not [each for each in ("<img", "](", "https:", "**", "\x1b") if each in row]
