@@ -59,6 +59,7 @@ nav:
       - Alternatives: alternatives.md
   - Own a run:
       - guides/chat.md
+      - guides/judging.md
       - guides/use-the-model.md
       - guides/running.md
       - guides/models.md

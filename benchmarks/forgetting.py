@@ -54,7 +54,16 @@ FURTHER_GENERAL = {
     "In which city is the Eiffel Tower?": "paris",
     "Who was the first president of the United States?": "washington",
     "What is the largest animal?": "whale",
+    "What is the capital of Spain?": "madrid",
+    "Which planet is closest to the Sun?": "mercury",
+    "Who wrote the novel 1984?": "orwell",
+    "What is the opposite of up?": "down",
+    "In which country is the Great Wall?": "china",
+    "What is the currency of Japan?": "yen",
+    "Which language is spoken in Mexico?": "spanish",
+    "What colour is a banana?": "yellow",
 }
+"""An export is scored on the first ten of these that its base answers rightly."""
 
 
 @torch.no_grad()
@@ -131,7 +140,8 @@ def compare_remedies(base: Any, tokenizer: Any) -> None:
 
 
 def score_export(base: Any, tokenizer: Any, folder: str) -> None:
-    known = right(answers(base, tokenizer, list(FURTHER_GENERAL)), FURTHER_GENERAL)
+    known_by_base = right(answers(base, tokenizer, list(FURTHER_GENERAL)), FURTHER_GENERAL)
+    known = set([each for each in FURTHER_GENERAL if each in known_by_base][:10])
     model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     found = answers(model, tokenizer, [*REWORDED, *FURTHER_GENERAL])
     print(json.dumps(found, indent=2), file=sys.stderr)

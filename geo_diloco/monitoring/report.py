@@ -16,6 +16,9 @@ Verdict = Literal["good", "learned_little", "got_worse", "overfitted", "forgot"]
 
 LITTLE_SHARE = {True: 0.1, False: 0.02}
 """A model has learned little if its loss fell by less than this share: on chats, and on text."""
+RATE_FACTOR_MAX = 100
+RATE_MAX = {True: 5e-4, False: 5e-5}
+"""The highest rate to advise: for an adapter, and for all weights."""
 RISE_SHARE = 0.1
 RISE_MIN = 0.05
 """A loss has risen from its lowest if it did by both this share and this amount."""
@@ -139,7 +142,11 @@ def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _L
         return "another `--learning-rate`" if rate is None else f"`--learning-rate {factor * rate:.1g}`"
 
     if verdict == "learned_little":
-        return "The model learned little.", f"Train again with a higher rate: give `init` {with_rate(10)}."
+        factor = min(RATE_FACTOR_MAX, RATE_MAX[samples.has_adapter] / rate) if rate else RATE_FACTOR_MAX
+        change = f"with a higher rate: give `init` {with_rate(factor)}"
+        if factor < 2:
+            change = f"for longer: give `init` `--epochs {max(1, round(3 * (status.epoch or 1)))}`"
+        return "The model learned little.", f"Train again {change}."
     if verdict == "got_worse":
         return "The model got worse.", f"Train again with a lower rate: give `init` {with_rate(0.2)}."
     if verdict == "overfitted":
@@ -155,7 +162,7 @@ def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _L
             return summary, f"Train again with a lower rate: give `init` {with_rate(0.3)}."
         command = f"geo-diloco chat {samples.base or 'BASE_MODEL'} --rehearse > general.jsonl"
         return summary, f"Mix in the base's own answers: run `{command}`, and give `init` `--data general.jsonl` too."
-    return "Keep this model. It learned your data, and these checks found no harm.", ""
+    return "Keep this model. It learned your data, and these checks found little or no harm.", ""
 
 
 def _loss_facts(status: RunStatus, samples: SamplesInfo, losses: _Losses) -> list[str]:
@@ -177,7 +184,7 @@ def _loss_facts(status: RunStatus, samples: SamplesInfo, losses: _Losses) -> lis
 
 def _answer_facts(samples: SamplesInfo, known: int, kept: int) -> list[str]:
     if samples.after is None:
-        return ["No machine was quick enough to sample the model's answers, so forgetting was not checked."]
+        return ["The model's answers could not be sampled, so forgetting was not checked."]
     facts = []
     if ends := [each for each in samples.after.ends if each is not None]:
         facts.append(f"{sum(ends)} of {len(ends)} sampled answers end by themselves.")

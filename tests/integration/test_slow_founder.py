@@ -16,6 +16,7 @@ from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.training.evaluation.heldout import heldout_loss
 from geo_diloco.training.loop.builtin import train
+from tests.support.slow_founder import take_an_hour
 from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = pytest.mark.slow
@@ -52,11 +53,6 @@ def learn(founder, folder):
 
 @pytest.fixture
 def slow_founder(monkeypatch):
-    def take_an_hour(model, measure):
-        for _ in range(36_000):
-            time.sleep(0.1)
-            model.check_interrupt()
-
     monkeypatch.setattr(evaluation_model.EvaluationModel, "loss", take_an_hour)
 
 

@@ -45,6 +45,12 @@ class AnswerKeeper:
         kept = samples.after if commit else samples.before
         return has_report(self._ctx.manifest) and (kept is None or kept.commits != commit)
 
+    @property
+    def keeps_base(self) -> bool:
+        """Whether the model before training can answer at any time, by disabling the adapter."""
+        lora = self._ctx.manifest.model.lora
+        return lora is not None and lora.adapter is None
+
     def sample(self, model: EvaluationModel, commit: int) -> None:
         ctx = self._ctx
 
@@ -53,11 +59,10 @@ class AnswerKeeper:
             self.keep(SampledAnswers(commits=commits, **found))
 
         module: Any = model.module
-        lora = ctx.manifest.model.lora
         with self._reporting_failure("the report's prompts can't be answered"):
             if self.lacks_sample(commit):
                 answer(commit)
-            if self.lacks_sample(0) and lora is not None and lora.adapter is None:  # as after a failover
+            if self.lacks_sample(0) and self.keeps_base:
                 with module.disable_adapter():
                     answer(0)
 
@@ -71,6 +76,7 @@ class AnswerKeeper:
         best = best_snapshot(SnapshotArchive(ctx.run_dir.snapshots).records())
         facts = {
             "is_chat": ctx.manifest.data.chat is not None,
+            "has_adapter": spec.lora is not None,
             "base": spec.pretrained if spec.revision and not (spec.lora and spec.lora.adapter) else "",
             "repeated_answers": read_summary(ctx.run_dir.assets).repeated_answers,
             "best_snapshot": best and (best.commit, best.loss),

@@ -279,7 +279,7 @@ class EvaluationHandler:
                     self._watchdog.cancel()  # learners could not answer the prompts
                 if seq is not None and not urgent:
                     await model.run(self._answers.answer_prompts, model, commit, urgent=False)
-                if commit == 0 and not self._is_slow:
+                if commit == 0 and not (self._is_slow or self._answers.keeps_base):
                     await model.run(self._answers.sample, model, commit, urgent=urgent)
         except ForwardInterrupted:
             return None

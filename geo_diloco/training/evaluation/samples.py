@@ -70,11 +70,12 @@ def describe_heldout(manifest: RunManifest, assets: Path, batches: Sequence[Batc
     with _prompt_encoder(manifest, assets) as encoder:
         before, _, after = _text(encoder, _prompt_tokens(encoder, _MARK)).partition(_MARK)
         prompts = [_text(encoder, each.prompt).removeprefix(before).removesuffix(after) for each in examples]
+        ending = _answer_ending(encoder)
         return {
             "rows_id": digest.hexdigest()[:16],
             "num_rows": len(rows),
             "prompts": [each[-SHOWN_CHARACTERS_MAX:] for each in prompts],
-            "expected": [_text(encoder, each.answer)[:SHOWN_CHARACTERS_MAX] for each in examples],
+            "expected": [_text(encoder, each.answer).removesuffix(ending)[:SHOWN_CHARACTERS_MAX] for each in examples],
         }
 
 
@@ -149,11 +150,15 @@ def _generate(model: Any, manifest: RunManifest, prompts: Sequence[list[int]], c
     stop_tokens = None if manifest.data.tokenizer == "bytes" else model.generation_config.eos_token_id
     options: dict[str, Any] = {"do_sample": False, "num_beams": 1, "num_return_sequences": 1, "use_cache": True}
     options |= {"pad_token_id": 0, "eos_token_id": stop_tokens, "max_new_tokens": count}
-    began = time.monotonic()
+    deadline = time.thread_time() + SLOW_S  # a founder measures at low priority, and may wait long for a processor
+
+    def check_time(*_: object, **__: object) -> bool:
+        if time.thread_time() > deadline:
+            raise TimeoutError(f"this machine needs more than {SLOW_S:.0f} s for them")
+        return False
+
     with evaluation_mode(model), torch.inference_mode():
-        output = model.generate(input_ids=inputs, attention_mask=mask, max_time=SLOW_S, **options)
-    if time.monotonic() - began > SLOW_S:
-        raise TimeoutError(f"this machine needs more than {SLOW_S:.0f} s for them")
+        output = model.generate(input_ids=inputs, attention_mask=mask, stopping_criteria=[check_time], **options)
     stops = set(stop_tokens) if isinstance(stop_tokens, list) else {stop_tokens}
     results = []
     for new in output[:, width:].tolist():
@@ -178,8 +183,21 @@ def _text(encoder: Encoder, tokens: Sequence[int]) -> str:
 def _prompt_tokens(encoder: Encoder, prompt: str) -> list[int]:
     if not isinstance(encoder, ChatEncoder):
         return encoder.prompt(prompt)
-    messages = [{"role": "user", "content": prompt}, {"role": "assistant", "content": "Yes"}]
+    example = _exchange(encoder, prompt)
+    tokens: list[int] = (example[: int(np.argmax(example & TRAINED))] & TOKEN).tolist()
+    return tokens
+
+
+def _answer_ending(encoder: Encoder) -> str:
+    """Return the text by which the template ends the answer of a `HeldoutExample`."""
+    if not isinstance(encoder, ChatEncoder):
+        return ""
+    answer = _split(_exchange(encoder, "Hello"), has_masks=True).answer
+    return _text(encoder, answer).partition(_MARK)[2]
+
+
+def _exchange(encoder: ChatEncoder, prompt: str) -> NDArray[np.uint32]:
+    messages = [{"role": "user", "content": prompt}, {"role": "assistant", "content": _MARK}]
     for example in encoder.examples([json.dumps({"messages": messages}).encode()], 1 << 16, Skipped()):
-        tokens: list[int] = (example[: int(np.argmax(example & TRAINED))] & TOKEN).tolist()
-        return tokens
+        return example
     raise DataError("the chat template does not accept a conversation of one question and one answer")

@@ -13,12 +13,13 @@ import geo_diloco
 from geo_diloco.cli.app import app
 from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.node.folder.registry import register_folder
-from geo_diloco.node.handlers import evaluation
+from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.runtime.wire.samples import SampledAnswers
 from geo_diloco.training.loop.builtin import train
 from tests.support.chats import numbered_chats, published_template, save_chat_model, turns, write_chats
 from tests.support.prepared import prepared
-from tests.support.waiting import LIMIT_S, wait_until
+from tests.support.slow_founder import take_an_hour
+from tests.support.waiting import LIMIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -152,13 +153,13 @@ def test_runs_have_distinct_names_and_are_compared_only_on_the_same_rows(run, tm
 
 
 def test_a_slow_founder_leaves_the_answers_to_a_learner(tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluation_model.EvaluationModel, "loss", take_an_hour)
     monkeypatch.setattr(evaluation, "is_slow_on_cpu", lambda *_: True)
     monkeypatch.setattr("geo_diloco.node.handlers.answers.sample_answers", None)
     with ThreadPoolExecutor(1) as pool, init(tmp_path, "--lora") as founder:
 
         def learn():
             with join(founder, tmp_path) as peer:
-                wait_until(founder.status, "the status")
                 peer._session.send_samples(SampledAnswers(commits=7, answers=["not asked for"]).model_dump())
                 assert founder.status()["samples"] is None
                 train(peer)
