@@ -105,6 +105,7 @@ def _print_rehearsal(model: ChatModel) -> None:
 
     if not model.tokenizer.chat_template:
         raise ModelError("--rehearse needs a model with a chat template; name an instruction-tuned one of its family")
+    num_rows = 0
     for start in range(0, len(REHEARSAL_PROMPTS), REHEARSAL_BATCH):
         say(f"answering {len(REHEARSAL_PROMPTS)} prompts: {start} done", err=True)
         prompts = REHEARSAL_PROMPTS[start : start + REHEARSAL_BATCH]
@@ -112,3 +113,6 @@ def _print_rehearsal(model: ChatModel) -> None:
             whole = _UP_TO_LAST_SENTENCE.match(text)
             if completion := (text if has_ended else whole[0] if whole else "").strip():
                 answer(json.dumps({"prompt": prompt, "completion": completion}))
+                num_rows += 1
+    if not num_rows:
+        raise ModelError("the model gave no whole sentence to rehearse; name an instruction-tuned one of its family")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import zip_longest
-from statistics import fmean
+from statistics import median
 from typing import Literal
 
 from geo_diloco.common.general_prompts import answered_rightly
@@ -63,6 +63,7 @@ class _Losses:
     lowest_share: float
     """The share of the run's tokens after which the loss was lowest."""
     training: float | None
+    """The training loss at the end, if rows were trained on more than once."""
 
 
 def report_of(status: RunStatus) -> FineTuneReport | None:
@@ -101,8 +102,9 @@ def _losses(status: RunStatus) -> _Losses | None:
     if not rows or rows[-1][1] != status.commits:
         return None
     _, _, tokens, lowest = min(reversed(rows), key=lambda row: row[3])
-    recent = [loss for merged, loss, _ in status.training if merged >= 0.9 * status.tokens_total]
-    training = fmean(recent) if recent else None
+    recent = [loss for _, loss, _ in status.training[len(status.training) * 4 // 5 :]]
+    has_repeated_rows = (status.epoch or 0) >= 1.5
+    training = median(recent) if recent and has_repeated_rows else None
     return _Losses(status.curve[0][3], rows[-1][3], lowest, tokens / max(1, status.tokens_total), training)
 
 
@@ -179,7 +181,8 @@ def _loss_facts(status: RunStatus, samples: SamplesInfo, losses: _Losses) -> lis
     if commit and round(loss, 3) < round(losses.final, 3):
         command = f"geo-diloco export {status.run[:8]} --snapshot best --to best-model"
         return [*facts, f"An earlier snapshot was better, with {loss:.3f}: `{command}`"]
-    return [*facts, "No earlier snapshot was better."] if samples.best_snapshot else facts
+    was_measured_midway = any(0 < row[1] < status.commits for row in status.curve)
+    return [*facts, "No earlier snapshot was better."] if samples.best_snapshot and was_measured_midway else facts
 
 
 def _answer_facts(samples: SamplesInfo, known: int, kept: int) -> list[str]:

@@ -3,6 +3,7 @@
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
 
 import pytest
 import torch
@@ -11,11 +12,12 @@ from typer.testing import CliRunner
 
 import geo_diloco
 from geo_diloco.cli.app import app
-from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.errors import ConfigError, DataError, ModelError
 from geo_diloco.node.folder.registry import register_folder
 from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.runtime.wire.samples import SampledAnswers
 from geo_diloco.training.loop.builtin import train
+from geo_diloco.training.models.conversation import ChatModel
 from tests.support.chats import numbered_chats, published_template, save_chat_model, turns, write_chats
 from tests.support.prepared import prepared
 from tests.support.slow_founder import take_an_hour
@@ -38,7 +40,8 @@ def command(*arguments, typed=None):
 
 
 def base_folder():
-    return prepared("report-base", lambda folder: save_chat_model(folder, published_template("smollm2")))
+    varied = {"tie_word_embeddings": False, "initializer_range": 0.3}  # or else it only repeats its last token
+    return prepared("report-base", lambda folder: save_chat_model(folder, published_template("smollm2"), **varied))
 
 
 def init(folder, *flags, test_rows=UNSEEN):
@@ -131,9 +134,13 @@ def test_chat_refuses_a_folder_without_a_model(tmp_path):
         command("chat", tmp_path)
 
 
-def test_init_takes_what_chat_rehearses(run, tmp_path):
-    command("export", run, "--to", tmp_path / "model", "--merge")
-    rows = command("chat", tmp_path / "model", "--rehearse")
+def test_init_takes_what_chat_rehearses(tmp_path, monkeypatch):
+    with pytest.raises(ModelError, match="no whole sentence"):  # the tiny model only babbles
+        command("chat", base_folder(), "--rehearse")
+    answers = cycle([("Yes", True), ("It is 3. Or 4 now. It may", False), ("Never ending", False)])
+    monkeypatch.setattr(ChatModel, "answer_all", lambda _, prompts, count: [next(answers) for _ in prompts])
+    rows = command("chat", base_folder(), "--rehearse")
+    assert {json.loads(each)["completion"] for each in rows.splitlines()} == {"Yes", "It is 3. Or 4 now."}
     (tmp_path / "general.jsonl").write_text(rows)
     data = ["--data", write_chats(tmp_path / "chats.jsonl", TRAINING), "--data", tmp_path / "general.jsonl"]
     summary = command("init", tmp_path / "run.toml", "--model", base_folder(), "--lora", *data, "--device", "cpu")
