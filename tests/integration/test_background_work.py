@@ -16,7 +16,7 @@ from geo_diloco.errors import SlowError
 from geo_diloco.manifest import EvalSpec, SyncSpec
 from geo_diloco.node.api import founder
 from geo_diloco.node.handlers import evaluation_model
-from geo_diloco.protocol.syncer import evaluation_model as measuring
+from geo_diloco.protocol.syncer import evaluation as measuring
 from geo_diloco.runtime.storage import snapshots
 from geo_diloco.training.evaluation.heldout import Evaluator
 from geo_diloco.training.loop.builtin import train

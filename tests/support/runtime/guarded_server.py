@@ -28,6 +28,7 @@ from geo_diloco.runtime.wire.signed import Order, seal_amendment, seal_envelope,
 from geo_diloco.runtime.wire.urls import public_url, url_from_host
 from tests.support.runtime.samples import RememberingPort, envelope, hello
 
+JSON_BODIES = {"/v1/description": b"{}", "/v1/samples": b'{"commits": 0}'}
 OWNER = Identity.generate()
 PRIVATE = RunManifest(founder=OWNER.peer_id, admission="token", tls=True, token_key=token_key("token"))
 UPGRADE = {
@@ -93,6 +94,8 @@ class Site:
         headers, body = ({"Authorization": header} if header else {}) | (UPGRADE if route is CONTROL else {}), None
         if route.method == "PUT":
             body = self.store.index(self.blob) if route.path.endswith("index") else b"weights"
+        elif route.method == "POST" and route.path in JSON_BODIES:
+            body = JSON_BODIES[route.path]
         elif route.method == "POST":
             async with signed_session(Principal(self.run, OWNER)) as owner, owner.get(f"{self.url}/v1/order") as nonce:
                 body = seal_order(Order(run=self.run, nonce=await nonce.text(), wish="amend"), OWNER).encode()

@@ -211,6 +211,9 @@ class RememberingPort:
     def description(self, offered, author):
         return {}
 
+    def sampled(self, answers, author):
+        pass
+
     def contacts(self) -> Contacts:
         return self.known
 

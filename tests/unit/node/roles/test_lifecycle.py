@@ -72,10 +72,11 @@ def test_shutdown_order(tmp_path: Path, kind: str, expected: list[str]) -> None:
                 ctx, parts._transfers, parts._book, directory, parts._endpoints, parts._data, parts._evaluation
             )
         else:
-            join = SimpleNamespace(transfers=None, book=None, directory=directory)
+            transfers = SimpleNamespace(session=None, close=None)
+            join = SimpleNamespace(transfers=transfers, book=None, directory=directory)
             node = OutboundNode(ctx, join, TrainingControl(), None)
         node._ready_to_leave.set()
-        node.transfers = SimpleNamespace(close=step("transfers", then=node.transfers and node.transfers.close))
+        node.transfers = SimpleNamespace(close=step("transfers", then=node.transfers.close))
         node.driver.close = step("driver", 20, node.driver.close)
         node.keeper.save_last = step("snapshot")
         node.status = lambda: steps.append("summary") or {}

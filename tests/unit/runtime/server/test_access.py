@@ -26,7 +26,7 @@ from geo_diloco.runtime.wire.credentials import grant_token, issue_grant, token_
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.urls import url_from_host
-from tests.support.runtime.guarded_server import OWNER, PRIVATE, Site
+from tests.support.runtime.guarded_server import JSON_BODIES, OWNER, PRIVATE, Site
 
 OLD_PRIVATE = replace(PRIVATE, tls=False, token_key="")
 OPEN = replace(PRIVATE, admission="open")
@@ -60,11 +60,12 @@ def test_private_route(tmp_path: Path, route: RouteRule, manifest: RunManifest) 
     learner, viewer, by_peer, by_invite = (site.guest(role) for role in ("learner", "viewer", "standby", "standby"))
     promoted = replace(viewer.credential, grant=replace(viewer.credential.grant, role="standby"))
     site.publish(revoked_peers=(by_peer.identity.peer_id,), revoked_invites=(by_invite.credential.key,))
+    is_contribution = route.method == "PUT" or (route.path in JSON_BODIES and route.method == "POST")
     cases = {
         "owner": (Principal(site.run, OWNER), "ok"),
         "token": (site.holder(), "ok"),
         "learner": (learner, "ok"),
-        "viewer": (viewer, "not-learner" if route.method == "PUT" else "ok"),
+        "viewer": (viewer, "not-learner" if is_contribution else "ok"),
         "identity only": (site.holder(""), "missing"),
         "expired": (site.guest("standby", expires=1000), "expired"),
         "revoked peer": (by_peer, "revoked"),

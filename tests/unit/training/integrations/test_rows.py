@@ -32,13 +32,13 @@ def test_grpos_groups_and_repeats_are_kept():
 
     rows = range(10)
     loader = DataLoader(rows, 4, sampler=RepeatSampler(rows, mini_repeat_count=2, batch_size=2, repeat_count=2))
-    assert divide_loader(loader, counting_down()) == 10
+    assert divide_loader(loader, counting_down()) == rows
     assert [each.tolist() for each in islice(loader, 3)] == [[9, 9, 8, 8], [9, 9, 8, 8], [7, 7, 6, 6]]
 
 
 def test_rows_outside_a_subset_are_never_read():
     loader = DataLoader(range(100), 3, sampler=SubsetRandomSampler([50, 60, 70]))
-    assert divide_loader(loader, counting_down()) == 3
+    assert divide_loader(loader, counting_down()) == [50, 60, 70]
     assert [each.tolist() for each in loader] == [[70, 60, 50]]
 
 
