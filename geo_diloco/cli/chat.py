@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 import tempfile
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 REHEARSAL_TOKENS = 48
 REHEARSAL_BATCH = 32
+_INVITE_OR_HUB_NAME = re.compile(r"\s*(gd\d+-|env:)|\w[\w.-]*/[\w.-]+$")
 _UP_TO_LAST_SENTENCE = re.compile(r".*[^\W\d][.!?](?=\s|$)", re.DOTALL)
 
 
@@ -49,6 +51,8 @@ def chat(
     if rehearse and compare:
         raise ConfigError("--rehearse prints one model's answers; leave out --compare")
     source = locate(model, newest=True)
+    if not (os.path.exists(os.path.expanduser(source)) or _INVITE_OR_HUB_NAME.match(source)):  # before the slow imports
+        raise ConfigError(f"{source[:200]}: no such folder or run; `geo-diloco runs` lists this machine's runs")
     with tempfile.TemporaryDirectory(prefix="geo-diloco-chat-") as scratch:
         with keep_talking("loading the model"):
             from geo_diloco.common.observability import stderr_log

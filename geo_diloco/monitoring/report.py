@@ -12,7 +12,7 @@ from geo_diloco.monitoring.outlook import sequences_amended_at
 from geo_diloco.runtime.wire.samples import SamplesInfo
 from geo_diloco.runtime.wire.status import RunStatus
 
-Verdict = Literal["good", "learned_little", "got_worse", "overfitted", "forgot"]
+Verdict = Literal["good", "learned_little", "undertrained", "got_worse", "overfitted", "forgot"]
 
 LITTLE_SHARE = {True: 0.1, False: 0.02}
 """A model has learned little if its loss fell by less than this share: on chats, and on text."""
@@ -25,6 +25,9 @@ RISE_MIN = 0.05
 MEMORISED_SHARE = 0.1
 MEMORISED_LOSS_MIN = 0.5
 """A model has memorised its rows if their loss is below this share of a held-out loss that is at least this high."""
+RECALL_SHARE = 0.8
+RECALL_LOSS_MAX = 1.2
+"""If this share of the held-out answers is in the training rows, a model that knows them has a loss below this."""
 KNOWN_MIN = 5
 KEPT_SHARE = 0.7
 """A model has forgotten if its base knew this many general answers, and it keeps less than this share."""
@@ -120,19 +123,24 @@ def _has_risen(lowest: float, final: float) -> bool:
     return final - lowest > max(RISE_MIN, RISE_SHARE * lowest)
 
 
+def _fails_to_recall(losses: _Losses, samples: SamplesInfo) -> bool:
+    return samples.repeated_answers >= RECALL_SHARE and losses.final > RECALL_LOSS_MAX
+
+
 def _verdict(losses: _Losses, samples: SamplesInfo, known: int, kept: int) -> Verdict:
     is_high = losses.final >= MEMORISED_LOSS_MIN
     has_memorised = is_high and losses.training is not None and losses.training < MEMORISED_SHARE * losses.final
     has_improved = losses.lowest < losses.first
+    has_learned = losses.final <= (1 - LITTLE_SHARE[samples.is_chat]) * losses.first
     if has_memorised or (has_improved and _has_risen(losses.lowest, losses.final)):
         return "overfitted"
     if _has_risen(losses.first, losses.final):
         return "got_worse"
+    if _fails_to_recall(losses, samples) and has_learned:
+        return "undertrained"
     if known >= KNOWN_MIN and kept < KEPT_SHARE * known:
         return "forgot"
-    if losses.final > (1 - LITTLE_SHARE[samples.is_chat]) * losses.first:
-        return "learned_little"
-    return "good"
+    return "good" if has_learned else "learned_little"
 
 
 def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _Losses) -> tuple[str, str]:
@@ -143,12 +151,15 @@ def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _L
     def with_rate(factor: float) -> str:
         return "another `--learning-rate`" if rate is None else f"`--learning-rate {factor * rate:.1g}`"
 
+    for_longer = f"for longer: give `init` `--epochs {max(1, round(3 * (status.epoch or 1)))}`"
     if verdict == "learned_little":
         factor = min(RATE_FACTOR_MAX, RATE_MAX[samples.has_adapter] / rate) if rate else RATE_FACTOR_MAX
         change = f"with a higher rate: give `init` {with_rate(factor)}"
         if factor < 2:
-            change = f"for longer: give `init` `--epochs {max(1, round(3 * (status.epoch or 1)))}`"
+            change = for_longer
         return "The model learned little.", f"Train again {change}."
+    if verdict == "undertrained":
+        return "The model has begun to learn, but does not know your answers yet.", f"Train again {for_longer}."
     if verdict == "got_worse":
         return "The model got worse.", f"Train again with a lower rate: give `init` {with_rate(0.2)}."
     if verdict == "overfitted":
@@ -157,21 +168,21 @@ def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _L
         summary = "The model overfitted: it learned its training rows by heart, at the cost of new ones."
         return summary, f"Train again for fewer epochs: give `init` `--epochs {epochs:g}`."
     if verdict == "forgot":
-        summary = (
-            "The model learned your data, but forgot much of what its base knew. For one task, that may not matter."
-        )
+        summary = "The model does better on your data, but forgot much of what its base knew."
         if not samples.is_chat:
             return summary, f"Train again with a lower rate: give `init` {with_rate(0.3)}."
         command = f"geo-diloco chat {samples.base or 'BASE_MODEL'} --rehearse > general.jsonl"
         return summary, f"Mix in the base's own answers: run `{command}`, and give `init` `--data general.jsonl` too."
-    return "Keep this model. It learned your data, and these checks found little or no harm.", ""
+    return "Keep this model. It does better on your data, and these checks found little or no harm.", ""
 
 
 def _loss_facts(status: RunStatus, samples: SamplesInfo, losses: _Losses) -> list[str]:
     rows = f"{samples.num_rows:,} held-out {'row' if samples.is_chat else 'sequence'}{'s' * (samples.num_rows != 1)}"
     facts = [f"The loss on {rows} went from {losses.first:.3f} to {losses.final:.3f}."]
     if samples.is_chat and samples.num_rows < FEW_ROWS:
-        facts.append("So few rows give only a rough figure. `init --test-data` takes a file of your own.")
+        facts.append(
+            "Fewer than ten rows give only a rough figure. For a better one, put more into `init --test-data`."
+        )
     if samples.repeated_answers >= REPEATED_SHARE:
         facts.append(
             f"{samples.repeated_answers:.0%} of their answers are also in training rows, so this loss shows how well "

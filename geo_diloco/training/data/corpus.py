@@ -50,7 +50,10 @@ def list_files(
             remedy="leave it out, and put it into a source's folder under a name such as test.jsonl",
         )
     described = replace(part, source=part.test_source, rows=part.rows or files.descriptions())
-    return _with_test_files(files, discover(Location(part.test_source), described, vocabulary=vocabulary))
+    test = discover(Location(part.test_source), described, vocabulary=vocabulary)
+    for line in (*test.notes, f"{Path(part.test_source).name}: the held-out loss is measured on these rows"):
+        note(line)
+    return _with_test_files(files, test)
 
 
 def _with_test_files(files: FileList, test: Corpus) -> FileList:

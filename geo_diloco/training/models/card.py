@@ -55,8 +55,11 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
 
 
 def add_report(folder: Path, verdict: str, facts: Sequence[str], examples: Sequence[Sequence[str]]) -> None:
-    """Append a fine-tune's report to the card. An example is a prompt with its right, first and last answer."""
-    lines = ["", "## Result", "", _text(verdict), "", *(f"- {_text(fact.replace('`', ''))}" for fact in facts)]
+    """Append a fine-tune's report to the card. Only the examples hold users' text, so only they are escaped.
+
+    An example is a prompt with its right, first and last answer.
+    """
+    lines = ["", "## Result", "", verdict, "", *(f"- {fact}" for fact in facts)]
     if examples:
         lines += ["", "| Prompt | Right answer | Before | After |", "|---|---|---|---|"]
         lines += [f"| {' | '.join(map(_cell, each))} |" for each in examples]

@@ -132,6 +132,8 @@ def test_chat_answers_as_transformers_does(run, tmp_path, source):
 def test_chat_refuses_a_folder_without_a_model(tmp_path):
     with pytest.raises(ConfigError, match="is no model, adapter or run"):
         command("chat", tmp_path)
+    with pytest.raises(ConfigError, match="no such folder or run"):
+        command("chat", tmp_path / "missing")
 
 
 def test_init_takes_what_chat_rehearses(tmp_path, monkeypatch):

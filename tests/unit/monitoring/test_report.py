@@ -21,6 +21,8 @@ def text_of(status):
         ([3.0, 2.9, 2.9, 2.9], {"is_chat": False}, "good", ""),
         ([3.0, 2.9, 2.9, 2.9], {"has_adapter": True}, "learned_little", "--learning-rate 0.0005"),
         ([3.0, 2.9, 2.9, 2.9], {}, "learned_little", "--epochs 9"),  # all weights bear no higher rate
+        ([4.3, 2.5, 1.7], {"repeated_answers": 1.0, "kept": 3}, "undertrained", "--epochs 9"),
+        ([4.3, 2.5, 1.7], {"repeated_answers": 0.1}, "good", ""),
         ([2.0, 5.0, 4.0, 3.0], {}, "got_worse", "--learning-rate 4e-05"),
         ([2.0, 1.2, 1.0, 1.4], {}, "overfitted", "--epochs 2"),
         ([2.0, 1.8], {"training": 0.02}, "overfitted", "--epochs 1"),  # too short for a curve
