@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import sys
@@ -15,17 +14,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from geo_diloco.cli.monitor.notices import keep_talking
-from geo_diloco.cli.options import answer, check_number, say
+from geo_diloco.cli.options import answer, check_number
 from geo_diloco.cli.runs import locate
-from geo_diloco.errors import ConfigError, ModelError
+from geo_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
     from geo_diloco.training.models.conversation import ChatModel
 
-REHEARSAL_TOKENS = 48
-REHEARSAL_BATCH = 32
 _INVITE_OR_HUB_NAME = re.compile(r"\s*(gd\d+-|env:)|\w[\w.-]*/[\w.-]+$")
-_UP_TO_LAST_SENTENCE = re.compile(r".*[^\W\d][.!?](?=\s|$)", re.DOTALL)
 
 
 def chat(
@@ -38,18 +34,12 @@ def chat(
     compare: Annotated[bool, typer.Option("--compare", help="Also show the answers of the model's base.")] = False,
     max_tokens: Annotated[int, typer.Option(help="The longest answer.")] = 256,
     device: Annotated[str, typer.Option(help="auto, cpu, cuda[:N], xpu[:N] or mps.")] = "auto",
-    rehearse: Annotated[
-        bool,
-        typer.Option("--rehearse", help="Print the model's answers to general prompts, as rows for `init --data`."),
-    ] = False,
 ) -> None:
     """Talk to a model.
 
     Answers are greedy. An empty line ends the conversation. From a pipe, each line is a question of its own.
     """
     check_number("--max-tokens", max_tokens, 1, 1 << 20)
-    if rehearse and compare:
-        raise ConfigError("--rehearse prints one model's answers; leave out --compare")
     source = locate(model, newest=True)
     if not (os.path.exists(os.path.expanduser(source)) or _INVITE_OR_HUB_NAME.match(source)):  # before the slow imports
         raise ConfigError(f"{source[:200]}: no such folder or run; `geo-diloco runs` lists this machine's runs")
@@ -59,10 +49,7 @@ def chat(
             from geo_diloco.tools.admin.chat import ChatOpener
 
             models = ChatOpener(device, Path(scratch), stderr_log(None, level="info")).open(source, with_base=compare)
-        if rehearse:
-            _print_rehearsal(models["model"])
-        else:
-            _converse(models, max_tokens)
+        _converse(models, max_tokens)
 
 
 def _converse(models: Mapping[str, ChatModel], max_tokens: int) -> None:
@@ -101,22 +88,3 @@ def _show(text: str) -> None:
     except BrokenPipeError:
         answer("")  # discards the rest of the output
         raise typer.Exit from None
-
-
-def _print_rehearsal(model: ChatModel) -> None:
-    """An answer that is too long is cut after its last whole sentence."""
-    from geo_diloco.common.general_prompts import REHEARSAL_PROMPTS
-
-    if not model.tokenizer.chat_template:
-        raise ModelError("--rehearse needs a model with a chat template; name an instruction-tuned one of its family")
-    num_rows = 0
-    for start in range(0, len(REHEARSAL_PROMPTS), REHEARSAL_BATCH):
-        say(f"answering {len(REHEARSAL_PROMPTS)} prompts: {start} done", err=True)
-        prompts = REHEARSAL_PROMPTS[start : start + REHEARSAL_BATCH]
-        for prompt, (text, has_ended) in zip(prompts, model.answer_all(prompts, REHEARSAL_TOKENS), strict=True):
-            whole = _UP_TO_LAST_SENTENCE.match(text)
-            if completion := (text if has_ended else whole[0] if whole else "").strip():
-                answer(json.dumps({"prompt": prompt, "completion": completion}))
-                num_rows += 1
-    if not num_rows:
-        raise ModelError("the model gave no whole sentence to rehearse; name an instruction-tuned one of its family")

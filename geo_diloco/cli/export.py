@@ -33,6 +33,9 @@ def export(
     merge: Annotated[
         bool, typer.Option("--merge", help="LoRA runs: write a full model instead of the adapter.")
     ] = False,
+    adapter_scale: Annotated[
+        float | None, typer.Option(help="LoRA runs: weaken the adapter, e.g. to 0.5, if the model forgot. [default: 1]")
+    ] = None,
     show_rows: Annotated[
         bool, typer.Option("--show-rows", help="Let the model card show held-out rows, even of a private run.")
     ] = False,
@@ -41,7 +44,7 @@ def export(
     from geo_diloco.node import export as export_run
 
     flags: dict[str, Any] = {"dtype": dtype, "contacts": contacts, "snapshot": snapshot, "merge": merge or None}
-    flags["show_rows"] = show_rows or None
+    flags |= {"show_rows": show_rows or None, "adapter_scale": adapter_scale}
     given = {name: value for name, value in flags.items() if value is not None}
     with keep_talking("exporting"):
         source = locate(run_dir, newest=True) if snapshot is None else locate(run_dir, SERVERS)

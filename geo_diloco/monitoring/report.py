@@ -169,10 +169,10 @@ def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _L
         return summary, f"Train again for fewer epochs: give `init` `--epochs {epochs:g}`."
     if verdict == "forgot":
         summary = "The model does better on your data, but forgot much of what its base knew."
-        if not samples.is_chat:
+        if not samples.has_adapter:
             return summary, f"Train again with a lower rate: give `init` {with_rate(0.3)}."
-        command = f"geo-diloco chat {samples.base or 'BASE_MODEL'} --rehearse > general.jsonl"
-        return summary, f"Mix in the base's own answers: run `{command}`, and give `init` `--data general.jsonl` too."
+        command = f"geo-diloco export {status.run[:8]} --adapter-scale 0.5 --merge --to milder-model"
+        return summary, f"Export the adapter at half its strength, and try that with `chat`: `{command}`"
     return "Keep this model. It does better on your data, and these checks found little or no harm.", ""
 
 

@@ -37,7 +37,7 @@ PEER_FLAGS = [
     *("--relay", "--dht-announce"),
 ]
 COMMANDS: dict[str, list[str]] = {
-    "chat": ["--compare", "--device", "--max-tokens", "--rehearse"],
+    "chat": ["--compare", "--device", "--max-tokens"],
     "dashboard": ["--allow-host", "--contact", "--listen"],
     "demo": [
         "--chaos",
@@ -149,7 +149,7 @@ COMMANDS: dict[str, list[str]] = {
     "pardon": ["--contact", "--json"],
     "rotate-token": ["--contact", "--json", "--keep-connected"],
     "access": ["--contact", "--json", "--publish", "--roles", "--tls"],
-    "export": ["--contact", "--dtype", "--merge", "--show-rows", "--snapshot", "--to"],
+    "export": ["--adapter-scale", "--contact", "--dtype", "--merge", "--show-rows", "--snapshot", "--to"],
     "snapshots": ["--json"],
     "rollback": ["--cancel", "--key", "--snapshot", "--yes"],
     "restore": ["--force", "--json", "--key", "--run-dir", "--use-revoked"],

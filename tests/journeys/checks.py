@@ -122,7 +122,9 @@ def report_raises_no_alarm(run, status):
         assert report is None
         return
     assert report.verdict == "good", report
-    assert all(each.expected and each.after for each in report.examples), report
+    has_left_at_once = run.syncer != "founder"  # a standby that trains does not stay to sample answers
+    if run.journey.data.is_chat and not has_left_at_once:
+        assert all(each.expected and each.after for each in report.examples), report
 
 
 def _script_is_kept(run, export):

@@ -45,6 +45,10 @@ class AnswerKeeper:
         kept = samples.after if commit else samples.before
         return has_report(self._ctx.manifest) and (kept is None or kept.commits != commit)
 
+    def can_add_sample(self, commit: int) -> bool:
+        """Return whether `sample` has anything to do at the last commit."""
+        return self.lacks_sample(commit) or (self.keeps_base and self.lacks_sample(0))
+
     @property
     def keeps_base(self) -> bool:
         """Whether the model before training can answer at any time, by disabling the adapter."""
@@ -72,18 +76,23 @@ class AnswerKeeper:
     def describe_rows(self, model: EvaluationModel) -> None:
         """Add what needs no weights, so that a peer that leaves the answers to learners can do it too."""
         ctx = self._ctx
-        spec = ctx.manifest.model
-        best = best_snapshot(SnapshotArchive(ctx.run_dir.snapshots).records())
-        facts = {
+        if not has_report(ctx.manifest):
+            return
+        facts: dict[str, Any] = {
             "is_chat": ctx.manifest.data.chat is not None,
-            "has_adapter": spec.lora is not None,
-            "base": spec.pretrained if spec.revision and not (spec.lora and spec.lora.adapter) else "",
+            "has_adapter": ctx.manifest.model.lora is not None,
             "repeated_answers": read_summary(ctx.run_dir.assets).repeated_answers,
-            "best_snapshot": best and (best.commit, best.loss),
         }
         with self._reporting_failure("the report has no held-out rows"):
             facts |= describe_heldout(ctx.manifest, ctx.run_dir.assets, model.evaluator.batches())
         self._change(facts)
+
+    def complete(self, model: EvaluationModel) -> None:
+        """Add what is known only at the end of the run."""
+        if has_report(self._ctx.manifest):
+            self.describe_rows(model)
+            best = best_snapshot(SnapshotArchive(self._ctx.run_dir.snapshots).records())
+            self._change({"best_snapshot": best and (best.commit, best.loss)})
 
     def _change(self, fields: dict[str, Any]) -> None:
         with self._changing:

@@ -38,7 +38,6 @@ from geo_diloco.runtime.wire.status import SourceLoss
 from geo_diloco.training.chat.batch import Batch
 from geo_diloco.training.data.local import source_name
 from geo_diloco.training.evaluation.cost import SLOW_S, is_slow_on_cpu
-from geo_diloco.training.evaluation.samples import has_report
 
 END_WAIT_S = 10.0
 """How long the end of the run waits for the measurement of a model that is not mapped, so that the chain records it."""
@@ -85,6 +84,8 @@ class EvaluationHandler:
         self._answers = self._status_results.answers
         self._is_slow: bool | None = None
         """Whether a measurement takes longer than `SLOW_S`, or None until that is known."""
+        self._is_too_large = False
+        """Whether that was foreseen from the model's size. Otherwise the machine may only have been busy."""
         self._rests_until = 0.0
         self._watchdog: asyncio.TimerHandle | None = None
 
@@ -96,7 +97,8 @@ class EvaluationHandler:
         await self._model.run(self._model.build)
         is_predictable = ctx.manifest.model.factory is None and ctx.manifest.data.own is None
         if is_predictable and self._model.device.type == "cpu":
-            self._is_slow = await self._model.run(is_slow_on_cpu, ctx.manifest, sum(ctx.layout.num_elements)) or None
+            self._is_too_large = await self._model.run(is_slow_on_cpu, ctx.manifest, sum(ctx.layout.num_elements))
+            self._is_slow = self._is_too_large or None
 
     def interpreters(self, driver: Driver) -> Mapping[type, Interpreter]:
         def evaluate(order: Evaluate) -> None:
@@ -237,7 +239,7 @@ class EvaluationHandler:
         """Answer the manifest's prompts, and complete the report. A slow peer has the learners' answers, if any."""
         model = self._model
         manifest = self._ctx.manifest
-        needs_sample = not self._is_slow and self._answers.lacks_sample(driver.core.ledger.num_commits)
+        needs_sample = not self._is_too_large and self._answers.can_add_sample(driver.core.ledger.num_commits)
         if manifest.evaluation.prompts or needs_sample:
             await self._idle.wait()
             await driver.wait_until(lambda: driver.core.state_ledger() is not None)
@@ -249,8 +251,7 @@ class EvaluationHandler:
                     await model.run(self._answers.answer_prompts, model, commit)
                     if needs_sample:
                         await model.run(self._answers.sample, model, commit)
-        if has_report(manifest):
-            await model.run(self._answers.describe_rows, model)
+        await model.run(self._answers.complete, model)
 
     def _save_late_losses(self, ledger: Ledger, late: list[tuple[Seq, float]]) -> None:
         newest = max((seq for seq, _ in (*ledger.heldout, *late)), default=-1)
@@ -277,6 +278,8 @@ class EvaluationHandler:
                 loss = await model.run(self._measure_and_archive, commit, urgent, urgent=urgent)
                 if seq is not None and self._watchdog is not None:
                     self._watchdog.cancel()  # learners could not answer the prompts
+                if seq is not None and self._answers.samples is None:  # it may have to leave right after the end
+                    await model.run(self._answers.describe_rows, model, urgent=urgent)
                 if seq is not None and not urgent:
                     await model.run(self._answers.answer_prompts, model, commit, urgent=False)
                 if commit == 0 and not (self._is_slow or self._answers.keeps_base):

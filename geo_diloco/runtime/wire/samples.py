@@ -30,7 +30,6 @@ class SamplesInfo(_SampleModel):
     repeated_answers: float = 0.0  # the share of held-out rows whose answer a training row has too
     is_chat: bool = False
     has_adapter: bool = False
-    base: _Text = ""  # its name on the hub
     prompts: _Texts = []
     expected: _Texts = []
     before: SampledAnswers | None = None

@@ -54,6 +54,7 @@ from geo_diloco.training.models.buffers import unsynchronised_statistics
 from geo_diloco.training.models.builder import build_model, initial_trainable, run_layout
 from geo_diloco.training.models.card import add_report
 from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
+from geo_diloco.training.models.lora import scale_adapters_
 from geo_diloco.training.models.merging import plan_merge
 from geo_diloco.training.models.script_settings import needs_full_model
 from geo_diloco.training.models.tokenizer_files import open_tokenizer
@@ -71,6 +72,7 @@ def export(
     snapshot: str | int | None = None,
     merge: bool = False,
     show_rows: bool = False,
+    adapter_scale: float = 1.0,
 ) -> Path:
     """Write a run's merged model as a folder that `from_pretrained` loads.
 
@@ -85,6 +87,7 @@ def export(
             Requires the folder of a founder or standby.
         merge: For a LoRA run, whether to export the base model with the adapter merged in, instead of the adapter.
         show_rows: Whether the model card may show held-out rows of a private run, or of a corpus that is not served.
+        adapter_scale: For a LoRA run, a factor between 0 and 1 for what the adapter adds to the base.
 
     Returns:
         The output folder.
@@ -110,19 +113,21 @@ def export(
             _add_local_files(manifest, weights.folder, draft, log)
         if warning := unsynchronised_statistics(model, manifest):
             log.note("buffers", warning, level="warning")
-        metadata = {"commit": weights.commit, "final": weights.is_final, **_results(weights, manifest)}
-        if weights.unmerged:
-            metadata |= {"unmerged_fragments": list(weights.unmerged), "fragments": len(weights.digests)}
+        metadata = _metadata(weights, manifest)
+        if adapter_scale != 1:
+            metadata = _scale_adapter(model, manifest, adapter_scale, metadata)
         description = read_description(weights.folder.root)
         merge = _report_description(description, manifest, log, merge=merge)
         assets = weights.folder.assets
         write_model(model, manifest, draft, assets=assets, dtype=dtype, facts=metadata, merge=merge, script=description)
-        _add_report(draft, weights, manifest, log, show_rows=show_rows)
+        if adapter_scale == 1:
+            _add_report(draft, weights, manifest, log, show_rows=show_rows)
+        if snapshot is None:
+            _report_better_snapshot(weights, metadata, manifest, log)
     if weights.folder is not scratch or known_folders():  # for `remove`
         record_export(manifest.run_id(), weights.commit)
     if snapshot is None:
         _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
-        _report_better_snapshot(weights, metadata, manifest, log)
     else:
         log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}")
     _report_caveats(weights, metadata, log)
@@ -147,6 +152,24 @@ def _candidates(
     if snapshot is not None:
         return lambda: [_snapshot_weights(serving_folder(source), snapshot)]
     return lambda: _weights_in_folder(source)
+
+
+def _metadata(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
+    metadata = {"commit": weights.commit, "final": weights.is_final, **_results(weights, manifest)}
+    if weights.unmerged:
+        metadata |= {"unmerged_fragments": list(weights.unmerged), "fragments": len(weights.digests)}
+    return metadata
+
+
+def _scale_adapter(model: Any, manifest: RunManifest, scale: float, metadata: dict[str, Any]) -> dict[str, Any]:
+    """Return the metadata without the measurements, which are those of the adapter at its full strength."""
+    if manifest.model.lora is None:
+        raise ConfigError("--adapter-scale needs a LoRA run, and this one trained all weights; leave it out")
+    if not 0 < scale < 1:
+        raise ConfigError(f"--adapter-scale {scale:g} is out of range; give a number above 0 and at most 1")
+    scale_adapters_(model, scale)
+    measured = ("heldout_loss", "heldout_commit", "heldout_measured_by", "metrics", "reported_metrics")
+    return {key: value for key, value in metadata.items() if key not in measured} | {"adapter_scale": scale}
 
 
 def _add_report(draft: Path, weights: StoredWeights, manifest: RunManifest, log: EventLog, *, show_rows: bool) -> None:

@@ -25,6 +25,7 @@ from geo_diloco.training.data.corpus import run_encoder
 from geo_diloco.training.data.tokenizer import Encoder
 from geo_diloco.training.evaluation.cost import SLOW_S
 from geo_diloco.training.evaluation.heldout import evaluation_mode
+from geo_diloco.training.models.conversation import greedy_options
 from geo_diloco.training.models.pretrained import context_length
 
 NEW_TOKENS_MAX = 48
@@ -148,8 +149,7 @@ def _generate(model: Any, manifest: RunManifest, prompts: Sequence[list[int]], c
     mask = torch.tensor([([0] * width + [1] * len(each))[-width:] for each in prompts], device=device)
     # With bytes, the config's special tokens are ordinary ones.
     stop_tokens = None if manifest.data.tokenizer == "bytes" else model.generation_config.eos_token_id
-    options: dict[str, Any] = {"do_sample": False, "num_beams": 1, "num_return_sequences": 1, "use_cache": True}
-    options |= {"pad_token_id": 0, "eos_token_id": stop_tokens, "max_new_tokens": count}
+    options = greedy_options(model, count) | {"eos_token_id": stop_tokens}
     deadline = time.thread_time() + SLOW_S  # a founder measures at low priority, and may wait long for a processor
 
     def check_time(*_: object, **__: object) -> bool:

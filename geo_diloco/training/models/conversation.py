@@ -42,18 +42,8 @@ class ChatModel:
                 show(text)
 
         streamer = Streamer(self.tokenizer, skip_prompt=True, skip_special_tokens=True)
-        self._generate([self._prompt(messages)], max_tokens, streamer=streamer)
+        self._generate(self._prompt(messages), max_tokens, streamer)
         return "".join(parts)
-
-    def answer_all(self, questions: Sequence[str], max_tokens: int) -> list[tuple[str, bool]]:
-        """Answer separate questions in one batch. Return each answer, and whether it ended by itself."""
-        outputs = self._generate([self._prompt([{"role": "user", "content": each}]) for each in questions], max_tokens)
-        stops = torch.tensor(self.model.generation_config.eos_token_id or []).view(-1).tolist()
-        ends = [next((place for place, token in enumerate(each) if token in stops), None) for each in outputs]
-        texts = (
-            self.tokenizer.decode(each[:end], skip_special_tokens=True) for each, end in zip(outputs, ends, strict=True)
-        )
-        return [(text, end is not None) for text, end in zip(texts, ends, strict=True)]
 
     def _prompt(self, messages: Messages) -> list[int]:
         """Without a chat template, the model continues the last message."""
@@ -64,20 +54,23 @@ class ChatModel:
         except Exception as error:  # a template can raise anything
             raise ModelError(f"the model's chat template fails ({one_line(error)}); export the model again") from error
 
-    def _generate(self, prompts: Sequence[list[int]], max_tokens: int, **options: Any) -> list[list[int]]:
-        width = max(map(len, prompts))
-        limit = getattr(self.model.config.get_text_config(), "max_position_embeddings", None) or width + max_tokens
-        if width >= limit:
-            raise DataError(f"the conversation has {width:,} tokens, and the model takes {limit:,}; shorten it")
-        device = self.model.device
-        inputs = torch.tensor([[0] * (width - len(each)) + each for each in prompts], device=device)
-        mask = torch.tensor([[0] * (width - len(each)) + [1] * len(each) for each in prompts], device=device)
-        options |= {"do_sample": False, "num_beams": 1, "use_cache": True, "pad_token_id": 0}
+    def _generate(self, prompt: list[int], max_tokens: int, streamer: Any) -> None:
+        length = len(prompt)
+        limit = getattr(self.model.config.get_text_config(), "max_position_embeddings", None) or length + max_tokens
+        if length >= limit:
+            raise DataError(f"the conversation has {length:,} tokens, and the model takes {limit:,}; shorten it")
+        inputs = torch.tensor([prompt], device=self.model.device)
+        options = greedy_options(self.model, min(max_tokens, limit - length))
         with self.context(), torch.inference_mode(), no_progress_bar(quiet=True):
-            output = self.model.generate(
-                input_ids=inputs, attention_mask=mask, max_new_tokens=min(max_tokens, limit - width), **options
-            )
-        return list(output[:, width:].tolist())
+            self.model.generate(input_ids=inputs, attention_mask=torch.ones_like(inputs), streamer=streamer, **options)
+
+
+def greedy_options(model: Any, max_tokens: int) -> dict[str, Any]:
+    """Return the arguments of `generate` for greedy answers, also from a model that is set up for training."""
+    options: dict[str, Any] = {"do_sample": False, "num_beams": 1, "num_return_sequences": 1, "use_cache": True}
+    if getattr(model.config.get_text_config(), "output_router_logits", False):  # the balancing loss fails with a cache
+        options["output_router_logits"] = False
+    return options | {"pad_token_id": 0, "max_new_tokens": max_tokens}
 
 
 def load_placed(spec: ModelSpec, placement: Placement, *, is_compact: bool) -> Any:

@@ -128,6 +128,14 @@ def quantize_base_(model: Any, dtype: torch.dtype) -> None:
             layer.__class__ = FrozenLinear
 
 
+@torch.no_grad()
+def scale_adapters_(model: nn.Module, scale: float) -> None:
+    """Scale what the adapters add to the base. Trained token rows and heads stay as they are."""
+    for name, parameter in model.named_parameters():
+        if ".lora_B." in name or ".lora_embedding_B." in name:
+            parameter.mul_(scale)
+
+
 def is_adapter(name: str) -> bool:
     return ".lora_" in name or ".trainable_tokens_" in name or ".modules_to_save." in name
 

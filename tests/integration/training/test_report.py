@@ -3,7 +3,6 @@
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from itertools import cycle
 
 import pytest
 import torch
@@ -12,12 +11,11 @@ from typer.testing import CliRunner
 
 import geo_diloco
 from geo_diloco.cli.app import app
-from geo_diloco.errors import ConfigError, DataError, ModelError
+from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.node.folder.registry import register_folder
 from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.runtime.wire.samples import SampledAnswers
 from geo_diloco.training.loop.builtin import train
-from geo_diloco.training.models.conversation import ChatModel
 from tests.support.chats import numbered_chats, published_template, save_chat_model, turns, write_chats
 from tests.support.prepared import prepared
 from tests.support.slow_founder import take_an_hour
@@ -136,17 +134,20 @@ def test_chat_refuses_a_folder_without_a_model(tmp_path):
         command("chat", tmp_path / "missing")
 
 
-def test_init_takes_what_chat_rehearses(tmp_path, monkeypatch):
-    with pytest.raises(ModelError, match="no whole sentence"):  # the tiny model only babbles
-        command("chat", base_folder(), "--rehearse")
-    answers = cycle([("Yes", True), ("It is 3. Or 4 now. It may", False), ("Never ending", False)])
-    monkeypatch.setattr(ChatModel, "answer_all", lambda _, prompts, count: [next(answers) for _ in prompts])
-    rows = command("chat", base_folder(), "--rehearse")
-    assert {json.loads(each)["completion"] for each in rows.splitlines()} == {"Yes", "It is 3. Or 4 now."}
-    (tmp_path / "general.jsonl").write_text(rows)
-    data = ["--data", write_chats(tmp_path / "chats.jsonl", TRAINING), "--data", tmp_path / "general.jsonl"]
-    summary = command("init", tmp_path / "run.toml", "--model", base_folder(), "--lora", *data, "--device", "cpu")
-    assert f"general.jsonl: {len(rows.splitlines())} conversations" in summary
+def test_a_scaled_adapter_goes_that_part_of_the_way_from_the_base(run, tmp_path):
+    def weights(folder):
+        return transformers.AutoModelForCausalLM.from_pretrained(folder).state_dict()
+
+    command("export", run, "--to", tmp_path / "whole", "--merge")
+    command("export", run, "--to", tmp_path / "mild", "--merge", "--adapter-scale", 0.25)
+    base, whole, mild = map(weights, (base_folder(), tmp_path / "whole", tmp_path / "mild"))
+    for name in [each for each in base if "_proj" in each]:
+        assert not torch.equal(whole[name], base[name])
+        torch.testing.assert_close(mild[name], torch.lerp(base[name], whole[name], 0.25))
+    assert "heldout_loss" not in json.loads((tmp_path / "mild/geo_diloco.json").read_text())
+    assert "## Result" not in (tmp_path / "mild/README.md").read_text()
+    with pytest.raises(ConfigError, match="out of range"):
+        command("export", run, "--to", tmp_path / "wrong", "--adapter-scale", "nan")
 
 
 def test_runs_have_distinct_names_and_are_compared_only_on_the_same_rows(run, tmp_path):

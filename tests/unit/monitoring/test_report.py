@@ -26,7 +26,8 @@ def text_of(status):
         ([2.0, 5.0, 4.0, 3.0], {}, "got_worse", "--learning-rate 4e-05"),
         ([2.0, 1.2, 1.0, 1.4], {}, "overfitted", "--epochs 2"),
         ([2.0, 1.8], {"training": 0.02}, "overfitted", "--epochs 1"),  # too short for a curve
-        ([2.0, 0.1, 0.01, 0.001], {"kept": 3, "base": "org/base"}, "forgot", "chat org/base --rehearse"),
+        ([2.0, 0.1, 0.01, 0.001], {"kept": 3, "has_adapter": True}, "forgot", "export abababab --adapter-scale 0.5"),
+        ([2.0, 0.1, 0.01, 0.001], {"kept": 3}, "forgot", "--learning-rate 6e-05"),
     ],
 )
 def test_the_verdict_names_one_change(losses, more, verdict, advice):
