@@ -167,7 +167,7 @@ def train_step(model, optimizer, batch):
     return loss
 
 
-@covers(README, "training-scripts: Training scripts", "01_join_a_run.py")
+@covers(README, "training-scripts: A new loop", "01_join_a_run.py")
 def test_a_whole_script_needs_only_an_invite(name, text_run, trains_briefly):
     run(name, text_run)
 
@@ -189,7 +189,7 @@ def test_the_readmes_script_avoids_a_full_card(name, text_run, trains_briefly, m
     assert free.peak > 0 == full.peak
 
 
-@covers("05_accelerate.py", "07_trainer.py", "training-scripts: Trainer on GPUs")
+@covers("05_accelerate.py", "07_trainer.py", "post-training: Trainer on GPUs")
 def test_a_framework_takes_the_cards_precision(name, text_run, trains_briefly, each_card):
     run_part(name, text_run, invite=text_run)
 
@@ -215,7 +215,7 @@ def test_an_existing_loop(name, text_run, trains_briefly):
     run_part(name, invite=text_run, accelerator=Accelerator(), **given)
 
 
-@covers("training-scripts: transformers.Trainer")
+@covers("post-training: Trainer on the run's corpus")
 def test_the_trainers_callback(name, text_run, trains_briefly):
     with geo_diloco.join(text_run) as peer:
         run_part(name, peer=peer, model=peer.build_model(), arguments=TrainingArguments(max_steps=100))
@@ -283,6 +283,19 @@ def test_lines_for_a_script_run(name, tmp_path, trains):
     with script_run(tmp_path, "--epochs", 2) as invite:
         run_part(name, invite, train_step=partial(train_step, model, optimizer), **given)
         assert geo_diloco.fetch_status(invite)["finished"]
+
+
+@covers("post-training: Lightning")
+def test_lines_for_lightning(name, tmp_path, monkeypatch):
+    import lightning
+
+    with script_run(tmp_path, "--epochs", 2) as invite:
+        monkeypatch.setenv("GEO_DILOCO_INVITE", invite)
+        given = {"geo_diloco": geo_diloco, "lightning": lightning}
+        exec(SNIPPETS[name], given)
+        with given["peer"]:
+            attached = [type(each).__module__ for each in given["trainer"].callbacks]
+    assert any(each.startswith("geo_diloco") for each in attached)
 
 
 @covers("10_grpo.py", "11_dpo.py")
