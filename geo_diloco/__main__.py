@@ -16,7 +16,7 @@ from types import FrameType
 
 from geo_diloco.system import HANGUP, outlive_terminal, stop_signals
 
-TAKES_PART = frozenset({"bootstrap", "start", "join"})
+TAKES_PART = frozenset({"bootstrap", "relay", "start", "join"})
 """Commands that run until told to leave. Of the others, who is interrupted has not done what was asked."""
 INTERRUPTED = 128 + signal.SIGINT
 EXIT_S = 2.0
@@ -32,7 +32,7 @@ def main() -> None:
             from geo_diloco.node.control.deadline import LeaveDeadline
 
             LeaveDeadline.covers_exit = True
-        if sys.argv[1:2] == ["join"]:
+        if sys.argv[1:2] in (["join"], ["finetune"]):
             from geo_diloco.training.lifecycle.imports import own_collector
 
             own_collector()

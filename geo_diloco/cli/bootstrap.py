@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 import shlex
 import signal
 from collections.abc import Coroutine, Sequence
@@ -23,6 +24,7 @@ from geo_diloco.runtime.discovery.availability import require_dht
 from geo_diloco.system import stop_signals
 
 RELAY_RATE = "1gbit"
+RELAY_PORT = 31331
 
 
 def bootstrap(
@@ -40,7 +42,9 @@ def bootstrap(
     http_port: Annotated[
         int | None,
         typer.Option(
-            min=0, max=65535, help="Also serve health, metrics, directory records and reachability checks over HTTP."
+            min=0,
+            max=65535,
+            help=f"Also serve health, metrics, records and checks over HTTP. [default: {RELAY_PORT} with --relay]",
         ),
     ] = None,
     join: Annotated[
@@ -67,6 +71,8 @@ def bootstrap(
     announced_host, announced_port = split_announce(announce)
     if announce and not (announced_port or port):
         raise ConfigError("--port 0: --announce needs a fixed port that others can connect to; set --port")
+    if relay and http_port is None:
+        http_port = RELAY_PORT
     _check_http_flags(port, http_port, max_up, relay=relay)
     given = {"bootstraps": ",".join(join or ()), "max_up": max_up or RELAY_RATE}
     settings = load_peer_config(given, environment={}, flag_names={"bootstraps": "--join"})
@@ -97,11 +103,27 @@ def bootstrap(
     asyncio.run(_until_told(serve()))
 
 
+def relay(
+    host: Annotated[str, typer.Argument(help="This machine's public name or IP address.")],
+    as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as one JSON object.")] = False,
+) -> None:
+    """Host a relay, through which machines behind routers reach each other.
+
+    Groups need TCP port 31331 open, and runs from `start` also use 31330. This is short for `bootstrap --relay --host
+    0.0.0.0 --announce HOST`, which has more flags.
+    """
+    from geo_diloco.config import is_loopback
+
+    if not re.fullmatch(r"[\w.-]+|\[?[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:]*\]?", host):
+        raise ConfigError(f"{host[:80]!r} is no host name or IP address; give one without a port or a scheme")
+    announce = f"[{host.strip('[]')}]" if ":" in host else host
+    listen = host.strip("[]") if is_loopback(announce) else "0.0.0.0"
+    bootstrap(host=listen, announce=announce, port_mapping=False, relay=True, as_json=as_json)
+
+
 def _check_http_flags(port: int, http_port: int | None, max_up: str | None, *, relay: bool) -> None:
     if port and port == http_port:
         raise ConfigError(f"--http-port {port}: the DHT uses that port (--port); choose another")
-    if relay and http_port is None:
-        raise ConfigError("--relay: the relay uses the HTTP port; add --http-port 31331")
     if max_up is not None and not relay:
         raise ConfigError("--max-up: it limits only relayed traffic; add --relay, or leave it out")
 
@@ -111,10 +133,12 @@ def _print_addresses(maddrs: Sequence[str], urls: Sequence[str], relay: str, *, 
         fields = {"maddrs": maddrs, "urls": urls, "relay": relay}
         say(json.dumps({name: value for name, value in fields.items() if value}))
         return
-    say("bootstrap is up; start a run with")
     if relay:
-        say(f"  geo-diloco start run.toml --relay {shlex.quote(relay)}")
-        say("keep that address private: its holders can use the relay. A founder with an open port needs only")
+        say("the relay is up. On your own machine, create a group with")
+        say(f"  geo-diloco group create lab --relay {shlex.quote(relay)}")
+        say("or give `start` the same --relay. Keep that address private: its holders can use the relay")
+        return
+    say("bootstrap is up; start a run with")
     for url in urls:
         say(f"  geo-diloco start run.toml --bootstrap {url}")
     if urls:

@@ -34,7 +34,7 @@ _LEARNERS_MAX = 10_000
 
 DataFlag = Annotated[
     list[str] | None,
-    typer.Option(help="File, folder, glob or URL of chats or text. A local one is served. Repeat it to mix sources."),
+    typer.Option(help="File, folder, glob or URL of chats or text, or `example`. Repeat it to mix sources."),
 ]
 DeviceFlag = Annotated[
     Literal["cpu", "cuda"] | None,
@@ -324,6 +324,40 @@ def _fitted_manifest(
 ) -> tuple[str, str]:
     """Choose settings that suit the model and data, and return the manifest's text and a summary for the user."""
     from geo_diloco.cli.fleet_text import assumed_links, evaluation_lines, relay_lines, time_lines
+
+    recipe, text, links = _choose_recipe(model, command, wishes, on_gpu, fleet)
+    seconds = fleet.step_seconds
+    assumed = assumed_links(fleet.link_mbit, fleet.uplink_mbit)
+    estimates = [*time_lines(recipe, seconds, assumed), *relay_lines(recipe, seconds, assumed)]
+    times = "\n".join([*evaluation_lines(recipe), *estimates])
+    return text, f"{_summary(recipe, private=private)}{times}\n\n{links}"
+
+
+def private_planner(command: InitCommand) -> Callable[[bool], tuple[Recipe, str]]:
+    """Check the flags of a run with a model and a corpus. Raises ConfigError.
+
+    The result takes whether the learners have GPUs, and returns the recipe and the manifest's text of a private run.
+    """
+    given = command.options
+    model = _model_keys(given["model"], given["revision"], None, from_scratch=given["from_scratch"], lora=given["lora"])
+    data_keys(given)
+    wishes = _checked_overrides(**{key: given[key] for key in ("epochs", "learning_rate", "sequence_length")})
+    fleet = _fleet_flags(given["learners"], given["syncer_link"], given["uplink"], given["step_seconds"])
+    wishes |= {"learners": fleet.learners or 1, "has_weights": bool(given["weight"])}
+
+    def plan(on_gpu: bool) -> tuple[Recipe, str]:
+        from geo_diloco.training.planning.manifest_text import with_private_admission
+
+        recipe, text, _ = _choose_recipe(model, command, wishes, on_gpu, fleet)
+        return recipe, with_private_admission(_with_distinct_name(text))
+
+    return plan
+
+
+def _choose_recipe(
+    model: dict[str, object], command: InitCommand, wishes: dict[str, Any], on_gpu: bool, fleet: _FleetFlags
+) -> tuple[Recipe, str, str]:
+    """Return the recipe, its manifest's text, and a description of how it fits the fleet."""
     from geo_diloco.config import changed_manifest, manifest_from_toml
     from geo_diloco.manifest import RunManifest
     from geo_diloco.training.planning.presets import demo_model_config
@@ -340,11 +374,7 @@ def _fitted_manifest(
     recipe, links = _fit_fleet(recipe, fleet) if fleet.is_given else (recipe, "")
     text = to_toml(recipe)
     manifest_from_toml(text, source="init")
-    seconds = fleet.step_seconds
-    assumed = assumed_links(fleet.link_mbit, fleet.uplink_mbit)
-    estimates = [*time_lines(recipe, seconds, assumed), *relay_lines(recipe, seconds, assumed)]
-    times = "\n".join([*evaluation_lines(recipe), *estimates])
-    return text, f"{_summary(recipe, private=private)}{times}\n\n{links}"
+    return recipe, text, links
 
 
 def _fit_fleet(recipe: Recipe, fleet: _FleetFlags) -> tuple[Recipe, str]:

@@ -54,14 +54,22 @@ class InitCommand:
         return command
 
     def __str__(self) -> str:
-        words = ["geo-diloco", "init", str(self.options["path"])]
-        for name, value in self.options.items():
+        flags = {name: value for name, value in self.options.items() if name != "path"}
+        return command_line(["geo-diloco", "init", str(self.options["path"]), *self.flag_words(flags)])
+
+    def flag_words(self, options: Mapping[str, Any]) -> list[str]:
+        """Write out those of the options that differ from their defaults."""
+        words = []
+        for name, value in options.items():
             flag = "--from" if name == "from_run" else option_flag(name)
-            if name == "path" or value == self._defaults[name]:
+            if value == self._defaults.get(name):
                 continue
             for each in value if isinstance(value, list) else [value]:
-                words += [flag] if each is True else [flag, str(each)]
-        return command_line(words)
+                if isinstance(each, bool):
+                    words.append(flag if each else f"--no-{flag.removeprefix('--')}")
+                else:
+                    words += [flag, str(each)]
+        return words
 
 
 class _Offer(NamedTuple):

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from geo_diloco.cli.options import given_with, option_flag
 from geo_diloco.errors import ConfigError
 
+EXAMPLE = "example"
+"""As a source, this names `EXAMPLE_CHATS`, unless a file or folder has that name."""
+EXAMPLE_CHATS = Path(__file__).with_name("example-chats.jsonl")
 TEMPLATES = ("system", "prompt", "answer", "text")
 ROW_OPTIONS = ("each", "best", *TEMPLATES, "answer_if")
 COLUMN_OPTIONS = ("text_field", "messages_field", "prompt_field", "answer_field")
@@ -27,6 +32,7 @@ def data_keys(options: Mapping[str, Any]) -> dict[str, object]:
     conversations and a text column be read as conversations.
     """
     sources = [options["data"]] if isinstance(options["data"], str) else options["data"]
+    sources = sources and list(map(source_path, sources))
     weights = options["weight"]
     dependent = ("chat_template", "train_on", "weight", *_SOURCE_OPTIONS.values(), *ROW_OPTIONS)
     given = {name: options[name] for name in dependent if options[name] not in (None, [])}
@@ -55,6 +61,10 @@ def data_keys(options: Mapping[str, Any]) -> dict[str, object]:
     if len(sources) > 1 or not is_text or options["chat_template"] or options["train_on"]:
         keys["chat"] = chat
     return keys
+
+
+def source_path(source: str) -> str:
+    return str(EXAMPLE_CHATS) if source == EXAMPLE and not os.path.exists(source) else source
 
 
 def _formats(given: Mapping[str, Any]) -> dict[str, object]:

@@ -21,6 +21,9 @@ _STATE_HOMES = {"win32": "~/AppData/Local", "darwin": "~/Library/Application Sup
 STATE = _STATE_HOMES.get(sys.platform, "~/.local/state") + "/geo_diloco"
 """The default of `config.state_root`, for help texts. XDG_STATE_HOME overrides it."""
 
+NO_HOST = "none"
+"""As `host`, it opens no port. As `dht_host`, it leaves out the DHT."""
+
 Unit = Literal["size", "limit", "duration", "rate", "amount"]
 _Arguments = ParamSpec("_Arguments")
 
@@ -117,6 +120,7 @@ class MachineSettings(_Model):
         commands=("start", "doctor"),
         scope="learner",
     )
+    name: str = _general("", "What the run's owner sees this machine as. [default: its host name]", scope="both")
     threads: int = _general(
         0,
         "CPU threads for torch; 0 uses all cores. [default: 0]",
@@ -177,7 +181,7 @@ class MachineSettings(_Model):
 
     host: str = _network(
         "127.0.0.1",
-        "Address to listen on; 0.0.0.0 for all. [default: 127.0.0.1, this machine only; with --relay, all]",
+        "Address to listen on; 0.0.0.0 for all, none for no port. [default: 127.0.0.1; with --relay, all]",
         commands=("start", "doctor"),
         stored=True,
     )
@@ -203,7 +207,7 @@ class MachineSettings(_Model):
     )
     dht_host: str = _network(
         "127.0.0.1",
-        "Address to listen on for peer discovery (DHT). [default: same as --host]",
+        "Address to listen on for peer discovery (DHT), or none to do without. [default: same as --host]",
         commands=("start",),
         stored=True,
     )

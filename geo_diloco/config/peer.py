@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from platformdirs import user_state_path
 from pydantic import BeforeValidator, ConfigDict, Field, ValidationError, ValidationInfo, create_model, field_validator
 
-from geo_diloco.common.machine_settings import SETTING_TYPES, SETTINGS, MachineSettings, Unit, flag_of
+from geo_diloco.common.machine_settings import NO_HOST, SETTING_TYPES, SETTINGS, MachineSettings, Unit, flag_of
 from geo_diloco.common.relay_address import RELAY_FORM, RelayAddress
 from geo_diloco.config.hours import HOURS_FORM, Hours
 from geo_diloco.config.listen import LISTEN_FORM, split_listen
@@ -23,6 +23,7 @@ from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, 
 from geo_diloco.config.validation import read_toml, sentence
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunId
+from geo_diloco.system.local_socket import socket_name
 
 ENVIRONMENT_PREFIX = "GEO_DILOCO_"
 CONFIG_FILE_VARIABLE = "GEO_DILOCO_CONFIG"
@@ -85,6 +86,7 @@ _SYNTAX: dict[str, Any] = {
         pattern=r"^$|^(https://)?([^\s:/\[\]]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?$",
         description="HOST or HOST:PORT, as others reach this machine, or https://HOST[:PORT] of a reverse proxy",
     ),
+    "name": Field(pattern=r"^[^\p{C}]{0,64}$", description="up to 64 printable characters"),
     "relay": Field(repr=False, description=f"{RELAY_FORM}, or {NO_LIMIT}"),
     "dht_announce": Field(description=f"PORT or HOST:PORT, as others reach the DHT port, or {NO_LIMIT}"),
     "bootstraps": Field(
@@ -338,7 +340,7 @@ def default_root(run: RunId) -> Path:
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether a host, address, URL or multiaddress is `localhost` or a loopback IP. Names are not resolved."""
+    """Return whether a host, address, URL or multiaddress leads only to this machine. Names are not resolved."""
     parts = address.split("/")
     has_prefix = address.startswith(("/", "http://", "https://"))
     host = parts[2] if has_prefix and len(parts) > 2 else parts[0]
@@ -346,7 +348,7 @@ def is_loopback(address: str) -> bool:
         host = host.partition(":")[0]
     elif host.startswith("["):
         host = host[1:].partition("]")[0]
-    if host == "localhost":
+    if host in ("localhost", NO_HOST) or socket_name(host):
         return True
     try:
         return ipaddress.ip_address(host).is_loopback

@@ -151,26 +151,26 @@ def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _L
     def with_rate(factor: float) -> str:
         return "another `--learning-rate`" if rate is None else f"`--learning-rate {factor * rate:.1g}`"
 
-    for_longer = f"for longer: give `init` `--epochs {max(1, round(3 * (status.epoch or 1)))}`"
+    for_longer = f"for longer, with `--epochs {max(1, round(3 * (status.epoch or 1)))}`"
     if verdict == "learned_little":
         factor = min(RATE_FACTOR_MAX, RATE_MAX[samples.has_adapter] / rate) if rate else RATE_FACTOR_MAX
-        change = f"with a higher rate: give `init` {with_rate(factor)}"
+        change = f"at a higher rate, with {with_rate(factor)}"
         if factor < 2:
             change = for_longer
         return "The model learned little.", f"Train again {change}."
     if verdict == "undertrained":
         return "The model has begun to learn, but does not know your answers yet.", f"Train again {for_longer}."
     if verdict == "got_worse":
-        return "The model got worse.", f"Train again with a lower rate: give `init` {with_rate(0.2)}."
+        return "The model got worse.", f"Train again at a lower rate, with {with_rate(0.2)}."
     if verdict == "overfitted":
         share = losses.lowest_share if _has_risen(losses.lowest, losses.final) else 1 / 3
         epochs = max(0.1, round(share * (status.epoch or 1), 1))
         summary = "The model overfitted: it learned its training rows by heart, at the cost of new ones."
-        return summary, f"Train again for fewer epochs: give `init` `--epochs {epochs:g}`."
+        return summary, f"Train again for fewer epochs, with `--epochs {epochs:g}`."
     if verdict == "forgot":
         summary = "The model does better on your data, but forgot much of what its base knew."
         if not samples.has_adapter:
-            return summary, f"Train again with a lower rate: give `init` {with_rate(0.3)}."
+            return summary, f"Train again at a lower rate, with {with_rate(0.3)}."
         command = f"geo-diloco export {status.run[:8]} --adapter-scale 0.5 --merge --to milder-model"
         return summary, f"Export the adapter at half its strength, and try that with `chat`: `{command}`"
     return "Keep this model. It does better on your data, and these checks found little or no harm.", ""
@@ -180,9 +180,7 @@ def _loss_facts(status: RunStatus, samples: SamplesInfo, losses: _Losses) -> lis
     rows = f"{samples.num_rows:,} held-out {'row' if samples.is_chat else 'sequence'}{'s' * (samples.num_rows != 1)}"
     facts = [f"The loss on {rows} went from {losses.first:.3f} to {losses.final:.3f}."]
     if samples.is_chat and samples.num_rows < FEW_ROWS:
-        facts.append(
-            "Fewer than ten rows give only a rough figure. For a better one, put more into `init --test-data`."
-        )
+        facts.append("Fewer than ten rows give only a rough figure. For a better one, give more as `--test-data`.")
     if samples.repeated_answers >= REPEATED_SHARE:
         facts.append(
             f"{samples.repeated_answers:.0%} of their answers are also in training rows, so this loss shows how well "

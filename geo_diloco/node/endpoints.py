@@ -175,7 +175,7 @@ class Endpoints:
     async def listen(self, port: int) -> int:
         """Start the HTTP server and return its port. If `port` is taken and the user did not choose it, use any."""
         config = self._ctx.config
-        host = listen_host(config)
+        host = listen_host(config, self._ctx.identity.peer_id)
         relay = relay_of(config)
         try:
             bound = await self._server.start(host, port)

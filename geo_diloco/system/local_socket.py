@@ -7,9 +7,11 @@ private file with a loopback port and a secret, such as `49731 9f86d0...`, which
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import socket
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -19,6 +21,26 @@ from geo_diloco.system import files
 _PATH_BYTES_MAX = 103
 _REQUEST_BYTES_MAX = 128
 _LOOPBACK = "127.0.0.1"
+_SOCKET_HOST = re.compile(r"([0-9a-f]{32})\.socket\.localhost")
+SOCKET_PORT = 1
+"""Completes the address of a server that has a `socket_host`. Nothing listens on it."""
+
+
+def socket_host(name: str) -> str:
+    """Return the host name that stands for a server without a port. `name` is 32 hexadecimal digits."""
+    return f"{name}.socket.localhost"
+
+
+def socket_name(host: str) -> str:
+    """Invert `socket_host`. Return "" for any other host."""
+    return match[1] if (match := _SOCKET_HOST.fullmatch(host)) else ""
+
+
+def server_socket_address(name: str) -> str:
+    """Return the Unix socket of a server without a port. As on loopback, it must authenticate its clients."""
+    if sys.platform == "linux":
+        return f"\0geo-diloco server {name}"
+    return os.path.join(tempfile.gettempdir(), f"geo-diloco-{name}")
 
 
 class LocalListener:

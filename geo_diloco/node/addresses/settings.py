@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from yarl import URL
 
-from geo_diloco.common.machine_settings import SETTINGS
+from geo_diloco.common.machine_settings import NO_HOST, SETTINGS
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
@@ -20,6 +20,7 @@ from geo_diloco.runtime.discovery.records import maddr_of, tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.transfer.context import TransferContext, make_transfer_context
 from geo_diloco.runtime.wire.urls import host_port, is_address, is_private, pinned, route_of, url_from_host
+from geo_diloco.system.local_socket import SOCKET_PORT, socket_host, socket_name
 
 
 def relay_of(config: PeerConfig) -> RelayAddress | None:
@@ -32,8 +33,10 @@ def bootstraps_of(config: PeerConfig) -> tuple[str, ...]:
     return tuple(dict.fromkeys((relay.bootstrap_url, *config.bootstraps))) if relay else config.bootstraps
 
 
-def listen_host(config: PeerConfig) -> str:
+def listen_host(config: PeerConfig, peer: str = "") -> str:
     """Return the address to listen on. By default, a relayed peer lets its local network connect directly."""
+    if config.host == NO_HOST:
+        return socket_host(route_of(peer))
     relay = relay_of(config)
     is_open_to_neighbours = relay and not is_loopback(relay.endpoint) and "host" not in config.model_fields_set
     return "0.0.0.0" if is_open_to_neighbours else config.host
@@ -43,6 +46,10 @@ def http_address(config: PeerConfig, bound_port: int, peer: str = "") -> str:
     """Return the address that this peer publishes. Raises ConfigError if it can't be known."""
     if relay := relay_of(config):
         return f"{relay.endpoint}/{route_of(peer)}"
+    if config.host == NO_HOST and config.announce:
+        raise ConfigError("--announce needs a port, and this peer has --host none; add --host 0.0.0.0")
+    if config.host == NO_HOST:
+        return host_port(listen_host(config, peer), SOCKET_PORT)
     if config.announce.startswith("https://"):
         with contextlib.suppress(ValueError):
             if is_address(origin := str(URL(config.announce))):  # normalized as in the credentials that name it
@@ -90,6 +97,10 @@ def dht_warning(config: PeerConfig, bound_port: int) -> str:
         f"--announce has another port than --port, but the DHT announces its own port {config.dht_port}; "
         "if others reach that one at another port too, give it with --dht-announce PORT"
     )
+
+
+def uses_dht(config: PeerConfig) -> bool:
+    return config.dht_host != NO_HOST
 
 
 def directory_addresses(config: PeerConfig) -> DirectoryAddresses:
@@ -141,6 +152,11 @@ class Ports:
     host: str = ""
     """The address that the HTTP server was bound to."""
     peer: str = ""
+
+    @property
+    def tcp(self) -> int:
+        """The port to listen on again, or 0."""
+        return 0 if socket_name(self.host) else self.http
 
     @property
     def url(self) -> str:

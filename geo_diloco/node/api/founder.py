@@ -13,7 +13,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.addresses.settings import with_stored_settings
+from geo_diloco.node.addresses.settings import uses_dht, with_stored_settings
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.backup.repository import BackupRepository
@@ -183,7 +183,8 @@ class Founder(ListeningPeer):
                 BackupRepository(config.backup).check(None)  # before the model is loaded and the corpus indexed
             if config.relay:
                 _check_relay(config, check, must_answer=is_new)
-            load_library()
+            if uses_dht(config):
+                load_library()
             self._ctx = prepare_founder(source, config, quiet=quiet)
         super().__init__(NodeThread("geo_diloco founder"))
         try:

@@ -9,6 +9,7 @@ from typing import Any
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import RefusedError, TransferError, UserError
+from geo_diloco.node.addresses.settings import uses_dht
 from geo_diloco.node.api.sidecar import Sidecar
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.thread import NodeThread
@@ -55,8 +56,9 @@ class PeerSession:
 
     def join(self, invite: Invite, config: PeerConfig) -> None:
         """Block until a peer of the run has supplied its manifest."""
-        with self.signals.raising():
-            load_library()
+        if uses_dht(config):
+            with self.signals.raising():
+                load_library()
         with disk_failures(self.run_dir.root):
             join = self.thread.wait(enter(invite, self.run_dir, config, self.log, serves=False), check=self.check)
             self.launcher = self.thread.call(lambda: OutboundLauncher(join, config, self.supervisor.control))

@@ -26,10 +26,10 @@ _reserved: set[int] = set()
 
 
 def describe_machine(
-    address: str = "", device: torch.device | str | None = None, *, pace_ms: int = 0, limits: str = ""
+    address: str = "", device: torch.device | str | None = None, *, pace_ms: int = 0, limits: str = "", name: str = ""
 ) -> HelloInfo:
     """Describe this machine, its pacing and its bandwidth limits for the syncer's `status`."""
-    name = socket.gethostname()[:64]
+    name = name or socket.gethostname()[:64]
     host = name if device is None else f"{name} ({device})"
     host += f", paced to {pace_ms} ms a step" if pace_ms else ""
     host += f", {limits}" if limits else ""

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from geo_diloco.node.addresses.settings import (
     listen_host,
     read_ports,
     transfer_context_for,
+    uses_dht,
     write_ports,
 )
 from geo_diloco.node.backup.scheduler import BackupScheduler, check_backup_location
@@ -51,6 +53,7 @@ from geo_diloco.protocol.effects import RunFinished
 from geo_diloco.protocol.events import BytesMoved, FoundRun, StopRequested
 from geo_diloco.protocol.messages import Commit, Finished
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
+from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.transfer.context import TransferContext
@@ -95,15 +98,18 @@ class ListeningLauncher:
             await check_backup_location(ctx)
         await self._evaluation.prepare()
         earlier = read_ports(ctx.run_dir)
-        port = await self._endpoints.listen(config.port or earlier.http)
+        port = await self._endpoints.listen(config.port or earlier.tcp)
         if warning := address_warning(config, self._endpoints.address):
             ctx.log.note("address", warning, level="warning")
         if warning := dht_warning(config, port):
             ctx.log.note("dht address", warning, level="warning")
+        if self._directory is None and not uses_dht(config):
+            self._directory = HttpDirectory(ctx.run, bootstraps_of(config), partial(ctx.log.note, "directory"))
         if self._directory is None:
             self._directory = await self._join_directory(config.dht_port or earlier.dht)
         maddrs = self._directory.visible_maddrs
-        write_ports(ctx.run_dir, http=port, host=listen_host(config), maddrs=maddrs, peer=ctx.identity.peer_id)
+        peer = ctx.identity.peer_id
+        write_ports(ctx.run_dir, http=port, host=listen_host(config, peer), maddrs=maddrs, peer=peer)
         self.node = ListeningNode(
             ctx, self._transfers, self._book, self._directory, self._endpoints, self._data, self._evaluation
         )
@@ -184,7 +190,8 @@ class ListeningNode(Node):
         evaluation: EvaluationHandler,
     ) -> None:
         """`endpoints` must be listening, because the state machine's first messages contain its address."""
-        super().__init__(ctx, describe_machine(endpoints.address), transfers, book, directory, endpoints.relay_problem)
+        hello = describe_machine(endpoints.address, name=ctx.config.name)
+        super().__init__(ctx, hello, transfers, book, directory, endpoints.relay_problem)
         self._endpoints = endpoints
         self._data = data
         self._evaluation = evaluation

@@ -38,6 +38,7 @@ from geo_diloco.node.addresses.settings import (
     http_address,
     read_ports,
     transfer_context_for,
+    uses_dht,
 )
 from geo_diloco.node.context import NEEDED_ROLES, NodeContext
 from geo_diloco.node.folder.credentials import save_credential
@@ -208,7 +209,7 @@ async def enter(
         log.note("directory", status, level="debug" if proxy else "info")
 
     directory: PeerDirectory
-    if has_dht():
+    if has_dht() and uses_dht(config):
         directory = await FallbackDirectory.start(
             initial_peers=bootstraps,
             addresses=directory_addresses(config),

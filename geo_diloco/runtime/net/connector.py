@@ -10,6 +10,7 @@ A URL with a route leads through a relay, unless the relay names a local address
 from __future__ import annotations
 
 import asyncio
+import errno
 import re
 import ssl
 import time
@@ -30,6 +31,7 @@ from geo_diloco.runtime.net.relay import is_dialable, request_circuit, translate
 from geo_diloco.runtime.net.tls import HANDSHAKE_S, PlainTextError, TlsTransport, peer_of
 from geo_diloco.runtime.wire.releases import RELEASE_WITHOUT_TLS, THIS_RELEASE, incompatibility
 from geo_diloco.runtime.wire.urls import ANY_PEER, split_route
+from geo_diloco.system.local_socket import server_socket_address, socket_name
 
 STREAMS_HEADER = "X-Streams-Max"
 """The response header that tells a client how many blob requests it may have open at this server."""
@@ -163,8 +165,20 @@ class PeerConnector(TunnelConnector):
         request = cast(PeerRequest, req)
         if request.route:
             return await self._connect_relayed(request, timeout)
+        if name := socket_name(req.url.raw_host or ""):
+            return await _secure(await self._open_socket(request, name), request, _pinning_context())
         context = _pinning_context() if request.pin else await asyncio.to_thread(ca_context)
         return await _secure(await super()._create_connection(req, traces, timeout), request, context)
+
+    async def _open_socket(self, request: PeerRequest, name: str) -> ResponseHandler:
+        """Connect to a server on this machine that has no port."""
+        loop = asyncio.get_running_loop()
+        try:
+            _, handler = await loop.create_unix_connection(self._factory, server_socket_address(name))
+        except (OSError, NotImplementedError) as exc:
+            refusal = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+            raise aiohttp.ClientConnectorError(request.connection_key, refusal) from exc
+        return handler
 
     async def probe(self, base_url: str, timeout: aiohttp.ClientTimeout) -> None:  # noqa: ASYNC109
         """Open and close a connection to a peer without a handshake, so that only small packets are needed."""

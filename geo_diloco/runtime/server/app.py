@@ -23,7 +23,6 @@ from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, Tr
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.protocol.ballots import Ballot
 from geo_diloco.protocol.messages import BlobRef, Envelope, Hello
-from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.access import AccessControl, AccessDenied
 from geo_diloco.runtime.net.budgets import ClientBudgets, OverBudget, Requester
@@ -56,6 +55,7 @@ from geo_diloco.runtime.net.versions import VersionGate, client_release
 from geo_diloco.runtime.server.auth import Authenticator, rights_of
 from geo_diloco.runtime.server.blobs import BlobPort, BlobRoutes
 from geo_diloco.runtime.server.cache import CacheSupplier
+from geo_diloco.runtime.server.listener import open_listener
 from geo_diloco.runtime.server.queue import TransferQueue
 from geo_diloco.runtime.server.relayed import Registration
 from geo_diloco.runtime.server.responses import (
@@ -77,6 +77,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.samples import SAMPLE_BYTES_MAX, SampledAnswers
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
 from geo_diloco.runtime.wire.status import RelayInfo
+from geo_diloco.system.local_socket import SOCKET_PORT, socket_name
 
 ENTRIES_PER_RESPONSE_MAX = 512
 ENTRY_RESPONSE_BYTES_MAX = 1 << 20
@@ -190,6 +191,7 @@ class HttpServer:
         """The remote address of every control connection, including those not yet authenticated."""
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
+        self._bound: tuple[str, int] | None = None
         self._registration: Registration | None = None
         self._supplier: CacheSupplier | None = None
         self._status_at: float | None = None
@@ -238,11 +240,7 @@ class HttpServer:
             self._acceptor, limit=self._connections_max, is_preferred=self._queue.standbys.has_address
         )
         try:
-            loop = asyncio.get_running_loop()
-            if host in WILDCARD_HOSTS:
-                listener = await loop.create_server(limiter.make_protocol, sock=wildcard_socket(port), backlog=128)
-            else:
-                listener = await loop.create_server(limiter.make_protocol, host, port, backlog=128)
+            listener = await open_listener(limiter.make_protocol, host, port)
             for each in listener.sockets:  # accepted sockets inherit the options
                 prepare(each, congestion=self._bandwidth.controls, receive_bytes=self._bandwidth.receive_bytes)
         except OSError as exc:
@@ -250,7 +248,8 @@ class HttpServer:
             hint = "; --port 0 takes a free one" if exc.errno == errno.EADDRINUSE else ""
             raise ConfigError(f"can't listen on {host}:{port}: {exc.strerror or exc}{hint}") from exc
         self._runner, self._listener = runner, listener
-        return int(listener.sockets[0].getsockname()[1])
+        self._bound = None if socket_name(host) else listener.sockets[0].getsockname()[:2]
+        return SOCKET_PORT if self._bound is None else self._bound[1]
 
     async def register(
         self, relay: RelayAddress, on_change: Callable[[ConnectError | None], None] = lambda failure: None
@@ -262,7 +261,7 @@ class HttpServer:
             relay,
             self._identity,
             self._port.run,
-            listening=self._listener.sockets[0].getsockname()[:2],
+            listening=self._bound,
             congestion=self._bandwidth.controls,
             receive_bytes=self._bandwidth.receive_bytes,
             on_wanted=self._supplier.supply,

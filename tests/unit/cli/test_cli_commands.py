@@ -432,7 +432,8 @@ def test_a_bootstrap_cannot_announce_a_port_that_it_does_not_know() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "remedy"), [(["--relay"], "add --http-port"), (["--max-up", "1mbit"], "add --relay")]
+    ("flags", "remedy"),
+    [(["--relay", "--port", "31331"], "the DHT uses that port"), (["--max-up", "1mbit"], "add --relay")],
 )
 def test_a_relay_flag_names_the_flag_that_it_needs(flags: list[str], remedy: str) -> None:
     with pytest.raises(ConfigError, match=remedy):

@@ -1,0 +1,21 @@
+"""Listen on a host and port, on all interfaces, or on the socket of a server that has no port."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
+from geo_diloco.system.local_socket import server_socket_address, socket_name
+
+BACKLOG = 128
+
+
+async def open_listener(make_protocol: Callable[[], asyncio.Protocol], host: str, port: int) -> asyncio.Server:
+    """Raises OSError."""
+    loop = asyncio.get_running_loop()
+    if name := socket_name(host):
+        return await loop.create_unix_server(make_protocol, server_socket_address(name), backlog=BACKLOG)
+    if host in WILDCARD_HOSTS:
+        return await loop.create_server(make_protocol, sock=wildcard_socket(port), backlog=BACKLOG)
+    return await loop.create_server(make_protocol, host, port, backlog=BACKLOG)
