@@ -23,12 +23,14 @@ from geo_diloco.tuning.schedule import best_schedule, closing_s
 from geo_diloco.tuning.sharing import MERGES_ENOUGH, STEPS_ENOUGH, is_short
 
 _ADD_SERVER = (
-    "To add a server, run this on another machine: geo-diloco join INVITE --no-train --host 0.0.0.0 --announce HOST"
+    "To add a server, copy invite.txt from the founder's folder to another machine, and run there:\n"
+    "  geo-diloco join invite.txt --no-train --host 0.0.0.0 --announce HOST"
 )
 HOME_UP_MBIT = 20
 HOME_DOWN_MBIT = 100
 """The links that estimates assume unless flags describe them."""
 _FLEET_SIZES = (1, 2, 4, 8)
+_HOUR_S = 3600
 _STEP_FACTOR_MAX = 64
 """Steps that are longer by more than this factor are not suggested."""
 
@@ -85,29 +87,48 @@ def time_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) ->
 
 
 def evaluation_lines(recipe: Recipe) -> list[str]:
-    """Say who measures the held-out loss, and how long that takes."""
+    """Say who measures the held-out loss and how long that takes, if it is slow on the founder's CPU."""
     if recipe.manifest.data.own is not None:
         return []
     on_cpu = max(1.0, evaluation_seconds(recipe.manifest, recipe.parameters, on_gpu=False))
+    if on_cpu <= SLOW_S:
+        return []
     lines = [f"held-out loss: a measurement takes a guessed {duration_text(on_cpu)} on the founder's CPU."]
-    if on_cpu > SLOW_S and recipe.on_gpu:
+    if recipe.on_gpu:
         on_gpu = max(1.0, evaluation_seconds(recipe.manifest, recipe.parameters, on_gpu=True))
         lines.append(f"Learners that run `join` on one GPU measure it instead, in {duration_text(on_gpu)}.")
     return lines
 
 
-def relay_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) -> list[str]:
-    """State what a relay sends in an hour, which its host may charge for. It receives as much."""
+def traffic_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) -> list[str]:
+    """State the traffic, which a relay's host may charge for: in total for a run under an hour, else as rates."""
     seconds = step_seconds or recipe.guess_step_seconds()
-    manifest = recipe.manifest
-    mbit = recipe.mbit(manifest.codec_up, seconds) + recipe.mbit(manifest.codec_down, seconds)
-    gigabytes = mbit / 8000 * 3600
     learners = recipe.learners if recipe.learners > 1 else _FLEET_SIZES[-1]
+    if _estimate(recipe, seconds, replace(links, learners=recipe.learners)).seconds >= _HOUR_S:
+        return _rate_lines(recipe, seconds, links, learners)
+    alone = _total_text(recipe, seconds, links, 1)
+    together = _total_text(recipe, seconds, links, learners)
+    return [
+        f"traffic in the whole run: about {alone} with 1 learner, {together} with {learners:,}. A relay sends as much."
+    ]
+
+
+def _total_text(recipe: Recipe, seconds: float, links: FleetLinks, learners: int) -> str:
+    return size_text(round(_estimate(recipe, seconds, replace(links, learners=learners)).relayed_bytes))
+
+
+def _rate_lines(recipe: Recipe, seconds: float, links: FleetLinks, learners: int) -> list[str]:
+    manifest = recipe.manifest
+    up = recipe.mbit(manifest.codec_up, seconds)
+    down = recipe.mbit(manifest.codec_down, seconds)
+    gigabytes = (up + down) / 8000 * _HOUR_S
+    rates = f"links: each learner sends {_rate(up)} to the founder, and receives {_rate(down)}."
     alone = f"relay: if the run uses one, it sends about {gigabytes:,.2f} GB an hour for one learner"
     if not (recipe.is_fine_tune and is_short(manifest.rules(), learners)):
-        return [f"{alone}, and {learners * gigabytes:,.1f} GB for {learners:,}."]
-    total = size_text(round(_estimate(recipe, seconds, replace(links, learners=learners)).relayed_bytes))
-    return [f"{alone}.", f"{learners:,} learners merge more often, and it sends them about {total} in the whole run."]
+        return [rates, f"{alone}, and {learners * gigabytes:,.1f} GB for {learners:,}."]
+    total = _total_text(recipe, seconds, links, learners)
+    fleet = f"{learners:,} learners merge more often, and it sends them about {total} in the whole run."
+    return [rates, f"{alone}.", fleet]
 
 
 def fleet_lines(plan: ServerPlan, start: ServerPlan) -> list[str]:

@@ -173,6 +173,7 @@ def init(
         raise ConfigError("--model, --from and --factory each name the model; give one of them")
     goal = _script_keys(script, maximize, minimize, labels)
     _refuse_with_script(command)
+    private = private or bool(from_run and _is_private_run(from_run))
     model = str(_model_of_run(from_run, path)) if from_run else model
     model_keys = _model_keys(model, revision, labels, from_scratch=from_scratch, lora=lora)
     data_keys(command.options)  # refuses flags that do not go together
@@ -186,8 +187,16 @@ def init(
         wishes |= {key: True for key, value in (("has_weights", weight), ("own_data", own_data)) if value}
         written, summary = _corpus_manifest(model_keys, command, wishes, device, fleet, private=private)
     _write_manifest(path, _with_distinct_name(written), private=private)
+    options.answer(summary + _next_steps(path, script=script))
+
+
+def _next_steps(path: Path, *, script: bool) -> str:
     advice = "start the run" if script else "edit it if you like, then start the run"
-    options.answer(f"{summary}wrote {path}; {advice}: geo-diloco start {quote(str(path))}")
+    return (
+        f"wrote {path}; {advice} for learners on this machine:\n"
+        f"  geo-diloco start {quote(str(path))}\n"
+        "For other machines, add --relay ADDRESS, or --host 0.0.0.0 --announce HOST if they can reach this one."
+    )
 
 
 def _script_keys(script: bool, maximize: str | None, minimize: str | None, labels: str | None) -> dict[str, object]:
@@ -323,14 +332,18 @@ def _fitted_manifest(
     private: bool,
 ) -> tuple[str, str]:
     """Choose settings that suit the model and data, and return the manifest's text and a summary for the user."""
-    from geo_diloco.cli.fleet_text import assumed_links, evaluation_lines, relay_lines, time_lines
+    from geo_diloco.cli.fleet_text import assumed_links, evaluation_lines, time_lines, traffic_lines
 
     recipe, text, links = _choose_recipe(model, command, wishes, on_gpu, fleet)
     seconds = fleet.step_seconds
     assumed = assumed_links(fleet.link_mbit, fleet.uplink_mbit)
-    estimates = [*time_lines(recipe, seconds, assumed), *relay_lines(recipe, seconds, assumed)]
-    times = "\n".join([*evaluation_lines(recipe), *estimates])
-    return text, f"{_summary(recipe, private=private)}{times}\n\n{links}"
+    lines = [
+        *_summary_lines(recipe, private=private),
+        *evaluation_lines(recipe),
+        *time_lines(recipe, seconds, assumed),
+        *traffic_lines(recipe, seconds, assumed),
+    ]
+    return text, "\n".join(lines) + f"\n\n{links}"
 
 
 def private_planner(command: InitCommand) -> Callable[[bool], tuple[Recipe, str]]:
@@ -397,6 +410,17 @@ def _fit_fleet(recipe: Recipe, fleet: _FleetFlags) -> tuple[Recipe, str]:
     elif fleet.link_mbit:
         lines = capacity_lines(start)
     return recipe, "\n".join([_link_summary(recipe, fleet, seconds), *lines]) + "\n\n"
+
+
+def _is_private_run(run: str) -> bool:
+    """Return whether an earlier run is private, and say so: a public run would hand its model to anyone."""
+    from geo_diloco.node.folder.rundir import RunDir, read_manifest
+
+    folder = RunDir(Path(locate(run, takes_invite=False, newest=True)))
+    is_private = read_manifest(folder).admission == "token"
+    if is_private:
+        say("note: the earlier run is private, so this one is too", err=True)
+    return is_private
 
 
 def _model_of_run(run: str, manifest: Path) -> Path:
@@ -483,57 +507,60 @@ def _link_summary(recipe: Recipe, fleet: _FleetFlags, step_seconds: float) -> st
     return text
 
 
-def _summary(recipe: Recipe, *, private: bool) -> str:
+def _summary_lines(recipe: Recipe, *, private: bool) -> list[str]:
+    from geo_diloco.training.planning.manifest_text import epochs_text
+
+    manifest = recipe.manifest
+    budget = f"the run stops after {manifest.stop.tokens:,} tokens"
+    epochs = epochs_text(manifest.stop.tokens / recipe.corpus_tokens)
+    step = f"{manifest.data.batch_size} x {manifest.data.sequence_length} tokens"
+    lines = [
+        *([f"an example, {LEGEND}:", example_text(recipe.example, 400), ""] if recipe.example else ()),
+        *(source_lines(manifest, recipe.sources) if recipe.sources else ()),
+        _model_line(recipe),
+        f"corpus: each learner's own; {budget}; edit that to suit"
+        if manifest.data.own
+        else f"corpus: about {_size(recipe.corpus_bytes)}; {budget}, {epochs}",
+    ]
+    if _is_served(manifest):
+        others = "anyone with an invite" if private else "anyone who reaches the run (see --private)"
+        lines.append(f"  with serve = true, {others} can download it; without, learners need --data-dir")
+    devices = "GPUs" if recipe.on_gpu else "CPUs (--device cuda sizes it for GPUs)"
+    return [*lines, f"step: {step}, for learners on {devices}", *_needs_lines(recipe)]
+
+
+def _is_served(manifest: RunManifest) -> bool:
+    return any(part.serve for part in manifest.data.parts())
+
+
+def _model_line(recipe: Recipe) -> str:
+    from geo_diloco.training.models.hub import is_public
+
+    text = f"model: {recipe.parameters:,} parameters"
+    if not recipe.manifest.model.lora:
+        return f"{text}; each learner downloads up to {_size(4 * recipe.parameters)} to join"
+    origin = "hub" if is_public(recipe.manifest.model) else "run"
+    return f"{text} in LoRA adapters; each peer downloads the base ({_size(recipe.base_bytes)}) from the {origin}"
+
+
+def _needs_lines(recipe: Recipe) -> list[str]:
     from geo_diloco.config import PeerConfig
     from geo_diloco.node.resources.estimates import estimate
     from geo_diloco.node.resources.fitting import cpu_micro_batch
     from geo_diloco.training.models.builder import run_layout
-    from geo_diloco.training.planning.manifest_text import epochs_text
 
-    manifest, layout = recipe.manifest, run_layout(recipe.manifest)
-    budget = manifest.stop.tokens
+    manifest = recipe.manifest
+    layout = run_layout(manifest)
     config = PeerConfig(micro_batch=cpu_micro_batch(manifest.data.sequence_length))
-    syncer, learner = (estimate(manifest, layout, role, config) for role in ("syncer", "learner"))
-    if recipe.on_gpu:
-        learner = replace(learner, memory_bytes=learner.memory_bytes - learner.device_bytes)
-    state = 4 * recipe.parameters
-    base = recipe.base_bytes
-    is_served = any(part.serve for part in manifest.data.parts())
-    files = base + (recipe.corpus_bytes if is_served else 0)
-    up, rate = (f"{recipe.mbit(codec, 1.0):,.2f} Mbit/s" for codec in (manifest.codec_up, manifest.codec_down))
-    rows = (
-        ("founder", syncer, files, "-", f"{rate} up and {up} down for each learner"),
-        ("learner", learner, base, _size(state + base), f"{up} up and {rate} down"),
+    founder = estimate(manifest, layout, "syncer", config)
+    learner = estimate(manifest, layout, "learner", config)
+    founder_disk = founder.disk_bytes + recipe.base_bytes + (recipe.corpus_bytes if _is_served(manifest) else 0)
+    learner_memory = learner.memory_bytes - (learner.device_bytes if recipe.on_gpu else 0)
+    needs = (
+        f"needs: the founder {_size(founder.memory_bytes)} of memory and {_size(founder_disk)} of disk, a learner "
+        f"{_size(learner_memory)} and {_size(learner.disk_bytes + recipe.base_bytes)}, plus the data cache"
     )
-    step = f"{manifest.data.batch_size} x {manifest.data.sequence_length} tokens"
-    epochs = epochs_text(manifest.stop.tokens / recipe.corpus_tokens)
-    lines = [
-        *([f"an example, {LEGEND}:", example_text(recipe.example, 400), ""] if recipe.example else ()),
-        *(source_lines(manifest, recipe.sources) if recipe.sources else ()),
-        f"model: {recipe.parameters:,} parameters" + (" in LoRA adapters" if manifest.model.lora else ""),
-        f"corpus: each learner's own; the run stops after {budget:,} tokens; edit that to suit"
-        if manifest.data.own
-        else f"corpus: about {_size(recipe.corpus_bytes)}; the run stops after {budget:,} tokens, {epochs}",
-        f"step: {step}, for learners on " + ("GPUs" if recipe.on_gpu else "CPUs (--device cuda sizes it for GPUs)"),
-        f"\n{'estimates':<10}{'memory':>9}{'disk':>10}{'to join':>10}  bandwidth at one step a second",
-        *(
-            f"{role:<10}{_size(needs.memory_bytes):>9}{_size(needs.disk_bytes + extra):>10}{download:>10}  {bandwidth}"
-            for role, needs, extra, download, bandwidth in rows
-        ),
-        f"\nThe data cache is extra. {_gpu_summary(manifest, layout)}",
-    ]
-    if manifest.model.lora:
-        from geo_diloco.training.models.hub import is_public
-
-        origin = "hub" if is_public(manifest.model) else "run"
-        lines.append(f"The sizes include the base model ({_size(base)}), which each peer downloads from the {origin}.")
-    if is_served:
-        others = "anyone with an invite" if private else "anyone who can reach it, unless you add --private"
-        lines.append(
-            f"With serve = true, learners download the corpus from the run, and so can {others}.\n"
-            "Remove that line from the file to keep the corpus on this machine; learners then need --data-dir."
-        )
-    return "\n".join(lines) + "\n\n"
+    return [needs, f"  {_gpu_summary(manifest, layout)}"] if recipe.on_gpu else [needs]
 
 
 def _gpu_summary(manifest: RunManifest, layout: Layout) -> str:
@@ -543,10 +570,10 @@ def _gpu_summary(manifest: RunManifest, layout: Layout) -> str:
     whole = Workload(rows=rows, micro_batch=rows, is_half=True, on_cpu=False)
     least = replace(whole, micro_batch=1, checkpointing=True)
     most, needed = memory.training_bytes(whole), memory.training_bytes(least)
-    text = f"With a GPU, a learner needs {_size(min(needed, most))} on it, and uses up to {_size(most)}"
+    text = f"on its GPU, a learner needs {_size(min(needed, most))}, and uses up to {_size(most)}"
     if manifest.model.lora:
-        text += f";\nwith the base in 4 bits, {_size(memory.training_bytes(replace(least, quantized=True)))} are enough"
-    return text + "."
+        text += f"; with the base in 4 bits, {_size(memory.training_bytes(replace(least, quantized=True)))} are enough"
+    return text
 
 
 def _size(count: float) -> str:

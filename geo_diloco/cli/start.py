@@ -23,7 +23,7 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config, say
 from geo_diloco.cli.runs import OWNER, locate
 from geo_diloco.common.machine_settings import SETTINGS
-from geo_diloco.errors import GeoDilocoError
+from geo_diloco.errors import GeoDilocoError, RunDirError
 from geo_diloco.runtime.discovery.availability import require_dht
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def start(
     settings = peer_config(flags.pop("config"), device=device, **flags)
     source = Path(locate(source, OWNER, takes_invite=False))
     if source.is_file():
-        _warn_if_name_in_use(source)
+        source = _source_to_serve(source, settings.run_dir)
     with optional_dashboard(dashboard, dashboard_listen) as page:
         _serve(source, settings, page, as_json=as_json, hide_invite=hide_invite)
 
@@ -138,6 +138,45 @@ def _warn_if_unreachable(info: FounderInfo) -> None:
     )
 
 
+def _source_to_serve(manifest: Path, run_dir: Path | None) -> Path:
+    """Return `run_dir` if it holds the run that was founded from this manifest, and else the manifest.
+
+    Raises RunDirError if it holds another run.
+    """
+    from geo_diloco.config import load_manifest
+    from geo_diloco.node.folder.rundir import RunDir, disk_failures, origin_digest
+
+    if run_dir is None:
+        _warn_if_name_in_use(manifest)
+        return manifest
+    folder = RunDir(run_dir)
+    with disk_failures(run_dir):
+        if folder.identity_key.exists():  # founding refuses it
+            return manifest
+        if not (folder.chain.is_file() and folder.chain.stat().st_size):
+            _warn_if_name_in_use(manifest)
+            return manifest
+        origin = folder.origin.read_bytes() if folder.origin.is_file() else None
+    if origin == origin_digest(load_manifest(manifest)):
+        say(f"{run_dir} holds the run that was founded from {manifest}; resuming it", err=True)
+        return run_dir
+    difference = "" if origin is None else f" with other settings than {manifest} has"
+    raise RunDirError(
+        f"{run_dir} already holds a run{difference}; resume it with `geo-diloco start {shlex.quote(str(run_dir))}`, "
+        "or give another --run-dir for a new run"
+    )
+
+
+def _export_command(root: Path) -> str:
+    from geo_diloco.node.folder.rundir import RunDir, export_command, read_manifest
+
+    try:
+        has_adapter = read_manifest(RunDir(root)).model.lora is not None
+    except RunDirError:  # `export` reports it
+        has_adapter = False
+    return export_command(root, has_adapter=has_adapter)
+
+
 def _warn_if_name_in_use(manifest: Path) -> None:
     from geo_diloco.config import load_manifest
     from geo_diloco.tools.admin.runs import local_runs
@@ -181,7 +220,7 @@ def restore(
     folder, when = shlex.quote(str(result.run_dir)), time.strftime("%F %R %Z", time.localtime(result.created_at))
     say(f"restored run {result.run} at commit {result.commits}, saved {when}")
     if result.finished:
-        say(f"the run is finished; export the model with\n  geo-diloco export {folder} --to my-model")
+        say(f"the run is finished; export the model with\n  {_export_command(result.run_dir)}")
         return
     if result.invites_valid:
         say("old invites stay valid; if the address changes, peers join again with --contact HOST:PORT")
@@ -213,7 +252,7 @@ def _print_text(info: FounderInfo) -> None:
     if info.finished is not None:
         say(f"run {info.run} is finished ({info.finished}): this process only informs peers that missed the end")
         say("press Ctrl-C to stop; export the model with")
-        say(f"  geo-diloco export {folder} --to my-model")
+        say(f"  {_export_command(info.run_dir)}")
         say(f"or train it further with\n  geo-diloco extend {folder} --set tokens=TOTAL")
         return
     say(f"run {info.run} {_run_state(info)}; its files are in {info.run_dir}")
@@ -229,7 +268,7 @@ def _print_text(info: FounderInfo) -> None:
     invite = info.learner_invite or info.invite
     if info.own_data == "script":
         say(f"  GEO_DILOCO_INVITE={shlex.quote(invite)} python YOUR_SCRIPT.py\n")
-        say("examples/10_grpo.py is such a script, and docs/guides/post-training.md shows how to adapt yours\n")
+        say("the guide docs/guides/training-scripts.md shows how to adapt your script\n")
     else:
         say(f"  geo-diloco join {invite}{' --data-dir YOUR_DATA' if info.own_data else ''}\n")
     if info.learner_invite:

@@ -52,6 +52,8 @@ class EventLog:
         """A callback that takes a failure's topic and cause, and returns True if the failure is already reported
         elsewhere. Such a failure is logged at debug level.
         """
+        self.owner_folder = ""
+        """In a founder's log, its quoted folder, which replaces the placeholder RUN_DIR in advice."""
         size = None if keep_history else LOG_SEGMENT_BYTES
         self._file = None if path is None else RotatingFile(path, segment_bytes=size, segments_kept=LOG_SEGMENTS_KEPT)
         self._lines: deque[bytes] = deque(maxlen=4096)
@@ -68,12 +70,15 @@ class EventLog:
         *,
         level: Level = "info",
         cause: BaseException | str | None = None,
+        brief: str = "",
         **fields: object,
     ) -> None:
         """Log a message, unless it repeats the topic's previous message.
 
         For a failure that a full disk may have caused, pass its exception or `FailureCause` as `cause`. The cause is
         not logged: `is_redundant` uses it to avoid reporting the same full disk many times.
+
+        If `brief` is given, the stream shows it in place of `text`, unless the log's level is debug.
         """
         if self._last.get(topic) == text:
             return
@@ -84,7 +89,11 @@ class EventLog:
             level = "debug"
         if _RANK[level] < self._rank:
             return
-        self._write({"at": round(self._clock(), 3), "level": level, "topic": topic, "text": text, **fields})
+        shown = brief if brief and self._rank > _RANK["debug"] else text
+        if self.owner_folder:
+            text = text.replace("RUN_DIR", self.owner_folder)
+            shown = shown.replace("RUN_DIR", self.owner_folder)
+        self._write({"at": round(self._clock(), 3), "level": level, "topic": topic, "text": text, **fields}, shown)
 
     def forget(self, topic: str) -> None:
         """Forget the topic's previous message, so that a repeat of it is logged again."""
@@ -121,14 +130,14 @@ class EventLog:
             finally:
                 self._writing.release()
 
-    def _write(self, record: dict[str, object]) -> None:
+    def _write(self, record: dict[str, object], shown: str) -> None:
         record = {key: hide_invites(value) if isinstance(value, str) else value for key, value in record.items()}
         if self._file is not None:
             self._append(self._file, json.dumps(record, separators=(",", ":"), default=str).encode() + b"\n")
         # ValueError: closed; RuntimeError: a signal handler interrupted a write to the same stream
         with suppress(OSError, ValueError, RuntimeError):
             if self._stream is not None:
-                print(printable(f"{record['topic']}: {record['text']}"), file=self._stream, flush=True)
+                print(printable(f"{record['topic']}: {hide_invites(shown)}"), file=self._stream, flush=True)
                 EventLog.shown_at = time.monotonic()
 
 

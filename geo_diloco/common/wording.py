@@ -401,3 +401,61 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
 }
 WORDING = Wording(_TEMPLATES)
 text_of, with_text = WORDING.text_of, WORDING.with_text
+
+_BRIEF_TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
+    Why.TERM_NOT_HIGHER: "the entry comes from an outdated election",
+    Why.REFORM_INVALID: "reform {lineage} cannot follow reform {previous}",
+    Why.TERM_NOT_CURRENT: "the entry does not come from the current syncer",
+    Why.TERM_NOT_OPENED: "no syncer was elected before entry {seq}",
+    Why.OPEN_NOT_BY_SYNCER: "a new syncer's first entry is not signed by it",
+    Why.OPEN_LACKS_VOTES: "a new syncer's first entry has {votes} of the {needed} votes needed",
+    Why.ENTRY_NOT_BY_SYNCER: "entry {seq} is not signed by the syncer",
+    Why.DUPLICATE_ENTRY: "ALARM: a syncer has signed two different entries with seq {seq}",
+    Why.DUPLICATE_TERM: "ALARM: this election was already won by {peer:.8}",
+    Why.SEALED_TOO_LATE: "entry {seq} was signed after this peer had stopped serving, and is dropped",
+    Why.RANK: "entry {seq}",
+    Why.REQUESTING_VOTES: "requesting votes",
+    Why.ELECTION_STARTED: "requesting votes, with the chain up to {rank}",
+    Why.VOTES_SPLIT: "{peer:.8} asks for votes at the same time",
+    Why.ELECTION_LOST: "the election failed: {reason}",
+    Why.TERM_IMPLAUSIBLE: "ignoring a message from {peer:.8}, which claims implausibly many elections",
+    Why.PEER_IN_HIGHER_TERM: "{peer:.8} knows of a later election",
+    Why.VOTED_FOR_OTHER: "this peer voted for {peer:.8}",
+    Why.TERM_RAISED: "{reason}",
+    Why.TERM_OPENED: "a new syncer was elected",
+    Why.WRONG_SYNCER: "ALARM: {peer:.8} acts as the syncer, although another peer was elected",
+    Why.FOLLOWING: "{peer:.8} is the syncer",
+    Why.VOTE_REFUSED: "{peer:.8} refused its vote",
+    Why.SERVING: "this peer is the syncer",
+    Why.ELECTED: "elected by {votes} of {electors} electors",
+    Why.VOTED: "voted for {peer:.8}",
+    Why.NO_VOTE_SERVING: "no vote: this peer is the syncer",
+    Why.NO_VOTE_TERM_OVER: "no vote: that election is over",
+    Why.NO_VOTE_ALREADY_CAST: "no vote: already voted for {peer:.8}",
+    Why.PROMISE_TO_SYNCER: "the last syncer's lease may last another {left_ms:ms}",
+    Why.NOT_SYNCER_OF_TERM: "this peer is not the syncer",
+    Why.OPEN_NOT_DURABLE: "the new syncer's first entry is not durable yet",
+    Why.TERM_NOT_OPEN: "the syncer is not ready yet",
+    Why.TERM_OVER: "a newer syncer has been elected",
+    Why.TERM_AHEAD: "the sender knows of a later election",
+    Why.TERM_TAKEN: "another peer is the syncer",
+    Why.SYNCER_CHANGED: "another peer is the syncer",
+    Why.REFUSED_FOR_TERM: "the run's syncer has changed",
+    Why.BELOW_QUORUM: "too few learners have sent their work",
+    Why.GRACE_WITHOUT_ESTIMATES: "waiting briefly for more learners",
+    Why.GRACE: "waiting briefly for more learners",
+    Why.QUORUM_WITHOUT_GRACE: "enough learners have delivered",
+}
+"""The sentences for default views, which do not speak of quorum, grace or terms. Chains never hold them."""
+BRIEF_WORDING = Wording(_TEMPLATES | _BRIEF_TEMPLATES)
+brief_text_of = BRIEF_WORDING.text_of
+_NESTING = (Why.ALL, Why.LAST_ATTEMPT, Why.DATA_LOST, Why.BELOW_QUORUM_REJECTED, Why.WINDOW_OVER)
+_DETAILED_CODES = frozenset(code.name for code in (*_BRIEF_TEMPLATES, *_NESTING, Why.CAN_WIN))
+
+
+def brief_sentence(sentence: str, code: str, *, otherwise: str) -> str:
+    """Return a status's sentence for a default view. A status lacks the fields, so `otherwise` may have to do."""
+    if code not in _DETAILED_CODES:
+        return sentence
+    template = BRIEF_WORDING.templates[code]
+    return otherwise if "{" in template else template

@@ -35,7 +35,7 @@ class Failover:
     is_expected: bool = False
     """Whether the run seems meant to have failover: it has a standby, or probably had one.
 
-    The signs of a former standby are a second elector, an unreachable standby or a term after the first.
+    The signs of a former standby are a second elector, an unreachable standby or a syncer that is not the founder.
     """
 
 
@@ -147,9 +147,11 @@ def time_left(status: RunStatus, *, is_stalled: bool) -> tuple[float | None, str
     return seconds, f"Ends in about {duration_text(seconds)}, at the limit of {what}."
 
 
-def standby_flags(status: RunStatus) -> str:
-    """Return the flags with which a standby of this run is most likely to be reachable."""
-    return "--host 0.0.0.0 --announce HOST" if status.relay is None else "--relay ADDRESS"
+def standby_advice(status: RunStatus) -> str:
+    """Say how to add a standby, with the flags with which it is most likely to be reachable."""
+    flags = "--host 0.0.0.0 --announce HOST" if status.relay is None else "--relay ADDRESS"
+    command = f"geo-diloco join invite.txt --no-train {flags}"
+    return f"copy invite.txt from the founder's folder to another machine, and run `{command}` there"
 
 
 def failover(status: RunStatus) -> Failover:
@@ -164,8 +166,8 @@ def failover(status: RunStatus) -> Failover:
         return Failover(None, "Only the syncer can tell whether failover is possible.")
     standbys = [each for each in election.standbys if each.peer != election.seat.peer]
     if not standbys:
-        text = f"No standby can take over; add one with `geo-diloco join INVITE {standby_flags(status)}`."
-        return Failover(False, text, len(election.electors) > 1 or bool(election.unreachable) or election.term > 1)
+        had_standby = len(election.electors) > 1 or bool(election.unreachable) or status.is_founder is False
+        return Failover(False, f"No standby can take over. To add one, {standby_advice(status)}.", had_standby)
     voters = [each for each in election.electors if each.here and each.peer != election.seat.peer]
     if len(voters) <= len(election.electors) // 2:
         text = f"If the syncer failed now, the other electors would be no majority; {_roster_advice(election)}."

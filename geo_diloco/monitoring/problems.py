@@ -10,6 +10,7 @@ from statistics import median_high
 from typing import Literal
 
 from geo_diloco.common.observability import printable
+from geo_diloco.common.wording import brief_sentence
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.monitoring.relay import bottleneck_texts, peers_too_old
 from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS
@@ -53,10 +54,10 @@ REMEDIES = {
     "not_durable": "Check the disks and links of those electors. Restart a standby that is stuck, or stop it.",
     "data_damaged": f"Start any peer that took part; it sends its copy. To continue without those entries: {_REFORM}.",
     "state_lost": "Start a standby of the run, or use `geo-diloco restore URL`. Otherwise save the model with "
-    "`geo-diloco export RUN_DIR --to my-model` on any peer, and begin a new run from it.",
+    "`geo-diloco export RUN_DIR --to my-model --merge` on any peer, and begin a new run from it.",
     "vote_lost": "Leave this peer running, and run `geo-diloco reform RUN_DIR --electors all-live`.",
-    "history_lost": "To keep the newer model, first run `geo-diloco export` on a learner's folder. Then continue from "
-    f"this peer's older state, which the learners follow: {_REFORM}.",
+    "history_lost": "To keep the newer model, first run `geo-diloco export --merge` on a learner's folder. Then "
+    f"continue from this peer's older state, which the learners follow: {_REFORM}.",
     "disk_full": "Free space on that peer's disk; it continues by itself.",
     "upgrade_needed": "Install the newer geo-diloco on the older side, and start that peer again in its folder.",
     "no_learners": "Start a learner with `geo-diloco join INVITE`; it can take a minute or two to appear.",
@@ -101,7 +102,8 @@ def resume_text(role: StoppedRole, folder: str = "RUN_DIR") -> str:
     if role == "founder":
         return f"Resume it with `geo-diloco start {folder}`."
     if role == "standby":
-        return f"Resume it with `geo-diloco join INVITE --no-train --announce HOST --run-dir {folder}`."
+        command = f"geo-diloco join invite.txt --no-train --run-dir {folder}"
+        return f"Resume it with `{command}`, giving the founder's invite.txt and the address flags that it had."
     return f"Once the founder or a standby is running, rejoin with `geo-diloco join INVITE --run-dir {folder}`."
 
 
@@ -265,7 +267,8 @@ def _follower_problem(status: RunStatus) -> Problem | None:
         is_recent = not is_election_overdue(status)
         if status.activity.idle_s < PATIENCE_S and status.activity.commit_age_s is None:
             return problem("no_syncer", "starting", f"Standby {status.peer[:8]} is looking for the syncer.")
-        electing = problem("no_syncer", "stalled", f"The run has no syncer: {election.candidacy}.")
+        why = brief_sentence(election.candidacy, election.candidacy_code, otherwise="an election has yet to succeed")
+        electing = problem("no_syncer", "stalled", f"The run has no syncer: {why}.")
         return electing if is_recent else _majority_problem(status) or electing
     if status.connected is False and election and election.follows:
         cause = f"Syncer {election.follows[:8]} does not answer standby {status.peer[:8]}."
@@ -309,7 +312,8 @@ def _learner_problem(status: RunStatus) -> Problem | None:
         return problem("new_syncer", "degraded", f"The syncer's relay is back; learners: {counts}.")
     if doing.total() == doing["leaving"]:
         return problem("no_learners", "starting" if is_new else "stalled", "No learner is connected.")
-    return problem("below_quorum", "starting" if is_new else "stalled", f"Too few learners: {counts}.")
+    remedy = REMEDIES["below_quorum" if quorum > 1 else "no_learners"]
+    return problem("below_quorum", "starting" if is_new else "stalled", f"Too few learners: {counts}.", remedy)
 
 
 def _patience_s(status: RunStatus) -> float:
@@ -328,7 +332,8 @@ def _round_problem(status: RunStatus) -> Problem | None:
     """Explain a round that is open for too long although enough learners train."""
     idle_s, patience_s = status.activity.idle_s, _patience_s(status)
     if status.election and status.election.append and idle_s > patience_s:
-        return problem("commits_blocked", "stalled", f"The syncer cannot commit: {status.election.append}.")
+        why = brief_sentence(status.election.append, status.election.append_code, otherwise="it waits for the electors")
+        return problem("commits_blocked", "stalled", f"The syncer cannot commit: {why}.")
     oldest = max(status.waiting, key=lambda each: each.open_ms or 0, default=None)
     if oldest is None or (open_s := (oldest.open_ms or 0) / 1000) <= patience_s:
         return None
@@ -343,7 +348,8 @@ def _round_problem(status: RunStatus) -> Problem | None:
     if oldest.is_below_quorum and (uploads := sum(each.is_uploading for each in trusted)):
         cause = f"{waited} for uploads ({uploads} in progress)."
         return problem("slow_uploads", severity if open_s > UPLOAD_S else "degraded", cause, _upload_remedy(status))
-    return problem("round_overdue", severity, f"{waited}: {oldest.reason}.")
+    why = brief_sentence(oldest.reason, oldest.reason_code, otherwise="some learners' work is still missing")
+    return problem("round_overdue", severity, f"{waited}: {why}.")
 
 
 def _overload_problem(status: RunStatus) -> Problem | None:

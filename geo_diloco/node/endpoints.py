@@ -274,6 +274,8 @@ class Endpoints:
             heldout_sources=self.evaluation.by_source,
             metrics=self.evaluation.metrics,
             is_language_model=ctx.manifest.model.factory is None,
+            has_adapter=ctx.manifest.model.lora is not None,
+            is_founder=ctx.identity.peer_id == ctx.manifest.founder,
             prompts=list(ctx.manifest.evaluation.prompts),
             answers=self.evaluation.answers.answers,
             samples=self._shown_samples(),

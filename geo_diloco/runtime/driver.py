@@ -18,7 +18,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from geo_diloco import system
 from geo_diloco.common.observability import EventLog
-from geo_diloco.common.wording import text_of
+from geo_diloco.common.wording import brief_text_of, text_of
 from geo_diloco.errors import LocalProtocolError
 from geo_diloco.manifest import MonoMs
 from geo_diloco.protocol.effects import Effect, Note
@@ -215,7 +215,8 @@ class Driver:
         """
         is_over = note.topic == "election" and self.core.ledger.finished is not None
         level = "debug" if is_over else note.level
-        self._log.note(note.topic, text_of(note.reason), level=level, cause=note.reason.get("cause"))
+        brief = brief_text_of(note.reason)
+        self._log.note(note.topic, text_of(note.reason), level=level, cause=note.reason.get("cause"), brief=brief)
 
     # ---- time
 

@@ -47,3 +47,21 @@ def test_election_notes_are_hidden_once_the_run_is_finished() -> None:
     driver._note(Note("election", Why.LEASE_LOST(6_000)))
     driver._note(Note("chain", Why.MERGING(), "error"))
     assert lines_of(stream) == [f"election: {text_of(Why.LEASE_LOST(5_000))}", f"chain: {text_of(Why.MERGING())}"]
+
+
+def test_only_a_debug_stream_and_the_file_get_the_full_sentence(tmp_path: Path) -> None:
+    for level, shown in (("info", "elected"), ("debug", "elected in term 2")):
+        stream = io.StringIO()
+        log = EventLog(tmp_path / level, level=level, stream=stream)
+        log.note("election", "elected in term 2", brief="elected")
+        log.close()
+        assert lines_of(stream) == [f"election: {shown}"]
+        assert json.loads((tmp_path / level).read_text())["text"] == "elected in term 2"
+
+
+def test_a_founders_advice_names_its_folder() -> None:
+    stream = io.StringIO()
+    log = EventLog(stream=stream)
+    log.owner_folder = "'a b'"
+    log.note("loss", "run `geo-diloco rollback RUN_DIR`")
+    assert lines_of(stream) == ["loss: run `geo-diloco rollback 'a b'`"]

@@ -2,12 +2,13 @@
 
 import hashlib
 import json
+import re
 import string
 from dataclasses import replace
 
 import pytest
 
-from geo_diloco.common.wording import WORDING, text_of, with_text
+from geo_diloco.common.wording import BRIEF_WORDING, WORDING, text_of, with_text
 from geo_diloco.protocol.effects import Note, Send
 from geo_diloco.protocol.events import ContributionChecked, UploadFailed
 from geo_diloco.protocol.messages import BlobRef, ContributionId, Goodbye, LeftOut
@@ -79,3 +80,14 @@ def test_old_tapes_get_the_causes_that_their_texts_stood_for():
         UploadFailed(blob, "PUT /v1/blobs answers 403"),
     ]
     assert [with_cause(each).cause for each in events] == ["implausible", "", "not_announced", ""]
+
+
+def test_no_brief_sentence_speaks_of_quorum_grace_or_terms():
+    for name, template in BRIEF_WORDING.templates.items():
+        assert not re.search(r"\b(quorum|grace|terms?)\b", template), name
+        assert fields_of(template) <= set(CODES[name].field_names), name
+
+
+def test_no_advice_adds_a_standby_with_just_any_invite(repository):
+    for path in (repository / "geo_diloco").rglob("*.py"):
+        assert not re.search(r"join INVITE (--no-train )?(--(relay|announce|host)|\{)", path.read_text()), path

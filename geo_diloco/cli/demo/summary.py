@@ -124,8 +124,8 @@ def print_summary(console: Console, summary: DemoSummary) -> None:
     dropped = ", ".join(f"{reason} {number:,}" for reason, number in summary.dropped_by_reason.items())
     rows = {
         "held-out loss of Theta": f"{_loss(summary.heldout_before)} -> {_loss(summary.heldout_after)} nats/token",
-        "commits": f"{summary.commits}, {summary.participants_mean:.2f} participants each, quorum after "
-        f"{summary.quorum_wait_ms_mean:.0f} ms, grace {summary.grace_ms_mean:.0f} ms (means)",
+        "commits": f"{summary.commits}, {summary.participants_mean:.2f} participants each, waited "
+        f"{summary.quorum_wait_ms_mean:.0f} ms for work and {summary.grace_ms_mean:.0f} ms for latecomers (means)",
         "bytes per parameter": f"up {summary.bytes_per_param_up:.3f}, down {summary.bytes_per_param_down:.3f}",
         "bytes in all": f"up {size(summary.bytes_up)}, down {size(summary.bytes_down)}",
         "tokens trained": f"{summary.tokens_trained:,} = merged {summary.tokens_merged:,} + in flight "

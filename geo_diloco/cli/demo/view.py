@@ -18,6 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from geo_diloco.cli.monitor.status_text import plain_text
+from geo_diloco.common.wording import brief_sentence
 from geo_diloco.runtime.wire.status import RunStatus
 
 _BARS = "▁▂▃▄▅▆▇█"
@@ -128,7 +129,7 @@ def plain_line(moment: DemoFrame) -> str:
         last = status.rounds[-1]
         line += (
             f"  round {last.round} fragment {last.fragment}: {last.participants}/{last.live}"
-            f" quorum {last.quorum_wait_ms} ms grace {last.grace_ms} ms"
+            f" waited {last.quorum_wait_ms} + {last.grace_ms} ms"
         )
     return line
 
@@ -173,7 +174,7 @@ def _run_panel(status: RunStatus, ascii_only: bool) -> Panel:
     facts = Table.grid(padding=(0, 2))
     facts.add_column(style="bold", no_wrap=True)
     facts.add_column()
-    facts.add_row("chain", f"seq {status.seq}   term {status.term}   commits {status.commits}")
+    facts.add_row("chain", f"seq {status.seq}   commits {status.commits}")
     facts.add_row("tokens merged", count(status.tokens_total))
     facts.add_row(
         "held-out loss of Theta",
@@ -185,13 +186,14 @@ def _run_panel(status: RunStatus, ascii_only: bool) -> Panel:
         f"down {size(status.bytes_out)} ({status.bytes_per_param_down:.2f} per parameter)",
     )
     for wait in status.waiting[:3]:
-        facts.add_row("waiting", Text(f"fragment {wait.fragment}: {plain_text(wait.reason)}"))
+        why = brief_sentence(wait.reason, wait.reason_code, otherwise="waiting for more learners")
+        facts.add_row("waiting", Text(f"fragment {wait.fragment}: {plain_text(why)}"))
     return Panel(Group(facts, _rounds_table(status)), title="Run", title_align="left")
 
 
 def _rounds_table(status: RunStatus) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0))
-    for name in ("round", "fragment", "version", "merged", "quorum wait", "grace"):
+    for name in ("round", "fragment", "version", "merged", "first wait", "extra wait"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("closed because", no_wrap=True, overflow="ellipsis")
     for last in reversed(status.rounds[-_ROUNDS_SHOWN:]):
@@ -202,7 +204,7 @@ def _rounds_table(status: RunStatus) -> Table:
             f"{last.participants} of {last.live}",
             f"{last.quorum_wait_ms} ms",
             f"{last.grace_ms} ms",
-            Text(plain_text(last.reason)),
+            Text(plain_text(brief_sentence(last.reason, last.reason_code, otherwise="the wait was over"))),
         )
     return table
 

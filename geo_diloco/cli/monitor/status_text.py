@@ -68,7 +68,11 @@ def _plain_lines(status: RunStatus) -> list[str]:
         if rule.amended_at is not None
     ]
     if status.from_folder:
-        sites = [f"  {plain_text(each.host)}: held-out {each.heldout:.4f}" for each in status.learners if each.heldout]
+        sites = [
+            f"  {each.peer[:8]}  {plain_text(each.host)}: held-out {each.heldout:.4f}"
+            for each in status.learners
+            if each.heldout
+        ]
         return [*lines, *sites, _export_text(status)]
     lines += [*_plan_lines(status), *_relay_lines(status), *_learner_lines(status, verbose=False)]
     return [*lines, *_slow_standby_lines(status), *_standing_lines(status), *_refused_lines(status)]
@@ -295,9 +299,9 @@ def _standby_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
         return [f"{'standby' if len(found) == 1 else 'standbys'} ready to take over: {names}"]
     if election.standbys is None or election.role != "syncer":
         return []
-    from geo_diloco.monitoring.outlook import standby_flags
+    from geo_diloco.monitoring.outlook import standby_advice
 
-    return [f"no standby: nobody can take over from the syncer (join ... {standby_flags(status)} adds one)"]
+    return ["no standby: nobody can take over from the syncer", f"  to add one, {standby_advice(status)}"]
 
 
 def _unreachable_lines(election: ElectionInfo) -> list[str]:

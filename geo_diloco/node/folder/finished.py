@@ -7,14 +7,14 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 
-from geo_diloco import system
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
-from geo_diloco.manifest import Digest, RunId, Seq
+from geo_diloco.manifest import Digest, RunId, Seq, run_id_from_bytes
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.evaluators import newest_evaluators
-from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, read_manifest
+from geo_diloco.node.folder.registry import known_folders
+from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, export_command, read_manifest
 from geo_diloco.node.folder.samples import read_samples
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.base import ledger_from
@@ -44,6 +44,16 @@ def folders_of(run: RunId) -> list[RunDir]:
     peers = sorted(root.glob("peer-*"))
     found = [root, *peers, *(peer / STANDBY_FOLDER for peer in peers)]
     return [RunDir(each) for each in found if each.is_dir()]
+
+
+def local_folders(run: RunId) -> list[RunDir]:
+    """Return `folders_of` the run, and its folders that were given with --run-dir."""
+    folders = {each.root.resolve(): each for each in folders_of(run)}
+    for root in known_folders():
+        with suppress(OSError):
+            if run_id_from_bytes(RunDir(root).manifest.read_bytes()) == run:
+                folders.setdefault(root, RunDir(root))
+    return list(folders.values())
 
 
 def ended_status(run: RunId, folders: Iterable[RunDir]) -> RunStatus | None:
@@ -86,7 +96,7 @@ def finished_message(run: RunId, folders: Iterable[RunDir]) -> str:
 
 def model_text(status: RunStatus) -> str:
     """Return the command that exports the model."""
-    return f"the model: geo-diloco export {system.quote(status.from_folder)} --to my-model"
+    return f"the model: {export_command(status.from_folder, has_adapter=status.has_adapter)}"
 
 
 def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
@@ -127,6 +137,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
         **{name: getattr(last, name) for name in _MEASURED},
         samples=read_samples(folder) or last.samples,
         is_language_model=manifest.model.factory is None,
+        has_adapter=manifest.model.lora is not None,
         tokens_total=finished.tokens_total,
         epoch=epoch_of(finished.tokens_total, read_summary(folder.assets).epoch_tokens),
         commits=whole.num_commits if whole else None,

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fnmatch
+import hashlib
 import json
 import os
 import stat
@@ -22,7 +24,7 @@ from geo_diloco.config import default_root, manifest_from_bytes
 from geo_diloco.errors import ManifestError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import PeerId, RunId, RunManifest, run_id_from_bytes
 from geo_diloco.protocol.messages import Snapshot
-from geo_diloco.runtime.storage.disk import remove_drafts
+from geo_diloco.runtime.storage.disk import atomic_write, remove_drafts
 from geo_diloco.runtime.storage.scratch import ScratchSpace
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
 from geo_diloco.system.name_lock import NameLock, NameTaken
@@ -51,6 +53,15 @@ class IdentityLock(NameLock):
 STANDBY_FOLDER = "standby"
 """The folder, inside a learner's, of the standby that runs beside it."""
 SLOTS_MAX = 256
+PEER_FILES = (
+    *("abandoned", "access.json", "access.lock", "backup-location", "chain-base.jsonl", "credential", "*.damaged"),
+    *("data-consent", "description.json", "dht.key", "evaluators.json", "extension.json", "heldout.json"),
+    *("invite-learner.txt", "invites.json", "lock", "log.[0-9]*.jsonl", "own-files-*.json.zst", "restored"),
+    *("samples.json", STANDBY_FOLDER, "tape.[0-9]*.jsonl"),
+)
+"""The files that a peer writes besides those in `RunDir`. Any other file belongs to the user."""
+_IGNORE_FILE = ".gitignore"
+_IGNORE_HEADER = b"# Written by geo-diloco, to keep this peer's keys and state out of git.\n"
 _held: dict[int, RunDir] = {}
 """The folders that this process holds, by the descriptor of their lock."""
 
@@ -68,6 +79,11 @@ class RunDir:
     @property
     def manifest(self) -> Path:
         return self.root / "manifest.json"
+
+    @property
+    def origin(self) -> Path:
+        """The digest of the manifest as the owner gave it, before founding completed it."""
+        return self.root / "founded-from"
 
     @property
     def key(self) -> Path:
@@ -177,11 +193,13 @@ class RunDir:
         """The files of the DHT daemon, p2pd."""
         return self.root / "dht"
 
+    def named_paths(self) -> list[Path]:
+        return [getattr(self, name) for name, each in vars(RunDir).items() if isinstance(each, property)]
+
     def check_kinds(self) -> None:
         """Raise RunDirError if a path has the wrong file type. Reading from a pipe would block forever."""
         folders = (self.blobs, self.assets, self.cache, self.state, self.snapshots, self.checkpoint, self.directory)
-        paths = [getattr(self, name) for name, each in vars(RunDir).items() if isinstance(each, property)]
-        for path in paths:
+        for path in self.named_paths():
             if _is_other_than(stat.S_IFDIR if path in folders else stat.S_IFREG, path):
                 wanted = "folder" if path in folders else "file"
                 raise RunDirError(f"{path} is not a {wanted}", remedy="restore the original or move this one away")
@@ -322,7 +340,38 @@ def hold(root: Path) -> RunDir:
     for folder in (root, run_dir.state):
         with contextlib.suppress(OSError):
             remove_drafts(folder)
+    with contextlib.suppress(OSError):
+        _keep_out_of_git(run_dir)
     return run_dir
+
+
+def _keep_out_of_git(folder: RunDir) -> None:
+    """Write a .gitignore unless there is one. In a folder that the user shares with us, it names only our files."""
+    path = folder.root / _IGNORE_FILE
+    if os.path.lexists(path):
+        return
+    ours = sorted({_IGNORE_FILE, *PEER_FILES, *(each.name for each in folder.named_paths())})
+    names = set(os.listdir(folder.root))
+    names.difference_update(*(fnmatch.filter(names, pattern) for pattern in ours))
+    is_shared = bool(names) or folder.root.samefile(os.curdir)
+    patterns = [f"/{name}" for name in ours] if is_shared else ["*"]
+    atomic_write(path, _IGNORE_HEADER + "".join(f"{each}\n" for each in patterns).encode())
+
+
+def own_ignore_file(folder: RunDir) -> Path | None:
+    """Return the folder's .gitignore if `hold` wrote it, and None if it is the user's."""
+    path = folder.root / _IGNORE_FILE
+    return path if path.is_file() and path.read_bytes().startswith(_IGNORE_HEADER) else None
+
+
+def origin_digest(manifest: RunManifest) -> bytes:
+    """Return what `RunDir.origin` holds for a run that is founded from this manifest."""
+    return hashlib.sha256(manifest.canonical_bytes()).hexdigest().encode()
+
+
+def export_command(root: str | Path, *, has_adapter: bool) -> str:
+    """Return the command that exports a model which works by itself."""
+    return f"geo-diloco export {system.quote(str(root))} --to my-model{' --merge' if has_adapter else ''}"
 
 
 def wait_until_free(roots: Iterable[Path], limit_s: float, on_wait: Callable[[], None]) -> None:

@@ -13,12 +13,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from geo_diloco.common.observability import EventLog
-from geo_diloco.common.wording import text_of
+from geo_diloco.common.wording import brief_text_of
 from geo_diloco.errors import LocalProtocolError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BootId, PeerId, RunId
 from geo_diloco.node.handlers.probe import Connect, SyncerProbe
 from geo_diloco.protocol.access import Rights
-from geo_diloco.protocol.ballots import Append, Need
+from geo_diloco.protocol.ballots import Append, Need, Refuse
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Received
 from geo_diloco.protocol.messages import Envelope, Goodbye, Hello, LearnerLoss, Message
@@ -306,6 +306,8 @@ class Links:
     def _send_on(self, effect: Send, link: ControlLink) -> None:
         if isinstance(effect.message, Goodbye) and not (link.release and link.release.knows_ended_scripts):
             effect = replace(effect, message=replace(effect.message, has_ended=False))
+        if isinstance(effect.message, Refuse):  # its receiver logs the sentence
+            effect = replace(effect, message=replace(effect.message, detail=brief_text_of(effect.message.detail)))
 
         def seal() -> str:
             try:
@@ -325,4 +327,4 @@ class Links:
 
     def _close(self, effect: CloseConnection) -> None:
         for link in self._links.get(effect.peer, []):
-            link.close(text_of(effect.reason))
+            link.close(brief_text_of(effect.reason))

@@ -82,7 +82,9 @@ class RollbackHandler:
     def warning(self) -> str:
         """Return `loss_problem` with its remedy."""
         is_live, problem = self._driver.core.ledger.finished is None, self.loss_problem()
-        return problem and f"{problem}; {REMEDY if is_live else 'use `geo-diloco export RUN_DIR --snapshot best`'}"
+        return (
+            problem and f"{problem}; {REMEDY if is_live else 'use `geo-diloco export RUN_DIR --snapshot best --merge`'}"
+        )
 
     def progress(self) -> str:
         """On the syncer, say what merging waits for between a rollback order and the first merge after it."""
@@ -124,7 +126,9 @@ class RollbackHandler:
     def order(self, name: str) -> str:
         """Begin a rollback on the syncer, or cancel an interrupted one. Raises RefusedError."""
         if self._ctx.manifest.sync.lockstep or self._driver.core.ledger.finished is not None:
-            raise RefusedError("a lockstep or finished run cannot be rolled back; use `geo-diloco export --snapshot`")
+            raise RefusedError(
+                "a lockstep or finished run cannot be rolled back; use `geo-diloco export --merge --snapshot`"
+            )
         if not self._driver.core.serves:
             raise RefusedError("this peer is not the syncer now; try again")
         if self._is_busy:

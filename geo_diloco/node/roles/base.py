@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
-from geo_diloco.common.wording import text_of
+from geo_diloco.common.wording import brief_text_of
 from geo_diloco.errors import RefusedError, RunDirError
 from geo_diloco.manifest import BootId, FragmentId, PeerId
 from geo_diloco.node.addresses.settings import uses_dht
@@ -150,6 +150,7 @@ class Node(ABC):
             ctx.log,
             folder=ctx.run_dir.root,
             may_serve=ctx.may_serve,
+            has_adapter=ctx.manifest.model.lora is not None,
             is_connected=lambda: self.reconnector.connection != 0,
             why_full=ctx.store.why_full,
             relay_problem=relay_problem,
@@ -182,7 +183,7 @@ class Node(ABC):
             TokensMerged: self.progress.merged,
             RunFinished: lambda effect: self.finished.set(),
             ReadyToLeave: self._on_ready_to_leave,
-            RefusedForGood: lambda effect: self._fail(RefusedError(text_of(effect.reason))),
+            RefusedForGood: lambda effect: self._fail(RefusedError(brief_text_of(effect.reason))),
         }
         self.driver.interpret({**defaults, **own})
 
@@ -288,7 +289,7 @@ class Node(ABC):
         if not self.ctx.may_serve:
             advice = f"join again to continue from the run's weights. If this error returns, {advice}"
         raise RunDirError(
-            f"{text_of(stranded)}: the run was restored or reformed from before this peer's state; {advice}"
+            f"{brief_text_of(stranded)}: the run was restored or reformed from before this peer's state; {advice}"
         )
 
     async def _seek(self) -> None:

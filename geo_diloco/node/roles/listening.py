@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.common.observability import printable
-from geo_diloco.common.wording import text_of
+from geo_diloco.common.wording import brief_text_of, text_of
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
 from geo_diloco.monitoring.problems import damage_problem
 from geo_diloco.monitoring.report import report_lines, report_of
@@ -332,7 +332,7 @@ class ListeningNode(Node):
 
     def _why_not_open(self) -> str:
         """Return why a founder that is the only elector has not opened its term."""
-        return self._damage_text() or text_of(self.core.election.status(self.driver.now()).candidacy)
+        return self._damage_text() or brief_text_of(self.core.election.status(self.driver.now()).candidacy)
 
     def _damage_text(self) -> str:
         """Return the cause and remedy of lost data that holds up the run, as `status` gives them."""

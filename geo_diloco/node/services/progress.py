@@ -12,8 +12,9 @@ from pathlib import Path
 
 from geo_diloco import system
 from geo_diloco.common.observability import EventLog
-from geo_diloco.common.wording import text_of
+from geo_diloco.common.wording import brief_text_of, text_of
 from geo_diloco.manifest import RunRules
+from geo_diloco.node.folder.rundir import export_command
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.protocol.reasons import Reason, Why
@@ -38,6 +39,7 @@ class ProgressLogger:
         folder: Path,
         may_serve: bool,
         is_connected: Callable[[], bool],
+        has_adapter: bool = False,
         why_full: Callable[[], str] = lambda: "",
         relay_problem: Callable[[], str] = lambda: "",
     ) -> None:
@@ -49,6 +51,7 @@ class ProgressLogger:
         self._log = log
         self._folder = folder
         self._may_serve = may_serve
+        self._has_adapter = has_adapter
         self._is_connected = is_connected
         self._why_full = why_full
         self._begun_at = driver.now()
@@ -96,7 +99,7 @@ class ProgressLogger:
         if self._serves != was_serving:
             self._connected = None
             if self._serves and was_serving is False:
-                self._log.note("syncer", f"this peer is now the syncer, in term {core.election.record.term}")
+                self._log.note("syncer", "this peer is now the syncer")
         if self._serves:
             self._log_learner_changes(status.learners)
             self._log_first_commit(status)
@@ -155,7 +158,7 @@ class ProgressLogger:
                 None: "not yet reached by the syncer",
             }[status.election.dialled if status.election else None]
             return f"a standby, {state}; {run}; {self._syncer_text(status)}"
-        return f"a standby, and the run has no syncer: {text_of(status.election.candidacy)}; {run}"
+        return f"a standby, and the run has no syncer: {brief_text_of(status.election.candidacy)}; {run}"
 
     def _learners_text(self, status: PeerStatus) -> str:
         connected = [each for each in status.learners if each.connected]
@@ -210,11 +213,10 @@ class ProgressLogger:
         if status.training is not None:
             parts.append(f"this learner: {self._training_text(status)}")
         if not self._may_serve:  # this folder may lack the last commits or the final loss
-            return [
-                *parts,
-                "the model: run `geo-diloco export` on the machine of the founder, or of a standby that took over",
-            ]
-        return [*parts, f"the model: geo-diloco export {system.quote(str(self._folder))} --to my-model"]
+            command = f"geo-diloco export{' --merge' if self._has_adapter else ''}"
+            where = "on the machine of the founder, or of a standby that took over"
+            return [*parts, f"the model: run `{command}` {where}"]
+        return [*parts, f"the model: {export_command(self._folder, has_adapter=self._has_adapter)}"]
 
 
 def _unit(status: PeerStatus) -> str:
@@ -224,7 +226,7 @@ def _unit(status: PeerStatus) -> str:
 def _wait_text(waiting: Waiting) -> str:
     if isinstance(waiting.reason, Reason) and waiting.reason.code == Why.BELOW_QUORUM.name:
         return "waiting for learners to send their work"
-    return f"fragment {waiting.fragment} waits: {text_of(waiting.reason)}"
+    return f"fragment {waiting.fragment} waits: {brief_text_of(waiting.reason)}"
 
 
 def _plural(number: int, what: str) -> str:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from torch import nn
 
+from geo_diloco import system
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import (
     PeerConfig,
@@ -33,7 +34,7 @@ from geo_diloco.node.addresses.invites import lan_addresses, reachable_maddrs, s
 from geo_diloco.node.addresses.settings import bootstraps_of, relay_of
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.credentials import write_invite, write_owner_invites
-from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, joined_snapshot, read_manifest
+from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, joined_snapshot, origin_digest, read_manifest
 from geo_diloco.node.handlers.elector import read_vote_record
 from geo_diloco.node.resources.disk import keeps_history
 from geo_diloco.node.resources.estimates import check_resources, mapped_threads, memory_budget
@@ -123,6 +124,7 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
         with disk_failures(root):
             for stale in (run_dir.manifest, run_dir.layout, run_dir.token, run_dir.tape, run_dir.addresses):
                 stale.unlink(missing_ok=True)  # left by a failed founding
+            atomic_write(run_dir.origin, origin_digest(manifest))
             manifest, model, layout, allocated = _complete_manifest(manifest, run_dir, config)
             if config.run_dir is None:
                 run_dir.root = root.rename(default_root(manifest.run_id()))
@@ -338,6 +340,7 @@ def _open_context(
         if difference is not None:
             raise RunDirError(f"{run_dir.root}: the model differs from the one at founding: {difference}")
     log = (EventLog if quiet else stderr_log)(run_dir.log, level=config.log_level, keep_history=keeps_history(config))
+    log.owner_folder = system.quote(str(run_dir.root))
     token = _read_token(run_dir)
     chain = open_chain(run_dir, manifest.run_id(), log)
     return NodeContext("syncer", run_dir, manifest, layout, config, identity, token, log, chain)

@@ -42,7 +42,7 @@ from geo_diloco.node.addresses.settings import (
 )
 from geo_diloco.node.context import NEEDED_ROLES, NodeContext
 from geo_diloco.node.folder.credentials import save_credential
-from geo_diloco.node.folder.finished import finished_message, folders_of
+from geo_diloco.node.folder.finished import finished_message, local_folders
 from geo_diloco.node.folder.registry import register_folder
 from geo_diloco.node.folder.rundir import RunDir, joined_snapshot
 from geo_diloco.node.handlers.reconnect import Place
@@ -255,12 +255,14 @@ def _proxy_to(addresses: tuple[str, ...]) -> Proxy | None:
 
 async def _find_run_or_its_end(join: JoinContext, *, serves: bool) -> None:
     run = join.invite.run
-    message = await asyncio.to_thread(finished_message, run, [join.run_dir, *folders_of(run)])
+    folders = await asyncio.to_thread(local_folders, run)
+    message = await asyncio.to_thread(finished_message, run, [join.run_dir, *folders])
     if not message:
         stored = await asyncio.to_thread(_resumable_manifest, join, serves=serves)
         if not stored and _needs_contacts(join) and not (await join.book.read()).addresses:
             raise no_directory_error()
         return await _find_run(join, stored)
+    join.log.note("join", f"a folder here shows that the run is finished; looking for its peers for {OVER_S:.0f} s")
     try:
         async with asyncio.timeout(OVER_S):
             await _find_run(join)
@@ -346,13 +348,15 @@ def _describe_failures(problems: dict[str, Exception]) -> str:
     waiting = "waiting for a peer of the run"
     if not problems:
         return f"{waiting}: no contacts are stored; --contact HOST:PORT names one"
-    if all(isinstance(each, PortClosedError) for each in problems.values()):
-        waiting += ", which may be over"
-        if all(map(is_loopback, problems)):
-            waiting += " or on another machine (this invite works only on the founder's)"
     telling_first = sorted(problems.values(), key=lambda each: (not isinstance(each, StalledPathError), str(each)))
     reasons = "; ".join(map(str, telling_first[:REASONS_MAX]))
-    return f"{waiting}: no known address answers ({len(problems)} asked): {reasons}"
+    failures = f"no known address answers ({len(problems)} asked): {reasons}"
+    if not all(isinstance(each, PortClosedError) for each in problems.values()):
+        return f"{waiting}: {failures}"
+    verdict = "nobody serves this run, so it may be over"
+    if all(map(is_loopback, problems)):
+        verdict += " or on another machine (this invite works only on the founder's)"
+    return f"{verdict}. Ask its owner, or press Ctrl-C. Meanwhile {waiting}, in case it resumes: {failures}"
 
 
 async def _by_directory(join: JoinContext) -> tuple[bytes, str]:

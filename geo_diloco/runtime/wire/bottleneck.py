@@ -11,7 +11,10 @@ AT_LIMIT = 0.7
 """The fraction of `--max-up` or `--max-down` that payload must fill for that limit to count as the bottleneck."""
 PEERS_LISTED = 16
 PEERS_NAMED = 4
-_STANDBY = "add a standby (`geo-diloco join INVITE --no-train --announce HOST`)"
+_STANDBY = (
+    "add a standby with the founder's invite.txt "
+    "(`geo-diloco join invite.txt --no-train --host 0.0.0.0 --announce HOST`)"
+)
 _TEXTS = {
     "egress": (
         "updates reach the learners late, which points to the servers' egress: it carries {carried} of {needed} Mbit/s",

@@ -413,6 +413,8 @@ class RunStatus(_StatusModel):
     metrics: dict[str, float] = {}  # the model's own named measures, as this peer last took them
     is_language_model: bool = True  # otherwise "tokens" are samples, and losses are not per token
     is_script_run: bool = False
+    has_adapter: bool = False  # a LoRA run
+    is_founder: bool | None = None  # about the reporting peer; None if it does not say
     reported: ReportedInfo | None = None
     prompts: list[str] = []
     answers: list[AnswersInfo] = []  # this peer's first and newest few

@@ -73,8 +73,8 @@ async def _hand_over(
         target = _successor(to, status)
         if status.election and status.election.standbys == []:
             raise ConfigError(
-                "no standby is online to take over: start one (join --no-train with --relay or --announce); this "
-                "peer remains the syncer"
+                "no standby is online to take over: start one with the founder's invite.txt (join invite.txt "
+                "--no-train with --relay or --announce); this peer remains the syncer"
             )
 
         def order(nonce: str) -> str:

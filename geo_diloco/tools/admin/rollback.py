@@ -147,7 +147,7 @@ async def _roll_back(run: OwnedRun, peer: PeerId, find: Callable[[], ArchivedSna
     commit = find().commit
     async with open_finder(run, uses_dht=False) as finder:  # the local peer knows the syncer
         if (await _status_of(finder, run, peer, ANSWER_S)).finished:
-            raise ConfigError(f"the run is finished; use `geo-diloco export RUN_DIR --snapshot {commit}`")
+            raise ConfigError(f"the run is finished; use `geo-diloco export RUN_DIR --snapshot {commit} --merge`")
         syncer = await wait_syncer(finder)
         if syncer.status.peer != peer:
             await send_order(finder.session, syncer.url, run, "hand_over", to=peer)
@@ -226,5 +226,6 @@ async def _status_of(finder: VerifyingFinder, run: OwnedRun, peer: PeerId, limit
             remedy="it may be starting or busy; repeat the command if `geo-diloco status` shows no rollback",
         )
     raise RunDirError(
-        "this folder's peer does not answer; start it and try again, or use `geo-diloco export RUN_DIR --snapshot`"
+        "this folder's peer does not answer; start it and try again, or use "
+        "`geo-diloco export RUN_DIR --merge --snapshot`"
     )

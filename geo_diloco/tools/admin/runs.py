@@ -17,41 +17,25 @@ from geo_diloco.common.observability import printable
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import RunId
-from geo_diloco.node.folder.evaluators import EVALUATORS_FILE
 from geo_diloco.node.folder.registry import export_record, exported_commit, known_folders
 from geo_diloco.node.folder.rundir import (
+    PEER_FILES,
     STANDBY_FOLDER,
     RunDir,
     disk_failures,
     hold,
     is_held,
+    own_ignore_file,
     read_manifest,
     serving_folder,
 )
-from geo_diloco.node.folder.samples import SAMPLES_FILE
 from geo_diloco.protocol.messages import Commit, Reform, ending_of
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
-from geo_diloco.runtime.storage.description import DESCRIPTION_FILE
 
 ROLES = ("founder", "standby", "learner", "follower")
 """The roles of peer folders, most preferred first."""
 ID_PREFIX_MIN = 6
 _NUMBER = re.compile(r"-run([0-9]{1,9})$")
-_PEER_FILES = (
-    *("abandoned", "access.json", "access.lock", "backup-location", "chain-base.jsonl", "credential", "*.damaged"),
-    *(
-        "data-consent",
-        DESCRIPTION_FILE,
-        "dht.key",
-        "extension.json",
-        "heldout.json",
-        "invite-learner.txt",
-        "invites.json",
-        "lock",
-    ),
-    *("log.[0-9]*.jsonl", "restored", EVALUATORS_FILE, SAMPLES_FILE, STANDBY_FOLDER, "tape.[0-9]*.jsonl"),
-)
-"""The files that a peer writes besides those in `RunDir`. Any other file belongs to the user."""
 
 
 @dataclass(frozen=True)
@@ -194,8 +178,9 @@ def remove_run(run: LocalRun) -> list[Path]:
 
 def _own_paths(folder: RunDir) -> list[Path]:
     """List the files that the peer wrote. The manifest comes last, so that an interrupted removal can be repeated."""
-    named = [getattr(folder, name) for name, each in vars(RunDir).items() if isinstance(each, property)]
-    paths = {*named, *(path for pattern in _PEER_FILES for path in folder.root.glob(pattern))}
+    paths = {*folder.named_paths(), *(path for pattern in PEER_FILES for path in folder.root.glob(pattern))}
+    if ignore_file := own_ignore_file(folder):
+        paths.add(ignore_file)
     return sorted(paths, key=lambda path: path == folder.manifest)
 
 

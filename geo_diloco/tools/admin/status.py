@@ -18,7 +18,7 @@ from geo_diloco.monitoring.health import stopped_text
 from geo_diloco.monitoring.problems import resume_text
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.credentials import folder_principal
-from geo_diloco.node.folder.finished import ended_status, folders_of
+from geo_diloco.node.folder.finished import ended_status, local_folders
 from geo_diloco.node.folder.rundir import RunDir, read_manifest, serving_folder
 from geo_diloco.node.search import (
     directory_candidates,
@@ -37,7 +37,7 @@ from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, Invite
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 from geo_diloco.tools.admin.locate import LocatedPeer, PeerFinder
-from geo_diloco.tools.admin.stopped import last_known, stopped_role
+from geo_diloco.tools.admin.stopped import is_only_server_stopped, last_known, stopped_role
 
 LIMIT_S = 30.0
 LIKELY_S = 2.0
@@ -56,19 +56,21 @@ class StatusTarget:
     invite: Invite
     known: Contacts
     folders: tuple[RunDir, ...] = ()
+    has_given_contacts: bool = False
 
     @classmethod
     def of(cls, place: Path | Invite, contacts: Sequence[str]) -> StatusTarget:
         """Build the target for an invite or a peer's folder. Raises RunDirError for any other path."""
         if isinstance(place, Invite):
-            return cls(place, known_contacts(place.run, checked_contacts(contacts)))
+            return cls(place, known_contacts(place.run, checked_contacts(contacts)), (), bool(contacts))
         folder = RunDir(place)
         if not place.is_dir():
             raise RunDirError(f"{place}: no such folder")
         run = read_manifest(folder).run_id()
         known = known_contacts(run, checked_contacts(contacts), folder)
         serving = serving_folder(place)
-        return cls(_invite_of(serving, run, known), known, (folder,) if serving == folder else (folder, serving))
+        folders = (folder,) if serving == folder else (folder, serving)
+        return cls(_invite_of(serving, run, known), known, folders, bool(contacts))
 
     def principal(self) -> Principal:
         return folder_principal(self.folders[0], self.invite.run) if self.folders else Principal.of_invite(self.invite)
@@ -157,17 +159,28 @@ async def _fetch(target: StatusTarget) -> dict[str, Any]:
             return await _from_contacts(finder, standbys)
         if standbys:
             return await _from_directory(finder, known, standbys[0])
-        ended = ended_status(invite.run, folders or folders_of(invite.run))
+        local = folders or local_folders(invite.run)
+        ended = ended_status(invite.run, local)
         if ended is not None and ended.end_is_durable:
             return ended.to_json()
         if syncer := await _from_bootstrap_urls(finder):
             return syncer
+        if ended is None and not target.has_given_contacts:
+            await asyncio.to_thread(_check_founder_runs, finder, local)
         try:
             return await (_keep_searching(finder, known) if can_look_up else _from_contacts(finder, []))
         except DirectoryError as exc:
             if ended is not None:
                 return ended.to_json()
             raise DirectoryError(await asyncio.to_thread(_explain, str(exc), finder, folders)) from exc
+
+
+def _check_founder_runs(finder: PeerFinder, folders: Sequence[RunDir]) -> None:
+    """Raise DirectoryError if the run's only server is a stopped founder here, so that a search would find nobody."""
+    founders = [each for each in folders if each.key.exists()]
+    if founders and all(map(is_only_server_stopped, founders)):
+        failure = "the run has no standby; if it was restored elsewhere, give --contact HOST:PORT"
+        raise DirectoryError(_explain(failure, finder, founders))
 
 
 def _explain(failure: str, finder: PeerFinder, folders: Sequence[RunDir]) -> str:

@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 from dataclasses import asdict
 
-from geo_diloco.errors import RunDirError
+from geo_diloco.errors import RemoteProtocolError, RunDirError
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.monitoring.problems import StoppedRole
 from geo_diloco.node.folder.corpus_summary import read_summary
@@ -16,6 +16,7 @@ from geo_diloco.node.folder.rundir import RunDir, is_held, joined_snapshot, read
 from geo_diloco.protocol.amendments import rules_at
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.messages import Commit, Open, ending_of
+from geo_diloco.runtime.discovery.contacts import read_contacts
 from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import read_entries, read_log, winning_chain
 from geo_diloco.runtime.wire.status import (
@@ -35,6 +36,27 @@ def stopped_role(folder: RunDir) -> StoppedRole | None:
     if is_held(folder.root):
         return None
     return "founder" if folder.key.exists() else "standby" if folder.vote.exists() and folder.ports.exists() else "peer"
+
+
+def is_only_server_stopped(folder: RunDir) -> bool:
+    """Return whether this is a stopped founder's folder, and it knows of no peer that could serve in its place."""
+    with suppress(RunDirError, OSError, RemoteProtocolError):
+        if stopped_role(folder) != "founder" or not folder.chain.exists():
+            return False
+        manifest = read_manifest(folder)
+        chain = winning_chain(read_log(folder.chain))
+        ledger = whole_ledger(manifest.run_id(), folder, chain) if chain else None
+        if ledger is None:
+            return False
+        peers: set[str] = {each.peer for each in ledger.roster}
+        openings = [entry for _, entry in chain if isinstance(entry, Open)]
+        peers.update(each.syncer for each in openings)
+        if election := last_status(folder).election:
+            peers.update(each.peer for each in election.standbys or ())
+        own_addresses = {each.address for each in (*openings, *ledger.roster)}
+        other_servers = set(read_contacts(folder.contacts).addresses) - own_addresses
+        return peers == {manifest.founder} and not other_servers
+    return False
 
 
 def last_known(folder: RunDir) -> Observation:

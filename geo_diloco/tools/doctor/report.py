@@ -41,7 +41,7 @@ FIXES = {
     "syncer-missing": "wait for the election, or run `geo-diloco status` to see what prevents it",
     "syncer-stalled": "ask the owner to follow the remedy that `geo-diloco status` gives",
     "syncer-incompatible": "install the release of geo-diloco that the run's owner uses",
-    "syncer-finished": "get the model with `geo-diloco export`",
+    "syncer-finished": "get the model with `geo-diloco export`, adding --merge for a LoRA run",
     "inbound-needs-dht": "join without --announce and --relay",
     "inbound-listen-failed": "choose a free --port and a --host address that this machine has",
     "inbound-loopback": "pass --host 0.0.0.0",

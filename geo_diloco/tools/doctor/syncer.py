@@ -221,7 +221,7 @@ class SyncerSearch:
         if failure and not failure.is_local:
             detail = f"it answers at {address}, but announces {announced}, which fails from here: {failure.detail}"
             return finding("syncer-address-wrong", detail, fatal=False)
-        return passed("syncer", f"{address} serves {status.name} in term {status.term}")
+        return passed("syncer", f"{address} serves {status.name}")
 
     def _unreachable(self, addresses: list[str]) -> CheckResult:
         if not (addresses or self._bootstraps or has_dht()):

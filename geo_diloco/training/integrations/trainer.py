@@ -155,7 +155,9 @@ class ScriptRunCallback(LearnerCallback):
         if warning:
             self.learner.warn("schedule", warning)
         if wants_best:
-            self.learner.warn("trainer", "load_best_model_at_end is ignored; use `geo-diloco export --snapshot best`")
+            self.learner.warn(
+                "trainer", "load_best_model_at_end is ignored; use `geo-diloco export --snapshot best --merge`"
+            )
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         state.max_steps = max(state.max_steps, state.global_step + 2)  # so this is never the last step

@@ -31,6 +31,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 COMMON = [
+    ".gitignore",
     "access.json",
     "chain.jsonl",
     "contacts.json",
@@ -58,6 +59,7 @@ KINDS = {
         *COMMON,
         *SERVER,
         *["access.lock", "dht.key", "invite-learner.txt", "invites.json", "key.pem", "layout.json", "token"],
+        "founded-from",
     ],
     "standby": [*COMMON, *SERVER, *JOINED],
     "learner": [*COMMON, *JOINED, *CHECKPOINT, "data-consent"],

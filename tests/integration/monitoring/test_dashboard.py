@@ -48,6 +48,8 @@ def test_a_private_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             expect(page.locator("#rows")).to_contain_text("100%")
             expect(page.locator("#rounds .scatterlayer .point").first).to_be_visible()
             expect(page.locator("#rows")).to_contain_text(MARKUP)
+            expect(page.locator("#failover")).to_have_text("No standby")
+            assert not re.search(r"(?i)\b(quorum|grace|term|not possible)\b", page.locator("main").inner_text())
             check_layout(page, "stalled")
             document = page.evaluate("fetch('status.json').then(response => response.text())")
         assert founder.info.run in document
@@ -96,7 +98,7 @@ def test_failover_and_finish(tmp_path: Path) -> None:
             children.kill(founder)
             expect(tabs[0].locator("#state")).to_have_text("Dashboard offline")
             for tab in (page, tabs[1]):
-                expect(tab.locator("#syncer")).to_have_text(re.compile(rf"^(?!{info['peer'][:8]}).* serves term"))
+                expect(tab.locator("#syncer")).to_have_text(re.compile(rf"^(?!{info['peer'][:8]}).* serves the run"))
             for tab in tabs:
                 tab.close()
             commits = page.locator("#commits")
@@ -238,6 +240,9 @@ def test_a_large_run_and_stale_data() -> None:
 
         change(election=election(standbys=[]))
         expect(page.locator("#health")).to_contain_text("Failover is not possible")
+        twins = [each.model_copy(update={"host": "node-777"}) for each in large_status().learners[:2]]
+        change(learners=twins)
+        expect(page.locator("#rows bdi").first).to_have_text(re.compile(r"node-777 · \w{8}"))
         change(learners=[])
         expect(page.locator("#state")).to_have_text("Stalled")
         expect(page.locator("#trend")).not_to_have_attribute("data-tone", "good")

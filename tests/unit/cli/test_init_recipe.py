@@ -40,7 +40,7 @@ def init(*arguments: str) -> tuple[RunManifest, str]:
 def test_the_manifest_works_from_another_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     manifest, said = init("--model", "tiny", "--data", CORPUS)
     assert (manifest.data.source, manifest.data.serve) == (str(tmp_path / CORPUS), True)
-    assert all(word in said for word in ("founder", "learner", "Mbit/s", "serve = true"))
+    assert all(word in said for word in ("founder", "learner", "traffic in the whole run", "serve = true"))
     monkeypatch.chdir("tiny")
     assert prepare_model(manifest, tmp_path / "assets", pytest.fail)[0].data == manifest.data
     model = build_model(manifest.model, with_weights=True)  # as the simulator and the baselines do
@@ -88,7 +88,7 @@ def test_a_thinner_uplink_changes_the_codec_and_then_the_interval() -> None:
 
 
 def test_the_relays_traffic_is_that_of_both_directions_for_every_learner() -> None:
-    _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1")
+    _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1", "--epochs", "50")
     up, down = re.search(r"needs ([\d.]+) Mbit/s up and ([\d.]+) down", said).groups()
     each, total = re.search(r"about ([\d.]+) GB an hour for one learner, and ([\d.]+) GB for 4", said).groups()
     assert float(each) == pytest.approx((float(up) + float(down)) * 3600 / 8000, rel=0.1)
@@ -96,7 +96,7 @@ def test_the_relays_traffic_is_that_of_both_directions_for_every_learner() -> No
 
 
 def test_the_relays_traffic_counts_the_shorter_interval_of_a_fleet() -> None:
-    manifest, said = init("--model", "tiny", "--data", CORPUS, "--step-seconds", "10", "--uplink", "9gbit")
+    manifest, said = init("--model", "tiny", "--data", CORPUS, "--step-seconds", "100", "--uplink", "9gbit")
     total = re.search(r"8 learners merge more often, .* about ([\d.]+) MB", said)[1]
     parameters = int(re.search(r"([\d,]+) (trained )?parameters", said)[1].replace(",", ""))
     merges_alone = manifest.stop.tokens / manifest.rules().tokens_per_step / manifest.sync.interval_steps
@@ -120,7 +120,7 @@ def test_each_fleet_flag_works_alone() -> None:
     assert manifest == plain and "carries 7 learners; 4 servers carry 21." in said and "bottleneck: egress" in said
     _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1")
     assert "4 learners needs 1 server" in said and "needs a link of 3mbit" in said and "warning" not in said
-    assert "join INVITE --no-train --host 0.0.0.0 --announce HOST" in said
+    assert "join invite.txt --no-train --host 0.0.0.0 --announce HOST" in said
 
 
 def test_the_servers_never_undo_what_the_uplink_needs() -> None:
@@ -239,3 +239,11 @@ def test_the_built_in_corpus_can_be_named():
 def test_the_number_of_fragments_follows_the_trained_parameters(trained, fragments):
     base = RunManifest(model=ModelSpec(pretrained="some/model"))
     assert choose_settings(base, 135_000_000, 10**10, on_gpu=True, trained=trained).sync.num_fragments == fragments
+
+
+def test_a_short_run_gets_a_short_summary_with_one_step_time_and_its_total_traffic() -> None:
+    _, said = init("--model", "tiny", "--lora", "--data", CORPUS, "--device", "cpu", "--private")
+    lines = said[said.index(CORPUS) :].splitlines()
+    assert len(lines) <= 15 and said.count("per step") == 1 and "step a second" not in said
+    assert "traffic in the whole run" in said and "an hour" not in said
+    assert lines[-2] == "  geo-diloco start run.toml" and "--relay ADDRESS" in lines[-1]

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -9,8 +10,9 @@ from rich.console import Console
 
 from geo_diloco.cli.monitor.status_text import status_lines
 from geo_diloco.cli.monitor.watch import json_line, log_line, screen_text
+from geo_diloco.common.wording import text_of
 from geo_diloco.monitoring.health import CODES, Observation, assess
-from geo_diloco.protocol.reasons import Why
+from geo_diloco.protocol.reasons import Why, all_of
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.support.election_status import A, B, C, election, seat
 
@@ -259,3 +261,17 @@ def test_the_closing_round_is_not_reported_as_training():
     assert "Training is over" in assess(closing).summary
     after_last_round = status({"schedule": {"deadline_s": 0}})
     assert "Training is over" in assess(after_last_round).summary
+
+
+def test_a_restarted_founder_is_not_warned_about_failover_but_a_standby_that_took_over_is():
+    alone = {"election": election(standbys=[], electors=[seat(A)]) | {"term": 2}, "term": 2}
+    found = [assess(status(alone | {"is_founder": each})).failover for each in (True, False)]
+    assert [each.is_expected for each in found] == [False, True]
+    assert "geo-diloco join invite.txt --no-train" in found[0].text
+
+
+@pytest.mark.parametrize("reason", [Why.BELOW_QUORUM(0, 1, 1), Why.GRACE(5, 9), all_of(Why.GRACE(5, 9), "more")])
+def test_a_wait_is_explained_without_the_protocols_words(reason):
+    waiting = [{"reason": text_of(reason), "reason_code": reason.code, "open_ms": 90_000}]
+    (found,) = assess(status(waited(90) | {"waiting": waiting})).problems
+    assert found.code == "round_overdue" and not re.search("quorum|grace", found.cause + found.remedy)

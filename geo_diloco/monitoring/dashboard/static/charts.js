@@ -125,18 +125,18 @@ function showRounds(status, origin) {
     (round, index) =>
       `Fragment ${integer(round.fragment)}, version ${integer(round.version)}<br>` +
       `Learners merged: ${integer(round.participants)}<br>` +
-      `Quorum ${compact(quorum[index])} s, grace ${compact(grace[index])} s`,
+      `Waited ${compact(quorum[index])} s for work, ${compact(grace[index])} s for latecomers`,
   );
   const hover = { hovertext: text, hoverinfo: "text" };
   const bars = ["accent", "grace"].map((tone) => ({ type: "bar", marker: { color: color(tone) }, ...hover }));
   const [traces, axes] = timed.length
     ? byTime(rounds, bars, quorum, grace, hover, origin)
     : byOrder(bars, quorum, grace);
-  const needed = status.schedule ? `Quorum is ${integer(status.schedule.quorum)}. ` : "";
+  const needed = status.schedule?.quorum > 1 ? `A round needs ${integer(status.schedule.quorum)} learners. ` : "";
   const merged = rounds.at(-1).participants;
   const description =
     `${needed}The last round merged ${integer(merged)} ${merged === 1 ? "learner" : "learners"}, ` +
-    `after ${compact(quorum.at(-1))} s for quorum and ${compact(grace.at(-1))} s of grace.`;
+    `after waiting ${compact(quorum.at(-1))} s for work and ${compact(grace.at(-1))} s for latecomers.`;
   plot("rounds", description, traces, { ...axes, hovermode: "closest" });
 }
 

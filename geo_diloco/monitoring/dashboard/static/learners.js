@@ -8,7 +8,7 @@ const detail = (text) => element("p", { class: "note detail" }, text ?? "");
 const COLUMNS = [
   ["name", "Learner", (row) => [
     element("bdi", { class: "name", title: row.name }, row.name),
-    note(row.host ? shortId(row.peer) : ""),
+    note(row.name === row.host ? shortId(row.peer) : ""),
   ]],
   ["share", "Contribution", (row) => [
     element("progress", { value: row.share, "aria-hidden": true }),
@@ -30,10 +30,13 @@ export function showLearners(status, isStale) {
   const standings = new Map(status.standings.map((each) => [each.peer, each]));
   const listed = peers.reduce((sum, each) => sum + each.tokens_merged, 0) || 1;
   const total = status.contributors.length < CONTRIBUTORS_MAX ? listed : Math.max(listed, status.tokens_total);
+  const uses = new Map();
+  for (const { host } of peers) uses.set(host, (uses.get(host) ?? 0) + 1);
+  const nameOf = ({ host, peer }) => (!host ? shortId(peer) : uses.get(host) > 1 ? `${host} · ${shortId(peer)}` : host);
   view.rows = peers.map((each) => ({
     ...each,
     ...stateOf(each, standings.get(each.peer), status.finished, isStale),
-    name: each.host || shortId(each.peer),
+    name: nameOf(each),
     share: each.tokens_merged / total,
   }));
   view.unit = unitOf(status);

@@ -37,7 +37,6 @@ const METRIC_TRENDS = {
   flat: ["No clear change", "", "No clear change"],
   rising: ["Getting worse", "bad", "Got worse"],
 };
-const EXPORT_HINT = "Save the model with `geo-diloco export RUN_DIR --to my-model`.";
 const OFFLINE = {
   state: "offline",
   summary: "the run itself may be training or finished",
@@ -139,10 +138,11 @@ function fragmentsByServer(syncer, collectors, versions) {
   return new Map([[syncer.peer, own], ...collectors.map((each) => [each.peer, each.fragments])]);
 }
 
-function showElection({ served_by: syncer, election, term, finished, collectors, versions }, failover, isStale) {
-  const serving = syncer && `${shortId(syncer.peer)} at ${syncer.address} ${isStale ? "served" : "serves"} term ${term}.`;
-  fill("syncer", finished ? `The run ended in term ${term}.` : serving || "No peer is serving.");
-  const verdict = failover.possible ? ["Failover is possible", "good"] : ["Failover is not possible", "warn"];
+function showElection({ served_by: syncer, election, finished, collectors, versions }, failover, isStale) {
+  const serving = syncer && `${shortId(syncer.peer)} at ${syncer.address} ${isStale ? "served" : "serves"} the run.`;
+  fill("syncer", finished ? "The run has ended." : serving || "No peer is serving.");
+  const lacking = failover.is_expected ? ["Failover is not possible", "warn"] : ["No standby", ""];
+  const verdict = failover.possible ? ["Failover is possible", "good"] : lacking;
   if (finished || isStale || failover.possible === null) answer("failover", finished ? "Not needed" : "Unknown", "");
   else answer("failover", ...verdict);
   fill("failover-text", ...withCode(finished || isStale ? "" : sentence(failover.text)));
@@ -166,11 +166,12 @@ function showElection({ served_by: syncer, election, term, finished, collectors,
 }
 
 // What the first screen must say besides the state.
-function showHint({ finished }, { failover }, isStale) {
-  const isAtRisk = !isStale && failover.possible === false;
-  const text = finished ? EXPORT_HINT : isAtRisk ? "Failover is not possible: the run stops if the syncer does." : "";
+function showHint({ finished, has_adapter: hasAdapter }, { failover }, isStale) {
+  const isAtRisk = !isStale && failover.possible === false && failover.is_expected;
+  const save = `Save the model with \`geo-diloco export RUN_DIR --to my-model${hasAdapter ? " --merge" : ""}\`.`;
+  const text = finished ? save : isAtRisk ? "Failover is not possible: the run stops if the syncer does." : "";
   fill("hint", ...withCode(text));
-  byId("hint").dataset.tone = isAtRisk && failover.is_expected ? "warn" : "";
+  byId("hint").dataset.tone = isAtRisk ? "warn" : "";
 }
 
 function currentHealth() {

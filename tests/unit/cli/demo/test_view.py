@@ -33,8 +33,9 @@ def test_the_live_view_shows_each_learner_and_the_run() -> None:
     text = drawn(status())
     for fact in ("bbbbbbbb", "cccccccc", "120", "15k", "3.500", "training", "away"):
         assert fact in text, fact
-    for fact in ("seq 42", "term 1", "commits 39", "3.250", "1.23M", "2.4 MB", "9.6 MB", "0.46", "25%"):
+    for fact in ("seq 42", "commits 39", "3.250", "1.23M", "2.4 MB", "9.6 MB", "0.46", "25%"):
         assert fact in text, fact
+    assert not [word for word in ("term ", "quorum", "grace") if word in text]
     for fact in ("210 ms", "90 ms", "3 of 4", "all expected are here", "fragment 3: not due for 4 steps"):
         assert fact in text, fact
 

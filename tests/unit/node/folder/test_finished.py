@@ -12,6 +12,7 @@ import pytest
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import default_root
 from geo_diloco.errors import DirectoryError, RunDirError, RunOverError
+from geo_diloco.node.folder.registry import register_folder
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup import join
 from geo_diloco.node.startup.repair import open_chain
@@ -82,7 +83,7 @@ def test_who_would_join_a_run_that_is_over_and_finds_nobody_is_told_so(
     monkeypatch.setattr(join, "_find_run", lambda lobby, stored=b"": asyncio.sleep(0.1))
 
     def look(root: Path) -> None:
-        lobby: Any = SimpleNamespace(invite=LOCAL, run_dir=RunDir(root))
+        lobby: Any = SimpleNamespace(invite=LOCAL, run_dir=RunDir(root), log=EventLog())
         asyncio.run(join._find_run_or_its_end(lobby, serves=False))
 
     with pytest.raises(
@@ -91,6 +92,10 @@ def test_who_would_join_a_run_that_is_over_and_finds_nobody_is_told_so(
         look(folder(tmp_path / "learner"))
     look(folder(tmp_path / "going-on", finished=False))
     look(folder(tmp_path / "killed", killed=True))
+    register_folder(tmp_path / "learner")  # as one from --run-dir is
+    with pytest.raises(RunOverError):
+        look(tmp_path / "new")
+    assert asking.fetch_status(LOCAL)["finished"]
 
 
 def test_what_is_no_folder_of_a_peer_is_named(tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ def test_drafts_of_a_killed_process_are_gone_once_its_folder_is_held_again(tmp_p
         draft.write_text("half of it")
     (tmp_path / "vote.json").write_text("{}")
     hold(tmp_path).release()
-    assert names(tmp_path) == ["lock", "state", "vote.json"]
+    assert names(tmp_path) == [".gitignore", "lock", "state", "vote.json"]
 
 
 def test_a_disk_that_knows_no_locks_is_not_called_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,7 +186,7 @@ def test_an_empty_learners_folder_is_neither_resumed_nor_exported_and_stays_unto
     (tmp_path / "mine").mkdir()
     with pytest.raises(RunDirError, match=r"is not a run directory: no manifest\.json"):
         act(tmp_path / "mine")
-    assert names(tmp_path) == ["identity.key", "learner", "lock", "manifest.json", "mine"]
+    assert names(tmp_path) == [".gitignore", "identity.key", "learner", "lock", "manifest.json", "mine"]
 
 
 def test_export_says_what_is_wrong_with_its_arguments_before_the_long_part(tmp_path: Path) -> None:

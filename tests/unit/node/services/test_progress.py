@@ -170,7 +170,7 @@ def test_a_syncer_without_learners_or_commits_says_what_it_waits_for(peer: Peer)
 def test_a_standby_logs_its_role_and_its_takeover(peer: Peer) -> None:
     assert peer.poll() == []
     peer.serves = True
-    assert peer.poll(5) == ["syncer: this peer is now the syncer, in term 2"], "soon after it began, too"
+    assert peer.poll(5) == ["syncer: this peer is now the syncer"], "soon after it began, too"
     peer.serves = False
     assert peer.poll(5) == [
         "run: a standby, not yet reached by the syncer; 25% of the run is done, 0 commits; cccccccc is the syncer"

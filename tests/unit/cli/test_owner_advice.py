@@ -1,0 +1,97 @@
+"""Repeated commands, run folders in git, and advice that works as it is printed."""
+
+import shutil
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from geo_diloco import found
+from geo_diloco.cli import init, start
+from geo_diloco.config import load_manifest, manifest_template
+from geo_diloco.errors import DirectoryError, RunDirError
+from geo_diloco.manifest import LoraSpec
+from geo_diloco.node.folder.evaluators import EVALUATORS_FILE
+from geo_diloco.node.folder.finished import model_text
+from geo_diloco.node.folder.rundir import PEER_FILES, RunDir, hold
+from geo_diloco.node.folder.samples import SAMPLES_FILE
+from geo_diloco.runtime.storage.description import DESCRIPTION_FILE
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.tools.admin import status
+from geo_diloco.tools.admin.runs import local_runs, remove_run
+from geo_diloco.tools.admin.stopped import is_only_server_stopped
+from tests.support.node.finished_folder import MANIFEST, folder
+from tests.support.stored_runs import copy_run
+from tests.unit.node.folder.test_run_folders import FACTORY
+
+
+@pytest.fixture(autouse=True)
+def _own_folders(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_git_sees_the_users_files_and_none_of_a_peers():
+    for path in map(Path, ("shared/notes.txt", "theirs/.gitignore")):
+        path.parent.mkdir()
+        path.write_text("key.pem\nlock\n")
+    for root in map(Path, ("founder2", "shared", "theirs", ".")):
+        hold(root).release()
+        (root / "key.pem").write_text("secret")
+    subprocess.run(["git", "init", "-q"], check=True)
+    seen = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], text=True)
+    assert seen.split() == ["shared/notes.txt", "theirs/.gitignore"]
+    assert Path("founder2/.gitignore").read_text().endswith("\n*\n")
+    assert {DESCRIPTION_FILE, EVALUATORS_FILE, SAMPLES_FILE} <= set(PEER_FILES)
+
+
+def test_remove_deletes_only_our_gitignore():
+    ours = folder(Path("ours"))
+    theirs = folder(Path("theirs"))
+    hold(ours).release()
+    (theirs / ".gitignore").write_text("*\n")
+    remove_run(*local_runs(ours, theirs))
+    assert not ours.exists() and [each.name for each in theirs.iterdir()] == [".gitignore"]
+
+
+def test_a_stopped_founder_is_reported_at_once_and_its_own_command_resumes_it(capsys, monkeypatch):
+    manifest, root = Path("run.toml"), Path("founder")
+    manifest.write_text(f'[model]\nfactory = "{FACTORY}"\n[data]\nown = "script"\n[sync]\nnum_fragments = 1\n')
+    with found(manifest, run_dir=root, port=0) as founder:
+        invite = Invite.parse(founder.invite)
+        assert not is_only_server_stopped(RunDir(root))
+    monkeypatch.setattr(status, "_keep_searching", lambda *_: pytest.fail("searched"))
+    for ask in (lambda: status.folder_status(root), lambda: status.fetch_status(invite)):
+        with pytest.raises(DirectoryError, match=r"founder is stopped.*geo-diloco start"):
+            ask()
+    assert start._source_to_serve(manifest, root) == root
+    manifest.write_text('admission = "token"\n' + manifest.read_text())
+    with pytest.raises(RunDirError, match="already holds a run with other settings"):
+        start._source_to_serve(manifest, root)
+    assert "new run" not in capsys.readouterr().err
+
+
+def test_a_run_with_a_standby_is_still_searched_for(tmp_path):
+    assert not is_only_server_stopped(RunDir(copy_run("revision3", tmp_path) / "founder"))
+
+
+def test_a_lora_run_is_exported_with_merge(monkeypatch):
+    lora = replace(MANIFEST, model=replace(MANIFEST.model, lora=LoraSpec()))
+    for manifest, has_adapter in ((MANIFEST, False), (lora, True)):
+        monkeypatch.setattr("geo_diloco.node.folder.rundir.read_manifest", lambda _, given=manifest: given)
+        assert start._export_command(Path("founder")).endswith("--merge") == has_adapter
+        assert model_text(RunStatus(from_folder="founder", has_adapter=has_adapter)).endswith("--merge") == has_adapter
+
+
+@pytest.mark.parametrize("admission", ["open", "token"])
+def test_a_run_from_a_private_run_is_private(admission, monkeypatch):
+    earlier = folder(Path("earlier"))
+    RunDir(earlier).manifest.write_bytes(replace(MANIFEST, admission=admission).canonical_bytes())
+    monkeypatch.setattr(init, "_model_of_run", lambda *_: Path("model"))
+    monkeypatch.setattr(init, "_corpus_manifest", lambda *_, **__: (manifest_template(), ""))
+    init.init(from_run="earlier")
+    assert load_manifest(Path("run.toml")).admission == admission
