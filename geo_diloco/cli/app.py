@@ -21,6 +21,9 @@ from geo_diloco.errors import GeoDilocoError, UserError
 
 _COMMANDS = {
     "demo": "demo.command:demo",
+    "finetune": "finetune.command:finetune",
+    "group": "group:app",
+    "relay": "bootstrap:relay",
     "bootstrap": "bootstrap:bootstrap",
     "init": "init:init",
     "preview": "preview:preview",
@@ -131,8 +134,8 @@ def _about(
 ) -> None:
     """Train one model on machines that are far apart.
 
-    Try `demo` for a whole run on this machine. To use several machines, create a run with `init` and `start`, then run
-    `join` on each of them.
+    `finetune` trains a model on this machine, or with `--group` on all that have joined a group from `group create`.
+    `init`, `start` and `join` set up any other kind of run, and `demo` shows one.
     """
 
 

@@ -15,22 +15,32 @@ _SERVING = {
     "Monitoring": "--dashboard --dashboard-listen",
     "Backups": "",
 }
+_DATA_AND_FLEET = {
+    "Describe the rows": "--prompt --answer --system --text --each --best --answer-if --keep-rows --ignore-field",
+    "Instruction data": "--messages-field --prompt-field --answer-field --chat-template --train-on",
+    "Fleet and links": "--learners --syncer-link --uplink --step-seconds",
+    "Data format": "--text-field --encoding --token-dtype",
+}
 SECTIONS = {
     "": {
-        "Everyday commands": "demo init preview start join status dashboard doctor export chat runs",
+        "Everyday commands": "finetune chat group join relay runs demo",
+        "Set up a run step by step": "init preview start status dashboard doctor export",
         "Control a peer on this machine": "pause resume leave",
         "Manage a run": "amend finish extend remove handover snapshots rollback reform restore bootstrap tensorboard",
         "Decide who takes part": "invite revoke pardon rotate-token access",
         "Simulate, measure and verify": "simulate bench replay",
     },
+    "finetune": {
+        "Training": "--lora --epochs --learning-rate --sequence-length --test-data --from-scratch --revision",
+        **_DATA_AND_FLEET,
+        "Sharing this machine": "",
+        "Memory and speed": "",
+    },
     "init": {
         "Other beginnings": "--from --factory --own-data",
         "Your own trainer": "--script --maximize --minimize --labels",
         "Training": "--epochs --learning-rate --sequence-length --test-data",
-        "Describe the rows": "--prompt --answer --system --text --each --best --answer-if --keep-rows --ignore-field",
-        "Instruction data": "--messages-field --prompt-field --answer-field --chat-template --train-on",
-        "Fleet and links": "--learners --syncer-link --uplink --step-seconds",
-        "Data format": "--text-field --encoding --token-dtype",
+        **_DATA_AND_FLEET,
     },
     "start": {
         "Options": "--run-dir --data-dir --device --threads --config",
@@ -61,6 +71,9 @@ Machine settings follow under the heading of their group. Everything else is sho
 
 EXAMPLES = {
     "demo": "--minutes 1 --dashboard",
+    "finetune": "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --group lab --to my-model",
+    "group create": "lab --relay relay://...",
+    "relay": "relay.example.org",
     "init": "--model HuggingFaceTB/SmolLM2-135M-Instruct --lora --data chats.jsonl --device cuda",
     "preview": "run.toml",
     "start": "run.toml --host 0.0.0.0 --announce trainer.example.org",

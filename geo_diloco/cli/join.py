@@ -33,22 +33,34 @@ NoTrain = Annotated[
 
 def join(
     invite: Annotated[
-        str, typer.Argument(help="The run's invite, a file that holds it, or env:NAME.")
+        str, typer.Argument(help="The invite of a group or a run, a file that holds it, or env:NAME.")
     ] = FROM_ENVIRONMENT,
     no_train: NoTrain = False,
+    at_login: Annotated[bool, typer.Option("--at-login", help="For a group: also start at every login.")] = False,
     dashboard: DashboardFlag = False,
     dashboard_listen: DashboardListen = None,
     **flags: Any,
 ) -> None:
-    """Join a run and train until it is finished.
+    """Lend this machine to a group, run after run, or train in one run until it is finished.
 
-    With --announce or --relay, this peer can also take over if the syncer fails. Press Ctrl-C to leave; join again to
-    resume.
+    Press Ctrl-C to leave; join again to resume. In a run, --announce or --relay lets this peer take over if the syncer
+    fails.
     """
     from geo_diloco.config import default_root
+    from geo_diloco.runtime.wire.group import GroupInvite
     from geo_diloco.runtime.wire.invite import Invite
 
-    parsed = Invite.parse(invite_text(invite))
+    text = invite_text(invite)
+    group = GroupInvite.parse(text)
+    if group is not None:
+        from geo_diloco.cli.group import join_group
+
+        for_runs = {"--no-train": no_train, "--dashboard": dashboard or dashboard_listen}
+        join_group(group, peer_config(flags.pop("config"), **flags), for_runs, at_login=at_login)
+        return
+    parsed = Invite.parse(text)
+    if at_login:
+        raise ConfigError("--at-login needs the invite of a group, and this is a single run's; leave it out")
     settings = peer_config(flags.pop("config"), **flags)
     parsed.check_role(trains=not no_train, serves=settings.can_serve)
     _check_flags(flags, settings, no_train)

@@ -26,6 +26,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "huggingface_hub": ("training/",),
     "jinja2": ("training/chat/worker.py",),
     "matplotlib": ("cli/simulate/goodput_plot.py", "cli/simulate/train_plot.py"),
+    "miniupnpc": ("runtime/net/port_mapping.py",),
     "numba": ("numerics/kernels.py",),
     "numpy": ("bench/", "node/", "numerics/", "runtime/", "sim/goodput/", "training/"),
     "peft": ("training/models/",),
@@ -49,7 +50,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "safetensors": ("bench/", "node/", "training/"),
     "sklearn": ("training/experiments/digits.py",),
     "tensorboard": ("monitoring/tensorboard.py",),
-    "tomli_w": ("bench/", "cli/", "config/", "demo/", "node/", "training/"),
+    "tomli_w": ("bench/", "cli/", "config/", "demo/", "node/", "tools/group/", "training/"),
     "torch": (
         "bench/",
         "node/",

@@ -18,14 +18,16 @@ LINK = re.compile(r"\]\(\s*<?([^)\s>]+)>?(?:\s+\"[^\"]*\")?\s*\)|^ {0,3}\[[^\]^]
 URL_SCHEME = re.compile(r"[a-z][a-z0-9+.-]*:", re.I)
 
 
-def test_the_readmes_example_uses_real_flags_and_files(repository: Path) -> None:
+def test_the_readmes_example_uses_real_flags_and_no_checkout(repository: Path) -> None:
     readme = (repository / "README.md").read_text(encoding="utf-8")
-    commands = [shlex.split(line) for line in re.findall(r"^geo-diloco (.+)", readme, re.M)]
+    commands = [shlex.split(line, comments=True) for line in re.findall(r"^geo-diloco (.+)", readme, re.M)]
     assert commands
-    for name, *arguments in commands:
-        typer.main.get_command(app).get_command(None, name).make_context(name, arguments)
-    files = set(re.findall(r"examples/[\w.]+\w", readme))
-    assert files and not [name for name in files if not (repository / name).is_file()]
+    for arguments in commands:
+        command = typer.main.get_command(app)
+        while hasattr(command, "get_command"):
+            command = command.get_command(None, arguments.pop(0))
+        command.make_context("geo-diloco", arguments)
+    assert not re.findall(r"^geo-diloco .*examples/", readme, re.M), "a user has no checkout"
 
 
 def _links(page: str) -> Iterator[str]:

@@ -126,7 +126,7 @@ COMMANDS: dict[str, list[str]] = {
             "--elector",
             "--contact",
             "--keep-contributions",
-            "--no-train",
+            *("--no-train", "--name", "--at-login"),
             "--pace",
             "--run-dir",
             "--save-every-s",
@@ -155,10 +155,34 @@ COMMANDS: dict[str, list[str]] = {
     "restore": ["--force", "--json", "--key", "--run-dir", "--use-revoked"],
     "tensorboard": ["--contact", "--logdir"],
     "replay": ["--json"],
+    "relay": ["--json"],
+    "group": [],
     "bench": [],
     "simulate": [],
 }
-COMMANDS["doctor"] = sorted([*COMMANDS["join"], "--json", "--strict", "--timeout"])
+COMMANDS["doctor"] = sorted({*COMMANDS["join"], "--json", "--strict", "--timeout"} - {"--at-login"})
+COMMANDS["finetune"] = sorted(
+    {
+        *COMMANDS["init"],
+        "--group",
+        "--to",
+        "--verbose",
+        "--config",
+        "--name",
+        "--threads",
+        "--volunteer",
+        "--pace",
+    }.union(["--max-memory", "--dtype", "--micro-batch", "--resource-check"])
+    .union(["--activation-checkpointing", "--quantize-base", "--compile"])
+    .difference(["--model", "--data", "--force", "--from", "--factory", "--own-data"])
+    .difference(["--script", "--labels", "--maximize", "--minimize"])
+)
+GROUP = {
+    "create": ["--announce", "--json", "--port", "--port-mapping", "--relay"],
+    "members": ["--json"],
+    "remove": ["--json"],
+    "leave": [],
+}
 SIMULATE_TRAIN = sorted(
     [
         *("--arm", "--model", "--learners", "--speeds", "--step-ms", "--up", "--down", "--delay-ms"),
@@ -211,6 +235,11 @@ def test_flags_of_each_command_are_these(command: str) -> None:
 @pytest.mark.parametrize(("simulator", "flags"), [("train", SIMULATE_TRAIN), ("protocol", SIMULATE_PROTOCOL)])
 def test_flags_of_the_simulators_are_these(simulator: str, flags: list[str]) -> None:
     assert _flags(_group().get_command(None, "simulate").get_command(None, simulator)) == flags
+
+
+def test_the_commands_of_a_group_are_these() -> None:
+    commands = _group().get_command(None, "group").commands
+    assert {name: _flags(each) for name, each in commands.items()} == GROUP
 
 
 @pytest.mark.parametrize("command", list(COMMANDS))

@@ -94,6 +94,17 @@ def status_is_true(run, status, export):
     assert export.facts["final"] or run.journey.output.snapshot
 
 
+def members_are_credited(run, status):
+    assert status["finished"]
+    assert run.budget <= status["tokens_total"] <= run.trained()
+    merged = [each["tokens_merged"] for each in status["learners"] + status["contributors"]]
+    assert len(merged) == len(run.learners)
+    for name, member in run.members().items():
+        assert member["runs"] == 1
+        assert member["tokens"] in merged
+        assert 0 < member["tokens"] <= run.trained_by(name)
+
+
 def reported_loss_is_true(run, status, export):
     """Measure the export on the run's held-out rows."""
     if run.journey.data.stays_on_site:

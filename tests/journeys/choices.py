@@ -70,6 +70,8 @@ class Network(Choice):
     init_flags: tuple = ()
     join_flags: tuple = ()
     has_relay: bool = False
+    uses_finetune: bool = False
+    """Whether one `finetune` command does it all. The learners after the first are then members of a group."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -144,6 +146,7 @@ TABLE = {
 UNPAIRED = [
     Midway("calm", events.nothing),
     Network("thinnest", join_flags=("--max-up", "64kbit")),
+    Network("finetune", has_relay=True, uses_finetune=True),
     Fleet("8", 8, epochs=6),
     Data("script", "jsonl", task.write_messages, is_script=True),
 ]
@@ -163,6 +166,15 @@ PINNED = [
     "learner_killed-llama_bf16-default-continued-script-thin-learner_folder-1",
 ]
 """Journeys that every seed has."""
+
+FINETUNED = [
+    "founder_killed-qwen3_base_fp16-frugal-lora-csv-finetune-syncer_folder-1",
+    "calm-llama_bf16-default-continued-text-finetune-syncer_folder-1",
+    "founder_killed-moe_bf16-default-qlora-described-finetune-syncer_folder-3",
+    "learner_killed-gpt2_fp32-default-full-messages-finetune-syncer_folder-3",
+    "calm-gemma3_base-default-lora-messages-finetune-syncer_folder-8",
+]
+"""Journeys of `finetune`, alone and with a group."""
 
 REFUSED = {
     "calm-llama_bf16-fsdp-qlora-messages-open-syncer_folder-1": ({"fsdp", "qlora"}, "GD-103"),

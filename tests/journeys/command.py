@@ -18,6 +18,8 @@ ALLOWANCE_FILE = "allowance"
 """Beside the files of steps: the tokens after which each learner pauses."""
 ANSWERS_VARIABLE = "JOURNEY_ANSWERS"
 """Names a pipe that replaces the standard input."""
+GROUP_VARIABLE = "JOURNEY_GROUP"
+"""Makes the learners that `finetune` and a member start record their steps too."""
 MINUTE_IS_OVER = signal.SIGUSR1
 _REASON = "the test's allowance is used up"
 
@@ -76,14 +78,22 @@ def _separate_sites():
     server._is_same_site = lambda *_: False
 
 
+def _use_recording_learners():
+    from geo_diloco.tools.group import process
+
+    process.PROGRAM = "tests.journeys.group_learner"
+
+
 def main():
     from geo_diloco.__main__ import main as run_command
 
-    if sys.argv[1] == "join":
+    if sys.argv[1] == "join" and GROUP_VARIABLE not in os.environ:
         limit_training(Path(os.environ[STEPS_VARIABLE]))
     if sys.argv[1] in ("start", "extend"):
         _linger_until_told()
-    if sys.argv[1] == "bootstrap":
+    if sys.argv[1] in ("join", "finetune") and GROUP_VARIABLE in os.environ:
+        _use_recording_learners()
+    if sys.argv[1] in ("bootstrap", "relay"):
         _separate_sites()
     if ANSWERS_VARIABLE in os.environ:
         sys.stdin = open(os.environ[ANSWERS_VARIABLE])  # noqa: SIM115

@@ -3,7 +3,8 @@
 import pytest
 
 from tests.journeys import cases, checks, models, task
-from tests.journeys.choices import Journey
+from tests.journeys.choices import FINETUNED, Journey
+from tests.journeys.group import GroupRun
 from tests.journeys.run import Refused, Run, earlier_adapter
 
 
@@ -54,3 +55,28 @@ def test_journey(journey, tmp_path):
         checks.replay_passes(run)
         checks.no_traceback(run)
     checks.loss_is_close_to_a_plain_loops(run, exports[-1])
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("journey", [Journey.named(each) for each in FINETUNED], ids=str)
+def test_finetune_journey(journey, tmp_path):
+    with GroupRun(tmp_path, journey, starting_point(journey)) as run:
+        run.gather()
+        run.finetune("model")
+        run.wait_ready(run.learners)
+        run.interrupt()
+        run.finish()
+
+        export = checks.Export(tmp_path / "model")
+        status = run.ask("status", run.folder)
+        assert "Verdict: Keep this model" in run.log(run.owner)
+        assert export.facts["final"]
+        assert not (export.folder / "adapter_config.json").exists()
+        checks.answers_stop(journey, export)
+        checks.members_are_credited(run, status)
+        checks.report_raises_no_alarm(run, status)
+        assert run.ask("replay", run.folder)["divergence"] is None
+        run.disband()
+        checks.no_traceback(run)
+    checks.loss_is_close_to_a_plain_loops(run, export)

@@ -26,6 +26,9 @@ from geo_diloco.system.local_socket import LocalListener, connect
 REPLY_S = 30.0
 REQUEST_S = 2.0
 REPLY_BYTES_MAX = 1 << 16
+MANUAL_PAUSE = "on request (until `geo-diloco resume`)"
+MEMBER_ROLE = "member"
+"""The role of a group's member, which stands for the learner in its folder."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,7 +13,7 @@ from typing import Literal
 
 from geo_diloco import system
 from geo_diloco.errors import RunDirError, SlowError, UserError
-from geo_diloco.node.control.channel import PeerState, send_request, sockets_of
+from geo_diloco.node.control.channel import MEMBER_ROLE, PeerState, send_request, sockets_of
 from geo_diloco.runtime.wire.invite import parse_folder_or_invite
 
 Action = Literal["pause", "resume", "leave"]
@@ -62,7 +62,7 @@ def _select(action: Action, where: str | None) -> tuple[Path, PeerState]:
     peers = _running(where)
     if action != "leave":
         other = peers[0][1]
-        peers = [(path, peer) for path, peer in peers if peer.role == "learner"]
+        peers = [(path, peer) for path, peer in peers if peer.role in ("learner", MEMBER_ROLE)]
         if not peers:
             raise UserError(
                 f"the {other.role} in {other.run_dir} does not train and cannot {action}; `geo-diloco leave` stops it"
@@ -91,6 +91,8 @@ def _running(where: str | None) -> list[tuple[Path, PeerState]]:
             "still loading"
         )
     sidecars = {os.path.join(peer.run_dir, "standby") for _, peer in peers if peer.role == "learner"}
+    members = {peer.run_dir for _, peer in peers if peer.role == MEMBER_ROLE}
+    peers = [(path, peer) for path, peer in peers if os.path.dirname(peer.run_dir) not in members]
     return [(path, peer) for path, peer in peers if peer.run_dir not in sidecars]
 
 

@@ -14,7 +14,7 @@ from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, ResourceError
-from geo_diloco.node.control.channel import CommandServer, PeerState
+from geo_diloco.node.control.channel import MANUAL_PAUSE, CommandServer, PeerState
 from geo_diloco.node.control.conditions import PauseConditions
 from geo_diloco.node.control.deadline import LeaveDeadline
 from geo_diloco.node.control.limits import UsageLimits
@@ -24,7 +24,6 @@ from geo_diloco.training.lifecycle.control import TrainingControl
 
 CHECK_S = 2.0
 REPORT_S = 60.0
-MANUAL_PAUSE = "on request (until `geo-diloco resume`)"
 
 
 class PeerSupervisor:

@@ -11,6 +11,7 @@ from geo_diloco import system
 from geo_diloco.common.observability import EventLog, TaskProgress
 from geo_diloco.common.retry import Backoff
 from geo_diloco.manifest import Asset, RunManifest
+from geo_diloco.node.folder.bases import kept_base
 from geo_diloco.node.folder.finished import folders_of
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
@@ -49,7 +50,7 @@ async def fetch_base(manifest: RunManifest, folder: RunDir, shaper: Shaper, log:
 
 
 def _copy_local(manifest: RunManifest, asset: Asset, store: AssetStore) -> bool:
-    """Copy the asset from the run's other folders or the hub's cache, and return whether it was found.
+    """Copy the asset from the run's other folders, an earlier run or the hub's cache. Return whether it was found.
 
     A local path in the manifest is never read.
     """
@@ -59,7 +60,8 @@ def _copy_local(manifest: RunManifest, asset: Asset, store: AssetStore) -> bool:
         return True
     folders = [RunDir(store.root.parent.parent), *folders_of(manifest.run_id())]  # a standby's is inside its learner's
     cached = cached_file(manifest.model, asset.name.removeprefix(BASE_PREFIX))
-    for source in (*(folder.assets / asset.name for folder in folders), cached):
+    kept = kept_base(RunDir(store.root.parent), asset)
+    for source in (*(folder.assets / asset.name for folder in folders), kept, cached):
         if source is not None and source.is_file() and source.stat().st_size == asset.size:
             link_or_copy(source, target)
             if _accept(asset, store):

@@ -276,7 +276,7 @@ def check_served_corpus(manifest: RunManifest, store: AssetStore, log: EventLog,
             "compressed) and the model, and can train. For a private run, stop this one and start a new one with "
             '`init --private`, or with admission = "token" at the top of the manifest'
         )
-    log.note("data", text, level="warning")
+    log.note("data", text, level="info" if manifest.admission == "token" else "warning")
     for part, index in indexes.items():
         lost = [n for n in range(HELDOUT, index.num_chunks) if not store.blobs.has(chunk_ref(index.chunk(n)))]
         try:

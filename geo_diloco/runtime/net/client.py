@@ -37,6 +37,7 @@ from geo_diloco.runtime.net.connector import (
 )
 from geo_diloco.runtime.net.relay import RelayRefusedError
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, socket_factory
+from geo_diloco.runtime.wire.group import CHECK_IN_PATH, MESSAGE_BYTES_MAX
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
 from geo_diloco.runtime.wire.status import RunStatus
@@ -471,6 +472,15 @@ async def post_samples(session: Session, base_url: str, answers: dict[str, Any])
     async with translate_http_errors(url), Deadline(STALL_S) as deadline, request as response:
         deadline.touch()
         await raise_for_status(response)
+
+
+async def post_check_in(session: Session, base_url: str, check_in: bytes) -> bytes:
+    """Send a member's signed check-in to its group's owner, and return the unverified answer."""
+    url = f"{base_url}{CHECK_IN_PATH}"
+    async with translate_http_errors(url), Deadline(STALL_S) as deadline, session.post(url, data=check_in) as response:
+        deadline.touch()
+        await raise_for_status(response)
+        return await read_bounded(response, MESSAGE_BYTES_MAX, deadline)
 
 
 async def fetch_status(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> dict[str, Any]:

@@ -12,6 +12,7 @@ import hashlib
 import json
 import os
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -22,6 +23,8 @@ from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
 from geo_diloco.runtime.wire.urls import is_bootstrap_url, is_relayed, url_from_address
 
 PREFIX = "gd1-"
+GROUP_FIELD = "group"
+"""Marks the invite of a group (`group.py`). An older release says that it is too old for it."""
 CHECK_BYTES = 4
 LENGTH_MAX = 8192
 """Maximum characters in an invite."""
@@ -133,19 +136,16 @@ class Invite:
             fields["secret"] = self.secret
         if self.grant is not None:
             fields["grant"] = to_base64(self.grant.to_bytes())
-        body = json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
-        return PREFIX + base64.urlsafe_b64encode(_check(body) + body).decode().rstrip("=")
+        return encode_fields(fields)
 
     @classmethod
     def parse(cls, text: str) -> Invite:
         """Parse a pasted invite, ignoring whitespace and line breaks. Raises InviteError."""
-        compact = "".join(text.split())
-        if len(compact) > LENGTH_MAX:
+        fields = decode_fields(text)
+        if GROUP_FIELD in fields:
             raise InviteError(
-                f"invite: it has {len(compact)} characters, but at most {LENGTH_MAX} are allowed; paste the invite "
-                "alone"
+                "invite: it is a group's, which only `geo-diloco join` takes; here, give a run's name or invite"
             )
-        fields = _fields(_body(compact))
         run, bootstraps = fields.pop("run", None), fields.pop("bootstraps", None)
         token, name = fields.pop("token", ""), fields.pop("name", "")
         secret, grant = fields.pop("secret", ""), fields.pop("grant", "")
@@ -176,6 +176,21 @@ class Invite:
             bootstrap_urls=tuple(urls),
             grant=_grant(grant, secret or token),
         )
+
+
+def encode_fields(fields: Mapping[str, object]) -> str:
+    body = json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
+    return PREFIX + base64.urlsafe_b64encode(_check(body) + body).decode().rstrip("=")
+
+
+def decode_fields(text: str) -> dict[str, object]:
+    """Invert `encode_fields`, ignoring whitespace. Raises InviteError."""
+    compact = "".join(text.split())
+    if len(compact) > LENGTH_MAX:
+        raise InviteError(
+            f"invite: it has {len(compact)} characters, but at most {LENGTH_MAX} are allowed; paste the invite alone"
+        )
+    return _fields(_body(compact))
 
 
 def parse_folder_or_invite(where: str) -> Path | Invite:

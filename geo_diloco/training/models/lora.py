@@ -23,6 +23,11 @@ from geo_diloco.training.models.hub import one_line
 _BITSANDBYTES_CHECKS = frozenset({"is_bnb_available", "is_bnb_4bit_available"})
 
 
+def import_libraries() -> None:
+    """Spend the seconds of these imports now, while the process has nothing else to do."""
+    import peft  # noqa: F401
+
+
 def add_adapters(base: nn.Module, lora: LoraSpec, skipped: Sequence[str] = (), *, any_head: bool = False) -> nn.Module:
     """Freeze `base` and adapt it outside the `skipped` modules. Raises ModelError if the targets do not fit it."""
     from peft import LoraConfig, get_peft_model

@@ -1,0 +1,96 @@
+"""Show a fine-tune's progress: as one live view on a terminal, and elsewhere as a line for each change."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from geo_diloco.cli.options import say
+from geo_diloco.common.observability import printable
+from geo_diloco.monitoring.outlook import duration_text, rate_text
+from geo_diloco.tools.finetune.progress import FineTuneProgress, MachineProgress
+
+LINE_EVERY_S = 15.0
+
+
+class FineTuneView:
+    """All text comes from `Text`, which Rich never parses for markup."""
+
+    def __init__(self) -> None:
+        self._console = Console(file=sys.stderr)
+        self._live: Live | None = None
+        self._facts: set[str] = set()
+        self._phase = ""
+        self._said_at = 0.0
+
+    def say(self, text: str) -> None:
+        """Print a line above the view. Any thread may call this."""
+        if (live := self._live) is None:
+            say(printable(text), err=True)
+        else:
+            live.console.print(Text(printable(text)), soft_wrap=True)
+
+    @contextmanager
+    def showing(self) -> Iterator[None]:
+        if not self._console.is_terminal or self._console.is_dumb_terminal:
+            yield
+            return
+        with Live(console=self._console, auto_refresh=False) as self._live:
+            try:
+                yield
+            finally:
+                self._live = None
+
+    def show(self, progress: FineTuneProgress) -> None:
+        if self._live is not None:
+            self._live.update(screen(progress), refresh=True)
+            return
+        facts = [f"{each.name}: {_state_text(each, with_rate=False)}" for each in progress.machines]
+        facts += filter(None, [progress.problem])
+        for fact in facts:
+            if fact not in self._facts:
+                self.say(f"  {fact}")
+        self._facts = set(facts)
+        is_due = progress.share > 0 and time.monotonic() - self._said_at >= LINE_EVERY_S
+        if is_due or progress.phase != self._phase:
+            self._phase = progress.phase
+            self._said_at = time.monotonic()
+            self.say(", ".join([progress.phase, *_figures(progress)]))
+
+
+def screen(progress: FineTuneProgress) -> RenderableType:
+    heading = Table.grid(padding=(0, 1))
+    bar = ProgressBar(total=1.0, completed=progress.share, width=16)
+    heading.add_row(Text(progress.phase, "bold"), bar, Text(", ".join(_figures(progress))))
+    machines = Table.grid(padding=(0, 2))
+    for each in progress.machines:
+        cells = f"  {each.name}", each.device, _state_text(each, with_rate=True)
+        machines.add_row(*(Text(printable(cell)) for cell in cells))
+    problem = [Text(printable(progress.problem), "yellow")] if progress.problem else []
+    return Group(heading, machines, *problem)
+
+
+def _figures(progress: FineTuneProgress) -> list[str]:
+    figures = [f"{progress.share:.0%}"] if progress.share else []
+    if progress.loss is not None:
+        figures.append(f"loss {progress.loss:.3f}")
+    if progress.heldout:
+        figures.append(f"held-out {progress.heldout[-1]:.3f}")
+    if progress.left_s is not None:
+        figures.append(f"{duration_text(progress.left_s)} left")
+    return figures
+
+
+def _state_text(machine: MachineProgress, *, with_rate: bool) -> str:
+    if machine.detail:
+        return f"{machine.state}: {machine.detail}"
+    has_rate = with_rate and machine.tokens_per_s
+    return f"{machine.state}, {rate_text(machine.tokens_per_s)} tokens/s" if has_rate else str(machine.state)

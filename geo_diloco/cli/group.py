@@ -1,0 +1,158 @@
+"""`geo-diloco group`, and `join` with a group's invite."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from geo_diloco.cli.options import answer, say
+from geo_diloco.common.machine_settings import flag_of
+from geo_diloco.errors import ConfigError
+
+if TYPE_CHECKING:
+    from geo_diloco.config import PeerConfig
+    from geo_diloco.runtime.wire.group import GroupInvite
+
+GROUP_PORT = 31342
+_NOT_FOR_MEMBERS = ("relay", "announce", "data_dir", "parallel", "backup", "contacts", "bootstraps")
+
+app = typer.Typer(
+    help="Create and manage a group: machines that join once, and then train each of your fine-tunes.",
+    add_completion=False,
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+
+
+def warn(text: str) -> None:
+    say(f"warning: {text}", err=True)
+
+
+@app.command()
+def create(
+    name: Annotated[str, typer.Argument(help="The group's name, for `finetune --group`.")],
+    relay: Annotated[
+        str | None, typer.Option(metavar="ADDRESS", help="Meet at the relay that `geo-diloco relay` printed.")
+    ] = None,
+    port_mapping: Annotated[
+        bool, typer.Option("--port-mapping", help="Ask the router to forward two ports while you fine-tune (UPnP).")
+    ] = False,
+    announce: Annotated[
+        str | None, typer.Option(metavar="HOST", help="The name or address at which members reach this machine.")
+    ] = None,
+    port: Annotated[
+        int, typer.Option(min=1, max=65534, help="Without a relay: the first of the two TCP ports.")
+    ] = GROUP_PORT,
+    as_json: AsJson = False,
+) -> None:
+    """Create a group, and print its invite.
+
+    For a group that exists, print the invite again. With flags, change how its members reach this machine.
+    """
+    from geo_diloco.config import load_peer_config
+    from geo_diloco.tools.group.admin import create_group
+    from geo_diloco.tools.group.folder import GroupFolder
+
+    folder = GroupFolder(name)
+    if relay or announce or port_mapping or not folder.exists:
+        config = load_peer_config({"relay": relay, "announce": announce, "port": port}, environment={})
+        create_group(folder, config, port_mapping=port_mapping, warn=warn)
+    invite = folder.invite().to_string()
+    if as_json:
+        answer(json.dumps({"name": name, "invite": invite, "folder": str(folder.root)}))
+        return
+    answer(
+        f"On each machine that is to help, run this once and leave it running:\n\n  geo-diloco join {invite}\n\n"
+        "Whoever has that invite can read the data of your runs. Then, on this machine:\n\n"
+        f"  geo-diloco finetune MODEL DATA --group {name}"
+    )
+
+
+@app.command()
+def members(
+    name: Annotated[str | None, typer.Argument(help="The group's name. [default: your only group]")] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Show the members, with their devices, states and contributions."""
+    from geo_diloco.tools.group.admin import list_members
+    from geo_diloco.tools.group.folder import GroupFolder
+
+    folder = GroupFolder.existing(name)
+    found = list_members(folder, warn)
+    if as_json:
+        answer(json.dumps(found))
+    elif found:
+        answer(_table(found))
+    else:
+        answer(f"no machine has joined {folder.name} yet; `geo-diloco group create {folder.name}` prints its invite")
+
+
+def _table(found: Sequence[Mapping[str, Any]]) -> str:
+    from geo_diloco.common.observability import printable
+
+    rows = [("ID", "NAME", "DEVICE", "RUNS", "TOKENS", "STATE")]
+    for each in found:
+        state = f"{each['state']}: {each['detail']}" if each["detail"] else each["state"]
+        rows.append((each["id"][:8], each["name"], each["device"], str(each["runs"]), f"{each['tokens']:,}", state))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join(printable("  ".join(map(str.ljust, row, widths)).rstrip()) for row in rows)
+
+
+@app.command()
+def remove(
+    name: Annotated[str, typer.Argument(help="The group's name.")],
+    member: Annotated[str, typer.Argument(help="The member's name or id, from `group members`.")],
+    as_json: AsJson = False,
+) -> None:
+    """Remove a member from the current run and all later ones.
+
+    The invite is replaced, so that it cannot return. The other members stay.
+    """
+    from geo_diloco.common.observability import printable
+    from geo_diloco.tools.group.folder import GroupFolder
+
+    folder = GroupFolder.existing(name)
+    removed = folder.remove_member(member)
+    invite = folder.invite().to_string()
+    if as_json:
+        answer(json.dumps({"removed": removed.name, "invite": invite}))
+        return
+    answer(
+        f"removed {printable(removed.name)}. The other members stay, but new ones need this new invite:\n\n"
+        f"  geo-diloco join {invite}"
+    )
+
+
+@app.command()
+def leave(
+    name: Annotated[
+        str | None, typer.Argument(help="The group's name, or the member's --run-dir. [default: the only one]")
+    ] = None,
+) -> None:
+    """Take this machine out of a group for good.
+
+    This stops the member, deletes its key and its cached models, and undoes `join --at-login`.
+    """
+    from geo_diloco.tools.group.member import leave_group
+    from geo_diloco.tools.group.membership import Membership
+
+    membership = Membership.existing(name)
+    leave_group(membership)
+    answer(f"this machine has left {membership.invite.name}")
+
+
+def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str, object], *, at_login: bool) -> None:
+    """`for_runs` has the values of those flags of `join` that are no settings, and that a member cannot use."""
+    from geo_diloco.common.observability import printable
+    from geo_diloco.tools.group.member import serve_group
+    from geo_diloco.tools.group.membership import Membership
+
+    given = {**for_runs, **{flag_of(name): getattr(settings, name) for name in _NOT_FOR_MEMBERS}}
+    if flag := next((flag for flag, value in given.items() if value), None):
+        raise ConfigError(f"{flag} needs the invite of a single run, and this is a group's; leave it out")
+    membership = Membership(invite, settings.run_dir)
+    serve_group(membership, settings, lambda text: say(printable(text), err=True), at_login=at_login)

@@ -1,0 +1,82 @@
+"""Serve a group's one route, on a port or through a relay."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+
+from aiohttp import web
+
+from geo_diloco.common.proxies import ConnectError
+from geo_diloco.common.relay_address import RelayAddress
+from geo_diloco.errors import ConfigError, RemoteProtocolError
+from geo_diloco.runtime.net.limits import ConnectionLimiter, address_of, network_of
+from geo_diloco.runtime.net.tls import TlsAcceptor
+from geo_diloco.runtime.server.listener import open_listener
+from geo_diloco.runtime.server.relayed import Registration
+from geo_diloco.runtime.server.responses import Refusal, read_body, refusals, server_logger
+from geo_diloco.runtime.wire.group import CHECK_IN_PATH, MESSAGE_BYTES_MAX, Announcement, CheckIn
+from geo_diloco.runtime.wire.identity import Identity
+
+CONNECTIONS_MAX = 512
+IDLE_S = 15.0
+
+
+@asynccontextmanager
+async def serving_group(
+    owner: Identity,
+    answer: Callable[[CheckIn], Announcement],
+    place: RelayAddress | int,
+    on_relay: Callable[[ConnectError | None], None],
+) -> AsyncIterator[None]:
+    """Answer verified check-ins at a relay or a port. `on_relay` is as in `Registration.start`. Raises UserError."""
+
+    async def check_in(request: web.Request) -> web.Response:
+        with limiter.serving(request.protocol, network_of(address_of(request.transport))):
+            message = await _read_check_in(request, owner)
+            return web.Response(body=answer(message).signed(owner))
+
+    app = web.Application(middlewares=[refusals])
+    app.router.add_post(CHECK_IN_PATH, check_in)
+    runner = web.AppRunner(
+        app,
+        access_log=None,
+        logger=server_logger(),
+        auto_decompress=False,
+        shutdown_timeout=1.0,
+        keepalive_timeout=IDLE_S,
+    )
+    async with AsyncExitStack() as stack:
+        await runner.setup()
+        stack.push_async_callback(runner.cleanup)
+        assert runner.server is not None
+        acceptor = TlsAcceptor(runner.server, owner)
+        stack.callback(acceptor.close)
+        limiter = ConnectionLimiter(acceptor, limit=CONNECTIONS_MAX)
+        if isinstance(place, RelayAddress):
+            registration = Registration(place, owner, owner.peer_id[:40])
+            stack.push_async_callback(registration.stop)
+            await registration.start(limiter.make_protocol, on_relay)
+        else:
+            try:
+                listener = await open_listener(limiter.make_protocol, "0.0.0.0", place)
+            except OSError as exc:
+                remedy = "stop what uses it, or repeat `geo-diloco group create` with another --port"
+                raise ConfigError(f"can't listen on port {place}: {exc.strerror or exc}", remedy=remedy) from exc
+            stack.callback(listener.close)
+        yield
+
+
+async def _read_check_in(request: web.Request, owner: Identity) -> CheckIn:
+    if not request.secure:
+        raise Refusal(403, "needs-tls", "a group answers only over TLS")
+    length = request.content_length
+    if length is None or length > MESSAGE_BYTES_MAX:
+        raise Refusal(413, "too-large", f"a check-in declares its length, of at most {MESSAGE_BYTES_MAX} bytes")
+    try:
+        message = CheckIn.verified(b"".join([chunk async for chunk in read_body(request, length)]))
+    except RemoteProtocolError as exc:
+        raise Refusal(400, "malformed", exc.detail) from exc
+    if message.group != owner.peer_id:
+        raise Refusal(400, "malformed", "the check-in is for another group")
+    return message

@@ -1,0 +1,178 @@
+"""A group's invite, and the one exchange between a member and the group's owner (docs/design/groups.md).
+
+A member sends a signed `CheckIn` with a new nonce. The owner's signed `Announcement` repeats the member's id and that
+nonce, so it is useless to another member, or at a later time.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Annotated, Self
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from geo_diloco.errors import InviteError, RemoteProtocolError
+from geo_diloco.manifest import PeerId
+from geo_diloco.runtime.wire.identity import Identity, is_peer_id, verify
+from geo_diloco.runtime.wire.invite import CONTACTS_MAX, GROUP_FIELD, LENGTH_MAX, decode_fields, encode_fields
+from geo_diloco.runtime.wire.urls import is_address
+
+CHECK_IN_PATH = "/v1/group"
+MESSAGE_BYTES_MAX = 64 << 10
+FORMAT = 1
+"""A member skips a run whose announcement needs a later format."""
+GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}")
+DETAIL_CHARACTERS_MAX = 400
+BASES_MAX = 512
+
+_Key = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+_Nonce = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
+_Run = Annotated[str, Field(pattern=r"^([0-9a-f]{40})?$")]
+_Word = Annotated[str, Field(pattern=r"^[a-z_]{1,32}$")]
+_Label = Annotated[str, Field(max_length=100)]
+
+
+class GroupStage(StrEnum):
+    """What the owner is doing."""
+
+    CLOSED = "closed"  # it serves no run now, but may resume one
+    PREPARING = "preparing"
+    GATHERING = "gathering"  # the run is open, and learners wait for each other
+    TRAINING = "training"
+    FINISHED = "finished"
+    REFUSED = "refused"  # the sender is no member
+
+
+class MemberState(StrEnum):
+    IDLE = "idle"
+    RESTING = "resting"  # paused, or outside its hours
+    LOADING = "loading"
+    READY = "ready"
+    TRAINING = "training"
+    SKIPPED = "skipped"
+    OFFLINE = "offline"
+    LEFT = "left"
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupInvite:
+    """Admits a machine to a group. It is written like a run's invite."""
+
+    group: PeerId
+    """The public key of the group's owner."""
+    name: str
+    secret: str = field(repr=False)
+    contacts: tuple[str, ...]
+
+    def to_string(self) -> str:
+        fields = {GROUP_FIELD: self.group, "name": self.name, "secret": self.secret, "contacts": self.contacts}
+        return encode_fields(fields)
+
+    @classmethod
+    def parse(cls, text: str) -> GroupInvite | None:
+        """Return None for a run's invite. Raises InviteError."""
+        fields = decode_fields(text)
+        if GROUP_FIELD not in fields:
+            return None
+        group = fields[GROUP_FIELD]
+        name = fields.get("name")
+        secret = fields.get("secret")
+        contacts = fields.get("contacts")
+        has_texts = isinstance(secret, str) and isinstance(name, str) and GROUP_NAME.fullmatch(name)
+        if not (has_texts and is_peer_id(group) and isinstance(contacts, list) and _are_contacts(contacts)):
+            raise InviteError("invite: it names a group, but is malformed; ask for a new one")
+        return cls(group=PeerId(str(group)), name=str(name), secret=str(secret), contacts=tuple(contacts))
+
+
+def _are_contacts(values: list[object]) -> bool:
+    return 0 < len(values) <= CONTACTS_MAX and all(isinstance(each, str) and is_address(each) for each in values)
+
+
+def admission_proof(secret: str, member: str) -> str:
+    """Show that a key's holder has the invite, without revealing it."""
+    return hmac.new(secret.encode(), f"geo-diloco group member 1\n{member}".encode(), "sha256").hexdigest()
+
+
+class _GroupMessage(BaseModel):
+    """On the wire, a line with the signature precedes the JSON. Readers ignore unknown keys."""
+
+    model_config = ConfigDict(frozen=True, strict=True)
+
+    group: _Key
+    member: _Key
+    nonce: _Nonce
+
+    @property
+    def signer(self) -> str:
+        raise NotImplementedError
+
+    def signed(self, identity: Identity) -> bytes:
+        body = self.model_dump_json().encode()
+        return identity.sign(self._statement(body)).encode() + b"\n" + body
+
+    @classmethod
+    def verified(cls, data: bytes) -> Self:
+        """Raises RemoteProtocolError unless the message is well-formed, and its `signer` has signed it."""
+        signature, _, body = data.partition(b"\n")
+        try:
+            message = cls.model_validate_json(body)
+        except ValidationError as exc:
+            raise RemoteProtocolError("not a group's message") from exc
+        if not verify(PeerId(message.signer), cls._statement(body), signature.decode("ascii", "replace")):
+            raise RemoteProtocolError("a group's message has a wrong signature")
+        return message
+
+    @classmethod
+    def _statement(cls, body: bytes) -> bytes:
+        raise NotImplementedError
+
+
+class CheckIn(_GroupMessage):
+    proof: _Key
+    name: _Label
+    device: _Label = ""
+    has_gpu: bool = False
+    state: _Word
+    """A `MemberState`, unless the member has a newer release."""
+    detail: Annotated[str, Field(max_length=DETAIL_CHARACTERS_MAX)] = ""
+    run: _Run = ""
+    """The run that the state refers to."""
+
+    @property
+    def signer(self) -> str:
+        return self.member
+
+    @classmethod
+    def _statement(cls, body: bytes) -> bytes:
+        return b"geo-diloco group check-in 1\n" + body
+
+
+class Announcement(_GroupMessage):
+    stage: _Word
+    """A `GroupStage`, unless the owner has a newer release."""
+    needs_format: int = FORMAT
+    run: _Run = ""
+    title: _Label = ""
+    invite: Annotated[str, Field(max_length=LENGTH_MAX, repr=False)] = ""
+    """A learner invite for this member alone."""
+    bases: Annotated[dict[_Key, Annotated[int, Field(ge=0)]], Field(max_length=BASES_MAX)] = {}
+    """The sizes of the base model's files, by their digests."""
+
+    @property
+    def signer(self) -> str:
+        return self.group
+
+    @classmethod
+    def _statement(cls, body: bytes) -> bytes:
+        return b"geo-diloco group announcement 1\n" + body
+
+    @classmethod
+    def answering(cls, check_in: CheckIn, data: bytes) -> Announcement:
+        """Raises RemoteProtocolError unless the group's owner has signed `data` in answer to this very check-in."""
+        answer = cls.verified(data)
+        if (answer.group, answer.member, answer.nonce) != (check_in.group, check_in.member, check_in.nonce):
+            raise RemoteProtocolError("an announcement is of another group, for another member, or old")
+        return answer

@@ -1,0 +1,90 @@
+"""Start a command whenever this user logs in: as a systemd user service, a launch agent, or from Windows' Startup."""
+
+from __future__ import annotations
+
+import os
+import plistlib
+import re
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+_UNIT = """\
+[Unit]
+Description=A member of a geo-diloco group
+
+[Service]
+ExecStart={command}
+Restart=on-failure
+RestartSec=30
+RestartPreventExitStatus=2 4
+KillMode=mixed
+
+[Install]
+WantedBy=default.target
+"""
+_SYSTEMD_IS_RUNNING = Path("/run/systemd/system")
+
+
+def add(name: str, arguments: Sequence[str], platform: str = sys.platform) -> Path:
+    """Run this Python with `arguments` from the next login on. Return the file that says so. Raises OSError."""
+    remove(name, platform)
+    paths = _paths(name, platform)
+    if platform == "win32":
+        return _write(paths[0], _batch_file(arguments))
+    command = [sys.executable, *arguments]
+    if platform == "darwin":
+        return _write(paths[0], plistlib.dumps({"Label": name, "ProgramArguments": command, "RunAtLoad": True}))
+    unit, link, desktop_entry = paths
+    if not _SYSTEMD_IS_RUNNING.is_dir():
+        line = " ".join(map(_desktop_word, command))
+        return _write(desktop_entry, os.fsencode(f"[Desktop Entry]\nType=Application\nName={name}\nExec={line}\n"))
+    _write(unit, os.fsencode(_UNIT.format(command=" ".join(map(_systemd_word, command)))))
+    link.parent.mkdir(exist_ok=True)
+    link.symlink_to(unit)
+    return unit
+
+
+def remove(name: str, platform: str = sys.platform) -> None:
+    for path in _paths(name, platform):
+        path.unlink(missing_ok=True)
+
+
+def _paths(name: str, platform: str) -> tuple[Path, ...]:
+    home = Path(os.path.expanduser("~"))
+    if platform == "win32":
+        roaming = Path(os.environ.get("APPDATA") or home / "AppData/Roaming")
+        return (roaming / f"Microsoft/Windows/Start Menu/Programs/Startup/{name}.cmd",)
+    if platform == "darwin":
+        return (home / f"Library/LaunchAgents/{name}.plist",)
+    config = Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config")
+    units = config / "systemd/user"
+    return (
+        units / f"{name}.service",
+        units / f"default.target.wants/{name}.service",
+        config / f"autostart/{name}.desktop",
+    )
+
+
+def _write(path: Path, content: bytes) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content)
+    return path
+
+
+def _batch_file(arguments: Sequence[str]) -> bytes:
+    windowless = Path(sys.executable).with_name("pythonw.exe")
+    program = str(windowless) if windowless.exists() else sys.executable
+    words = " ".join(f'"{each.replace("%", "%%")}"' for each in (program, *arguments))
+    return f'@chcp 65001 >nul\r\n@start "" /min {words}\r\n'.encode()
+
+
+def _systemd_word(word: str) -> str:
+    escaped = re.sub(r'["\\]', r"\\\g<0>", word).replace("\n", r"\n")
+    return '"' + re.sub(r"[%$]", r"\g<0>\g<0>", escaped) + '"'
+
+
+def _desktop_word(word: str) -> str:
+    """The file's own escapes apply on top of those of its command line."""
+    quoted = '"' + re.sub(r'["`$\\]', r"\\\g<0>", word) + '"'
+    return quoted.replace("\\", "\\\\").replace("\n", r"\n").replace("%", "%%")

@@ -1,0 +1,1 @@
+"""Take a fine-tune from its manifest to its exported model."""

@@ -1,0 +1,96 @@
+"""Create a group, and list its members."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+from geo_diloco.config import PeerConfig, split_announce
+from geo_diloco.errors import ConfigError
+from geo_diloco.node.addresses.invites import lan_addresses
+from geo_diloco.node.addresses.settings import address_warning, relay_of
+from geo_diloco.node.startup.relay import check_relay
+from geo_diloco.runtime.net.port_mapping import UpnpRouter
+from geo_diloco.runtime.wire.group import GroupStage, MemberState
+from geo_diloco.runtime.wire.urls import host_port, route_of
+from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, Sighting, taking_turns
+from geo_diloco.tools.group.host import GroupHost
+
+
+class _Served(Exception):
+    """Another command serves the group."""
+
+
+def create_group(folder: GroupFolder, config: PeerConfig, *, port_mapping: bool, warn: Callable[[str], None]) -> None:
+    """Create a group, or change its address, after trying the relay or the router. Raises ConfigError."""
+    relay = relay_of(config)
+    if relay is None:
+        address = _direct_address(config, port_mapping=port_mapping, warn=warn)
+    elif port_mapping:
+        raise ConfigError("--relay and --port-mapping both say how members reach this machine; give only one")
+    else:
+        asyncio.run(check_relay(config, must_answer=True))
+        contact = f"{relay.endpoint}/{route_of(folder.identity().peer_id)}"
+        address = GroupAddress(relay=config.relay, contacts=(contact,))
+    if folder.set_address(address):
+        warn("the group's address has changed, so each member must join again, with the new invite")
+
+
+def _direct_address(config: PeerConfig, *, port_mapping: bool, warn: Callable[[str], None]) -> GroupAddress:
+    host, outside_port = split_announce(config.announce)
+    port = config.port
+    if not (host or port_mapping):
+        raise ConfigError(
+            "members need a way to reach this machine",
+            remedy="give --port-mapping if your router allows UPnP, --announce HOST if they can reach it already, or "
+            "--relay with the address that `geo-diloco relay HOST` prints on a public server",
+        )
+    if outside_port or config.announce.startswith("https://"):
+        raise ConfigError(f"--announce {config.announce}: give only a host, and set the port with --port")
+    if port_mapping:
+        router = UpnpRouter()
+        with router.forwarding((port, port + 1), warn):
+            host = host or router.outside_host
+    announce = f"[{host}]" if ":" in host else host
+    config = config.model_copy(update={"host": "0.0.0.0", "announce": announce})
+    if warning := address_warning(config, host_port(host, port)):
+        warn(warning)
+    contacts = (host_port(host, port), *lan_addresses(config, port))
+    return GroupAddress(host=announce, port=port, port_mapping=port_mapping, contacts=contacts)
+
+
+def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[str, Any]]:
+    """Describe the members. Unless a fine-tune serves the group, serve it until all have checked in."""
+
+    def give_up() -> None:
+        raise _Served
+
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(taking_turns(folder.turn, give_up))
+            host = GroupHost(folder, GroupStage.CLOSED, warn)
+            with host.serving():
+                host.wait_roll_call()
+        except _Served:
+            pass
+        except ConfigError as error:
+            warn(f"the members can't be asked: {error}")
+    sightings = folder.sightings()
+    rows = []
+    for key, member in folder.read().members.items():
+        seen = sightings.get(key, Sighting())
+        rows.append(
+            {
+                "id": key,
+                "name": member.name,
+                "device": member.device,
+                "state": seen.state if seen.is_online else MemberState.OFFLINE,
+                "detail": seen.detail if seen.is_online else "",
+                "seen_at": seen.at or None,
+                "runs": member.runs,
+                "tokens": member.tokens,
+            }
+        )
+    return sorted(rows, key=lambda row: str(row["name"]))

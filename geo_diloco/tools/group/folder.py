@@ -1,0 +1,200 @@
+"""The owner's folder of a group: its key, its address, its members, and what they last reported."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from pydantic import BaseModel, TypeAdapter, ValidationError
+
+from geo_diloco import system
+from geo_diloco.common.observability import printable
+from geo_diloco.config import state_root
+from geo_diloco.errors import ConfigError, RunDirError
+from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.wire.group import GROUP_NAME, GroupInvite, MemberState
+from geo_diloco.runtime.wire.identity import Identity
+
+ONLINE_S = 10.0
+"""A member counts as offline this long after its last check-in."""
+ID_PREFIX_MIN = 6
+_LOCK_POLL_S = 0.2
+
+
+class GroupAddress(BaseModel):
+    """Where members find the owner. Without a relay, runs are served at the port after the group's."""
+
+    relay: str = ""
+    host: str = ""
+    port: int = 0
+    port_mapping: bool = False
+    contacts: tuple[str, ...] = ()
+
+
+class MemberRecord(BaseModel):
+    name: str
+    device: str = ""
+    has_gpu: bool = False
+    earlier_runs: int = 0
+    earlier_tokens: int = 0
+    run: str = ""
+    """The last run that merged its work."""
+    run_tokens: dict[str, int] = {}
+    """By the peer ids that it had in that run."""
+
+    @property
+    def runs(self) -> int:
+        return self.earlier_runs + bool(self.run)
+
+    @property
+    def tokens(self) -> int:
+        return self.earlier_tokens + sum(self.run_tokens.values())
+
+    def credit(self, run: str, merged: dict[str, int]) -> None:
+        if run != self.run:
+            self.earlier_runs = self.runs
+            self.earlier_tokens = self.tokens
+            self.run = run
+            self.run_tokens = {}
+        self.run_tokens |= merged
+
+
+class GroupRecord(BaseModel):
+    format: int = 1
+    secret: str
+    address: GroupAddress
+    members: dict[str, MemberRecord] = {}
+
+
+class Sighting(BaseModel):
+    """A member's last check-in."""
+
+    at: float = 0.0
+    state: str = MemberState.OFFLINE
+    detail: str = ""
+    run: str = ""
+
+    @property
+    def is_online(self) -> bool:
+        return self.state != MemberState.OFFLINE and time.time() - self.at < ONLINE_S
+
+
+_SIGHTINGS = TypeAdapter(dict[str, Sighting])
+
+
+@contextmanager
+def taking_turns(lock: Path, on_wait: Callable[[], None]) -> Iterator[None]:
+    """Hold a lock file. While another process has it, keep calling `on_wait`."""
+    with lock.open("ab") as file:
+        while True:
+            try:
+                system.lock(file.fileno())
+                break
+            except BlockingIOError:
+                on_wait()
+                time.sleep(_LOCK_POLL_S)
+        yield
+
+
+class GroupFolder:
+    """Several processes may use it at once. The one that serves the group holds `turn`."""
+
+    def __init__(self, name: str) -> None:
+        if not GROUP_NAME.fullmatch(name):
+            raise ConfigError(f"{name[:60]!r} can't name a group; use up to 40 letters, digits, - and _")
+        self.name = name
+        self.root = state_root() / "groups" / name
+        self.turn = self.root / "turn.lock"
+        self._record = self.root / "group.json"
+        self._sightings = self.root / "sightings.json"
+
+    @classmethod
+    def existing(cls, name: str | None) -> GroupFolder:
+        """Return the group with this name, or the only one. Raises ConfigError."""
+        names = sorted(path.parent.name for path in state_root().glob("groups/*/group.json"))
+        if name in names or (name is None and len(names) == 1):
+            return cls(name or names[0])
+        if names:
+            problem = "name a group" if name is None else f"this machine owns no group {name[:60]!r}"
+            raise ConfigError(problem, remedy=f"it owns {', '.join(names)}")
+        raise ConfigError("this machine owns no group", remedy="make one with `geo-diloco group create`")
+
+    @property
+    def exists(self) -> bool:
+        return self._record.exists()
+
+    def identity(self) -> Identity:
+        repair = "restore it from a backup, or delete its folder and create the group again"
+        return Identity.load_or_create(self.root / "key.pem", repair=repair)
+
+    def invite(self) -> GroupInvite:
+        record = self.read()
+        key = self.identity().peer_id
+        return GroupInvite(group=key, name=self.name, secret=record.secret, contacts=record.address.contacts)
+
+    def set_address(self, address: GroupAddress) -> bool:
+        """Create the group if necessary. Return whether its members now need a new invite."""
+        with self._locked():
+            record = self.read() if self.exists else GroupRecord(secret=_new_secret(), address=address)
+            has_moved = record.address.contacts[:1] != address.contacts[:1]
+            record.address = address
+            self._write(record)
+        return has_moved
+
+    def read(self) -> GroupRecord:
+        try:
+            return GroupRecord.model_validate_json(self._record.read_bytes())
+        except (OSError, ValidationError) as exc:
+            remedy = "restore it from a backup, or delete it and create the group again"
+            raise RunDirError(f"{self._record} is missing or damaged", remedy=remedy) from exc
+
+    @contextmanager
+    def editing(self) -> Iterator[GroupRecord]:
+        """Yield the record, and save it if it was changed."""
+        with self._locked():
+            record = self.read()
+            before = record.model_copy(deep=True)
+            yield record
+            if record != before:
+                self._write(record)
+
+    def remove_member(self, wanted: str) -> MemberRecord:
+        """Remove a member, given its name or id. The invite changes, because that member could return with it."""
+        with self.editing() as record:
+            members = record.members
+            found = [key for key, each in members.items() if each.name == wanted]
+            found = found or [key for key in members if len(wanted) >= ID_PREFIX_MIN and key.startswith(wanted)]
+            if len(found) != 1:
+                problem = f"{len(found) or 'no'} members of {self.name} match {printable(wanted[:64])!r}"
+                raise ConfigError(problem, remedy=f"give a name or an id from `geo-diloco group members {self.name}`")
+            record.secret = _new_secret()
+            return members.pop(found[0])
+
+    def sightings(self) -> dict[str, Sighting]:
+        with suppress(OSError, ValidationError):
+            return _SIGHTINGS.validate_json(self._sightings.read_bytes())
+        return {}
+
+    def save_sightings(self, sightings: dict[str, Sighting]) -> None:
+        with suppress(OSError):
+            atomic_write(self._sightings, _SIGHTINGS.dump_json(sightings), syncs=False)
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        try:
+            self.root.mkdir(parents=True, exist_ok=True)
+            with (self.root / "edit.lock").open("ab") as file:
+                system.lock(file.fileno(), waits=True)
+                yield
+        except OSError as exc:
+            raise RunDirError(f"{self.root}: {exc.strerror or exc}", remedy="make room, or make it writable") from exc
+
+    def _write(self, record: GroupRecord) -> None:
+        atomic_write(self._record, record.model_dump_json(indent=1).encode(), mode=0o600)
+
+
+def _new_secret() -> str:
+    return secrets.token_urlsafe(16)

@@ -1,0 +1,169 @@
+"""Answer a group's members, while one of the owner's commands runs."""
+
+from __future__ import annotations
+
+import hmac
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from geo_diloco.common.proxies import ConnectError
+from geo_diloco.common.relay_address import RelayAddress
+from geo_diloco.errors import ConfigError, RunDirError
+from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.runtime.net.port_mapping import UpnpRouter
+from geo_diloco.runtime.server.group import serving_group
+from geo_diloco.runtime.server.relayed import setting_error
+from geo_diloco.runtime.wire.group import Announcement, CheckIn, GroupStage, MemberState, admission_proof
+from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, GroupRecord, MemberRecord, Sighting
+from geo_diloco.tools.group.member import SEARCH_S
+
+MEMBERS_MAX = 128
+ROLL_CALL_S = SEARCH_S + 2.0
+"""After this long, every member that is running has found the owner."""
+SAVE_S = 1.0
+POLL_S = 0.05
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupNotice:
+    """What the members are told."""
+
+    stage: GroupStage
+    run: str = ""
+    title: str = ""
+    bases: Mapping[str, int] = field(default_factory=dict)
+    invites: Mapping[str, str] = field(default_factory=dict)
+    """By member. One that has none yet is told that the run is being prepared."""
+
+
+class GroupHost:
+    """Use it from one thread. It answers in another. The caller must hold the folder's `turn`."""
+
+    def __init__(self, folder: GroupFolder, stage: GroupStage, warn: Callable[[str], None]) -> None:
+        self.folder = folder
+        self.notice = GroupNotice(stage=stage)
+        self._warn = warn
+        self._address = folder.read().address
+        self._sightings = {key: Sighting(at=each.at) for key, each in folder.sightings().items()}
+        self._told: dict[str, GroupStage] = {}
+        self._saved_at = 0.0
+        self._opened_at = 0.0
+        self._relay_failure: ConnectError | None = None
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        """Raises ConfigError if the relay, the router or the port fails."""
+        address = self._address
+        place = RelayAddress.parse(address.relay) if address.relay else address.port
+        with ExitStack() as stack:
+            if address.port_mapping:
+                stack.enter_context(_forwarding(self.folder.name, address, self._warn))
+            thread = NodeThread("geo_diloco group")
+            stack.callback(thread.stop)
+            server = AsyncExitStack()
+            stack.callback(lambda: thread.wait(server.aclose()))
+            answering = serving_group(self.folder.identity(), self._answer, place, self._on_relay)
+            thread.wait(server.enter_async_context(answering))
+            if isinstance(place, RelayAddress) and self._relay_failure is not None:
+                raise setting_error(place, self._relay_failure)
+            self._opened_at = time.monotonic()
+            stack.callback(self._save)
+            yield
+
+    def founder_settings(self) -> dict[str, Any]:
+        """Return the settings with which members can reach a run's founder."""
+        address = self._address
+        if address.relay:
+            return {"relay": address.relay}
+        return {"host": "0.0.0.0", "announce": address.host, "port": address.port + 1}
+
+    def announce(self, **changes: Any) -> None:
+        self.notice = replace(self.notice, **changes)
+
+    def members(self) -> dict[str, tuple[MemberRecord, Sighting]]:
+        """Return each member that has ever checked in, and was not removed."""
+        members = self.folder.read().members
+        return {key: (each, self._sightings.get(key, Sighting())) for key, each in members.items()}
+
+    def wait_roll_call(self) -> None:
+        time.sleep(max(0.0, self._opened_at + ROLL_CALL_S - time.monotonic()))
+
+    def wait_members(self, is_done: Callable[[Sighting], bool], limit_s: float) -> None:
+        """Wait until the members that are online have been told the current stage, and then report this."""
+        deadline = time.monotonic() + limit_s
+        while time.monotonic() < deadline:
+            online = {key: each for key, each in list(self._sightings.items()) if each.is_online}
+            if all(self._told.get(key) == self.notice.stage and is_done(each) for key, each in online.items()):
+                return
+            time.sleep(POLL_S)
+
+    def _on_relay(self, failure: ConnectError | None) -> None:
+        if failure is not None and self._relay_failure is None and self._opened_at:
+            self._warn(f"{failure.problem}; members are cut off until it is back")
+        self._relay_failure = failure
+
+    def _answer(self, check_in: CheckIn) -> Announcement:
+        key = check_in.member
+        reply: dict[str, Any] = {"group": check_in.group, "member": key, "nonce": check_in.nonce}
+        try:
+            with self.folder.editing() as record:
+                is_member = _admit(record, check_in)
+        except RunDirError as error:
+            self._warn(str(error))
+            return Announcement(**reply, stage=GroupStage.CLOSED)
+        if not is_member:
+            self._sightings.pop(key, None)
+            self._told.pop(key, None)
+            return Announcement(**reply, stage=GroupStage.REFUSED)
+        self._sightings[key] = Sighting(at=time.time(), state=check_in.state, detail=check_in.detail, run=check_in.run)
+        if time.monotonic() - self._saved_at >= SAVE_S:
+            self._save()
+        notice = self.notice
+        self._told[key] = notice.stage
+        invite = notice.invites.get(key, "")
+        if not invite and notice.stage in (GroupStage.GATHERING, GroupStage.TRAINING):
+            return Announcement(**reply, stage=GroupStage.PREPARING)
+        return Announcement(
+            **reply, stage=notice.stage, run=notice.run, title=notice.title[:100], invite=invite, bases={**notice.bases}
+        )
+
+    def _save(self) -> None:
+        self._saved_at = time.monotonic()
+        with suppress(RunDirError):
+            members = self.folder.read().members
+            self.folder.save_sightings({key: each for key, each in list(self._sightings.items()) if key in members})
+
+
+def _admit(record: GroupRecord, check_in: CheckIn) -> bool:
+    """Update the record from a check-in, and return whether its sender is a member."""
+    key = check_in.member
+    if check_in.state == MemberState.LEFT:
+        record.members.pop(key, None)
+        return False
+    if key not in record.members:
+        has_invite = hmac.compare_digest(check_in.proof, admission_proof(record.secret, key))
+        if not has_invite or len(record.members) >= MEMBERS_MAX:
+            return False
+        record.members[key] = MemberRecord(name=check_in.name)
+    member = record.members[key]
+    member.name = check_in.name
+    member.device = check_in.device
+    member.has_gpu = check_in.has_gpu
+    return True
+
+
+@contextmanager
+def _forwarding(name: str, address: GroupAddress, warn: Callable[[str], None]) -> Iterator[None]:
+    router = UpnpRouter()
+    is_numeric = address.host.replace(".", "").isdecimal()
+    if is_numeric and router.outside_host != address.host:
+        raise ConfigError(
+            f"the router's address has changed from {address.host}, which the invite names, to {router.outside_host}",
+            remedy=f"run `geo-diloco group create {name} --port-mapping` and give the members its invite. With "
+            "--announce and a dynamic DNS name, the invite outlasts such changes",
+        )
+    with router.forwarding((address.port, address.port + 1), warn):
+        yield

@@ -1,0 +1,144 @@
+"""Start, steer and watch the program in `learner.py`. No call here blocks, except `close`."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any
+
+from geo_diloco import errors
+from geo_diloco.common.machine_settings import NO_HOST
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import GeoDilocoError
+from geo_diloco.system.processes import start_detached
+
+PROGRAM = "geo_diloco.tools.group.learner"
+LEAVE_S = 90.0
+"""How long a learner may take to hand in its work and save, before it is killed."""
+LINE_BYTES_MAX = 1 << 14
+POLL_S = 0.05
+
+
+@dataclass(frozen=True, kw_only=True)
+class LearnerOutcome:
+    """Without a failure, a learner that has not finished was told to leave."""
+
+    is_finished: bool = False
+    tokens: int = 0
+    failure: GeoDilocoError | None = None
+
+
+class LearnerProcess:
+    """It begins to import its libraries at once, and waits for `join`."""
+
+    def __init__(self, config: PeerConfig, on_output: Callable[[str], None], *, describes: bool = False) -> None:
+        """`on_output` gets each line of the learner's log, in another thread."""
+        self.run = ""
+        """The run that it was told to join."""
+        self.is_ready = False
+        self.has_begun = False
+        self.device: tuple[str, bool] | None = None
+        """With `describes`: the device's name, and whether it is a GPU."""
+        self._outcome: LearnerOutcome | None = None
+        self._kill_at: float | None = None
+        command = [sys.executable, "-P", "-m", PROGRAM, *["describe"] * describes]
+        pipe = subprocess.PIPE
+        self._process = start_detached(command, stdin=pipe, stdout=pipe, stderr=pipe)
+        self._readers = [
+            _read_lines(self._process.stdout, self._take_event),
+            _read_lines(self._process.stderr, lambda line: on_output(line.decode(errors="replace").rstrip())),
+        ]
+        # The owner names the run's one server, and its members come and go too freely to be electors.
+        fixed = {"dht_host": NO_HOST, "elector": False, "parallel": "off"}
+        self._send({"log_level": "warning"} | config.model_dump(mode="json", exclude_unset=True) | fixed)
+
+    def join(self, run: str, invite: str, run_dir: Path | None, *, keeps_bases: bool) -> None:
+        self.run = run
+        self._send({"invite": invite, "run_dir": run_dir and str(run_dir), "keeps_bases": keeps_bases})
+
+    def begin(self) -> None:
+        """Let it train as soon as it is ready."""
+        if self.run and not self.has_begun:
+            self.has_begun = True
+            self._send({})
+
+    @property
+    def is_leaving(self) -> bool:
+        return self._kill_at is not None
+
+    def leave(self) -> None:
+        if self._kill_at is None:
+            self._kill_at = time.monotonic() + (LEAVE_S if self.run else 0.0)
+            with suppress(OSError):
+                self._stdin.close()
+
+    def poll(self) -> LearnerOutcome | None:
+        """Return how the process ended, or None while it runs. Kill it if it is late in leaving."""
+        if self._kill_at is not None and time.monotonic() >= self._kill_at:
+            self._process.kill()
+        status = self._process.poll()
+        if status is None or self._readers[0].is_alive():
+            return None
+        self._readers[1].join(1.0)
+        with suppress(OSError):
+            self._stdin.close()
+        if self._outcome is None and status != 0 and not self.is_leaving:
+            cause = "was killed, perhaps for lack of memory" if status < 0 else f"crashed with exit status {status}"
+            return LearnerOutcome(failure=GeoDilocoError(f"the learner {cause}"))
+        return self._outcome or LearnerOutcome()
+
+    def wait(self) -> LearnerOutcome:
+        while (outcome := self.poll()) is None:
+            time.sleep(POLL_S)
+        return outcome
+
+    def close(self) -> None:
+        """Make it leave, and wait until it has. An interruption kills it."""
+        self.leave()
+        try:
+            self.wait()
+        finally:
+            self._process.kill()
+
+    @property
+    def _stdin(self) -> IO[bytes]:
+        assert self._process.stdin is not None
+        return self._process.stdin
+
+    def _send(self, order: dict[str, Any]) -> None:
+        with suppress(OSError, ValueError):  # `poll` reports its end
+            self._stdin.write(json.dumps(order).encode() + b"\n")
+            self._stdin.flush()
+
+    def _take_event(self, line: bytes) -> None:
+        try:
+            event = json.loads(line)
+        except ValueError:  # a start-up hook of Python has printed something
+            return
+        if event["event"] == "ready":
+            self.is_ready = True
+        elif event["event"] == "device":
+            self.device = event["name"], event["has_gpu"]
+        elif "kind" in event:
+            self._outcome = LearnerOutcome(failure=getattr(errors, event["kind"])(event["problem"]))
+        else:
+            self._outcome = LearnerOutcome(is_finished=event["is_finished"], tokens=event.get("tokens", 0))
+
+
+def _read_lines(pipe: IO[bytes] | None, take: Callable[[bytes], None]) -> threading.Thread:
+    def read() -> None:
+        assert pipe is not None
+        with pipe:
+            while line := pipe.readline(LINE_BYTES_MAX):
+                take(line)
+
+    thread = threading.Thread(target=read, name="learner's output", daemon=True)
+    thread.start()
+    return thread

@@ -1,0 +1,209 @@
+"""A group serves run after run, with real processes."""
+
+import json
+import math
+import signal
+import sys
+from contextlib import ExitStack
+
+import psutil
+import pytest
+
+from benchmarks.support.namespaces import Namespaces
+from geo_diloco.runtime.wire.group import GroupInvite
+from tests.journeys import checks, command, models
+from tests.journeys.choices import Fleet, Journey
+from tests.journeys.group import GroupRun
+from tests.journeys.run import Run, _code_of
+from tests.support.net.tinyproxy import require_network_tools
+from tests.support.ports import free_port
+from tests.support.releases import RELEASE_060
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+FIRST = Journey.named("calm-llama_bf16-default-lora-messages-finetune-syncer_folder-3")
+SECOND = Journey.named("calm-gpt2_fp32-default-lora-messages-finetune-syncer_folder-3")
+IDLE_BYTES_MAX = 150e6
+
+
+def with_machines(count):
+    return Journey(**vars(FIRST) | {"fleet": Fleet(str(count), count, epochs=2)})
+
+
+def base_of(journey):
+    return models.model_folder(journey.model)
+
+
+def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):
+    require_network_tools()
+    owner, restarted, small, removed = machines = [f"learner{index}" for index in range(4)]
+    hosts = {"relay": 0} | {name: 1 + index for index, name in enumerate(machines)}
+    with ExitStack() as stack:
+        network = stack.enter_context(Namespaces(9))
+        for name in machines:
+            network.place_behind(hosts[name], hosts[name] + 4, nat=True)
+        run = GroupRun(tmp_path, with_machines(4), base_of(FIRST), lambda name: network.inside(hosts.get(name, 1)))
+        stack.enter_context(run)
+
+        def start_relay():
+            run.begin("relay", "relay", network.address(0), "--json")
+            return run.wait_printed("relay")["relay"]
+
+        run.create("--relay", start_relay())
+        run.start_member(restarted)
+        run.start_member(small, "--max-disk", "100kB")
+        run.start_member(removed)
+        run.wait_waiting(run.member_names)
+
+        # One member is too small, and one is killed midway.
+        run.finetune("first")
+        run.wait_ready([owner, restarted, removed])
+        run.reach_midway()
+        run.restart(restarted, lambda: run.start_member(restarted))
+        run.finish(3)
+        for side in (owner, small):
+            assert "--max-disk" in run.log(side)
+        assert f"{small}: skipped" in run.log(owner)
+
+        # The relay restarts between runs. Then the owner's command is killed, and a member is removed.
+        assert run.stop("relay") == 0
+        start_relay()
+        assert run.stop(small) == 0
+        run.start_member(small)
+        run.wait_waiting([small])
+        run.finetune("second", model=base_of(SECOND))
+        run.wait_ready(machines)
+        run.reach_midway()
+        run.restart(owner, run.repeat)
+        run.may_fail = {removed}
+        run.ask("group", "remove", "lab", removed)
+        assert run.ended(removed) == 4
+        run.wait(lambda: run.status_now()["access"]["revoked"], "the member's invite to be revoked")
+        run.finish(3)
+        assert not list(run.state_of(removed).glob("memberships/*/group-*"))
+
+        # The removed member returns with the old invite, under a new key.
+        run.start_member(removed)
+        run.finetune("third")
+        assert run.ended(removed) == 4
+        run.wait_ready([owner, restarted, small])
+        assert "from the hub" not in run.log(restarted)
+        run.reach_midway()
+        run.finish(3)
+        assert run.trained_by(removed) == 0
+
+        members = run.members()
+        assert {name: (each["runs"], each["state"]) for name, each in members.items()} == {
+            restarted: (3, "idle"),
+            small: (2, "idle"),
+        }
+        for name in ("first", "second", "third"):
+            assert checks.Export(tmp_path / name).facts["final"]
+        bases = list(run.state_of(restarted).glob("memberships/*/group-bases/*"))
+        assert sum(each.stat().st_size > 100_000 for each in bases) == 2
+        run.member_names.remove(removed)
+        run.disband()
+        checks.no_traceback(run)
+
+
+def test_an_idle_member_is_small_and_obeys_its_user(tmp_path):
+    with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
+        (member,) = run.member_names
+        run.create("--announce", "127.0.0.1", "--port", free_port())
+        variables = {"XDG_STATE_HOME": str(run.state_of(member).parent), "XDG_CONFIG_HOME": str(tmp_path / "config")}
+
+        def as_member(*arguments):
+            run.begin("user", *arguments, variables=variables)
+            run.expect_end("user")
+            return run.log("user")
+
+        true_start = sys.executable, "-m", "geo_diloco", "join", run.invite, "--name", member, "--at-login"
+        process = run.launch(member, *true_start, environment=run._environment | variables)
+        run.wait_waiting([member])
+        assert run.members()[member]["state"] == "idle"
+        assert not psutil.Process(process.pid).children()
+        assert psutil.Process(process.pid).memory_info().rss < IDLE_BYTES_MAX
+        assert list((tmp_path / "config").rglob("geo-diloco-lab-*"))
+
+        assert "is paused" in as_member("pause")
+        assert run.members()[member]["state"] == "resting"
+        assert "is idle" in as_member("resume")
+
+        as_member("group", "leave")
+        assert run.ended(member) == 0
+        assert not list((tmp_path / "config").rglob("geo-diloco-lab-*"))
+        assert not list(run.state_of(member).glob("memberships/*/group-*"))
+        assert run.members()[member]["state"] == "offline"
+
+
+def test_a_second_finetune_waits_its_turn(tmp_path):
+    with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
+        run.create("--announce", "127.0.0.1", "--port", free_port())
+        run.start_member(*run.member_names)
+        run.wait_waiting(run.member_names)
+        run.finetune("first")
+        run.wait_ready(run.learners)
+        run.begin("next", *run.arguments, "--epochs", 0.5, "--to", "second")
+        run.wait(lambda: "waiting for an earlier" in run.log("next"), "the second command to wait")
+        run.reach_midway()
+        assert len(list(run.state_of(run.owner).glob("runs/*/manifest.json"))) == 1
+        run.finish()
+        run.expect_end("next")
+        assert checks.Export(tmp_path / "second").facts["final"]
+        assert run.log(run.member_names[0]).count(": training") == 2
+
+
+def test_a_groups_run_takes_a_released_learner_and_a_standby(tmp_path):
+    with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
+        run.gather()
+        run.finetune("model")
+        run.wait_ready(run.learners)
+        relay = run.printed("relay")["relay"]
+        flags = "--no-train", "--relay", relay, "--host", "127.0.0.1", "--port", 0, "--run-dir", "standby"
+        run.begin("standby", "join", run.folder / "invite.txt", *flags)
+        steps = {command.STEPS_VARIABLE: str(tmp_path / "old.steps")}
+        arguments = "join", run.folder / "invite-learner.txt", "--run-dir", "old", "--pace", 80
+        Run.begin(run, "old", *arguments, variables=steps, code=_code_of(RELEASE_060))
+        run.wait(lambda: run._starts_of("old"), "the released learner")
+        run.wait(lambda: any(each["stored_seq"] is not None for each in _standbys(run)), "the standby")
+        run.reach_midway()
+        founder = run.status_now()["peer"]
+        run.command("handover", run.folder)
+        run.wait(lambda: run.status_now()["peer"] != founder, "the standby to take over")
+        run.finish(3)
+        run.expect_end("old")
+        assert checks.Export(tmp_path / "model").facts["final"]
+        assert json.loads((tmp_path / "old/summary.json").read_text())["tokens_merged"] > 0
+        assert run.members()[run.member_names[0]]["tokens"] > 0
+        assert "held-out" in run.log(run.owner).rpartition("final model")[2].lower()
+        checks.no_traceback(run)
+
+
+def _standbys(run):
+    return run.status_now()["election"]["standbys"]
+
+
+def test_alone_it_opens_no_port_and_resumes_after_ctrl_c(tmp_path):
+    with GroupRun(tmp_path, with_machines(1), base_of(FIRST)) as run:
+        run.finetune("model")
+        run.wait_ready(run.learners)
+        run.reach_midway()
+        owner = psutil.Process(run.processes[run.owner].pid)
+        for process in (owner, *owner.children(recursive=True)):
+            assert not process.net_connections("inet")
+        assert run.stop(run.owner, signal.SIGINT) == 130
+        assert run.log(run.owner).endswith("run the same command to resume\n")
+
+        run.repeat()
+        run.allow(math.inf)
+        run.expect_end(run.owner)
+        assert run.trained() < 1.2 * run.budget
+        assert [each["state"] for each in run.ask("runs")] == ["finished"]
+        assert not list(run.folder.glob("peer-*"))
+
+
+def test_an_older_release_says_that_it_cannot_join_a_group(tmp_path):
+    invite = GroupInvite(group="a" * 64, name="lab", secret="s", contacts=("127.0.0.1:1",))
+    with Run(tmp_path, FIRST, None) as run:
+        output = run.run("old", "join", invite.to_string(), status=2, code=_code_of(RELEASE_060))
+    assert "this release is older than the invite" in output

@@ -1,0 +1,13 @@
+"""The learner of `finetune` and of a member, with the changes that `command.py` makes to that of `join`."""
+
+import os
+import sys
+from pathlib import Path
+
+from geo_diloco.tools.group.learner import main
+from tests.journeys.command import STEPS_VARIABLE, limit_training
+
+if __name__ == "__main__":
+    if not sys.argv[1:]:
+        limit_training(Path(os.environ[STEPS_VARIABLE]))
+    main()

@@ -1,0 +1,188 @@
+"""What a member does with its learner and its folder. tests/integration/groups has real learners."""
+
+import os
+import time
+from dataclasses import replace
+
+import pytest
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ConfigError, GeoDilocoError, InviteError, ResourceError
+from geo_diloco.manifest import Asset, DataSpec, ModelSpec, RunManifest, ScriptSpec
+from geo_diloco.node.folder.bases import BASES_FOLDER, keep_bases, kept_base
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.runtime.wire.group import FORMAT, Announcement, GroupInvite, GroupStage, MemberState
+from geo_diloco.tools.group import learner as program
+from geo_diloco.tools.group import member as member_module
+from geo_diloco.tools.group import membership as membership_module
+from geo_diloco.tools.group.member import ATTEMPTS, Member
+from geo_diloco.tools.group.membership import Membership
+from geo_diloco.tools.group.process import LearnerOutcome
+
+INVITE = GroupInvite(group="a" * 64, name="lab", secret="s", contacts=("192.0.2.1:1",))
+
+
+class ScriptedLearner:
+    def __init__(self, config, on_output):
+        self.config = config
+        self.run = ""
+        self.is_ready = self.has_begun = self.is_leaving = False
+        self.outcome = None
+
+    def join(self, run, invite, run_dir, *, keeps_bases):
+        self.run = run
+        self.is_ready = True
+        run_dir.mkdir(exist_ok=True)
+        (run_dir / "rows").touch()
+
+    def begin(self):
+        self.has_begun = True
+
+    def leave(self):
+        self.is_leaving = True
+        self.outcome = LearnerOutcome()
+
+    def poll(self):
+        return self.outcome
+
+
+class Bench:
+    def __init__(self, root, monkeypatch, **settings):
+        self.root = root
+        self.learners = []
+        self.said = []
+        monkeypatch.setattr(member_module, "LearnerProcess", self._start)
+        self.member = Member(Membership(INVITE, root), PeerConfig(**settings), self.said.append)
+
+    def _start(self, *arguments):
+        self.learners.append(ScriptedLearner(*arguments))
+        return self.learners[-1]
+
+    def tell(self, stage, run=1, **fields):
+        fields |= {"group": "a" * 64, "member": "b" * 64, "nonce": "c" * 32, "run": f"{run:040x}" if run else ""}
+        self.member.hear(Announcement(**fields, stage=stage))
+        return self.act()
+
+    def act(self):
+        for _ in range(4):
+            self.member.act()
+        return self.member.report()[0]
+
+    def end(self, **outcome):
+        self.learners[-1].outcome = LearnerOutcome(**outcome)
+        return self.act()
+
+    def runs(self):
+        return [each.name[-1] for each in self.root.glob("group-run-*")]
+
+
+@pytest.fixture
+def bench(tmp_path, monkeypatch):
+    return Bench(tmp_path, monkeypatch, max_memory="4GB")
+
+
+def test_one_learner_is_started_early_and_waits_for_the_others(bench):
+    assert bench.tell(GroupStage.PREPARING, run=0) == MemberState.IDLE
+    assert bench.tell(GroupStage.GATHERING) == MemberState.READY
+    assert bench.tell(GroupStage.TRAINING) == MemberState.TRAINING
+    assert bench.end(is_finished=True) == MemberState.IDLE
+    assert [each.config.max_memory for each in bench.learners] == [4 * 10**9]
+    assert not bench.runs()
+
+
+def test_a_stopped_run_is_kept_until_another_begins(bench):
+    bench.tell(GroupStage.TRAINING)
+    assert bench.tell(GroupStage.CLOSED, run=0) == MemberState.IDLE
+    assert bench.runs() == ["1"]
+    assert bench.tell(GroupStage.TRAINING) == MemberState.TRAINING
+    assert bench.tell(GroupStage.TRAINING, run=2) == MemberState.TRAINING
+    assert bench.runs() == ["2"]
+
+
+def test_an_absent_owner_frees_the_memory_and_later_the_disk(bench, monkeypatch):
+    bench.tell(GroupStage.TRAINING)
+    monkeypatch.setattr(member_module, "ABSENT_S", -1)
+    monkeypatch.setattr(member_module, "DISK_EVERY_S", 0)
+    assert bench.act() == MemberState.IDLE
+    assert bench.runs() == ["1"]
+    monkeypatch.setattr(membership_module, "ABANDONED_S", -1)
+    bench.act()
+    assert not bench.runs()
+
+
+@pytest.mark.parametrize(("failure", "tries"), [(ResourceError("too big"), 1), (GeoDilocoError("too big"), ATTEMPTS)])
+def test_a_failing_run_is_skipped_and_the_next_is_not(bench, failure, tries):
+    bench.tell(GroupStage.TRAINING)
+    while bench.end(failure=failure) != MemberState.SKIPPED:
+        assert len(bench.learners) <= tries
+    assert len(bench.learners) == tries
+    assert "too big" in bench.member.report()[1] and "too big" in bench.said[-1]
+    assert not bench.runs()
+    assert bench.tell(GroupStage.TRAINING, run=2) == MemberState.TRAINING
+
+
+def test_a_run_of_a_newer_release_is_skipped(bench):
+    assert bench.tell(GroupStage.TRAINING, needs_format=FORMAT + 1) == MemberState.SKIPPED
+    assert "newer release" in bench.member.report()[1]
+    assert not bench.learners
+
+
+def test_outside_its_hours_a_member_starts_no_learner(tmp_path, monkeypatch):
+    hour = time.localtime().tm_hour
+    bench = Bench(tmp_path, monkeypatch, hours=f"{(hour + 3) % 24}:00-{(hour + 4) % 24}:00")
+    assert bench.tell(GroupStage.TRAINING) == MemberState.RESTING
+    assert not bench.learners
+
+
+def test_a_pause_ends_the_learner_and_keeps_its_checkpoint(bench):
+    bench.tell(GroupStage.TRAINING)
+    bench.member.is_paused = True
+    assert bench.act() == MemberState.RESTING
+    assert bench.runs() == ["1"] and not bench.member.is_busy
+    bench.member.is_paused = False
+    assert bench.act() == MemberState.TRAINING
+
+
+@pytest.mark.parametrize(
+    "changes", [{"script": ScriptSpec()}, {"model": ModelSpec(factory="os:system")}, {"data": DataSpec(own="files")}]
+)
+def test_a_run_that_needs_code_or_the_members_files_is_refused(changes):
+    program._check_is_built_in(RunManifest())
+    with pytest.raises(ConfigError, match="a member"):
+        program._check_is_built_in(replace(RunManifest(), **changes))
+
+
+@pytest.mark.parametrize("text", ["env:HOME", __file__])
+def test_an_announcement_cannot_name_a_file_or_a_variable(text):
+    with pytest.raises(InviteError, match="does not begin with"):
+        program._parsed(text)
+
+
+def test_the_bases_that_were_used_last_stay_within_the_limit(tmp_path):
+    membership = Membership(INVITE, tmp_path)
+    assets = [Asset(name=f"base/{name}", digest=name * 64, size=100) for name in "abc"]
+    folder = RunDir(membership.run_folder("1" * 40))
+    (folder.assets / "base").mkdir(parents=True)
+    for age, asset in enumerate(assets):
+        (folder.assets / asset.name).write_bytes(bytes(100))
+        keep_bases(folder, [asset])
+        os.utime(kept_base(folder, asset), (age, age))
+    membership.remove_runs()
+
+    def kept(limit, bases):
+        membership.limit_disk(limit, bases)
+        return sorted(each.name[0] for each in (tmp_path / BASES_FOLDER).iterdir())
+
+    assert kept(300, {"d" * 64: 400}) == ["a", "b", "c"]  # that run will be skipped
+    assert kept(250, {"a" * 64: 100}) == ["a", "c"]
+    assert kept(250, {"d" * 64: 100}) == ["c"]
+
+
+def test_leaving_deletes_only_the_members_files(tmp_path):
+    membership = Membership(INVITE, tmp_path)
+    membership.enter()
+    (tmp_path / "run").mkdir()
+    with pytest.raises(ConfigError, match="member of lab"):
+        Membership(replace(INVITE, group="b" * 64), tmp_path).enter()
+    Membership.existing(str(tmp_path)).end()
+    assert [each.name for each in tmp_path.iterdir()] == ["run"]
