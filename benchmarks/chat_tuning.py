@@ -22,9 +22,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from peft import AutoPeftModelForCausalLM, LoraConfig
+from peft import AutoPeftModelForCausalLM
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from benchmarks.support import trl_alone
 from geo_diloco.config import load_manifest
 from geo_diloco.demo.processes import Children
 
@@ -103,11 +104,8 @@ def train_run(manifest: Path, folder: Path, learners: int, *flags: str) -> Path:
     return folder / "model"
 
 
-def train_trl(path: Path, exported: Path, folder: Path) -> Any:
-    """Train on the examples that the run trains on, which `preview` lists."""
-    from datasets import Dataset
-    from trl import SFTConfig, SFTTrainer
-
+def trl_job(path: Path) -> dict[str, Any]:
+    """Return the manifest's settings for `trl_alone.train`, with the examples that the run trains on."""
     manifest = load_manifest(path)
     lora, inner, examples = manifest.model.lora, manifest.inner, []
     rows = [row for row in map(json.loads, command("preview", path, "--json").splitlines()) if row["split"] == "train"]
@@ -116,31 +114,18 @@ def train_trl(path: Path, exported: Path, folder: Path) -> Any:
         for start, stop in zip(starts, [*starts[1:], None], strict=True):
             if max(row["labels"][start:stop]) >= 0:
                 examples.append({key: row[key][start:stop] for key in ("input_ids", "labels")})
-    arguments = SFTConfig(
-        output_dir=str(folder / "trl"),
-        per_device_train_batch_size=round(manifest.data.batch_size * len(examples) / len(rows)),
-        num_train_epochs=round(manifest.stop.tokens / (len(rows) * manifest.data.sequence_length)),
-        learning_rate=inner.learning_rate,
-        lr_scheduler_type="cosine_with_min_lr",
-        lr_scheduler_kwargs={"min_lr_rate": inner.final_share},
-        warmup_steps=inner.warmup_steps,
-        weight_decay=inner.weight_decay,
-        adam_beta2=inner.betas[1],
-        use_cpu=not torch.cuda.is_available(),
-        bf16=False,
-        gradient_checkpointing=False,
-        save_strategy="no",
-        logging_strategy="no",
-        disable_tqdm=True,
-    )
-    adapters = LoraConfig(r=lora.rank, lora_alpha=lora.alpha, target_modules="all-linear", task_type="CAUSAL_LM")
-    model = AutoModelForCausalLM.from_pretrained(manifest.model.pretrained, dtype=torch.float32)
-    tokenizer = AutoTokenizer.from_pretrained(exported)
-    trainer = SFTTrainer(
-        model, arguments, train_dataset=Dataset.from_list(examples), processing_class=tokenizer, peft_config=adapters
-    )
-    trainer.train()
-    return trainer.model
+    arguments = {
+        "per_device_train_batch_size": round(manifest.data.batch_size * len(examples) / len(rows)),
+        "num_train_epochs": round(manifest.stop.tokens / (len(rows) * manifest.data.sequence_length)),
+        "learning_rate": inner.learning_rate,
+        "lr_scheduler_kwargs": {"min_lr_rate": inner.final_share},
+        "warmup_steps": inner.warmup_steps,
+        "weight_decay": inner.weight_decay,
+        "adam_beta2": inner.betas[1],
+        "bf16": False,
+    }
+    adapters = {"r": lora.rank, "lora_alpha": lora.alpha}
+    return {"model": manifest.model.pretrained, "arguments": arguments, "adapters": adapters, "examples": examples}
 
 
 @torch.no_grad()
@@ -185,7 +170,7 @@ def main() -> None:
     models = {"run": lambda: AutoPeftModelForCausalLM.from_pretrained(exported, dtype=torch.float32)}
     if not options.only_run:
         models["base"] = lambda: AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32)
-        models["trl"] = lambda: train_trl(path, exported, folder)
+        models["trl"] = lambda: trl_alone.train(trl_job(path), tokenizer, folder / "trl")
     for name, load in models.items():
         print(json.dumps({"model": name, **score(load(), tokenizer, *unseen)}), flush=True)
 

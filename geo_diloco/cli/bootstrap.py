@@ -41,11 +41,7 @@ def bootstrap(
     as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as one JSON object.")] = False,
     http_port: Annotated[
         int | None,
-        typer.Option(
-            min=0,
-            max=65535,
-            help=f"Also serve health, metrics, records and checks over HTTP. [default: {RELAY_PORT} with --relay]",
-        ),
+        typer.Option(min=0, max=65535, help=f"Also serve health, metrics and records. [with --relay: {RELAY_PORT}]"),
     ] = None,
     join: Annotated[
         list[str] | None,
@@ -71,9 +67,7 @@ def bootstrap(
     announced_host, announced_port = split_announce(announce)
     if announce and not (announced_port or port):
         raise ConfigError("--port 0: --announce needs a fixed port that others can connect to; set --port")
-    if relay and http_port is None:
-        http_port = RELAY_PORT
-    _check_http_flags(port, http_port, max_up, relay=relay)
+    http_port = _checked_http_port(port, http_port, max_up, relay=relay)
     given = {"bootstraps": ",".join(join or ()), "max_up": max_up or RELAY_RATE}
     settings = load_peer_config(given, environment={}, flag_names={"bootstraps": "--join"})
 
@@ -121,11 +115,14 @@ def relay(
     bootstrap(host=listen, announce=announce, port_mapping=False, relay=True, as_json=as_json)
 
 
-def _check_http_flags(port: int, http_port: int | None, max_up: str | None, *, relay: bool) -> None:
+def _checked_http_port(port: int, http_port: int | None, max_up: str | None, *, relay: bool) -> int | None:
+    if relay and http_port is None:
+        http_port = RELAY_PORT
     if port and port == http_port:
         raise ConfigError(f"--http-port {port}: the DHT uses that port (--port); choose another")
     if max_up is not None and not relay:
         raise ConfigError("--max-up: it limits only relayed traffic; add --relay, or leave it out")
+    return http_port
 
 
 def _print_addresses(maddrs: Sequence[str], urls: Sequence[str], relay: str, *, as_json: bool) -> None:

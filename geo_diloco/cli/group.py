@@ -138,9 +138,9 @@ def leave(
     This stops the member, deletes its key and its cached models, and undoes `join --at-login`.
     """
     from geo_diloco.tools.group.member import leave_group
-    from geo_diloco.tools.group.membership import Membership
+    from geo_diloco.tools.group.membership import MemberFolder
 
-    membership = Membership.existing(name)
+    membership = MemberFolder.existing(name)
     leave_group(membership)
     answer(f"this machine has left {membership.invite.name}")
 
@@ -149,10 +149,10 @@ def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str,
     """`for_runs` has the values of those flags of `join` that are no settings, and that a member cannot use."""
     from geo_diloco.common.observability import printable
     from geo_diloco.tools.group.member import serve_group
-    from geo_diloco.tools.group.membership import Membership
+    from geo_diloco.tools.group.membership import MemberFolder
 
     given = {**for_runs, **{flag_of(name): getattr(settings, name) for name in _NOT_FOR_MEMBERS}}
     if flag := next((flag for flag, value in given.items() if value), None):
         raise ConfigError(f"{flag} needs the invite of a single run, and this is a group's; leave it out")
-    membership = Membership(invite, settings.run_dir)
+    membership = MemberFolder(invite, settings.run_dir)
     serve_group(membership, settings, lambda text: say(printable(text), err=True), at_login=at_login)

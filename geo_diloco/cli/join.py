@@ -110,7 +110,7 @@ def _train(invite: Invite, settings: PeerConfig, on_training: Callable[[], None]
             if peer.manifest.data.own == "script":
                 raise ConfigError(
                     "this run is trained by a script that has the data: set GEO_DILOCO_INVITE to the invite "
-                    "and run that script, such as examples/10_grpo.py (see docs/guides/post-training.md). "
+                    "and run that script (see docs/guides/post-training.md). "
                     "To act as a standby or follower, add --no-train"
                 )
             peer.prepare(fit=True)

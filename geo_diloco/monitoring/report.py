@@ -188,7 +188,9 @@ def _loss_facts(status: RunStatus, samples: SamplesInfo, losses: _Losses) -> lis
         )
     commit, loss = samples.best_snapshot or (0, losses.final)
     if commit and round(loss, 3) < round(losses.final, 3):
-        command = f"geo-diloco export {status.run[:8]} --snapshot best --to best-model"
+        command = (
+            f"geo-diloco export {status.run[:8]} --snapshot best{' --merge' * samples.has_adapter} --to best-model"
+        )
         return [*facts, f"An earlier snapshot was better, with {loss:.3f}: `{command}`"]
     was_measured_midway = any(0 < row[1] < status.commits for row in status.curve)
     return [*facts, "No earlier snapshot was better."] if samples.best_snapshot and was_measured_midway else facts

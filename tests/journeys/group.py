@@ -74,7 +74,7 @@ class GroupRun(Run):
 
     # ---- a fine-tune
 
-    def finetune(self, to, *, model=None):
+    def finetune(self, to, *more, model=None):
         """Start the command. Its learners stop before their first step, until `allow` lets them go on."""
         journey = self.journey
         flags = [*journey.data.init_flags, *journey.training.join_flags, *journey.machine.join_flags]
@@ -84,7 +84,7 @@ class GroupRun(Run):
         flags += ["--group", "lab"] if self.has_group else []
         if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:
             flags += ["--chat-template", "chatml"]
-        self.arguments = "finetune", model or self.start_folder, self._data, *flags
+        self.arguments = "finetune", model or self.start_folder, self._data, *flags, *more
         for name in self.learners:
             self._steps(name).unlink(missing_ok=True)
         self.allow(0)

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import psutil
 
+from geo_diloco.errors import DirectoryError
 from geo_diloco.node import folder_status
 from tests.journeys import command, script, task
 from tests.support.forks import FORK_CHILDREN, REPOSITORY, start_of
@@ -111,8 +112,9 @@ class Run(Peers):
         """Wait for a status that comes from a syncer and meets the condition."""
 
         def check():
-            status = folder_status(self.root / self.syncer)
-            return status["role"] == "syncer" and condition(status)
+            with suppress(DirectoryError):  # a founder that restarts has not taken its folder yet
+                status = folder_status(self.root / self.syncer)
+                return status["role"] == "syncer" and condition(status)
 
         self.wait(check, what)
 

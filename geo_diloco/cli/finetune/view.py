@@ -53,11 +53,12 @@ class FineTuneView:
         if self._live is not None:
             self._live.update(screen(progress), refresh=True)
             return
-        facts = [f"{each.name}: {_state_text(each, with_rate=False)}" for each in progress.machines]
-        facts += filter(None, [progress.problem])
-        for fact in facts:
-            if fact not in self._facts:
-                self.say(f"  {fact}")
+        facts = {text: text for text in map(_machine_text, progress.machines)}
+        if progress.problem is not None:  # its sentence may change every second
+            facts[progress.problem.code] = progress.problem.cause
+        for key, text in facts.items():
+            if key not in self._facts:
+                self.say(f"  {text}")
         self._facts = set(facts)
         is_due = progress.share > 0 and time.monotonic() - self._said_at >= LINE_EVERY_S
         if is_due or progress.phase != self._phase:
@@ -74,7 +75,7 @@ def screen(progress: FineTuneProgress) -> RenderableType:
     for each in progress.machines:
         cells = f"  {each.name}", each.device, _state_text(each, with_rate=True)
         machines.add_row(*(Text(printable(cell)) for cell in cells))
-    problem = [Text(printable(progress.problem), "yellow")] if progress.problem else []
+    problem = [Text(printable(progress.problem.cause), "yellow")] if progress.problem else []
     return Group(heading, machines, *problem)
 
 
@@ -87,6 +88,10 @@ def _figures(progress: FineTuneProgress) -> list[str]:
     if progress.left_s is not None:
         figures.append(f"{duration_text(progress.left_s)} left")
     return figures
+
+
+def _machine_text(machine: MachineProgress) -> str:
+    return f"{machine.name}: {_state_text(machine, with_rate=False)}"
 
 
 def _state_text(machine: MachineProgress, *, with_rate: bool) -> str:

@@ -98,6 +98,8 @@ class PeerLocator:
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                 if self._directory.can_find:  # otherwise `keep_records_current` rejoins it, without delaying a failover
                     await self._refresh()
+                elif isinstance(self._directory, HttpDirectory):  # only a former syncer can name the new one
+                    await self.contact_updater().refresh()
         except TimeoutError:
             self._ctx.log.note("directory", f"no answer within {LOOKUP_TIMEOUT_S:.0f} s", level="debug")
         if self._ctx.may_elect:

@@ -110,7 +110,8 @@ class Invite:
         role = self.grant.role if self.grant else "standby"
         if serves and role != "standby":
             raise RefusedError(
-                f"a {role} invite can't serve", remedy="omit --announce and --relay, or ask for a standby invite"
+                f"a {role} invite can't serve",
+                remedy="omit --announce and --relay, or use the full invite, the founder's invite.txt",
             )
         if trains and role == "viewer":
             raise RefusedError(

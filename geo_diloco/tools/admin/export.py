@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import astuple
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import nn
 
@@ -63,6 +63,16 @@ READ_ATTEMPTS = 3
 """How often to try reading the weights, because a running peer may delete them during a read."""
 
 
+class ExportChoices(NamedTuple):
+    """Arguments of `export`."""
+
+    dtype: str
+    snapshot: str | int | None = None
+    merge: bool = False
+    show_rows: bool = False
+    adapter_scale: float = 1.0
+
+
 def export(
     run_dir: Path | str | Invite,
     to: Path,
@@ -103,8 +113,17 @@ def export(
     """
     if dtype not in DTYPES:
         raise ConfigError(f"--dtype {dtype}: use one of {', '.join(DTYPES)}")
-    source, contacts, log = _parse_source(run_dir), checked_contacts(contacts), stderr_log(None, level="info")
-    with staged_folder(Path(to)) as draft, ExitStack() as stack:
+    choices = ExportChoices(dtype, snapshot, merge, show_rows, adapter_scale)
+    write_export(_parse_source(run_dir), Path(to), choices, checked_contacts(contacts), stderr_log(None, level="info"))
+    return Path(to)
+
+
+def write_export(
+    source: Path | Invite, to: Path, choices: ExportChoices, contacts: Sequence[str], log: EventLog
+) -> None:
+    """Do the work of `export`, whose arguments have been checked."""
+    dtype, snapshot, merge, show_rows, adapter_scale = choices
+    with staged_folder(to) as draft, ExitStack() as stack:
         scratch = RunDir(draft.with_name("download"))
         load = partial(_load, merge=merge, make_room=partial(_use_files_if_needed, stack, draft.parent, log))
         model, weights = _load_newest(_candidates(source, snapshot, contacts, scratch, log, merge=merge), load)
@@ -131,7 +150,6 @@ def export(
     else:
         log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}")
     _report_caveats(weights, metadata, log)
-    return Path(to)
 
 
 def _candidates(

@@ -16,7 +16,7 @@ from geo_diloco.runtime.wire.group import BASES_MAX, GroupStage, MemberState
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.finetune.progress import MachineProgress
-from geo_diloco.tools.group.folder import Sighting
+from geo_diloco.tools.group.folder import MemberSighting
 from geo_diloco.tools.group.host import GroupHost
 from geo_diloco.tools.group.member import member_name
 from geo_diloco.tools.group.process import LearnerOutcome, LearnerProcess
@@ -153,7 +153,7 @@ class GroupCrew:
     def _belongs(self, peer: str, member: str) -> bool:
         return self._peers.get(peer) == member[:_KEY_CHARACTERS]
 
-    def _state(self, seen: Sighting) -> str:
+    def _state(self, seen: MemberSighting) -> str:
         """A member that has not heard of this run yet is about to load it."""
         if not seen.is_online:
             return MemberState.OFFLINE

@@ -6,9 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
+from geo_diloco.monitoring.health import Problem, assess
 from geo_diloco.runtime.wire.status import RunStatus
 
 SHARE_MAX = 0.99
+_SHOWN_BY_MACHINES = ("starting", "no_learners", "below_quorum", "learners_paused", "new_syncer")
+"""The problems that the list of machines explains better."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,10 +32,10 @@ class FineTuneProgress:
     heldout: Sequence[float] = ()
     left_s: float | None = None
     machines: Sequence[MachineProgress] = ()
-    problem: str = ""
+    problem: Problem | None = None
 
 
-def training_progress(status: RunStatus, machines: Sequence[MachineProgress], problem: str) -> FineTuneProgress:
+def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) -> FineTuneProgress:
     """Count work that is not merged yet too, since a short run has few merges."""
     learners = [each for each in status.learners if each.connected]
     budget = status.schedule.stop_tokens if status.schedule else 0
@@ -48,5 +51,5 @@ def training_progress(status: RunStatus, machines: Sequence[MachineProgress], pr
         heldout=[loss for _, loss, _ in status.heldout],
         left_s=(1 - share) * budget / rate if rate and budget and not is_closing else None,
         machines=machines,
-        problem=problem,
+        problem=next((each for each in assess(status).problems if each.code not in _SHOWN_BY_MACHINES), None),
     )

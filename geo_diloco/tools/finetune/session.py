@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import shutil
+import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -11,10 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from geo_diloco.common.machine_settings import NO_HOST
+from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.monitoring.health import assess
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.wire.group import GroupStage, MemberState
 from geo_diloco.runtime.wire.status import RunStatus
@@ -36,8 +37,14 @@ FAREWELL_S = 2.0
 POLL_S = 0.25
 RESUME = "run the same command to resume"
 _AT_WORK = {MemberState.LOADING, MemberState.READY, MemberState.TRAINING}
-_SHOWN_BY_MACHINES = ("starting", "no_learners", "below_quorum", "learners_paused", "new_syncer")
-"""The problems that the list of machines explains better."""
+
+
+class _LogWithoutReport(EventLog):
+    """The command prints the whole report itself."""
+
+    def note(self, topic: str, text: str, **details: Any) -> None:
+        if topic != "report":
+            super().note(topic, text, **details)
 
 
 class FineTune:
@@ -111,7 +118,7 @@ class FineTune:
                 self._hand_in()
                 raise
             status = RunStatus.parse(founder.status())
-            show(training_progress(status, self._machines(status), ""))
+            show(training_progress(status, self._machines(status)))
             self._announce(GroupStage.FINISHED)
             if self._crew is not None:
                 self._crew.credit(status)
@@ -120,13 +127,14 @@ class FineTune:
 
     def export(self, to: Path) -> None:
         """Write a model that works by itself, in the precision of its base, and forget the command."""
-        from geo_diloco.tools.admin.export import export
+        from geo_diloco.tools.admin.export import ExportChoices, write_export
         from geo_diloco.training.models.base_weights import stored_precision
 
         gc.collect()  # the founder's copy of the model
         model = read_manifest(RunDir(self.folder)).model
         dtype = str(stored_precision(model)).removeprefix("torch.")
-        export(self.folder, to, dtype=dtype, merge=model.lora is not None)
+        log = _LogWithoutReport(level="warning", stream=sys.stderr)
+        write_export(self.folder, to, ExportChoices(dtype, merge=model.lora is not None), (), log)
         self._pending.end()
         shutil.rmtree(self.folder / LEARNER_FOLDER, ignore_errors=True)
 
@@ -172,8 +180,7 @@ class FineTune:
         if not (self._may_begin or status.finished):
             phase = "waiting for a machine" if _AT_WORK.isdisjoint(states) else "loading the model"
             return FineTuneProgress(phase=phase, share=status.progress, machines=machines)
-        problems = [each for each in assess(status).problems if each.code not in _SHOWN_BY_MACHINES]
-        return training_progress(status, machines, problems[0].cause if problems else "")
+        return training_progress(status, machines)
 
     def _has_gathered(self, states: list[str]) -> bool:
         if MemberState.TRAINING in states:  # they have outlived an earlier command

@@ -15,7 +15,7 @@ from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
 from geo_diloco.runtime.wire.group import GroupStage, MemberState
 from geo_diloco.runtime.wire.urls import host_port, route_of
-from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, Sighting, taking_turns
+from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, MemberSighting, taking_turns
 from geo_diloco.tools.group.host import GroupHost
 
 
@@ -80,7 +80,7 @@ def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[
     sightings = folder.sightings()
     rows = []
     for key, member in folder.read().members.items():
-        seen = sightings.get(key, Sighting())
+        seen = sightings.get(key, MemberSighting())
         rows.append(
             {
                 "id": key,

@@ -69,7 +69,7 @@ class GroupRecord(BaseModel):
     members: dict[str, MemberRecord] = {}
 
 
-class Sighting(BaseModel):
+class MemberSighting(BaseModel):
     """A member's last check-in."""
 
     at: float = 0.0
@@ -82,7 +82,7 @@ class Sighting(BaseModel):
         return self.state != MemberState.OFFLINE and time.time() - self.at < ONLINE_S
 
 
-_SIGHTINGS = TypeAdapter(dict[str, Sighting])
+_SIGHTINGS = TypeAdapter(dict[str, MemberSighting])
 
 
 @contextmanager
@@ -173,12 +173,12 @@ class GroupFolder:
             record.secret = _new_secret()
             return members.pop(found[0])
 
-    def sightings(self) -> dict[str, Sighting]:
+    def sightings(self) -> dict[str, MemberSighting]:
         with suppress(OSError, ValidationError):
             return _SIGHTINGS.validate_json(self._sightings.read_bytes())
         return {}
 
-    def save_sightings(self, sightings: dict[str, Sighting]) -> None:
+    def save_sightings(self, sightings: dict[str, MemberSighting]) -> None:
         with suppress(OSError):
             atomic_write(self._sightings, _SIGHTINGS.dump_json(sightings), syncs=False)
 

@@ -17,7 +17,7 @@ from geo_diloco.runtime.net.port_mapping import UpnpRouter
 from geo_diloco.runtime.server.group import serving_group
 from geo_diloco.runtime.server.relayed import setting_error
 from geo_diloco.runtime.wire.group import Announcement, CheckIn, GroupStage, MemberState, admission_proof
-from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, GroupRecord, MemberRecord, Sighting
+from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, GroupRecord, MemberRecord, MemberSighting
 from geo_diloco.tools.group.member import SEARCH_S
 
 MEMBERS_MAX = 128
@@ -47,7 +47,7 @@ class GroupHost:
         self.notice = GroupNotice(stage=stage)
         self._warn = warn
         self._address = folder.read().address
-        self._sightings = {key: Sighting(at=each.at) for key, each in folder.sightings().items()}
+        self._sightings = {key: MemberSighting(at=each.at) for key, each in folder.sightings().items()}
         self._told: dict[str, GroupStage] = {}
         self._saved_at = 0.0
         self._opened_at = 0.0
@@ -83,15 +83,15 @@ class GroupHost:
     def announce(self, **changes: Any) -> None:
         self.notice = replace(self.notice, **changes)
 
-    def members(self) -> dict[str, tuple[MemberRecord, Sighting]]:
+    def members(self) -> dict[str, tuple[MemberRecord, MemberSighting]]:
         """Return each member that has ever checked in, and was not removed."""
         members = self.folder.read().members
-        return {key: (each, self._sightings.get(key, Sighting())) for key, each in members.items()}
+        return {key: (each, self._sightings.get(key, MemberSighting())) for key, each in members.items()}
 
     def wait_roll_call(self) -> None:
         time.sleep(max(0.0, self._opened_at + ROLL_CALL_S - time.monotonic()))
 
-    def wait_members(self, is_done: Callable[[Sighting], bool], limit_s: float) -> None:
+    def wait_members(self, is_done: Callable[[MemberSighting], bool], limit_s: float) -> None:
         """Wait until the members that are online have been told the current stage, and then report this."""
         deadline = time.monotonic() + limit_s
         while time.monotonic() < deadline:
@@ -118,7 +118,9 @@ class GroupHost:
             self._sightings.pop(key, None)
             self._told.pop(key, None)
             return Announcement(**reply, stage=GroupStage.REFUSED)
-        self._sightings[key] = Sighting(at=time.time(), state=check_in.state, detail=check_in.detail, run=check_in.run)
+        self._sightings[key] = MemberSighting(
+            at=time.time(), state=check_in.state, detail=check_in.detail, run=check_in.run
+        )
         if time.monotonic() - self._saved_at >= SAVE_S:
             self._save()
         notice = self.notice

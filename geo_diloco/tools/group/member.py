@@ -38,7 +38,7 @@ from geo_diloco.runtime.wire.group import (
     admission_proof,
 )
 from geo_diloco.runtime.wire.urls import url_from_address
-from geo_diloco.tools.group.membership import Membership
+from geo_diloco.tools.group.membership import MemberFolder
 from geo_diloco.tools.group.process import LearnerOutcome, LearnerProcess
 
 CHECK_IN_S = 0.5
@@ -58,7 +58,7 @@ _FINAL_FAILURES = (UserError, RefusedError, LayoutError)
 class GroupClient:
     """Asks the owner what to do. Create it on the event loop."""
 
-    def __init__(self, membership: Membership, session: Session, **description: Any) -> None:
+    def __init__(self, membership: MemberFolder, session: Session, **description: Any) -> None:
         """`description` has the fields of `CheckIn` that do not change."""
         invite = membership.invite
         self._identity = membership.identity()
@@ -96,10 +96,10 @@ class GroupClient:
         return None
 
 
-class Member:
+class GroupMember:
     """Follows announcements with one learner at a time."""
 
-    def __init__(self, membership: Membership, config: PeerConfig, say: Callable[[str], None]) -> None:
+    def __init__(self, membership: MemberFolder, config: PeerConfig, say: Callable[[str], None]) -> None:
         self._membership = membership
         self._config = config.model_copy(update={"run_dir": None, "name": member_name(config)})
         self._hours = Hours.parse(config.hours) if config.hours else None
@@ -247,12 +247,12 @@ def member_name(config: PeerConfig) -> str:
     return config.name or socket.gethostname()[:64]
 
 
-def serve_group(membership: Membership, config: PeerConfig, say: Callable[[str], None], *, at_login: bool) -> None:
+def serve_group(membership: MemberFolder, config: PeerConfig, say: Callable[[str], None], *, at_login: bool) -> None:
     """Be a member until a signal or `geo-diloco leave` arrives. Raises RefusedError if the owner has removed it."""
     if is_held(membership.root):
         remedy = "stop it with `geo-diloco leave`, or give a second member its own --run-dir"
         raise RunDirError(f"this machine already serves {membership.invite.name}, in {membership.root}", remedy=remedy)
-    member = Member(membership, config, say)
+    member = GroupMember(membership, config, say)
     with ExitStack() as stack:
         commands = stack.enter_context(ExitStack())  # `geo-diloco leave` returns when this closes
         folder = hold(membership.root)
@@ -288,7 +288,7 @@ def _describe_device(config: PeerConfig, say: Callable[[str], None]) -> tuple[st
     return process.device
 
 
-async def _follow(member: Member, membership: Membership, **description: Any) -> bool:
+async def _follow(member: GroupMember, membership: MemberFolder, **description: Any) -> bool:
     """Return once the member has left, or False once the owner has refused it."""
     is_member = True
 
@@ -321,7 +321,7 @@ async def _follow(member: Member, membership: Membership, **description: Any) ->
     return is_member
 
 
-def _obey(member: Member, membership: Membership, request: str) -> PeerState:
+def _obey(member: GroupMember, membership: MemberFolder, request: str) -> PeerState:
     if request in ("pause", "resume"):
         member.is_paused = request == "pause"
     elif request == "leave":
@@ -338,7 +338,7 @@ def _obey(member: Member, membership: Membership, request: str) -> PeerState:
     )
 
 
-def leave_group(membership: Membership) -> None:
+def leave_group(membership: MemberFolder) -> None:
     """Stop the member, tell the owner if it answers, and delete the key, without which no run admits this machine."""
 
     async def take_leave() -> None:

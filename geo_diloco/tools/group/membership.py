@@ -27,7 +27,7 @@ _RUN_PREFIX = "group-run-"
 _INVITE_FILE = "group-invite.txt"
 
 
-class Membership:
+class MemberFolder:
     def __init__(self, invite: GroupInvite, root: Path | None = None) -> None:
         self.invite = invite
         self.root = (root or state_root() / "memberships" / invite.group[:16]).absolute()
@@ -36,7 +36,7 @@ class Membership:
         self._login_name = f"geo-diloco-{invite.name}-{invite.group[:8]}"
 
     @classmethod
-    def existing(cls, wanted: str | None) -> Membership:
+    def existing(cls, wanted: str | None) -> MemberFolder:
         """Return the membership with this group's name or this folder, or the only one. Raises ConfigError."""
         if wanted is not None and (found := cls._read(Path(wanted).expanduser())):
             return found
@@ -50,7 +50,7 @@ class Membership:
         raise ConfigError(f"{len(matches) or 'no'} groups match", remedy=f"give a name or a folder: {choices}")
 
     @classmethod
-    def _read(cls, root: Path) -> Membership | None:
+    def _read(cls, root: Path) -> MemberFolder | None:
         with suppress(OSError, ValueError, InviteError):
             if invite := GroupInvite.parse((root / _INVITE_FILE).read_text("ascii")):
                 return cls(invite, root)

@@ -106,7 +106,8 @@ def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):
         checks.no_traceback(run)
 
 
-def test_an_idle_member_is_small_and_obeys_its_user(tmp_path):
+@pytest.mark.parametrize("runs", [1, pytest.param(100, marks=[pytest.mark.weekly, pytest.mark.timeout(7200)])])
+def test_an_idle_member_stays_small_and_obeys_its_user(runs, tmp_path):
     with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
         (member,) = run.member_names
         run.create("--announce", "127.0.0.1", "--port", free_port())
@@ -121,8 +122,13 @@ def test_an_idle_member_is_small_and_obeys_its_user(tmp_path):
         process = run.launch(member, *true_start, environment=run._environment | variables)
         run.wait_waiting([member])
         assert run.members()[member]["state"] == "idle"
-        assert not psutil.Process(process.pid).children()
-        assert psutil.Process(process.pid).memory_info().rss < IDLE_BYTES_MAX
+        usage = [_use_after_a_run(run, psutil.Process(process.pid), number) for number in range(runs)]
+        print(f"memory, open files and disk after the first, the tenth and the last run: {usage[:10:9]}, {usage[-1]}")
+        memory, files, disk = zip(*usage, strict=True)
+        assert max(memory) < min(IDLE_BYTES_MAX, memory[0] + 5e6)
+        assert max(files) <= files[0] + 2
+        assert max(disk) == disk[0]
+        assert run.members()[member]["runs"] == runs
         assert list((tmp_path / "config").rglob("geo-diloco-lab-*"))
 
         assert "is paused" in as_member("pause")
@@ -134,6 +140,16 @@ def test_an_idle_member_is_small_and_obeys_its_user(tmp_path):
         assert not list((tmp_path / "config").rglob("geo-diloco-lab-*"))
         assert not list(run.state_of(member).glob("memberships/*/group-*"))
         assert run.members()[member]["state"] == "offline"
+
+
+def _use_after_a_run(run, member, number):
+    """The owner's machine is held back, so the member trains the whole run."""
+    (name,) = run.member_names
+    run.finetune(f"model-{number}", "--epochs", 0.1)
+    run.expect_end(run.owner)
+    run.wait(lambda: not (member.children() or run.run_folders(name)), "the member to be idle")
+    disk = sum(each.stat().st_size for each in run.state_of(name).rglob("*") if each.is_file())
+    return member.memory_info().rss, member.num_fds(), disk
 
 
 def test_a_second_finetune_waits_its_turn(tmp_path):

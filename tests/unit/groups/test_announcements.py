@@ -16,7 +16,7 @@ from geo_diloco.tools.group import host as host_module
 from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, MemberRecord
 from geo_diloco.tools.group.host import GroupHost
 from geo_diloco.tools.group.member import GroupClient
-from geo_diloco.tools.group.membership import Membership
+from geo_diloco.tools.group.membership import MemberFolder
 from tests.support.ports import free_port
 
 
@@ -34,7 +34,7 @@ def host(tmp_path, monkeypatch):
 def check_in(invite, folder, state=MemberState.IDLE):
     async def ask():
         async with make_session() as session:
-            return await GroupClient(Membership(invite, folder), session, name=folder.name).check_in(state)
+            return await GroupClient(MemberFolder(invite, folder), session, name=folder.name).check_in(state)
 
     return asyncio.run(ask())
 

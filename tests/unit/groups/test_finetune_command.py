@@ -91,7 +91,7 @@ def test_the_view_counts_unmerged_work_and_keeps_names_as_text():
     status = RunStatus(learners=[learner], tokens_total=100, schedule=ScheduleInfo(stop_tokens=1000))
     machine = MachineProgress(name="[red]ada\x1b[2J", state="skipped", detail="too small")
     console = Console(file=io.StringIO(), width=100)
-    console.print(screen(training_progress(status, [machine], "")))
+    console.print(screen(training_progress(status, [machine])))
     text = console.file.getvalue()
     assert "40%, loss 1.500, 60 s left" in text
     assert "[red]ada?[2J" in text

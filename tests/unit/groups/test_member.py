@@ -15,8 +15,8 @@ from geo_diloco.runtime.wire.group import FORMAT, Announcement, GroupInvite, Gro
 from geo_diloco.tools.group import learner as program
 from geo_diloco.tools.group import member as member_module
 from geo_diloco.tools.group import membership as membership_module
-from geo_diloco.tools.group.member import ATTEMPTS, Member
-from geo_diloco.tools.group.membership import Membership
+from geo_diloco.tools.group.member import ATTEMPTS, GroupMember
+from geo_diloco.tools.group.membership import MemberFolder
 from geo_diloco.tools.group.process import LearnerOutcome
 
 INVITE = GroupInvite(group="a" * 64, name="lab", secret="s", contacts=("192.0.2.1:1",))
@@ -52,7 +52,7 @@ class Bench:
         self.learners = []
         self.said = []
         monkeypatch.setattr(member_module, "LearnerProcess", self._start)
-        self.member = Member(Membership(INVITE, root), PeerConfig(**settings), self.said.append)
+        self.member = GroupMember(MemberFolder(INVITE, root), PeerConfig(**settings), self.said.append)
 
     def _start(self, *arguments):
         self.learners.append(ScriptedLearner(*arguments))
@@ -159,7 +159,7 @@ def test_an_announcement_cannot_name_a_file_or_a_variable(text):
 
 
 def test_the_bases_that_were_used_last_stay_within_the_limit(tmp_path):
-    membership = Membership(INVITE, tmp_path)
+    membership = MemberFolder(INVITE, tmp_path)
     assets = [Asset(name=f"base/{name}", digest=name * 64, size=100) for name in "abc"]
     folder = RunDir(membership.run_folder("1" * 40))
     (folder.assets / "base").mkdir(parents=True)
@@ -179,10 +179,10 @@ def test_the_bases_that_were_used_last_stay_within_the_limit(tmp_path):
 
 
 def test_leaving_deletes_only_the_members_files(tmp_path):
-    membership = Membership(INVITE, tmp_path)
+    membership = MemberFolder(INVITE, tmp_path)
     membership.enter()
     (tmp_path / "run").mkdir()
     with pytest.raises(ConfigError, match="member of lab"):
-        Membership(replace(INVITE, group="b" * 64), tmp_path).enter()
-    Membership.existing(str(tmp_path)).end()
+        MemberFolder(replace(INVITE, group="b" * 64), tmp_path).enter()
+    MemberFolder.existing(str(tmp_path)).end()
     assert [each.name for each in tmp_path.iterdir()] == ["run"]
