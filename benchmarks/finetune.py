@@ -23,6 +23,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.chat_tuning import CLI, command, score, trl_job, write_chats
+from benchmarks.support import trl_alone
 from geo_diloco.demo.processes import Children
 from geo_diloco.node.addresses.settings import free_port
 from geo_diloco.node.machine.hardware import pick_device, pick_dtype
@@ -42,14 +43,13 @@ def beside_trl(model: str, folder: Path, chats: int) -> dict[str, object]:
     command("init", folder / "run.toml", "--model", model, "--lora", "--data", data)
     job = trl_job(folder / "run.toml")
     job["arguments"]["bf16"] = pick_dtype("auto", pick_device("auto")) == torch.bfloat16
+    seconds = {"finetune": seconds_of(*CLI, "finetune", model, data, "--to", folder / "finetune")}
+    (run,) = json.loads(command("runs", "--json"))
+    job["arguments"]["learning_rate"] = run["learning_rate"]
     (folder / "job.json").write_text(json.dumps(job))
-    commands = {
-        "finetune": (*CLI, "finetune", model, data, "--to"),
-        "trl": (sys.executable, "-m", "benchmarks.support.trl_alone", folder / "job.json"),
-    }
-    seconds = {name: seconds_of(*words, folder / name) for name, words in commands.items()}
+    seconds["trl"] = seconds_of(sys.executable, "-m", trl_alone.__name__, folder / "job.json", folder / "trl")
     scores = {}
-    for name in commands:
+    for name in seconds:
         trained = AutoModelForCausalLM.from_pretrained(folder / name, dtype=torch.float32)
         scores[name] = score(trained, AutoTokenizer.from_pretrained(folder / name), *unseen)
     return {
@@ -92,7 +92,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("case", choices=["trl", "member"])
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
-    parser.add_argument("--chats", type=int, default=600)
+    parser.add_argument("--chats", type=int, default=300)
     parser.add_argument("--runs", type=int, default=2)
     options = parser.parse_args()
     AutoModelForCausalLM.from_pretrained(options.model)

@@ -346,10 +346,10 @@ def _fitted_manifest(
     return text, "\n".join(lines) + f"\n\n{links}"
 
 
-def private_planner(command: InitCommand) -> Callable[[bool], tuple[Recipe, str]]:
+def private_planner(command: InitCommand, *, is_alone: bool) -> Callable[[bool], tuple[Recipe, RunManifest]]:
     """Check the flags of a run with a model and a corpus. Raises ConfigError.
 
-    The result takes whether the learners have GPUs, and returns the recipe and the manifest's text of a private run.
+    The result takes whether the learners have GPUs, and returns the recipe and the manifest of a private run.
     """
     given = command.options
     model = _model_keys(given["model"], given["revision"], None, from_scratch=given["from_scratch"], lora=given["lora"])
@@ -358,11 +358,14 @@ def private_planner(command: InitCommand) -> Callable[[bool], tuple[Recipe, str]
     fleet = _fleet_flags(given["learners"], given["syncer_link"], given["uplink"], given["step_seconds"])
     wishes |= {"learners": fleet.learners or 1, "has_weights": bool(given["weight"])}
 
-    def plan(on_gpu: bool) -> tuple[Recipe, str]:
-        from geo_diloco.training.planning.manifest_text import with_private_admission
+    def plan(on_gpu: bool) -> tuple[Recipe, RunManifest]:
+        from geo_diloco.config import manifest_from_toml
+        from geo_diloco.training.planning.recipe import to_toml
 
-        recipe, text, _ = _choose_recipe(model, command, wishes, on_gpu, fleet)
-        return recipe, with_private_admission(_with_distinct_name(text))
+        recipe = _choose_recipe(model, command, wishes, on_gpu, fleet)[0]
+        recipe = recipe.for_one_machine() if is_alone else recipe
+        manifest = manifest_from_toml(_with_distinct_name(to_toml(recipe)), source="finetune")
+        return recipe, replace(manifest, admission="token", outer=recipe.manifest.outer)
 
     return plan
 

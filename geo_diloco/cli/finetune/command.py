@@ -106,12 +106,11 @@ def _run(
     command: FinetuneCommand, pending: PendingRun, group: GroupFolder | None, config: PeerConfig, to: Path | None
 ) -> None:
     from geo_diloco.cli.finetune.view import FineTuneView
-    from geo_diloco.config import manifest_from_toml
     from geo_diloco.runtime.discovery.availability import require_dht
     from geo_diloco.tools.finetune.session import RESUME, FineTune
 
     require_dht("a fine-tune's founder")
-    plan = private_planner(command)
+    plan = private_planner(command, is_alone=group is None)
     names = [_short_name(each) for each in (command.options["model"], Path(command.options["data"][0]).stem)]
     view = FineTuneView()
     try:
@@ -121,8 +120,7 @@ def _run(
             if source is None:
                 with keep_talking("loading the libraries"):
                     on_gpu = job.has_gpus()
-                recipe, text = plan(on_gpu)
-                source = manifest_from_toml(text, source="finetune")
+                recipe, source = plan(on_gpu)
                 say(_plan_text(recipe))
             else:
                 say("resuming the unfinished run of this command")

@@ -194,6 +194,19 @@ class Recipe:
     def with_interval(self, steps: int) -> Recipe:
         return replace(self, manifest=replace(self.manifest, sync=replace(self.manifest.sync, interval_steps=steps)))
 
+    def for_one_machine(self) -> Recipe:
+        """Make a fine-tune plain training, in which a learning rate means what it does in other trainers.
+
+        Outer momentum lengthens every step. An adapter's default rate was chosen with it, and makes up for its absence.
+        """
+        if not self.is_fine_tune:
+            return self
+        manifest = self.manifest
+        is_default_lora = manifest.model.lora is not None and not self.has_own_rate
+        gain = manifest.outer.eta / (1 - manifest.outer.mu) if is_default_lora else 1.0
+        inner = replace(manifest.inner, learning_rate=gain * manifest.inner.learning_rate)
+        return replace(self, manifest=replace(manifest, inner=inner, outer=replace(manifest.outer, eta=1.0, mu=0.0)))
+
     def with_sparse_codecs(self) -> Recipe:
         sparse = replace(self.manifest, codec_up=SPARSE_UP, codec_down=SPARSE_DOWN)
         return replace(self, manifest=with_codec_defaults(self.manifest, sparse, ()))

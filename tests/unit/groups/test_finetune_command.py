@@ -10,12 +10,15 @@ from rich.console import Console
 from geo_diloco.cli import app as cli
 from geo_diloco.cli.finetune.command import FinetuneCommand
 from geo_diloco.cli.finetune.view import screen
+from geo_diloco.cli.init import private_planner
 from geo_diloco.cli.init_data import EXAMPLE_CHATS, source_path
 from geo_diloco.runtime.wire.group import GroupInvite
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus, ScheduleInfo
 from geo_diloco.tools.finetune.pending import PendingRun
 from geo_diloco.tools.finetune.progress import MachineProgress, training_progress
+from tests.journeys import models
+from tests.journeys.choices import TABLE
 
 GROUP = GroupInvite(group="a" * 64, name="lab", secret="s", contacts=("127.0.0.1:1",)).to_string()
 RUN = Invite(run="a" * 40, bootstraps=(), contacts=("127.0.0.1:1",)).to_string()
@@ -64,6 +67,16 @@ def test_advice_is_a_finetune_command():
     command = FinetuneCommand({"model": "m", "data": ["a b.csv"], "lora": False}, ["--group", "lab"])
     changed = command.changed({"force": True, "prompt": "{q}", "keep_rows": ["x=1"]})
     assert str(changed) == "geo-diloco finetune m 'a b.csv' --no-lora --keep-rows x=1 --prompt '{q}' --group lab"
+
+
+@pytest.mark.parametrize(("flags", "factor"), [({}, 2), ({"learning_rate": 0.001}, 1), ({"lora": False}, 1)])
+def test_one_machine_trains_without_an_outer_optimizer(flags, factor):
+    chosen = {"model": str(models.model_folder(TABLE["model"][0])), "data": ["example"], "lora": True} | flags
+    alone, shared = (private_planner(FinetuneCommand(chosen, []), is_alone=each)(False)[1] for each in (True, False))
+    assert (alone.outer.eta, alone.outer.mu, alone.adaptive.eta) == (1, 0, 1)
+    assert shared.outer.mu > 0
+    assert alone.inner.learning_rate == factor * shared.inner.learning_rate
+    assert alone.admission == shared.admission == "token"
 
 
 def test_the_example_is_in_the_package_and_yields_to_a_users_file(tmp_path):
