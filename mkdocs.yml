@@ -58,9 +58,12 @@ nav:
       - FAQ: faq.md
       - Alternatives: alternatives.md
   - Own a run:
+      - guides/finetune.md
+      - guides/groups.md
       - guides/chat.md
       - guides/judging.md
       - guides/use-the-model.md
+      - guides/step-by-step.md
       - guides/running.md
       - guides/models.md
       - guides/exporting.md
@@ -118,5 +121,6 @@ nav:
       - design/transport.md
       - design/systems.md
       - design/access.md
+      - design/groups.md
       - design/defences.md
       - design/simulators.md

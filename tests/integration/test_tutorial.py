@@ -1,4 +1,4 @@
-"""Run the commands of docs/tutorial.md, apart from the install, as a reader would."""
+"""Run the commands of the tutorial and of "A run, step by step", as a reader would."""
 
 import re
 import shlex
@@ -10,6 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.support.namespaces import Namespaces
+from tests.journeys import models
+from tests.journeys.choices import TABLE
+from tests.support.forks import FORK_CHILDREN, PYTHON
+from tests.support.net.tinyproxy import require_network_tools
+from tests.support.peers import Peers
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -41,8 +47,8 @@ class Terminal:
         return self.output()
 
 
-def test_the_tutorial_trains_and_exports_a_model(repository: Path, tmp_path: Path) -> None:
-    page = (repository / "docs/tutorial.md").read_text()
+def test_the_steps_train_and_export_a_model(repository: Path, tmp_path: Path) -> None:
+    page = (repository / "docs/guides/step-by-step.md").read_text()
 
     def blocks(language: str) -> list[str]:
         return re.findall(rf"^```{language}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
@@ -52,7 +58,7 @@ def test_the_tutorial_trains_and_exports_a_model(repository: Path, tmp_path: Pat
             assert phrase in output
             assert phrase in "".join(blocks("text")), "the tutorial shows other output"
 
-    _install, _activate, init, start, first_join, second_join, status, amend, export, load = blocks("sh")[:10]
+    init, start, first_join, second_join, status, amend, export, load = blocks("sh")
     script = blocks("python")[0]
     (tmp_path / "try_model.py").write_text(script)
 
@@ -86,3 +92,37 @@ def test_the_tutorial_trains_and_exports_a_model(repository: Path, tmp_path: Pat
 
     assert float(losses["untrained"]) > 4.5  # a uniform guess of a byte has a loss of 5.55
     assert float(losses["trained"]) < 3
+
+
+def test_the_tutorial_fine_tunes_alone_and_in_a_group(repository, tmp_path, monkeypatch):
+    """A tiny model stands in for the hub's, and the relay has its fixed ports in a namespace."""
+    require_network_tools()
+    page = (repository / "docs/tutorial.md").read_text()
+    alone, chat, relay, create, join, together, members, leave = re.findall(r"^geo-diloco (.+)", page, re.M)
+    words = {"HuggingFaceTB/SmolLM2-135M-Instruct": models.model_folder(TABLE["model"][0])}
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    with Namespaces(1) as network, network.inside(0), Peers(tmp_path) as peers:
+
+        def start(name, command, *more):
+            arguments = [words.get(each, each) for each in shlex.split(command)]
+            peers.launch(name, PYTHON, FORK_CHILDREN, "-m", "geo_diloco", *arguments, *more, cwd=tmp_path)
+
+        def run(name, command, *more):
+            start(name, command, *more)
+            assert peers.ended(name) == 0
+            return peers.log(name)
+
+        assert "Try it with: geo-diloco chat my-model" in run("alone", alone, "--epochs", 0.5)
+        run("chat", chat)
+        start("relay", relay)
+        words["ADDRESS"] = peers.wait(lambda: re.search(r"relay://\S+(?=\n)", peers.log("relay")), "the relay")[0]
+        words["INVITE"] = re.search(r"gd1-\S+", run("create", create))[0]
+        start("join", join)
+        peers.wait(lambda: "is waiting for runs of lab" in peers.log("join"), "the member")
+        output = run("together", together, "--epochs", 0.5)
+        assert "ada: " in output
+        assert not re.search(r"\b(quorum|grace|term)\b", output + peers.log("join"))
+        assert re.search(r"ada +cpu", run("members", members))
+        assert peers.stop("relay") == 0
+        run("leave", leave)
+        assert peers.ended("join") == 0

@@ -44,6 +44,7 @@ class PendingRun:
 
     def end(self) -> None:
         self._pointer.unlink(missing_ok=True)
+        self.lock.unlink(missing_ok=True)
 
 
 def _file_facts(source: str) -> Iterator[object]:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
+from geo_diloco.common.proxies import ProxyError
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.hours import Hours
 from geo_diloco.errors import (
@@ -28,6 +29,7 @@ from geo_diloco.node.control.channel import MANUAL_PAUSE, MEMBER_ROLE, CommandSe
 from geo_diloco.node.control.commands import send_command
 from geo_diloco.node.folder.rundir import hold, is_held
 from geo_diloco.runtime.net.client import Session, make_session, post_check_in
+from geo_diloco.runtime.net.relay import RelayDownError, RelayRefusedError
 from geo_diloco.runtime.wire.group import (
     DETAIL_CHARACTERS_MAX,
     FORMAT,
@@ -65,6 +67,8 @@ class GroupClient:
         self._session = session
         self._urls = [url_from_address(each, peer=invite.group) for each in invite.contacts]
         self._answering: str | None = None
+        self.obstacle = ""
+        """Why the owner could not be reached even if it were there. Its own absence is normal."""
         member = self._identity.peer_id
         self._fields = {"group": invite.group, "member": member, "proof": admission_proof(invite.secret, member)}
         self._fields |= description
@@ -87,13 +91,19 @@ class GroupClient:
         return None
 
     async def _ask(self, url: str, message: CheckIn) -> Announcement | None:
-        with suppress(TransferError, RemoteProtocolError, TimeoutError):
+        try:
             async with asyncio.timeout(ANSWER_S):
                 data = await post_check_in(self._session, url, message.signed(self._identity))
             answer = Announcement.answering(message, data)
-            self._answering = url
-            return answer
-        return None
+        except (TransferError, RemoteProtocolError, TimeoutError) as error:
+            if isinstance(error.__cause__, RelayDownError | ProxyError):
+                self.obstacle = error.__cause__.problem
+            elif isinstance(error.__cause__, RelayRefusedError):
+                self.obstacle = ""
+            return None
+        self._answering = url
+        self.obstacle = ""
+        return answer
 
 
 class GroupMember:
@@ -191,11 +201,11 @@ class GroupMember:
         folder = self._membership.run_folder(self._run)
         if not learner.run and not is_held(folder):  # the learner of a member that was killed may still be leaving
             learner.join(self._run, announced.invite, folder, keeps_bases=True)
-            self._tell(f"{announced.title}: loading")
+            self.tell(f"{announced.title}: loading")
         if announced.stage == GroupStage.TRAINING:
             learner.begin()
         if learner.is_ready and learner.has_begun:
-            self._tell(f"{announced.title}: training")
+            self.tell(f"{announced.title}: training")
 
     def _take_outcome(self, learner: LearnerProcess, outcome: LearnerOutcome) -> None:
         has_ended = self._announced is not None and self._announced.stage == GroupStage.FINISHED
@@ -205,9 +215,9 @@ class GroupMember:
         elif outcome.is_finished or has_ended:
             self._is_done = True
             self._membership.remove_runs()
-            self._tell(f"finished, with {outcome.tokens:,} tokens from this machine; waiting for the next run")
+            self.tell(f"finished, with {outcome.tokens:,} tokens from this machine; waiting for the next run")
         elif learner.is_leaving:
-            self._tell(f"stopped training: {self._why_resting() or 'this member or the owner has stopped'}")
+            self.tell(f"stopped training: {self._why_resting() or 'this member or the owner has stopped'}")
         elif outcome.failure is None:
             self._skip("its learner was told to leave")
         else:
@@ -218,13 +228,13 @@ class GroupMember:
         if isinstance(failure, _FINAL_FAILURES) or self._crashes >= ATTEMPTS:
             self._skip(f"{failure} ({failure.code})")
         else:
-            self._tell(f"{failure}; trying again")
+            self.tell(f"{failure}; trying again")
 
     def _skip(self, why: str) -> None:
         self._is_done = True
         self._why_skipped = why
         self._membership.remove_runs()
-        self._tell(f"skipping this run: {why}")
+        self.tell(f"skipping this run: {why}")
 
     def _look_after_disk(self) -> None:
         if time.monotonic() - self._disk_checked_at < DISK_EVERY_S:
@@ -237,7 +247,7 @@ class GroupMember:
         with suppress(OSError):
             self._membership.limit_disk(self._config.max_disk, bases)
 
-    def _tell(self, text: str) -> None:
+    def tell(self, text: str) -> None:
         if text != self._said:
             self._said = text
             self._say(text)
@@ -295,7 +305,10 @@ async def _follow(member: GroupMember, membership: MemberFolder, **description: 
     async def keep_asking(client: GroupClient) -> None:
         nonlocal is_member
         while True:
+            was_cut_off = bool(client.obstacle)
             answer = await client.check_in(*member.report())
+            if bool(client.obstacle) != was_cut_off:
+                member.tell("connected again" if was_cut_off else f"{client.obstacle}; trying again")
             if answer is not None and answer.stage == GroupStage.REFUSED:
                 is_member = False
                 member.is_leaving = True

@@ -67,6 +67,7 @@ def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):
 
         # The relay restarts between runs. Then the owner's command is killed, and a member is removed.
         assert run.stop("relay") == 0
+        run.wait(lambda: "the relay does not answer" in run.log(restarted), "the member to miss the relay")
         start_relay()
         assert run.stop(small) == 0
         run.start_member(small)
@@ -82,12 +83,13 @@ def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):
         run.finish(3)
         assert not list(run.state_of(removed).glob("memberships/*/group-*"))
 
+        bases = {each: each.stat().st_ino for each in run.state_of(restarted).glob("memberships/*/group-bases/*")}
+
         # The removed member returns with the old invite, under a new key.
         run.start_member(removed)
         run.finetune("third")
         assert run.ended(removed) == 4
         run.wait_ready([owner, restarted, small])
-        assert "from the hub" not in run.log(restarted)
         run.reach_midway()
         run.finish(3)
         assert run.trained_by(removed) == 0
@@ -99,7 +101,7 @@ def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):
         }
         for name in ("first", "second", "third"):
             assert checks.Export(tmp_path / name).facts["final"]
-        bases = list(run.state_of(restarted).glob("memberships/*/group-bases/*"))
+        assert bases == {each: each.stat().st_ino for each in bases}, "a base was downloaded again"
         assert sum(each.stat().st_size > 100_000 for each in bases) == 2
         run.member_names.remove(removed)
         run.disband()

@@ -35,7 +35,7 @@ DEVICE = ACCELERATOR or "cpu"
 SIMULATION = sys.modules.get("tests.support.simulated_device")
 EXAMPLES = REPOSITORY / "examples"
 SNIPPETS = snippets(REPOSITORY)
-README = "README: Train from your own script"
+NEW_LOOP = "training-scripts: A new loop"
 STEPS = 3
 TEXT_RUN = RunManifest(
     model=ModelSpec(config=LLAMA),
@@ -167,19 +167,19 @@ def train_step(model, optimizer, batch):
     return loss
 
 
-@covers(README, "training-scripts: A new loop", "01_join_a_run.py")
+@covers(NEW_LOOP, "01_join_a_run.py")
 def test_a_whole_script_needs_only_an_invite(name, text_run, trains_briefly):
     run(name, text_run)
 
 
-@covers(README)
-def test_the_readmes_script_trains_adapters_on_chats(name, chat_run, trains_briefly):
+@covers(NEW_LOOP)
+def test_a_new_loop_trains_adapters_on_chats(name, chat_run, trains_briefly):
     run(name, chat_run)
 
 
-@covers(README)
+@covers(NEW_LOOP)
 @pytest.mark.skipif(not SIMULATION, reason="needs the simulated accelerator")
-def test_the_readmes_script_avoids_a_full_card(name, text_run, trains_briefly, monkeypatch):
+def test_a_new_loop_avoids_a_full_card(name, text_run, trains_briefly, monkeypatch):
     full = SIMULATION.Card(capacity=8 * 10**9, used=79 * 10**8)
     free = SIMULATION.Card(capacity=8 * 10**9)
     monkeypatch.setattr(SIMULATION.gpu, "cards", [full, free])
