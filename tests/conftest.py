@@ -75,6 +75,10 @@ EXPECTED_SKIPS = {
 """What a Linux machine without a GPU cannot do. With --strict-skips, any other reason fails the test."""
 
 
+def pytest_configure() -> None:
+    pytest.register_assert_rewrite(*(f"tests.journeys.{name}" for name in ("checks", "events", "group", "run")))
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--strict-skips", action="store_true", help="fail a test that skips for an unexpected reason")
 

@@ -192,7 +192,7 @@ def _loss_facts(status: RunStatus, samples: SamplesInfo, losses: _Losses) -> lis
             f"geo-diloco export {status.run[:8]} --snapshot best{' --merge' * samples.has_adapter} --to best-model"
         )
         return [*facts, f"An earlier snapshot was better, with {loss:.3f}: `{command}`"]
-    was_measured_midway = any(0 < row[1] < status.commits for row in status.curve)
+    was_measured_midway = any(0 < row[1] < (status.commits or 0) for row in status.curve)
     return [*facts, "No earlier snapshot was better."] if samples.best_snapshot and was_measured_midway else facts
 
 

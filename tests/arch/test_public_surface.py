@@ -160,7 +160,7 @@ COMMANDS: dict[str, list[str]] = {
     "bench": [],
     "simulate": [],
 }
-COMMANDS["doctor"] = sorted({*COMMANDS["join"], "--json", "--strict", "--timeout"} - {"--at-login"})
+COMMANDS["doctor"] = sorted([*COMMANDS["join"], "--json", "--strict", "--timeout"])
 COMMANDS["finetune"] = sorted(
     {
         *COMMANDS["init"],

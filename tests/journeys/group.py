@@ -31,6 +31,7 @@ class GroupRun(Run):
 
     def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command):
         own = {"XDG_STATE_HOME": str(self.state_of(name).parent), command.STEPS_VARIABLE: str(self._steps(name))}
+        own["GEO_DILOCO_PACE_MS"] = str(PACE_MS)
         environment = self._environment | own | {command.GROUP_VARIABLE: "1", "PYTHONPATH": str(REPOSITORY)}
         program = self.python, FORK_CHILDREN, "-P", "-m", module.__name__
         with self._inside(name):
@@ -52,7 +53,7 @@ class GroupRun(Run):
         self.invite = self.ask("group", "create", "lab", *flags)["invite"]
 
     def start_member(self, name, *flags):
-        usual = "--name", name, "--pace", PACE_MS, *self.journey.training.join_flags
+        usual = "--name", name, *self.journey.training.join_flags
         self.begin(name, "join", self.invite, *usual, *flags)
 
     def wait_waiting(self, names):
@@ -79,7 +80,7 @@ class GroupRun(Run):
         journey = self.journey
         flags = [*journey.data.init_flags, *journey.training.join_flags, *journey.machine.join_flags]
         flags += ["--epochs", journey.epochs, "--learning-rate", journey.training.learning_rate]
-        flags += ["--sequence-length", SEQUENCE_LENGTH, "--pace", PACE_MS, "--name", self.owner, "--to", to]
+        flags += ["--sequence-length", SEQUENCE_LENGTH, "--name", self.owner, "--to", to]
         flags += [] if journey.training.has_adapter else ["--no-lora"]
         flags += ["--group", "lab"] if self.has_group else []
         if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:

@@ -38,7 +38,7 @@ _NOT_FROM_INIT = (
 )
 _INIT_FLAGS = [name for name in _INIT if name not in _NOT_FROM_INIT]
 _SETTINGS = [
-    *("device", "name", "threads", "volunteer", "max_memory", "pace_ms"),
+    *("device", "name", "threads", "volunteer", "max_memory"),
     *(name for name, each in SETTINGS.items() if each.group == "Memory and speed" and name != "parallel"),
 ]
 _ONLY_FOR_JOIN = {"run_dir": None, "data_dir": None, "relay": "", "announce": ""}
@@ -71,7 +71,7 @@ def finetune(
         bool | None, typer.Option("--lora/--no-lora", help="Train adapters, or all weights. [default: lora]")
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", help="Also print the logs of the run.")] = False,
-    private: Annotated[bool, typer.Option("--private", hidden=True, help="As for `init`. It always is.")] = False,
+    private: Annotated[bool, typer.Option("--private", help="Accepted as for `init`; the run always is.")] = False,
     **flags: Any,
 ) -> None:
     """Fine-tune a model, save it, and say whether to keep it.

@@ -61,10 +61,14 @@ async def serving_group(
             try:
                 listener = await open_listener(limiter.make_protocol, "0.0.0.0", place)
             except OSError as exc:
-                remedy = "stop what uses it, or repeat `geo-diloco group create` with another --port"
-                raise ConfigError(f"can't listen on port {place}: {exc.strerror or exc}", remedy=remedy) from exc
+                raise port_error(place, exc) from exc
             stack.callback(listener.close)
         yield
+
+
+def port_error(port: int, failure: OSError) -> ConfigError:
+    remedy = "stop what uses it, or repeat `geo-diloco group create` with its flags and another --port"
+    return ConfigError(f"can't listen on port {port}: {failure.strerror or failure}", remedy=remedy)
 
 
 async def _read_check_in(request: web.Request, owner: Identity) -> CheckIn:

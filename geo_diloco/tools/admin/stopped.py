@@ -53,7 +53,7 @@ def is_only_server_stopped(folder: RunDir) -> bool:
         peers.update(each.syncer for each in openings)
         if election := last_status(folder).election:
             peers.update(each.peer for each in election.standbys or ())
-        own_addresses = {each.address for each in (*openings, *ledger.roster)}
+        own_addresses = {each.address for each in openings} | {each.address for each in ledger.roster}
         other_servers = set(read_contacts(folder.contacts).addresses) - own_addresses
         return peers == {manifest.founder} and not other_servers
     return False

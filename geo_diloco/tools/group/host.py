@@ -13,8 +13,9 @@ from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.runtime.discovery.addresses import wildcard_socket
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
-from geo_diloco.runtime.server.group import serving_group
+from geo_diloco.runtime.server.group import port_error, serving_group
 from geo_diloco.runtime.server.relayed import setting_error
 from geo_diloco.runtime.wire.group import Announcement, CheckIn, GroupStage, MemberState, admission_proof
 from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, GroupRecord, MemberRecord, MemberSighting
@@ -74,11 +75,16 @@ class GroupHost:
             yield
 
     def founder_settings(self) -> dict[str, Any]:
-        """Return the settings with which members can reach a run's founder."""
+        """Return the settings with which members can reach a run's founder. Raises ConfigError."""
         address = self._address
         if address.relay:
             return {"relay": address.relay}
-        return {"host": "0.0.0.0", "announce": address.host, "port": address.port + 1}
+        port = address.port + 1
+        try:
+            wildcard_socket(port).close()
+        except OSError as exc:
+            raise port_error(port, exc) from exc
+        return {"host": "0.0.0.0", "announce": address.host, "port": port}
 
     def announce(self, **changes: Any) -> None:
         self.notice = replace(self.notice, **changes)

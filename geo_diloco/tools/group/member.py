@@ -70,8 +70,8 @@ class GroupClient:
         self.obstacle = ""
         """Why the owner could not be reached even if it were there. Its own absence is normal."""
         member = self._identity.peer_id
-        self._fields = {"group": invite.group, "member": member, "proof": admission_proof(invite.secret, member)}
-        self._fields |= description
+        proof = admission_proof(invite.secret, member)
+        self._fields = description | {"group": invite.group, "member": member, "proof": proof}
 
     async def check_in(self, state: MemberState, detail: str = "", run: str = "") -> Announcement | None:
         """Return the owner's answer, or None if none of its addresses gives one."""
@@ -180,7 +180,9 @@ class GroupMember:
     def _wants_learner(self, announced: Announcement) -> bool:
         if self.is_leaving or self._why_resting():
             return False
-        return announced.stage == GroupStage.PREPARING or (announced.stage in _HAS_RUN and not self._is_done)
+        if announced.stage == GroupStage.PREPARING:
+            return self._learner is not None or not self._crashes
+        return announced.stage in _HAS_RUN and not self._is_done
 
     def _turn_to(self, announced: Announcement) -> None:
         self._run = announced.run
@@ -210,8 +212,7 @@ class GroupMember:
     def _take_outcome(self, learner: LearnerProcess, outcome: LearnerOutcome) -> None:
         has_ended = self._announced is not None and self._announced.stage == GroupStage.FINISHED
         if not learner.run:
-            if outcome.failure is not None:
-                raise outcome.failure
+            self._crashes += outcome.failure is not None
         elif outcome.is_finished or has_ended:
             self._is_done = True
             self._membership.remove_runs()

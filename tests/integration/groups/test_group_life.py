@@ -112,7 +112,7 @@ def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):
 def test_an_idle_member_stays_small_and_obeys_its_user(runs, tmp_path):
     with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
         (member,) = run.member_names
-        run.create("--announce", "127.0.0.1", "--port", free_port())
+        run.create("--announce", "127.0.0.1", "--port", free_port(2))
         variables = {"XDG_STATE_HOME": str(run.state_of(member).parent), "XDG_CONFIG_HOME": str(tmp_path / "config")}
 
         def as_member(*arguments):
@@ -156,7 +156,7 @@ def _use_after_a_run(run, member, number):
 
 def test_a_second_finetune_waits_its_turn(tmp_path):
     with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
-        run.create("--announce", "127.0.0.1", "--port", free_port())
+        run.create("--announce", "127.0.0.1", "--port", free_port(2))
         run.start_member(*run.member_names)
         run.wait_waiting(run.member_names)
         run.finetune("first")

@@ -90,6 +90,13 @@ def test_one_learner_is_started_early_and_waits_for_the_others(bench):
     assert not bench.runs()
 
 
+def test_a_learner_that_dies_before_its_run_is_replaced_once_that_opens(bench):
+    bench.tell(GroupStage.PREPARING, run=0)
+    assert bench.end(failure=GeoDilocoError("killed")) == MemberState.IDLE
+    assert len(bench.learners) == 1
+    assert bench.tell(GroupStage.TRAINING) == MemberState.TRAINING
+
+
 def test_a_stopped_run_is_kept_until_another_begins(bench):
     bench.tell(GroupStage.TRAINING)
     assert bench.tell(GroupStage.CLOSED, run=0) == MemberState.IDLE

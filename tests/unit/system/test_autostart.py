@@ -9,7 +9,7 @@ import pytest
 
 from geo_diloco.system import autostart
 
-ARGUMENTS = ["-m", "geo_diloco", "join", "/home/A B/100%/$x/é"]
+ARGUMENTS = ["-m", "geo_diloco", "join", "/some/A B/100%/$x/é"]
 
 
 @pytest.fixture(autouse=True)
@@ -30,14 +30,14 @@ def test_systemd_gets_an_enabled_unit(tmp_path, monkeypatch):
     autostart.add("lab", ["earlier"], "linux")
     unit = autostart.add("lab", ARGUMENTS, "linux")
     assert (tmp_path / ".config/systemd/user/default.target.wants/lab.service").read_bytes() == unit.read_bytes()
-    assert shlex.split(value_of(unit, "Service", "ExecStart"))[-1] == "/home/A B/100%%/$$x/é"
+    assert shlex.split(value_of(unit, "Service", "ExecStart"))[-1] == "/some/A B/100%%/$$x/é"
 
 
 def test_a_desktop_without_systemd_gets_an_autostart_entry(tmp_path, monkeypatch):
     monkeypatch.setattr(autostart, "_SYSTEMD_IS_RUNNING", tmp_path / "missing")
     entry = autostart.add("lab", ARGUMENTS, "linux")
     assert entry == tmp_path / ".config/autostart/lab.desktop"
-    assert value_of(entry, "Desktop Entry", "Exec").endswith(r'"join" "/home/A B/100%%/\\$x/é"')
+    assert value_of(entry, "Desktop Entry", "Exec").endswith(r'"join" "/some/A B/100%%/\\$x/é"')
 
 
 def test_macos_gets_a_launch_agent(tmp_path):
@@ -50,7 +50,7 @@ def test_macos_gets_a_launch_agent(tmp_path):
 def test_windows_gets_a_file_in_its_startup_folder():
     batch = autostart.add("lab", ARGUMENTS, "win32")
     assert batch.parent.name == "Startup"
-    assert batch.read_bytes().decode().endswith('"join" "/home/A B/100%%/$x/é"\r\n')
+    assert batch.read_bytes().decode().endswith('"join" "/some/A B/100%%/$x/é"\r\n')
 
 
 @pytest.mark.parametrize("platform", ["linux", "darwin", "win32"])

@@ -63,6 +63,7 @@ def test_every_setting_that_is_not_about_training_gets_there(name: str) -> None:
         "announce": "learner.example:31340",
         "host": "0.0.0.0",
         "port": 1,
+        "name": "ada",
         "dht_host": "0.0.0.0",
         "dht_port": 2,
         "dht_announce": "40002",
