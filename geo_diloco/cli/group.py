@@ -88,7 +88,7 @@ def members(
     elif found:
         answer(_table(found))
     else:
-        answer(f"no machine has joined {folder.name} yet; `geo-diloco group create {folder.name}` prints its invite")
+        answer(f"{folder.name} has no members; `geo-diloco group create {folder.name}` prints its invite")
 
 
 def _table(found: Sequence[Mapping[str, Any]]) -> str:
@@ -104,8 +104,8 @@ def _table(found: Sequence[Mapping[str, Any]]) -> str:
 
 @app.command()
 def remove(
-    name: Annotated[str, typer.Argument(help="The group's name.")],
-    member: Annotated[str, typer.Argument(help="The member's name or id, from `group members`.")],
+    name: Annotated[str, typer.Argument(help="The group's name, which you may leave out if you have only one.")],
+    member: Annotated[str | None, typer.Argument(help="The member's name or id, from `group members`.")] = None,
     as_json: AsJson = False,
 ) -> None:
     """Remove a member from the current run and all later ones.
@@ -115,8 +115,8 @@ def remove(
     from geo_diloco.common.observability import printable
     from geo_diloco.tools.group.folder import GroupFolder
 
-    folder = GroupFolder.existing(name)
-    removed = folder.remove_member(member)
+    folder = GroupFolder.existing(None if member is None else name)
+    removed = folder.remove_member(name if member is None else member)
     invite = folder.invite().to_string()
     if as_json:
         answer(json.dumps({"removed": removed.name, "invite": invite}))

@@ -127,6 +127,14 @@ def _fails_to_recall(losses: _Losses, samples: SamplesInfo) -> bool:
     return samples.repeated_answers >= RECALL_SHARE and losses.final > RECALL_LOSS_MAX
 
 
+def _recites_nothing(samples: SamplesInfo) -> bool:
+    """Whether no sampled answer begins as the right one, although the model has trained on those."""
+    answers = samples.after.answers if samples.after is not None else []
+    pairs = [(own.strip(), right.strip()) for own, right in zip(answers, samples.expected, strict=False) if right]
+    matches = (own and right.startswith(own[: len(right)]) for own, right in pairs)
+    return samples.repeated_answers >= RECALL_SHARE and bool(pairs) and not any(matches)
+
+
 def _verdict(losses: _Losses, samples: SamplesInfo, known: int, kept: int) -> Verdict:
     is_high = losses.final >= MEMORISED_LOSS_MIN
     has_memorised = is_high and losses.training is not None and losses.training < MEMORISED_SHARE * losses.final
@@ -151,7 +159,7 @@ def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _L
     def with_rate(factor: float) -> str:
         return "another `--learning-rate`" if rate is None else f"`--learning-rate {factor * rate:.1g}`"
 
-    for_longer = f"for longer, with `--epochs {max(1, round(3 * (status.epoch or 1)))}`"
+    for_longer = f"for longer, with `--epochs {round(3 * max(1, status.epoch or 1))}`"
     if verdict == "learned_little":
         factor = min(RATE_FACTOR_MAX, RATE_MAX[samples.has_adapter] / rate) if rate else RATE_FACTOR_MAX
         change = f"at a higher rate, with {with_rate(factor)}"
@@ -173,6 +181,9 @@ def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _L
             return summary, f"Train again at a lower rate, with {with_rate(0.3)}."
         command = f"geo-diloco export {status.run[:8]} --adapter-scale 0.5 --merge --to milder-model"
         return summary, f"Export the adapter at half its strength, and try that with `chat`: `{command}`"
+    if _recites_nothing(samples):
+        doubt = "It does better on your data, but none of its sampled answers is the one in your rows"
+        return f"Keep this model only if you like its answers. {doubt}; to teach those, train {for_longer}.", ""
     return "Keep this model. It does better on your data, and these checks found little or no harm.", ""
 
 

@@ -171,7 +171,6 @@ COMMANDS["finetune"] = sorted(
         "--name",
         "--threads",
         "--volunteer",
-        "--pace",
     }.union(["--max-memory", "--dtype", "--micro-batch", "--resource-check"])
     .union(["--activation-checkpointing", "--quantize-base", "--compile"])
     .difference(["--model", "--data", "--force", "--from", "--factory", "--own-data"])

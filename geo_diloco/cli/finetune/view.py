@@ -84,7 +84,7 @@ def _figures(progress: FineTuneProgress) -> list[str]:
     if progress.loss is not None:
         figures.append(f"loss {progress.loss:.3f}")
     if progress.heldout:
-        figures.append(f"held-out {progress.heldout[-1]:.3f}")
+        figures.append(f"held-out {progress.heldout[-1]:.3f}{' at first' * (len(progress.heldout) == 1)}")
     if progress.left_s is not None:
         figures.append(f"{duration_text(progress.left_s)} left")
     return figures

@@ -41,6 +41,7 @@ class OwnLearner:
         self.why_idle = ""
         """Why it has not been asked to join."""
         self._name = member_name(config)
+        self._device = ""
         self._process = LearnerProcess(config, on_output)
 
     @property
@@ -69,9 +70,11 @@ class OwnLearner:
         prefix = f"{self._name} ("
         own = [each for each in status.learners if each.peer in peers and each.host.startswith(prefix)]
         failure = self.outcome and self.outcome.failure
+        if own:
+            self._device = own[0].host.removeprefix(prefix).rpartition(")")[0]
         return MachineProgress(
             name=f"{self._name} (this machine)",
-            device=own[0].host.removeprefix(prefix).rpartition(")")[0] if own else "",
+            device=self._device,
             state=self.state,
             detail=str(failure) if failure else self.why_idle,
             tokens_per_s=sum(each.tokens_per_s for each in own),

@@ -228,7 +228,7 @@ def find_file(spec: ModelSpec, file: str, *, required: bool = False) -> Path | N
             return None
         raise ModelError(
             f"model.pretrained = {name!r}: no folder has this name, and the hub did not provide it "
-            f"({one_line(error)}); check the name, revision and network, and run `hf auth login` for a gated model"
+            f"({one_line(error)}); check the name, revision and network, and set HF_TOKEN for a gated model"
         ) from error
 
 

@@ -37,6 +37,14 @@ def test_the_verdict_names_one_change(losses, more, verdict, advice):
     assert bool(report.advice) == (verdict != "good")
 
 
+@pytest.mark.parametrize(("answer", "has_doubt"), [("From nine to five.", True), ("From ten to", False)])
+def test_a_model_that_gives_none_of_the_trained_answers_is_not_praised(answer, has_doubt):
+    status = finished_status([2.8, 2.0, 1.17], repeated_answers=0.92)
+    after = status.samples.after.model_copy(update={"answers": [answer]})
+    samples = status.samples.model_copy(update={"expected": ["From ten to two."], "after": after})
+    assert ("--epochs 9" in report_of(status.model_copy(update={"samples": samples})).summary) == has_doubt
+
+
 def test_only_a_finished_run_with_a_first_and_a_final_loss_has_a_report():
     status = finished_status([2.0, 1.0, 0.5])
     for change in ({"finished": False}, {"samples": None}, {"curve": status.curve[1:]}, {"curve": status.curve[:-1]}):
