@@ -46,7 +46,9 @@ def save_snapshot(server):
 
 def crash_image(server, to):
     """Copy a server's folder as a crash would leave it. Its event loop waits meanwhile."""
-    ignored = shutil.ignore_patterns(".*", "*.sock")
+
+    def ignored(folder, names):
+        return shutil.ignore_patterns(".*", "*.sock")(folder, names) - {".gitignore"}
 
     def copy():
         with suppress(shutil.Error):  # another thread may delete a merged contribution
