@@ -337,7 +337,7 @@ def exports(chat_run, tmp_path_factory):
 @covers(
     "use-the-model: transformers",
     "use-the-model: transformers 2",
-    "tutorial: 8. Load the model",
+    "step-by-step: 8. Load the model",
     "talk.py",
 )
 def test_an_export_is_used(name, exports, monkeypatch, capsys):
