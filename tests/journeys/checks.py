@@ -129,7 +129,8 @@ def reported_loss_is_true(run, status, export):
 def report_raises_no_alarm(run, status):
     """Every journey learns its task, so a fine-tune's report must say to keep the model."""
     report = report_of(RunStatus.model_validate(status))
-    if run.journey.data.stays_on_site or run.journey.data.is_script:
+    is_served_by_release = run.syncer != "founder" and run.journey.machine.release  # which has no reports
+    if run.journey.data.stays_on_site or run.journey.data.is_script or is_served_by_release:
         assert report is None
         return
     assert report.verdict == "good", report
