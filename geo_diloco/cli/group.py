@@ -58,7 +58,8 @@ def create(
     from geo_diloco.tools.group.folder import GroupFolder
 
     folder = GroupFolder(name)
-    if relay or announce or port_mapping or not folder.exists:
+    has_address = relay or announce or port_mapping or port != GROUP_PORT
+    if has_address or not folder.exists:
         config = load_peer_config({"relay": relay, "announce": announce, "port": port}, environment={})
         create_group(folder, config, port_mapping=port_mapping, warn=warn)
     invite = folder.invite().to_string()

@@ -63,6 +63,16 @@ def test_bad_input_gets_one_error(command, expected, monkeypatch, capsys):
     assert expected in line
 
 
+def test_a_new_port_alone_is_not_ignored(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", shlex.split("geo-diloco group create lab --announce 127.0.0.1"))
+    with pytest.raises(SystemExit, match="0"):
+        cli.main()
+    monkeypatch.setattr(sys, "argv", shlex.split("geo-diloco group create lab --port 4000"))
+    with pytest.raises(SystemExit, match="2"):
+        cli.main()
+    assert "GD-103: members need a way to reach this machine" in capsys.readouterr().err
+
+
 def test_advice_is_a_finetune_command():
     command = FinetuneCommand({"model": "m", "data": ["a b.csv"], "lora": False}, ["--group", "lab"])
     changed = command.changed({"force": True, "prompt": "{q}", "keep_rows": ["x=1"]})
