@@ -66,6 +66,7 @@ nav:
       - guides/step-by-step.md
       - guides/running.md
       - guides/models.md
+      - guides/large-models.md
       - guides/exporting.md
       - guides/data.md
       - guides/own-data.md
@@ -118,6 +119,7 @@ nav:
       - design/planning.md
       - design/compaction.md
       - design/numerics.md
+      - design/streaming.md
       - design/transport.md
       - design/systems.md
       - design/access.md

@@ -575,7 +575,10 @@ def _gpu_summary(manifest: RunManifest, layout: Layout) -> str:
     most, needed = memory.training_bytes(whole), memory.training_bytes(least)
     text = f"on its GPU, a learner needs {_size(min(needed, most))}, and uses up to {_size(most)}"
     if manifest.model.lora:
-        text += f"; with the base in 4 bits, {_size(memory.training_bytes(replace(least, quantized=True)))} are enough"
+        quantized = replace(least, quantized=True)
+        text += f"; with the base in 4 bits, {_size(memory.training_bytes(quantized))} are enough"
+        if memory.has_large_base:
+            text += f", or {_size(memory.training_bytes(replace(quantized, streamed=True)))} if it is streamed"
     return text
 
 

@@ -580,8 +580,9 @@ def _model_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[
     for key in ("revision", "from_scratch"):
         if getattr(model, key) and model.pretrained is None:
             yield f"model.{key}", getattr(model, key), "nothing without model.pretrained"
-    if model.stored_vocab_size and not founded:
-        yield "model.stored_vocab_size", model.stored_vocab_size, "nothing: `start` writes it"
+    for key in ("stored_vocab_size", "stored_format"):
+        if getattr(model, key) and not founded:
+            yield f"model.{key}", getattr(model, key), "nothing: `start` writes it"
     if model.lora is not None:
         if model.pretrained is None or model.from_scratch:
             yield "model.lora", stored_form(model.lora), "nothing without the weights of model.pretrained"

@@ -127,6 +127,8 @@ class ModelSpec:
     """
     stored_vocab_size: int | None = field(default=None, metadata=OPTIONAL)
     """The vocabulary size of the pretrained weights, written by `start` if it has added rows for the tokenizer."""
+    stored_format: Literal["mxfp4"] | None = field(default=None, metadata=OPTIONAL)
+    """How a LoRA base's files pack its experts, written by `start`."""
     architecture: str | None = field(default=None, metadata=OPTIONAL)
     """The transformers class of a script run's pretrained model. If unset, `start` takes it from the config."""
     labels: tuple[str, ...] = field(default=(), metadata=OPTIONAL)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import platform
 from typing import Any
 
 import torch
@@ -10,6 +11,9 @@ from torch.backends import cuda
 _AMD_WITHOUT_BFLOAT16 = ("gfx8", "gfx900", "gfx902", "gfx906", "gfx909", "gfx90c", "gfx10")
 """Polaris, Vega, and RDNA 1 and 2. torch claims bfloat16 for every AMD card."""
 _PROBE_SHAPE = (1, 2, 128, 64)
+_DRIVER_BYTES = 250_000_000
+"""What a capped allocator leaves for the kernels that the driver loads later."""
+_capped: set[torch.device] = set()
 
 
 def accelerator_type() -> str | None:
@@ -81,14 +85,15 @@ def _saves_scores(device: torch.device, dtype: torch.dtype) -> bool:
 
 
 def is_integrated(device: torch.device) -> bool:
-    """Whether a CUDA or ROCm GPU is part of the processor."""
-    if not device.type == accelerator_type() == "cuda":
+    """Whether a CUDA, ROCm or Intel GPU is part of the processor."""
+    name = {"cuda": "is_integrated", "xpu": "is_integrated_gpu"}.get(device.type)
+    if name is None or device.type != accelerator_type():
         return False
-    return bool(getattr(torch.cuda.get_device_properties(device.index), "is_integrated", False))
+    return bool(getattr(device_module(device).get_device_properties(device.index), name, False))
 
 
 def uses_main_memory(device: torch.device) -> bool:
-    """Return whether tensors on the device take main memory, as on Apple silicon, DGX Spark and Jetson.
+    """Return whether tensors on the device take main memory, as on Apple silicon, DGX Spark and Intel's laptops.
 
     AMD's integrated GPUs can have memory set aside for them, so their driver's figure counts.
     """
@@ -103,9 +108,39 @@ def free_memory(device: torch.device) -> int:
     module = device_module(device)
     if device.type == "mps":
         return int(module.recommended_max_memory() - module.current_allocated_memory())
+    free, total = driver_memory(device)
     if uses_main_memory(device):  # the driver's free memory leaves out the page cache
-        return int(module.mem_get_info(device)[1] - module.memory_allocated(device))
-    return int(module.mem_get_info(device)[0] + module.memory_reserved(device) - module.memory_allocated(device))
+        return int(total - module.memory_allocated(device))
+    return int(free + module.memory_reserved(device) - module.memory_allocated(device))
+
+
+def driver_memory(device: torch.device) -> tuple[int, int]:
+    """Return the free and the total bytes of a GPU. Where the driver can't say, only this process's use counts."""
+    module = device_module(device)
+    try:
+        free, total = module.mem_get_info(device)
+    except RuntimeError:
+        if device.type != "xpu":  # several of Intel's integrated GPUs lack the query
+            raise
+        total = module.get_device_properties(device.index).total_memory
+        free = total - module.memory_reserved(device)
+    return int(free), int(total)
+
+
+def cap_allocator(device: torch.device) -> None:
+    """Make a full card raise an error under Windows and WSL, whose driver would spill into main memory and crawl."""
+    can_spill = platform.system() == "Windows" or "microsoft" in platform.release().lower()
+    if can_spill and device.type == "cuda" and not is_integrated(device):
+        free, total = driver_memory(device)
+        room = free + torch.cuda.memory_reserved(device) - _DRIVER_BYTES
+        torch.cuda.set_per_process_memory_fraction(min(1.0, max(0.0, room / total)), device.index)
+        _capped.add(device)
+
+
+def renew_allocator_caps() -> None:
+    """Follow what other programs have taken or freed since `cap_allocator`."""
+    for device in tuple(_capped):
+        cap_allocator(device)
 
 
 def compute_dtype(tensor: torch.Tensor) -> torch.dtype:

@@ -18,6 +18,7 @@ RELEASES = {
     "0.8.0": {"wire": 6, "format": 5, "tape": 5, "core": 7, "backup": 1},
     "0.9.0": {"wire": 6, "format": 5, "tape": 5, "core": 7, "backup": 1},
     "0.10.0": {"wire": 6, "format": 5, "tape": 5, "core": 7, "backup": 1},
+    "0.11.0": {"wire": 6, "format": 5, "tape": 5, "core": 7, "backup": 1},
 }
 """Append a row for each package version. Never edit one."""
 

@@ -3,6 +3,7 @@
 import json
 import re
 
+import peft
 import pytest
 import torch
 import transformers
@@ -10,7 +11,7 @@ import transformers
 from geo_diloco.monitoring.report import report_of
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus
-from tests.journeys import models, reference, script, task
+from tests.journeys import gguf, models, reference, script, task
 
 IMPROVEMENT_MIN = 0.5
 """The part of the plain loop's improvement that a run must reach. A busy host merges less often, which costs some."""
@@ -63,6 +64,35 @@ def exports_agree(journey, adapter, merged):
     torch.testing.assert_close(logits_of(adapter), logits_of(merged), atol=0.001, rtol=0.001)
     if journey.model.must_learn_tokens and journey.data.is_chat:
         assert json.loads((adapter.folder / "adapter_config.json").read_text())["trainable_token_indices"]
+
+
+def multimodal_class_agrees(journey, adapter, merged):
+    """Servers load the class that the base's config names, with its vision tower."""
+    loader = transformers.AutoModelForImageTextToText
+    base = loader.from_pretrained(models.model_folder(journey.model), dtype=torch.float32)
+    whole, report = loader.from_pretrained(merged.folder, dtype=torch.float32, output_loading_info=True)
+    assert not report["missing_keys"]
+    tokens = reference.unseen_batch(merged.tokenizer, is_chat=journey.data.is_chat)["input_ids"]
+    with torch.no_grad():
+        for model in (peft.PeftModel.from_pretrained(base, adapter.folder), whole):
+            expected = merged.model(input_ids=tokens).logits
+            torch.testing.assert_close(model(input_ids=tokens).logits, expected, atol=0.001, rtol=0.001)
+
+
+def llama_cpp_agrees(run, export):
+    """The first word of an answer is chance, and determines the others."""
+    question, answer = task.examples()[1][0]
+    chat = task.messages(question, answer)[:1]
+    prompt = export.tokenizer.apply_chat_template(chat, add_generation_prompt=True, tokenize=False)
+    prompt += " ".join(answer.split()[:2])
+    tokens = torch.tensor([export.tokenizer.encode(prompt)])
+    expected = export.model.generate(input_ids=tokens, max_new_tokens=4, do_sample=False)[0, tokens.shape[1] :]
+    assert gguf.answer(run, export.folder, prompt, 4).strip() == export.tokenizer.decode(expected).strip()
+
+
+def bases_were_streamed(run):
+    for name in run.learners:
+        assert ("are streamed from" in run.log(name)) == run.streams(name), run.log(name)
 
 
 def replay_passes(run):
@@ -142,6 +172,8 @@ def report_raises_no_alarm(run, status):
 def _script_is_kept(run, export):
     """The export has the script's settings, and no higher loss than the learners measured at their end."""
     assert transformers.GenerationConfig.from_pretrained(export.folder).max_new_tokens == script.MAX_NEW_TOKENS
+    if not (export.folder / "adapter_config.json").exists():
+        assert f'PARAMETER stop "{models.END_OF_TURN}"' in (export.folder / "Modelfile").read_text()
     last = float(re.findall(r"'eval_loss': '?([\d.e-]+)", run.log(run.learners[-1]))[-1])
     loss = reference.unseen_loss(export.model, export.tokenizer, is_chat=True)
     if export.facts["final"]:

@@ -23,6 +23,8 @@ class Model(Choice):
     config: dict = field(default_factory=dict)
     epoch_factor: float = 1
     """Scales the budget, so that each model learns most of the task within a journey."""
+    has_vision: bool = False
+    """Whether the text model is published inside a multimodal one, as `tests.support.families` describes it."""
 
     @property
     def must_learn_tokens(self):
@@ -51,11 +53,12 @@ class Data(Choice):
 
 @dataclass(frozen=True, eq=False)
 class Machine(Choice):
-    """How the first learner runs. The others have default flags."""
+    """How the first learner runs. The others have default flags, and the last of them streams a LoRA base."""
 
     join_flags: tuple = ()
     ranks: int = 1
     release: str | None = None
+    streams: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -87,10 +90,14 @@ class Output(Choice):
 
     source: Callable
     snapshot: str | None = None
+    to_gguf: bool = False
 
 
 _EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
 _SLIDING = {"sliding_window": 16, "query_pre_attn_scalar": 16, "layer_types": ["sliding_attention", "full_attention"]}
+_LLAMA_3 = {"rope_type": "llama3", "rope_theta": 5e5, "factor": 8.0, "original_max_position_embeddings": 32}
+_LLAMA_3 |= {"low_freq_factor": 1.0, "high_freq_factor": 4.0}
+_GPT_OSS = {"num_local_experts": 4, "num_experts_per_tok": 2, "sliding_window": 16, "max_position_embeddings": 131072}
 _FRUGAL = ("--dtype", "bfloat16", "--max-memory", "4GB", "--micro-batch", 2, "--activation-checkpointing")
 TABLE = {
     "midway": [
@@ -145,6 +152,15 @@ TABLE = {
 
 UNPAIRED = [
     Midway("calm", events.nothing),
+    Midway("restart_and_takeover", events.restart_and_take_over, needs_standby=True),
+    Model("llama3", "llama", "bfloat16", "trained", {"rope_parameters": _LLAMA_3}),
+    Model("qwen3_5", "qwen3_5", "bfloat16", "untrained", has_vision=True),
+    Model("gemma3", "gemma3", "bfloat16", "trained", _SLIDING, has_vision=True),
+    Model("gemma4", "gemma4", "bfloat16", "trained", {"final_logit_softcapping": 30.0}, has_vision=True),
+    Model("mistral3", "mistral3", "bfloat16", "trained", has_vision=True),
+    Model("gpt_oss", "gpt_oss", "bfloat16", "trained", _GPT_OSS, epoch_factor=2),
+    Machine("streaming", streams=True),
+    Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
     Network("thinnest", join_flags=("--max-up", "64kbit")),
     Network("finetune", has_relay=True, uses_finetune=True),
     Fleet("8", 8, epochs=6),
@@ -166,6 +182,19 @@ PINNED = [
     "learner_killed-llama_bf16-default-continued-script-thin-learner_folder-1",
 ]
 """Journeys that every seed has."""
+
+POPULAR = [
+    "restart_and_takeover-qwen3_5-streaming-lora-messages-relay-gguf-3",
+    "calm-qwen3_5-default-full-messages-open-gguf-1",
+    "calm-qwen3_5-streaming-continued-csv-open-invite-1",
+    "calm-llama3-streaming-qlora-messages-open-gguf-1",
+    "calm-gemma3-streaming-lora-csv-private-gguf-1",
+    "founder_killed-gemma4-streaming-lora-messages-open-gguf-1",
+    "calm-mistral3-streaming-qlora-messages-open-gguf-1",
+    "learner_killed-gpt_oss-streaming-lora-messages-open-gguf-1",
+    "calm-moe_bf16-streaming-lora-messages-open-gguf-1",
+]
+"""Journeys of the families in the manual's table, in the layouts that they have on the hub."""
 
 FINETUNED = [
     "founder_killed-qwen3_base_fp16-frugal-lora-csv-finetune-syncer_folder-1",

@@ -3,6 +3,7 @@
 - A learner records its steps, and pauses once it has trained the tokens that the test allows.
 - The founder stays after the run's end until `MINUTE_IS_OVER` arrives, instead of for a minute.
 - A relay takes its peers to be on different networks, so they do not bypass it.
+- A tiny base can be streamed, although any machine has room for it.
 """
 
 import os
@@ -20,6 +21,8 @@ ANSWERS_VARIABLE = "JOURNEY_ANSWERS"
 """Names a pipe that replaces the standard input."""
 GROUP_VARIABLE = "JOURNEY_GROUP"
 """Makes the learners that `finetune` and a member start record their steps too."""
+STREAMS_VARIABLE = "JOURNEY_STREAMS"
+"""Makes a learner, founder or standby treat a LoRA run's base as too large to hold."""
 MINUTE_IS_OVER = signal.SIGUSR1
 _REASON = "the test's allowance is used up"
 
@@ -84,6 +87,15 @@ def _use_recording_learners():
     process.PROGRAM = "tests.journeys.group_learner"
 
 
+def _stream_base():
+    from geo_diloco.node.resources import fitting
+    from geo_diloco.training.models import base_weights
+
+    forms = fitting._base_forms
+    fitting._base_forms = lambda *arguments: forms(*arguments)[-1:]
+    base_weights.LARGE_BASE_BYTES = 0
+
+
 def main():
     from geo_diloco.__main__ import main as run_command
 
@@ -95,6 +107,8 @@ def main():
         _use_recording_learners()
     if sys.argv[1] in ("bootstrap", "relay"):
         _separate_sites()
+    if STREAMS_VARIABLE in os.environ:
+        _stream_base()
     if ANSWERS_VARIABLE in os.environ:
         sys.stdin = open(os.environ[ANSWERS_VARIABLE])  # noqa: SIM115
     run_command()

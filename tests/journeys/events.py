@@ -44,6 +44,11 @@ def take_over(run):
         assert run.ask("snapshots", run.syncer)
 
 
+def restart_and_take_over(run):
+    kill_learner(run)
+    take_over(run)
+
+
 def roll_back(run):
     """Go back to the best snapshot, and let a better one replace it while the owner reads the question."""
 

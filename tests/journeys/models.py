@@ -1,5 +1,6 @@
 """Tiny models that are briefly pretrained, and the tokens that a plain loop would give them."""
 
+import copy
 import random
 
 import torch
@@ -7,6 +8,7 @@ import transformers
 from tokenizers import ByteLevelBPETokenizer, Tokenizer
 
 from tests.journeys import task
+from tests.support.families import FAMILIES, save_published
 from tests.support.prepared import prepared
 
 END_OF_TEXT = "<|endoftext|>"
@@ -76,14 +78,27 @@ def _tokenizer(template):
     )
 
 
-def _pretrain(choice, folder):
-    tokenizer = _tokenizer(choice.template)
+def _config(choice, tokenizer):
     tokens = {"vocab_size": len(tokenizer), "eos_token_id": tokenizer.eos_token_id}
     tokens |= {"bos_token_id": None, "pad_token_id": None}
-    shape = _SHAPE if choice.family == "gpt2" else _SHAPE | _LLAMA_SHAPE
-    config = transformers.AutoConfig.for_model(choice.family, **shape, **tokens, **choice.config)
+    text = (_SHAPE if choice.family == "gpt2" else _SHAPE | _LLAMA_SHAPE) | tokens | copy.deepcopy(choice.config)
+    if not choice.has_vision:
+        return transformers.AutoConfig.for_model(choice.family, **text)
+    whole = copy.deepcopy(FAMILIES[choice.family])
+    own = whole["text_config"]
+    whole["text_config"] = own | text | {"head_dim": max(own["head_dim"], text["head_dim"]), "pad_token_id": 0}
+    if "vocab_size_per_layer_input" in own:
+        whole["text_config"]["vocab_size_per_layer_input"] = len(tokenizer)
+    whole.pop("image_token_index", None)  # here that is an ordinary token
+    return transformers.AutoConfig.for_model(choice.family, **whole)
+
+
+def _pretrain(choice, folder):
+    tokenizer = _tokenizer(choice.template)
+    config = _config(choice, tokenizer)
+    loader = transformers.AutoModelForImageTextToText if choice.has_vision else transformers.AutoModelForCausalLM
     torch.manual_seed(0)
-    model = transformers.AutoModelForCausalLM.from_config(config)
+    model = loader.from_config(config)
     for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
         torch.nn.init.normal_(layer.weight, std=_INITIAL_SCALE)
 
@@ -102,5 +117,5 @@ def _pretrain(choice, folder):
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
-    model.to(getattr(torch, choice.dtype)).save_pretrained(folder)
+    save_published(model.to(getattr(torch, choice.dtype)), folder)
     tokenizer.save_pretrained(folder)

@@ -3,6 +3,7 @@
 import itertools
 import json
 import math
+from pathlib import Path
 
 import peft
 import torch
@@ -18,8 +19,13 @@ WARMUP_STEPS = 5
 def load(folder, **options):
     """Load a model or an adapter in float32, with its tokenizer."""
     is_adapter = (folder / "adapter_config.json").exists()
-    loader = peft.AutoPeftModelForCausalLM if is_adapter else transformers.AutoModelForCausalLM
-    model = loader.from_pretrained(folder, dtype=torch.float32, **options)
+    base = Path(peft.PeftConfig.from_pretrained(folder).base_model_name_or_path) if is_adapter else folder
+    if type(transformers.AutoConfig.from_pretrained(base)) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        loader = peft.AutoPeftModelForCausalLM if is_adapter else transformers.AutoModelForCausalLM
+        model = loader.from_pretrained(folder, dtype=torch.float32, **options)
+    else:
+        model = transformers.AutoModelForImageTextToText.from_pretrained(base, dtype=torch.float32)
+        model = peft.PeftModel.from_pretrained(model, folder, **options) if is_adapter else model
     return model, transformers.AutoTokenizer.from_pretrained(folder)
 
 

@@ -170,8 +170,15 @@ class Run(Peers):
     def serve(self, name, *arguments):
         """Start the founder with `start` or `extend`, and wait until it accepts connections."""
         self.founder = name
-        self.begin(name, *arguments, "--json")
+        variables = {command.STREAMS_VARIABLE: "1"} if any(map(self.streams, self.learners)) else None
+        self.begin(name, *arguments, "--json", variables=variables)
         self.wait_printed(name)
+
+    def streams(self, name):
+        """Return whether a learner streams its base. The founder then does too."""
+        journey = self.journey
+        is_chosen = journey.machine.streams if name == self.learners[0] else name == self.learners[-1]
+        return is_chosen and journey.training.has_adapter and not journey.data.is_script
 
     def join(self, names):
         """Start these learners, and wait until each is ready to train."""
@@ -237,6 +244,8 @@ class Run(Peers):
     def _start_learner(self, name):
         journey = self.journey
         variables = {command.STEPS_VARIABLE: str(self._steps(name))}
+        if self.streams(name):
+            variables[command.STREAMS_VARIABLE] = "1"
         flags = ["--run-dir", name, "--device", "cpu", "--pace", PACE_MS]
         if journey.data.is_script:
             flags = [name, "--pace-ms", PACE_MS]

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.journeys import cases, checks, models, task
-from tests.journeys.choices import FINETUNED, Journey
+from tests.journeys.choices import FINETUNED, POPULAR, Journey
 from tests.journeys.group import GroupRun
 from tests.journeys.run import Refused, Run, earlier_adapter
 
@@ -27,7 +27,7 @@ def export(run):
 
 @pytest.mark.slow
 @pytest.mark.integration
-@pytest.mark.parametrize("journey", cases.journeys(cases.SEED), ids=str)
+@pytest.mark.parametrize("journey", [*cases.journeys(cases.SEED), *map(Journey.named, POPULAR)], ids=str)
 def test_journey(journey, tmp_path):
     with Run(tmp_path, journey, starting_point(journey)) as run:
         try:
@@ -50,6 +50,11 @@ def test_journey(journey, tmp_path):
             checks.status_is_true(run, status, each)
         if journey.training.has_adapter:
             checks.exports_agree(journey, *exports)
+        if journey.training.has_adapter and journey.model.has_vision:
+            checks.multimodal_class_agrees(journey, *exports)
+        if journey.output.to_gguf:
+            checks.llama_cpp_agrees(run, exports[-1])
+        checks.bases_were_streamed(run)
         checks.reported_loss_is_true(run, status, exports[-1])
         checks.report_raises_no_alarm(run, status)
         checks.replay_passes(run)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import json
 
 import torch
 import transformers
+from safetensors.torch import load_file, save_file
 
 TEXT = {
     "vocab_size": 320,
@@ -93,6 +95,42 @@ def published_model(family):
     return loader.from_config(config).to(torch.bfloat16)
 
 
+def save_published(model, folder):
+    """Save a model in the layout that its family has on the hub, where that is more than `save_pretrained` writes."""
+    model.save_pretrained(folder)
+    change = {"qwen3_5": _add_draft_layer, "gpt_oss": _pack_experts}.get(model.config.model_type)
+    if change is not None:
+        weights = {key: each.clone() for key, each in load_file(folder / "model.safetensors").items()}
+        config = json.loads((folder / "config.json").read_text())
+        change(weights, config)
+        save_file(weights, folder / "model.safetensors", metadata={"format": "pt"})
+        (folder / "config.json").write_text(json.dumps(config))
+    return folder
+
+
+def _add_draft_layer(weights, config):
+    """Qwen3.5 has a layer that predicts a second token, which transformers does not build."""
+    text = config["text_config"]
+    text["mtp_num_hidden_layers"] = 1
+    last = f"model.language_model.layers.{text['num_hidden_layers'] - 1}."
+    weights |= {key.replace(last, "mtp.layers.0."): each.clone() for key, each in weights.items() if last in key}
+    norm = weights["model.language_model.norm.weight"]
+    weights |= {f"mtp.{name}.weight": norm.clone() for name in ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden")}
+    weights["mtp.fc.weight"] = norm.new_zeros(len(norm), 2 * len(norm))
+
+
+def _pack_experts(weights, config):
+    """gpt-oss has its experts in MXFP4: two codes to a byte, and a power of two for each 32 inputs."""
+    config["quantization_config"] = {"quant_method": "mxfp4", "modules_to_not_convert": ["lm_head"]}
+    levels = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
+    for key in [each for each in weights if each.endswith(("experts.gate_up_proj", "experts.down_proj"))]:
+        groups = weights.pop(key).float().transpose(1, 2).unflatten(2, (-1, 32))
+        exponents = (groups.abs().amax(3, keepdim=True) / 6).log2().ceil()
+        codes = ((groups.abs() / 2**exponents)[..., None] - levels).abs().argmin(4) + 8 * (groups < 0)
+        weights[f"{key}_blocks"] = (codes[..., ::2] + 16 * codes[..., 1::2]).to(torch.uint8).contiguous()
+        weights[f"{key}_scales"] = (exponents.squeeze(3) + 127).to(torch.uint8).contiguous()
+
+
 def _llama(vocabulary, width, inner, layers, heads, groups, **more):
     keys = "vocab_size hidden_size intermediate_size num_hidden_layers num_attention_heads num_key_value_heads"
     shape = dict(zip(keys.split(), (vocabulary, width, inner, layers, heads, groups), strict=True))
@@ -106,4 +144,6 @@ REAL_SIZES = {
     "Llama-3.2-1B": _llama(128256, 2048, 8192, 16, 32, 8),
     "Llama-3.2-3B": _llama(128256, 3072, 8192, 28, 24, 8),
     "Llama-3.1-8B": _llama(128256, 4096, 14336, 32, 32, 8, tie_word_embeddings=False),
+    "Qwen3-32B": _llama(151936, 5120, 25600, 64, 64, 8, model_type="qwen3", head_dim=128, tie_word_embeddings=False),
+    "Llama-3.3-70B": _llama(128256, 8192, 28672, 80, 64, 8, tie_word_embeddings=False),
 }

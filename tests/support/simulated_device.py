@@ -5,7 +5,7 @@
 
 Its tensors live in host memory and CPU kernels compute them. As on a GPU, mixing devices raises, memory is limited
 (SIMULATED_DEVICE_BYTES), autocast applies, attention is fused, and a copy on a side stream is complete only once the
-host has waited for it. It has no NCCL, pinned memory, fragmentation or order between streams.
+host, or for an upload another stream, has waited for it. It has no NCCL, pinned memory or fragmentation.
 
 SIMULATED_DEVICE_COUNT=2 adds a card, SIMULATED_DEVICE_BYTES=1e9,8e9 sizes each, and SIMULATED_DEVICE_BFLOAT16=0 makes
 them emulate bfloat16. The backend numbers every tensor's device 0, so a tensor belongs to the card that was current
@@ -44,10 +44,10 @@ class Stream:
         self.pending, self.done, self.lock = [], 0, threading.Lock()
 
     def wait_stream(self, other):
-        pass
+        other.record_event().wait()
 
     def wait_event(self, event):
-        pass
+        event.wait()
 
     def record_event(self, event=None):
         return (event or Event()).record(self)
@@ -74,7 +74,12 @@ class Event:
                     stream.pending.pop(0)()
 
     def wait(self, stream=None):
-        pass
+        """Let the uploads arrive. Their host buffers stay in use until the host itself has waited."""
+        if (stream := self._stream) is not None:
+            with stream.lock, torch.inference_mode():
+                for work in stream.pending[: max(0, self._end - stream.done)]:
+                    if isinstance(work, _Upload):
+                        work.arrive()
 
     def query(self):
         return True
@@ -273,13 +278,33 @@ def _copy(target, source, non_blocking=False):
         stream.pending.append(partial(into.copy_, values.clone()))
         into.fill_(torch.nan)
     else:
-        stream.pending.append(partial(_check_unchanged, values, values.clone()))
-        into.copy_(values)
+        with stream.lock:
+            stream.pending.append(_Upload(into, values))
     return target
 
 
-def _check_unchanged(host, before):
-    assert torch.allclose(host, before, 0, 0, equal_nan=True), "a host buffer changed while it was being uploaded"
+def spoil(tensor):
+    tensor.fill_(torch.nan if tensor.is_floating_point() else 113)
+
+
+class _Upload:
+    """Whoever reads its target too early sees NaN."""
+
+    def __init__(self, target, host):
+        self._target = target
+        self._host = host
+        self._values = host.clone()
+        spoil(target)
+
+    def arrive(self):
+        if self._target is not None:
+            self._target.copy_(self._values)
+        self._target = None
+
+    def __call__(self):
+        self.arrive()
+        is_unchanged = torch.allclose(self._host, self._values, 0, 0, equal_nan=True)
+        assert is_unchanged, "a host buffer changed while it was being uploaded"
 
 
 def _resize(tensor, size, memory_format=None):

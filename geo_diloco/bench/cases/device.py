@@ -24,6 +24,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 import geo_diloco
 from geo_diloco.bench.cases import device_paths as paths
 from geo_diloco.bench.cases.device_paths import device_time
+from geo_diloco.bench.cases.device_streaming import check_streaming
 from geo_diloco.bench.harness.runs import start_founder
 from geo_diloco.bench.memory.run import llama_config
 from geo_diloco.config import PeerConfig, load_peer_config
@@ -143,6 +144,7 @@ def measure_device(
     report.check("float16_fallback", paths.float16_fallback, device)
     report.check("muon_share", paths.muon_share, manifest, device, dtype, config.micro_batch, plan.work.checkpointing)
     report.check("four_bits", paths.four_bits, device, dtype)
+    report.check("streaming", check_streaming, llama_config(size), manifest.data.sequence_length, device, dtype)
     return figures | {"verdict": report.verdict()}
 
 

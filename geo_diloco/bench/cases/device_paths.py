@@ -77,7 +77,7 @@ def float16_fallback(device: torch.device) -> str:
     precision = LoopPrecision(device, torch.float16)
 
     def step() -> bool:
-        _backward(model, _tokens()[:1, :16].to(device), precision.dtype, scaler=precision.scaler)
+        backward(model, _tokens()[:1, :16].to(device), precision.dtype, scaler=precision.scaler)
         return loop.optimizer_step(model, optimizer, gradient_clip=1.0, scaler=precision.scaler)
 
     if step() or not weight.equal(before):
@@ -99,7 +99,7 @@ def muon_share(
     batch = torch.randint(256, (manifest.data.batch_size, manifest.data.sequence_length)).to(device)
     for _ in range(2):
         began = device_time(device)
-        _backward(model, batch, dtype, micro_batch=micro_batch)
+        backward(model, batch, dtype, micro_batch=micro_batch)
         between = device_time(device)
         loop.optimizer_step(model, optimizer, gradient_clip=0.0)
         ended = device_time(device)
@@ -121,11 +121,11 @@ def differences(model: nn.Module, reference: nn.Module, batch: Batch, dtype: tor
     """
     expected = reference(**model_inputs(batch.to(torch.device("cpu"))), use_cache=False).loss
     expected.backward()
-    wanted = _take_gradient(reference)
+    wanted = take_gradient(reference)
     model.to(batch.device)  # it may be the reference
     scaler = torch.amp.GradScaler(batch.device.type, 1024.0, enabled=dtype == torch.float16)
-    loss = _backward(model, batch, dtype, scaler=scaler)
-    found = _take_gradient(model)
+    loss = backward(model, batch, dtype, scaler=scaler)
+    found = take_gradient(model)
     cosine = _dot(wanted, found) / (_dot(wanted, wanted) * _dot(found, found)) ** 0.5
     return abs(loss.item() / expected.item() - 1), cosine
 
@@ -140,7 +140,7 @@ def _compare(
     return text
 
 
-def _backward(
+def backward(
     model: nn.Module,
     batch: Batch,
     dtype: torch.dtype,
@@ -170,7 +170,7 @@ def _attention_operators(model: nn.Module, batch: Batch, dtype: torch.dtype) -> 
     return ", ".join(sorted(name for name in names if "Attention" in name or "attn" in name))
 
 
-def _take_gradient(model: nn.Module) -> list[Tensor]:
+def take_gradient(model: nn.Module) -> list[Tensor]:
     gradient = [each.grad.cpu() for each in model.parameters() if each.grad is not None]
     model.zero_grad(set_to_none=True)
     return gradient

@@ -18,11 +18,14 @@ from geo_diloco.node.resources.estimates import (
     check_script,
     fit_data_cache,
     pause_warning,
+    workload,
 )
-from geo_diloco.node.resources.fitting import TrainingPlan, fit_learner, quantized_plan
+from geo_diloco.node.resources.fitting import TrainingPlan, fit_learner, smaller_plan
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.numerics.selfcheck import check_arithmetic, check_kernels
+from geo_diloco.training.devices import cap_allocator
 from geo_diloco.training.lifecycle.heap import keep_free_memory
+from geo_diloco.training.models.frozen import Placement, Streaming
 
 
 class PeerFitting:
@@ -33,6 +36,7 @@ class PeerFitting:
         self.device = claim_device(config.device)
         self.dtype = pick_dtype(config.dtype, self.device)
         self.is_fitted = False
+        self._plan: TrainingPlan | None = None
         self._session = session
         self._config_before_fit: PeerConfig | None = None
         self._are_resources_checked = False
@@ -42,16 +46,28 @@ class PeerFitting:
         """The settings without the part that goes to this peer's standby."""
         return learner_settings(self.config) if self.config.can_serve else self.config
 
+    @property
+    def placement(self) -> Placement:
+        """Where the plan puts a LoRA run's base."""
+        is_streamed = self._plan is not None and self._plan.work.streamed
+        streaming = Streaming(self._session.run_dir.root) if is_streamed else None
+        return Placement(self.device, self.dtype, self.config.quantize_base, streaming)
+
+    @property
+    def smallest_step(self) -> int:
+        """The fewest sequences with which a step hides the copies of a streamed base, as far as any can."""
+        plan = self._plan
+        return 1 if plan is None or plan.stream is None else min(plan.stream.hiding_rows, plan.work.micro_batch)
+
     def fit(self, manifest: RunManifest, layout: Layout, world_size: int) -> None:
         """Choose the settings that the user left open, as the built-in learner needs them on this device."""
         self._config_before_fit = self._config_before_fit or self.own_config
         self._adopt(fit_learner(manifest, layout, self.own_config), manifest, layout, world_size)
 
     def refit(self, manifest: RunManifest, layout: Layout, world_size: int) -> bool:
-        """Change the settings to those for a 4-bit base. Return False if they have one already, or cannot."""
-        if self.config.quantize_base:
-            return False
-        plan = quantized_plan(manifest, layout, self._config_before_fit or self.own_config)
+        """Change the settings to those for a 4-bit base, or else a streamed one. Return False if none is left."""
+        failed = self._plan.work if self._plan else workload(manifest, self.config)
+        plan = smaller_plan(manifest, layout, self._config_before_fit or self.own_config, failed)
         if plan is None:
             return False
         self._adopt(plan, manifest, layout, world_size)
@@ -65,8 +81,11 @@ class PeerFitting:
 
     def _adopt(self, plan: TrainingPlan, manifest: RunManifest, layout: Layout, world_size: int) -> None:
         self.use(plan.settings())
+        self._plan = plan
         if plan.work.on_cpu:
             keep_free_memory()
+        else:
+            cap_allocator(self.device)
         self._session.log.note("fit", f"on {device_text(self.device, world_size)}: {plan}")
         self._warn("memory", pause_warning(manifest, layout, self.own_config, plan.work))
 
@@ -78,7 +97,8 @@ class PeerFitting:
         if self._are_resources_checked:
             return
         config = self.config
-        check_resources(manifest, layout, "learner", self.own_config, self._session.run_dir.root)
+        scratch = self._plan.scratch_bytes if self._plan else 0
+        check_resources(manifest, layout, "learner", self.own_config, self._session.run_dir.root, scratch_bytes=scratch)
         if config.can_serve:
             check_limits(manifest, layout, "syncer", config.model_copy(update=split_limits(config, STANDBY_PERCENT)))
         cache = fit_data_cache(manifest, layout, self.own_config)

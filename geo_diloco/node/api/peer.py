@@ -239,6 +239,7 @@ class Peer:
         """
         if fit:
             self._fitting.fit(self.manifest, self.layout, self.world_size)
+            self._reader.smallest_step = self._fitting.smallest_step
         self._check_resources(self.layout)
         if self.manifest.script is None:
             self._reader.check()
@@ -248,6 +249,11 @@ class Peer:
         self._fitting.check_resources(self.manifest, layout)
         if self.config.data_cache != data_cache:
             self._reader.use_settings(self.config)
+
+    @property
+    def _placement(self) -> Placement:
+        """Implements `TrainingPeer`."""
+        return self._fitting.placement
 
     def _refit(self) -> bool:
         """Implements `TrainingPeer`."""
@@ -264,7 +270,8 @@ class Peer:
             shard: A function that applies `fully_shard` to the model. It is called before the frozen weights are
                 loaded.
             on_device: Return the model on `device`. A LoRA base is then loaded directly there: in 4 bits with
-                `quantize_base`, in `dtype` if that has 16 bits, and otherwise as it is stored.
+                `quantize_base`, in `dtype` if that has 16 bits, and otherwise as it is stored. If
+                `prepare(fit=True)` found no room for it, it is streamed, and needs activation checkpointing.
 
         Returns:
             The model in training mode. Without `on_device` or `shard`, it is in float32 on the CPU.
@@ -277,7 +284,7 @@ class Peer:
         config = self.config
         if config.resource_check and (self._layout is None or (spec.lora and not on_device and shard is None)):
             checked_layout(self.manifest, self._fitting.own_config, compact=on_device or shard is not None)
-        placement = Placement(self.device, self.dtype, config.quantize_base) if on_device else None
+        placement = self._placement if on_device else None
         model = build_model(spec, assets=self._assets, initialize=initialize, shard=shard, placement=placement)
         return model.to(self.device) if on_device and shard is None else model
 

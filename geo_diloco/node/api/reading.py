@@ -34,6 +34,8 @@ class PeerReader:
         self._downloads = BlobStore(session.run_dir.cache / "downloads")
         self._downloads.sweep(())
         self._data = self._data_for(config)
+        self.smallest_step = 1
+        """The sequences below which a step does not follow the run's plan."""
         self._source: DataSource | None = None
         self._leased: LeasedBatches | None = None
         self._rows: RowSource | None = None
@@ -119,7 +121,7 @@ class PeerReader:
             self._session.log.note("plan", text)
 
         clock = step_clock(next(learner.model.parameters()).device)
-        sizer = StepSizer(self._manifest.data.batch_size, clock, on_floor)
+        sizer = StepSizer(self._manifest.data.batch_size, clock, on_floor, floor=self.smallest_step)
         learner._follow_step_size(sizer)
         return sizer
 

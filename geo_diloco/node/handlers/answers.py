@@ -32,7 +32,7 @@ class AnswerKeeper:
 
     def answer_prompts(self, model: EvaluationModel, commit: int) -> None:
         manifest = self._ctx.manifest
-        if not manifest.evaluation.prompts or commit in (each.commits for each in self.answers):
+        if not (manifest.evaluation.prompts and model.can_run) or commit in (each.commits for each in self.answers):
             return
         with self._reporting_failure("the prompts can't be answered"):
             texts = generate_answers(model.module, manifest, self._ctx.run_dir.assets)

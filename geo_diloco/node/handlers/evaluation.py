@@ -97,7 +97,8 @@ class EvaluationHandler:
         await self._model.run(self._model.build)
         is_predictable = ctx.manifest.model.factory is None and ctx.manifest.data.own is None
         if is_predictable and self._model.device.type == "cpu":
-            self._is_too_large = await self._model.run(is_slow_on_cpu, ctx.manifest, sum(ctx.layout.num_elements))
+            is_slow = await self._model.run(is_slow_on_cpu, ctx.manifest, sum(ctx.layout.num_elements))
+            self._is_too_large = is_slow or not self._model.can_run
             self._is_slow = self._is_too_large or None
 
     def interpreters(self, driver: Driver) -> Mapping[type, Interpreter]:

@@ -14,19 +14,22 @@ from torch import Tensor, nn
 from geo_diloco.manifest import FragmentId
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.machine.hardware import pick_device, pick_dtype
+from geo_diloco.node.resources.estimates import can_run_model
 from geo_diloco.node.resources.weights import MappedWeights
 from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.system.processes import lower_thread_priority
 from geo_diloco.training.chat.batch import Batch
+from geo_diloco.training.devices import free_memory
 from geo_diloco.training.evaluation.heldout import Evaluator
 from geo_diloco.training.lifecycle.heap import release_free_memory
 from geo_diloco.training.loop.builtin import mixed_precision
 from geo_diloco.training.models.attention import use_fast_attention
 from geo_diloco.training.models.buffers import unsynchronised_statistics
-from geo_diloco.training.models.builder import base_layout, build_model
+from geo_diloco.training.models.builder import base_layout, build_model, server_placement
 from geo_diloco.training.models.frozen import Placement
 from geo_diloco.training.models.kernels import fast_kernels
+from geo_diloco.training.models.streaming import release_layers
 
 T = TypeVar("T")
 NICENESS = 10
@@ -59,11 +62,13 @@ class EvaluationModel:
         self.interrupt_audit = threading.Event()
         self.device = torch.device("cpu")
         self.dtype = torch.float32
+        self.can_run = True
+        """Whether this machine has the memory for a forward pass."""
         self._mapped: MappedWeights | None = None
 
     @property
     def can_measure(self) -> bool:
-        return self._ctx.manifest.script is None and self.evaluator.can_measure(self.module)
+        return self.can_run and self._ctx.manifest.script is None and self.evaluator.can_measure(self.module)
 
     @property
     def is_mapped(self) -> bool:
@@ -94,7 +99,15 @@ class EvaluationModel:
         if ctx.manifest.model.factory is None:  # a factory's own measures may not expect autocast
             self.dtype = pick_dtype("auto", device, ctx.manifest.model)
         release_free_memory()
-        self.module = build_model(ctx.manifest.model, assets=ctx.run_dir.assets, placement=Placement(device)).to(device)
+        self.can_run = device.type != "cpu" or can_run_model(ctx.manifest, ctx.layout, ctx.config)
+        if not self.can_run:
+            text = (
+                "this machine lacks the memory to run the model, so learners measure it, and nobody audits their work"
+            )
+            ctx.log.note("evaluation", text, level="warning")
+        self.module = build_model(ctx.manifest.model, assets=ctx.run_dir.assets, placement=self._placement(frozen)).to(
+            device
+        )
         if warning := unsynchronised_statistics(self.module, ctx.manifest):
             ctx.log.note("buffers", warning, level="warning")
         modules = [each for each in self.module.modules() if not isinstance(each, torch.jit.ScriptModule)]
@@ -105,6 +118,11 @@ class EvaluationModel:
         for module in modules:
             module.register_forward_pre_hook(self.check_interrupt)
         release_free_memory()
+
+    def _placement(self, float32_bytes: int) -> Placement:
+        """An accelerator that was asked for holds the base, if that leaves it room to compute."""
+        has_room = self.device.type != "cpu" and float32_bytes < free_memory(self.device)
+        return Placement(self.device) if has_room else server_placement(self._ctx.run_dir.assets, self.device)
 
     def check_interrupt(self, *_: object) -> None:
         if self.interrupt.is_set() or self.interrupt_audit.is_set():
@@ -140,11 +158,14 @@ class EvaluationModel:
                 self._mapped.release()
 
     def loss(self, measure: Callable[[nn.Module], float | None]) -> float | None:
+        if not self.can_run:
+            return None
         try:
             if self.device.type == "cpu":
                 return measure(self.module)
             return self._loss_on_gpu(measure)
         finally:
+            release_layers(self.module)
             if self._mapped is not None:
                 self._mapped.release()
 

@@ -96,9 +96,24 @@ def host_bytes(manifest: RunManifest, layout: Layout, role: Role, config: PeerCo
         total += (num_local_ranks(config) - 1) * 4 * largest // (1 if config.parallel == "ddp" else _num_ranks(config))
     elif role == "syncer":
         model = ModelMemory(manifest, layout)
-        total += max(8 * largest * merge_threads(layout), model.evaluation_bytes())
-        total += model.frozen_bytes(Workload(rows=1, micro_batch=1))
+        total += max(8 * largest * merge_threads(layout), _required_evaluation_bytes(model))
+        total += model.server_bytes()
     return total
+
+
+def _required_evaluation_bytes(model: ModelMemory) -> int:
+    """A large base needs no room for that, since learners can measure it; see `can_run_model`."""
+    return 0 if model.has_large_base else model.evaluation_bytes()
+
+
+def can_run_model(manifest: RunManifest, layout: Layout, config: PeerConfig) -> bool:
+    """Return whether a founder or standby has the memory for a forward pass, beside its state."""
+    model = ModelMemory(manifest, layout)
+    if not (config.resource_check and model.has_large_base):
+        return True
+    budget = memory_budget(config)
+    held, _ = role_needs(manifest, layout, "syncer", config, mapped_threads(manifest, layout, "syncer", budget))
+    return held + model.streamed_pass_bytes() <= budget
 
 
 def _buffer_bytes(size: int, config: PeerConfig) -> int:
@@ -125,10 +140,11 @@ def mapped_bytes(manifest: RunManifest, layout: Layout, threads: int = 1) -> int
     Each merge thread holds two fragments, and reads a third through the page cache.
     """
     model = ModelMemory(manifest, layout)
-    total = _working_bytes(manifest, layout) + 12 * max(layout.num_elements) * threads + model.evaluation_bytes()
-    if manifest.model.factory is not None:  # it builds its model in memory, before any merge
+    total = _working_bytes(manifest, layout) + 12 * max(layout.num_elements) * threads
+    total += _required_evaluation_bytes(model)
+    if manifest.model.factory is not None or model.has_large_base:  # these are built in memory, before any merge
         total += 4 * sum(layout.num_elements)
-    return total + model.frozen_bytes(Workload(rows=1, micro_batch=1))
+    return total + model.server_bytes()
 
 
 def memory_budget(config: PeerConfig, allocated_bytes: int = 0) -> int:
@@ -246,18 +262,27 @@ def _require_limits(role: Role, config: PeerConfig, memory: int, disk: int) -> N
 
 
 def check_resources(
-    manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig, folder: Path, *, allocated_bytes: int = 0
+    manifest: RunManifest,
+    layout: Layout,
+    role: Role,
+    config: PeerConfig,
+    folder: Path,
+    *,
+    allocated_bytes: int = 0,
+    scratch_bytes: int = 0,
 ) -> None:
     """Raise ResourceError if the role does not fit this machine. A learner's training is checked apart from this.
 
     `allocated_bytes` is the part of the role's memory that this process already holds. Files in `folder` count towards
-    the disk estimate, so a peer can resume on a disk that it has filled itself.
+    the disk estimate, so a peer can resume on a disk that it has filled itself. `scratch_bytes` is the disk
+    space for a streamed base.
     """
     if not config.resource_check:
         return
     budget = memory_budget(config, allocated_bytes)
     threads = mapped_threads(manifest, layout, role, budget, folder)
     memory, disk = role_needs(manifest, layout, role, config, threads)
+    disk += scratch_bytes
     _require_limits(role, config, memory, disk)
     what, remedy = "additional memory", memory_remedy()
     if threads:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.node.machine.hardware import pick_device, pick_dtype
 from geo_diloco.node.machine.memory import memory_remedy
 from geo_diloco.node.resources import estimates as resources
+from geo_diloco.node.resources.streaming import StreamCost, stream_cost
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.training.devices import free_memory, has_fused_attention, uses_main_memory
@@ -37,6 +39,11 @@ class TrainingPlan:
     work: Workload
     needed_bytes: int
     free_bytes: int
+    stream: StreamCost | None = None
+
+    @property
+    def scratch_bytes(self) -> int:
+        return 0 if self.stream is None else self.stream.scratch_bytes
 
     @property
     def fits(self) -> bool:
@@ -59,7 +66,8 @@ class TrainingPlan:
             "activation checkpointing" if self.work.checkpointing else "no activation checkpointing",
             *(["base model in 4 bits"] if self.work.quantized else []),
         ]
-        return f"{', '.join(parts)}; needs about {size_text(self.needed_bytes)} of {size_text(max(0, self.free_bytes))}"
+        text = f"{', '.join(parts)}; needs about {size_text(self.needed_bytes)} of {size_text(max(0, self.free_bytes))}"
+        return text if self.stream is None else f"{text}; {self.stream}"
 
 
 def fit_learner(manifest: RunManifest, layout: Layout, config: PeerConfig) -> TrainingPlan:
@@ -73,45 +81,82 @@ def fit_learner(manifest: RunManifest, layout: Layout, config: PeerConfig) -> Tr
     where = "additional memory" if device.type == "cpu" else f"memory on {device}"
     raise ResourceError(
         f"a learner of this run ({sum(layout.num_elements):,} parameters) needs about {need} of {where} with "
-        f"{plan.flags()}, and {available} are available",
+        f"{plan.flags()}{' and a streamed base' * plan.work.streamed}, and {available} are available",
         remedy=f"{_remedy(manifest, layout, config, device, plan)}, or try anyway with --no-resource-check",
     )
 
 
-def quantized_plan(manifest: RunManifest, layout: Layout, config: PeerConfig) -> TrainingPlan | None:
-    """Return the plan to try after an allocation failure, or None if the user's `config` or the run rules out 4 bits.
+def smaller_plan(manifest: RunManifest, layout: Layout, config: PeerConfig, failed: Workload) -> TrainingPlan | None:
+    """Return the plan with the next form of the base after that of `failed`, or None if `config` or the run has none.
 
     The plan need not fit, because the base that it replaces may still be on the device.
     """
-    is_open = manifest.model.lora is not None and "quantize_base" not in config.model_fields_set
-    if not is_open or not has_quantizer() or resources.workload(manifest, config).is_sharded:
-        return None
     device = pick_device(config.device)
-    free = _budget(manifest, layout, config, device)
-    return choose_plan(manifest, layout, config.model_copy(update={"quantize_base": True}), device, free)
+    dtype, base = _base_workload(manifest, config, device)
+    forms = _base_forms(manifest, config, base)
+    later = [each for each in forms if (each.streamed, each.quantized) > (failed.streamed, failed.quantized)]
+    if failed.streamed or not later:
+        return None
+    form = replace(later[0], quantized=later[0].quantized or failed.quantized)  # 4 bits can't be undone
+    return _plan_of(manifest, layout, config, dtype, form, _budget(manifest, layout, config, device))
 
 
 def choose_plan(
     manifest: RunManifest, layout: Layout, config: PeerConfig, device: torch.device, free_bytes: int
 ) -> TrainingPlan:
     """Return the fastest plan that fits `free_bytes`, or else the smallest. Settings that were given stay."""
-    given, memory = config.model_fields_set, ModelMemory(manifest, layout)
-    dtype = pick_dtype(config.dtype if "dtype" in given else "auto", device, manifest.model)
+    dtype, base = _base_workload(manifest, config, device)
+    plans = []
+    for form in _base_forms(manifest, config, base):
+        plan = _plan_of(manifest, layout, config, dtype, form, free_bytes)
+        if plan.fits:  # 4 bits change the result and streaming costs time, so a tight fit without them comes first
+            return plan
+        plans.append(plan)
+    return min(plans, key=lambda plan: plan.needed_bytes)
+
+
+def _base_workload(manifest: RunManifest, config: PeerConfig, device: torch.device) -> tuple[str, Workload]:
+    dtype = pick_dtype(config.dtype if "dtype" in config.model_fields_set else "auto", device, manifest.model)
     name = str(dtype).removeprefix("torch.")
     base = resources.workload(manifest, config.model_copy(update={"dtype": name}), on_cpu=device.type == "cpu")
-    base = replace(base, fused_attention=has_fused_attention(device, dtype))
+    return name, replace(base, fused_attention=has_fused_attention(device, dtype))
+
+
+def _base_forms(manifest: RunManifest, config: PeerConfig, base: Workload) -> list[Workload]:
+    """Return the allowed forms of the base in the order of preference: as stored, in 4 bits, and streamed."""
+    given = config.model_fields_set
     can_quantize = manifest.model.lora is not None and not base.is_sharded
     if config.quantize_base and not can_quantize:
         why = "--parallel fsdp shards the base instead" if manifest.model.lora else "this run trains all weights"
         raise ConfigError(f"--quantize-base: {why}", remedy="leave it out")
-    is_open = can_quantize and "quantize_base" not in given and has_quantizer()
-    for quantized in (False, True) if is_open else (config.quantize_base,):
-        works = _workloads(replace(base, quantized=quantized), config, manifest.data.sequence_length)
-        plans = [TrainingPlan(name, work, memory.training_bytes(work), free_bytes) for work in works]
-        smallest = min(plans, key=lambda plan: plan.needed_bytes)
-        if smallest.fits:  # 4 bits change the result, so a tight fit without them comes first
-            return next((plan for plan in plans if plan.needed_bytes <= USABLE_SHARE * free_bytes), smallest)
-    return smallest
+    forms = [base]
+    if can_quantize and "quantize_base" not in given and has_quantizer():
+        forms.append(replace(base, quantized=True))
+    may_recompute = base.checkpointing or "activation_checkpointing" not in given
+    if manifest.model.lora is not None and manifest.script is None and base.ranks == 1 and may_recompute:
+        # A CPU reads faster than it computes, so it keeps the exact weights. An accelerator's copies must be small.
+        forms.append(replace(base if base.on_cpu else forms[-1], streamed=True, checkpointing=True))
+    return forms
+
+
+def _plan_of(
+    manifest: RunManifest, layout: Layout, config: PeerConfig, dtype: str, form: Workload, free_bytes: int
+) -> TrainingPlan:
+    """Return the fastest plan with this form of the base that leaves some memory spare, or else the smallest."""
+    memory = ModelMemory(manifest, layout)
+    works = _workloads(form, config, manifest.data.sequence_length)
+    plans = [TrainingPlan(dtype, work, memory.training_bytes(work), free_bytes) for work in works]
+    smallest = min(plans, key=lambda plan: plan.needed_bytes)
+    chosen = next((plan for plan in plans if plan.needed_bytes <= USABLE_SHARE * free_bytes), smallest)
+    if not form.streamed:
+        return chosen
+    cache_bytes = resources.available_memory() - resources.host_bytes(manifest, layout, "learner", config)
+    cost = partial(stream_cost, memory, manifest.data.sequence_length, cache_bytes - chosen.needed_bytes * form.on_cpu)
+    hiding_rows = cost(chosen.work).hiding_rows
+    for plan in reversed(plans):  # hiding the copies is worth the spare memory
+        if plan.fits and chosen.work.micro_batch < min(hiding_rows, plan.work.micro_batch):
+            chosen = plan
+    return replace(chosen, stream=cost(chosen.work))
 
 
 def cpu_micro_batch(sequence_length: int) -> int:
@@ -125,7 +170,8 @@ def _workloads(base: Workload, config: PeerConfig, sequence_length: int) -> Iter
         largest = cpu_micro_batch(sequence_length) if base.on_cpu else base.rows
         passes = (*range(1, 65), *(1 << power for power in range(7, 32)))
         sizes = sorted({size for count in passes if (size := -(-base.rows // count)) <= largest}, reverse=True)
-    for checkpointing in (base.checkpointing,) if "activation_checkpointing" in given else (False, True):
+    is_fixed = base.streamed or "activation_checkpointing" in given
+    for checkpointing in (base.checkpointing,) if is_fixed else (False, True):
         yield from (replace(base, micro_batch=size, checkpointing=checkpointing) for size in sizes)
 
 
@@ -148,6 +194,10 @@ def _remedy(manifest: RunManifest, layout: Layout, config: PeerConfig, device: t
     open_config = PeerConfig.model_construct(**config.model_dump(exclude_unset=True, exclude=set(CHOICES)))
     if (unrestricted := choose_plan(manifest, layout, open_config, device, plan.free_bytes)).fits:
         return f"it fits with {unrestricted.flags()}"
+    if manifest.model.lora and plan.work.ranks > 1 and not unrestricted.work.is_sharded:
+        alone = replace(unrestricted.work, ranks=1, streamed=True, checkpointing=True)
+        if manifest.script is None and ModelMemory(manifest, layout).training_bytes(alone) <= plan.free_bytes:
+            return "run a separate `join` for each device, which can then stream the base"
     memory, work = ModelMemory(manifest, layout), unrestricted.work
     if uses_main_memory(device) and (device.type == "cpu" or plan.needed_bytes + RESERVE_BYTES <= free_memory(device)):
         unlimited = _budget(manifest, layout, config.model_copy(update={"max_memory": 0}), device)
@@ -162,7 +212,10 @@ def _remedy(manifest: RunManifest, layout: Layout, config: PeerConfig, device: t
     if device.type == "mps":  # it has no collectives
         counts = []
     for count in counts:
-        if memory.training_bytes(replace(work, ranks=count, is_sharded=True, quantized=False)) <= plan.free_bytes:
+        if (
+            memory.training_bytes(replace(work, ranks=count, is_sharded=True, quantized=False, streamed=False))
+            <= plan.free_bytes
+        ):
             remedies.append(f"use --parallel fsdp on {count} ranks")
             break
     if manifest.model.lora and not work.is_sharded and not has_quantizer():

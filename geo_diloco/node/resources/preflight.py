@@ -15,14 +15,16 @@ from geo_diloco.numerics.fragments import Layout, layout_for_run, layout_from_mo
 from geo_diloco.numerics.parameters import plain_name, unwrap
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.protocol.syncer.inbox import blob_size_max
-from geo_diloco.training.models.base_weights import BASE_PREFIX
+from geo_diloco.training.models.base_weights import BASE_PREFIX, base_assets
 from geo_diloco.training.models.bounds import MemoryShortageError, bounded_skeleton
-from geo_diloco.training.models.builder import FIXED_TENSORS, build_skeleton, fixed_tensors, run_layout
+from geo_diloco.training.models.builder import FIXED_TENSORS, base_layout, build_skeleton, fixed_tensors, run_layout
 from geo_diloco.training.models.initial_adapter import INITIAL_ADAPTER
 from geo_diloco.training.models.lora import check_adapters
 
 ASSET_BYTES_MAX = {"tokenizer/": 128 << 20, "model/": 16 << 20, "": 512 << 20}
 """The limit on the total size of assets, by name prefix. Model weights are limited by memory instead."""
+STREAMED_BYTES_MAX = 8
+"""The limit per parameter on the files of a base that exceeds memory. They may also hold parts that are not built."""
 SMALL_DOWNLOAD_BYTES = 1 << 20
 
 
@@ -98,6 +100,10 @@ def check_assets(manifest: RunManifest, config: PeerConfig | None = None, *, in_
     if manifest.model.lora or manifest.model.architecture:  # 16-bit files may be loaded in 4 bits
         limits[BASE_PREFIX] = 4 * _memory_bytes(config)
         limits[INITIAL_ADAPTER] = _memory_bytes(config)
+    if manifest.model.lora and sum(each.size for each in base_assets(manifest)) > limits[BASE_PREFIX]:
+        checked_layout(manifest, config)  # bounds the next step
+        parameters = sum(base_layout(manifest.model).num_elements)
+        limits[BASE_PREFIX] = max(limits[BASE_PREFIX], STREAMED_BYTES_MAX * parameters)
     weights = tuple(limits)
     for prefix, limit in (ASSET_BYTES_MAX | limits).items():
         assets = [each for each in manifest.assets if each.name.startswith(weights) == (prefix in weights)]

@@ -5,16 +5,17 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.training.models import loss
 from geo_diloco.training.models.activations import Activations, PassKind, count_activations
-from geo_diloco.training.models.base_weights import base_assets
+from geo_diloco.training.models.base_weights import LARGE_BASE_BYTES, base_assets
 from geo_diloco.training.models.builder import base_layout
-from geo_diloco.training.models.frozen import QUANTIZED_BYTES, is_quantizable
+from geo_diloco.training.models.frozen import EXPANDED_MAX, QUANTIZED_BYTES, is_quantizable
 
 COUNTED_BYTES_MIN = 4 << 20
 """Activations are measured exactly, which takes a second or two, only if their rough estimate exceeds this."""
@@ -23,6 +24,8 @@ HEAP_OVERHEAD, LORA_HEAP_OVERHEAD = 1.4, 2.7
 
 glibc can't reuse a freed tensor's block for another aligned one of the same size, and adapters free many more.
 """
+STREAMED_HEAP_OVERHEAD = 2.0
+"""The same for a streamed base, whose learner returns free memory to the system after each layer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,10 +37,14 @@ class Workload:
     is_half: bool = False
     checkpointing: bool = False
     quantized: bool = False
+    streamed: bool = False
     ranks: int = 1
     is_sharded: bool = False
     on_cpu: bool = True
     fused_attention: bool = True
+
+
+_ONE_ROW = Workload(rows=1, micro_batch=1)
 
 
 class ModelMemory:
@@ -75,8 +82,14 @@ class ModelMemory:
         at_end = gradients + max(
             in_layer + head * bool(earlier) * self._is_tied, head * (self._is_tied + bool(earlier))
         )
-        overhead = 1 if not work.on_cpu else LORA_HEAP_OVERHEAD if self._spec.lora else HEAP_OVERHEAD
-        return total + int(overhead * max(at_start, at_end))
+        return total + int(self._heap_overhead(work) * max(at_start, at_end))
+
+    def _heap_overhead(self, work: Workload) -> float:
+        if not work.on_cpu:
+            return 1
+        if work.streamed:
+            return STREAMED_HEAP_OVERHEAD
+        return LORA_HEAP_OVERHEAD if self._spec.lora else HEAP_OVERHEAD
 
     def state_bytes(self, work: Workload) -> int:
         """Return the size of one rank's weights and optimizer state, which a pause moves to main memory."""
@@ -89,17 +102,81 @@ class ModelMemory:
         fixed = sum(asset.size for asset in self._manifest.assets if asset.name.startswith("model/"))
         if self._spec.lora is None:
             return fixed
-        width = 2 if work.is_half or (self._is_stored_in_half and not work.is_sharded) else 4
-        small = sum(_size(each) for each in self._matrices if work.quantized and is_quantizable(each.name, each.shape))
-        return fixed + int(QUANTIZED_BYTES * small) + width * (sum(map(_size, self._tensors)) - small)
+        blocks = self._block_bytes(work)
+        if not work.streamed:
+            return fixed + sum(blocks.values())
+        outside = blocks.pop("", 0) - self._unheld_table_bytes(work)
+        return fixed + outside + 2 * max(blocks.values(), default=0)
+
+    @cached_property
+    def has_large_base(self) -> bool:
+        """Whether a founder or standby leaves the run's base in its files."""
+        as_stored = sum(self._block_bytes(_ONE_ROW).values()) if self._spec.lora else 0
+        return (
+            as_stored > 0 and (sum(each.size for each in base_assets(self._manifest)) or as_stored) > LARGE_BASE_BYTES
+        )
+
+    def streamed_bytes(self, work: Workload) -> int:
+        """Return the size of the layers that a streaming learner fetches in each pass."""
+        return sum(size for block, size in self._block_bytes(work).items() if block)
+
+    def scratch_bytes(self, work: Workload) -> int:
+        """Return the most that a streaming learner writes to disk: the weights whose files it can't use as they are."""
+        if not work.streamed:
+            return 0
+        if work.quantized or work.is_half:  # a half type may be another than the stored one
+            return sum(self._block_bytes(work).values())
+        return sum(self._tensor_bytes(each, work) for each in self._matrices if len(each.shape) > 2)
+
+    @property
+    def active_parameters(self) -> int:
+        """The weights that each token is multiplied by."""
+        experts = self._setting("num_experts_per_tok")
+        stacks = sum(experts * math.prod(each.shape[1:]) for each in self._matrices if len(each.shape) == 3)
+        return stacks + sum(_size(each) for each in self._matrices if len(each.shape) == 2)
+
+    def server_bytes(self) -> int:
+        """Return the frozen weights that a founder or standby holds."""
+        if not self.has_large_base:
+            return self.frozen_bytes(_ONE_ROW)
+        streamed = replace(_ONE_ROW, streamed=True)
+        return self.frozen_bytes(streamed) - 2 * self._largest_block(lambda each: self._tensor_bytes(each, streamed))
+
+    def streamed_pass_bytes(self) -> int:
+        """Return what a founder or standby needs besides `server_bytes` to compute on a large base.
+
+        Experts are fused and expanded whole. Other 16-bit matrices pass through memory in slices.
+        """
+        stacks = self._largest_block(lambda each: 8 * _size(each) * (len(each.shape) > 2))
+        matrices = 0 if self._is_stored_in_half else self._largest_block(lambda each: 4 * _size(each))
+        return stacks + matrices + self.evaluation_bytes()
+
+    def _largest_block(self, size: Callable[[TensorSpec], int]) -> int:
+        return max((total for block, total in by_block(self._tensors, size).items() if block), default=0)
+
+    def _block_bytes(self, work: Workload) -> Counter[str]:
+        return by_block(self._tensors, lambda each: self._tensor_bytes(each, work))
+
+    def _tensor_bytes(self, tensor: TensorSpec, work: Workload) -> int:
+        if work.quantized and not tensor.embedding and is_quantizable(tensor.name, tensor.shape):
+            return int(QUANTIZED_BYTES * _size(tensor))
+        return _size(tensor) * (2 if work.is_half or (self._is_stored_in_half and not work.is_sharded) else 4)
+
+    def _unheld_table_bytes(self, work: Workload) -> int:
+        """An accelerator holds only the output layer. A CPU holds none of the tables that it can use from the files."""
+        rows = self._setting("vocab_size")
+        tables = [each for each in self._tensors if each.embedding and each.shape[0] == rows]
+        sizes = sorted(self._tensor_bytes(each, work) for each in tables)
+        if not work.on_cpu:
+            return sum(sizes[1:])
+        return sum(sizes) if self._expands_base(work) and self._spec.stored_vocab_size is None else 0
 
     def evaluation_bytes(self) -> int:
         """Return what a forward pass on the CPU adds to the weights."""
         if not self._vocabulary:
             return 0
-        work = Workload(rows=1, micro_batch=1)
         widest = max((max(each.shape) for each in self._matrices), default=0)
-        return 12 * self._manifest.data.sequence_length * widest + self._loss_bytes(work, 1)
+        return 12 * self._manifest.data.sequence_length * widest + self._loss_bytes(_ONE_ROW, 1)
 
     @cached_property
     def _is_stored_in_half(self) -> bool:
@@ -115,7 +192,10 @@ class ModelMemory:
         largest = max(map(_size, self._matrices), default=0)
         if self._spec.lora is None:
             return (6 if work.is_half else 4) * largest
-        return (2 if work.is_half else 4) * largest * (work.quantized or self._expands_base(work))
+        if work.quantized:
+            return (2 if work.is_half else 4) * largest
+        stack = max((_size(each) for each in self._matrices if len(each.shape) > 2), default=0)
+        return 4 * max(stack, min(largest, EXPANDED_MAX)) * self._expands_base(work)
 
     def _loss_bytes(self, work: Workload, rows: int) -> int:
         """Return the bytes for logits, log-probabilities, final hidden states and gradient, and cast output layer."""
@@ -123,16 +203,15 @@ class ModelMemory:
         if self._vocabulary < loss.VOCABULARY_MIN:
             return 12 * tokens * self._vocabulary
         positions = min(tokens, loss.slice_length(self._vocabulary, on_cpu=work.on_cpu))
-        cast = 4 if self._expands_base(work) else 2 if work.is_half and self._spec.lora is None else 0
+        head = self._vocabulary * self._width
+        cast = 2 * head if work.is_half and self._spec.lora is None else 0
+        expanded = 4 * min(head, EXPANDED_MAX) if self._expands_base(work) else 0
         logits = (10 if work.is_half else 8) * positions * self._vocabulary
-        return logits + (12 * tokens + cast * self._vocabulary) * self._width
+        return logits + 12 * tokens * self._width + cast + expanded
 
     def _gathered_bytes(self) -> int:
         """FSDP gathers the parameters outside the blocks and two blocks, each with its gradient."""
-        sizes: Counter[str] = Counter()
-        for spec in self._tensors:
-            block = re.match(r"(.*?\.)??\d+\.", spec.name)
-            sizes[block[0] if block else ""] += _size(spec)
+        sizes = by_block(self._tensors, _size)
         return 8 * (sizes.pop("", 0) + sum(size for _, size in sizes.most_common(2)))
 
     def _activations(self, work: Workload) -> Activations:
@@ -158,6 +237,15 @@ class ModelMemory:
         config = self._spec.config or {}
         config = text if isinstance(text := config.get("text_config"), dict) else config
         return next((value for key in keys if isinstance(value := config.get(key), int) and value > 0), 1)
+
+
+def by_block(tensors: Iterable[TensorSpec], size: Callable[[TensorSpec], int]) -> Counter[str]:
+    """Sum the sizes in each numbered layer, under its prefix. The tensors outside the layers are under ""."""
+    sizes: Counter[str] = Counter()
+    for spec in tensors:
+        block = re.match(r"(.*?\.)??\d+\.", spec.name)
+        sizes[block[0] if block else ""] += size(spec)
+    return sizes
 
 
 def _size(spec: TensorSpec) -> int:

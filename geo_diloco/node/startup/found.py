@@ -37,7 +37,7 @@ from geo_diloco.node.folder.credentials import write_invite, write_owner_invites
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, joined_snapshot, origin_digest, read_manifest
 from geo_diloco.node.handlers.elector import read_vote_record
 from geo_diloco.node.resources.disk import keeps_history
-from geo_diloco.node.resources.estimates import check_resources, mapped_threads, memory_budget
+from geo_diloco.node.resources.estimates import can_run_model, check_resources, mapped_threads, memory_budget
 from geo_diloco.node.resources.weights import parameters_in_files
 from geo_diloco.node.startup.consent import record_founder
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus
@@ -66,6 +66,7 @@ from geo_diloco.runtime.wire.signed import Signed
 from geo_diloco.runtime.wire.urls import is_bootstrap_url
 from geo_diloco.training.models.builder import initial_trainable, run_layout
 from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
+from geo_diloco.training.models.streaming import is_held
 
 ROTATIONS_AHEAD = 64
 """How many rotations a token may be ahead of the stored access policy, which the chain restores if it was lost."""
@@ -169,6 +170,7 @@ def _complete_manifest(
     The last result is the memory that the model takes.
     """
     store, in_files = AssetStore.create(run_dir.assets), False
+    runs_model = True
     with contextlib.closing(stderr_log(run_dir.log, level=config.log_level, keep_history=keeps_history(config))) as log:
         if manifest.model.factory is None:  # its size is known without loading weights
             resolved = resolve_manifest(manifest)
@@ -176,13 +178,16 @@ def _complete_manifest(
             check_resources(resolved, layout, "syncer", config, run_dir.root)
             is_short = mapped_threads(resolved, layout, "syncer", memory_budget(config), run_dir.root) > 0
             in_files = is_short and manifest.model.lora is None
+            runs_model = can_run_model(resolved, layout, config)
         with parameters_in_files(run_dir.root) if in_files else contextlib.nullcontext():
-            manifest, model = prepare_model(manifest, run_dir.assets, partial(log.note, "model", level="warning"))
+            manifest, model = prepare_model(
+                manifest, run_dir.assets, partial(log.note, "model", level="warning"), runs_model=runs_model
+            )
         manifest = replace(manifest, sync=replace(manifest.sync, split_above=split_threshold(model, manifest)))
         layout = layout_for_run(model, manifest)
-        allocated = 0 if in_files else sum(parameter.nbytes for parameter in model.parameters())
+        allocated = 0 if in_files else sum(each.nbytes for each in model.parameters() if is_held(each))
         check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=allocated)
-        manifest = prepare_corpus(manifest, store, config.data_dir, log, model)
+        manifest = prepare_corpus(manifest, store, config.data_dir, log, model if runs_model else None)
     owner = Identity.load_or_create(run_dir.key)
     manifest = replace(manifest, assets=store.register(), founder=owner.peer_id, nonce=secrets.token_hex(16))
     token = derive_token(owner, manifest.nonce, 0)

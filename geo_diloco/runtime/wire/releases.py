@@ -50,6 +50,7 @@ FEATURES = (
     ),
     RunFeature("a script's objective", "0.6.0", lambda manifest, rules: manifest.script),
     RunFeature("described rows", "0.9.0", lambda manifest, rules: any(each.rows for each in manifest.data.parts())),
+    RunFeature("a base in MXFP4", "0.11.0", lambda manifest, rules: manifest.model.stored_format),
 )
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
 

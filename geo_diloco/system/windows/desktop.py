@@ -7,7 +7,7 @@ import os
 import struct
 import sys
 from ctypes import byref
-from ctypes.wintypes import BOOL, DWORD, LPVOID
+from ctypes.wintypes import BOOL, DWORD, HANDLE, INT, LPVOID, RECT
 from functools import cache
 from typing import Any
 
@@ -16,8 +16,12 @@ assert sys.platform == "win32"
 from geo_diloco.system.windows.api import function
 
 _SERVICES_SESSION = 0
-_FULL_SCREEN_STATES = (2, 3, 4)
-"""QUNS_BUSY, QUNS_RUNNING_D3D_FULL_SCREEN and QUNS_PRESENTATION_MODE."""
+_QUNS_BUSY = 2
+"""Reported for a full-screen window, but also for as long as an overlay such as NVIDIA's is shown."""
+_FULL_SCREEN_STATES = (3, 4)
+"""QUNS_RUNNING_D3D_FULL_SCREEN and QUNS_PRESENTATION_MODE."""
+_MONITOR_DEFAULTTONEAREST = 2
+_DESKTOP_CLASSES = ("Progman", "WorkerW")
 _ES_CONTINUOUS = 0x80000000
 _ES_SYSTEM_REQUIRED = 1
 _XUSER_MAX_COUNT = 4
@@ -32,6 +36,15 @@ _ticks_ms = function("kernel32", "GetTickCount", DWORD)
 _set_execution_state = function("kernel32", "SetThreadExecutionState", DWORD, DWORD)
 _last_input = function("user32", "GetLastInputInfo", BOOL, LPVOID)
 _notification_state = function("shell32", "SHQueryUserNotificationState", DWORD, LPVOID)
+_foreground_window = function("user32", "GetForegroundWindow", LPVOID)
+_class_name = function("user32", "GetClassNameW", INT, HANDLE, LPVOID, INT)
+_client_area = function("user32", "GetClientRect", INT, HANDLE, LPVOID)
+_monitor_of = function("user32", "MonitorFromWindow", LPVOID, HANDLE, DWORD)
+_monitor_info = function("user32", "GetMonitorInfoW", INT, HANDLE, LPVOID)
+
+
+class _MonitorInfo(ctypes.Structure):
+    _fields_ = (("size", DWORD), ("screen", RECT), ("work_area", RECT), ("flags", DWORD))
 
 
 class _LastInput(ctypes.Structure):
@@ -52,7 +65,24 @@ def input_age_s() -> float | None:
 def is_full_screen() -> bool:
     state = DWORD()
     _notification_state(byref(state))
-    return state.value in _FULL_SCREEN_STATES
+    return _foreground_covers_monitor() if state.value == _QUNS_BUSY else state.value in _FULL_SCREEN_STATES
+
+
+def _foreground_covers_monitor() -> bool:
+    """A maximised window's title bar is outside its client area, and the desktop itself does not count."""
+    window = _foreground_window()
+    name = ctypes.create_unicode_buffer(64)
+    if not window or not _class_name(window, name, len(name)) or name.value in _DESKTOP_CLASSES:
+        return False
+    area = RECT()
+    monitor = _MonitorInfo(ctypes.sizeof(_MonitorInfo))
+    if not (
+        _client_area(window, byref(area))
+        and _monitor_info(_monitor_of(window, _MONITOR_DEFAULTTONEAREST), byref(monitor))
+    ):
+        return False
+    screen = monitor.screen
+    return bool(area.right >= screen.right - screen.left and area.bottom >= screen.bottom - screen.top)
 
 
 def is_controller_held() -> bool:

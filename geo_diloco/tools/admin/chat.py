@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 from contextlib import suppress
@@ -12,22 +13,23 @@ from typing import Any
 
 import torch
 
-from geo_diloco.common.observability import EventLog, compared_sizes
+from geo_diloco.common.observability import EventLog, compared_sizes, size_text
 from geo_diloco.errors import ConfigError, ModelError, ResourceError, RunDirError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.machine.hardware import pick_device, pick_dtype
 from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.node.resources.fitting import RESERVE_BYTES, USABLE_SHARE
+from geo_diloco.node.resources.training_memory import by_block
 from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.tools.admin.export import export, weights_of
 from geo_diloco.tools.admin.runs import find_run
 from geo_diloco.training.devices import free_memory, uses_main_memory
 from geo_diloco.training.models.base_files import write_tokenizer_files
-from geo_diloco.training.models.base_weights import stored_precision
+from geo_diloco.training.models.base_weights import is_large_base, stored_precision
 from geo_diloco.training.models.builder import base_layout, build_model
 from geo_diloco.training.models.conversation import ChatModel, fit_embeddings, load_placed, with_adapter
-from geo_diloco.training.models.frozen import QUANTIZED_BYTES, Placement, has_quantizer
+from geo_diloco.training.models.frozen import QUANTIZED_BYTES, Placement, Streaming, has_quantizer
 from geo_diloco.training.models.hub import is_hub_name, with_config
 from geo_diloco.training.models.tokenizer_files import has_tokenizer, open_tokenizer
 
@@ -68,7 +70,12 @@ class ChatOpener:
         if not weights.is_final:
             self._log.note("chat", f"this is commit {weights.commit}, and not known to be the run's final model")
         if spec.lora is None or spec.lora.adapter is not None or spec.architecture is not None:
-            exported = export(weights.folder.root, self._scratch / "model", merge=spec.lora is not None)
+            dtype = (
+                str(stored_precision(spec)).removeprefix("torch.")
+                if is_large_base(weights.folder.assets)
+                else "float32"
+            )
+            exported = export(weights.folder.root, self._scratch / "model", dtype=dtype, merge=spec.lora is not None)
             return self._open_whole(str(exported), with_base=with_base, run=(manifest, weights.folder))
         placement, is_compact = self._fit(spec)
         model: Any = build_model(spec, assets=weights.folder.assets, placement=placement).to(self._device)
@@ -117,7 +124,14 @@ class ChatOpener:
                     "fit", f"on {device}: {str(dtype).removeprefix('torch.')}{', 4-bit weights' * (choice == 2)}"
                 )
                 return Placement(device, dtype, quantize=choice == 2), choice > 0
-        need, available = compared_sizes(round(sizes[-1] * parameters / USABLE_SHARE), max(0, free))
+        blocks = by_block(base_layout(spec).parameters.values(), lambda each: round(sizes[1] * math.prod(each.shape)))
+        outside = blocks.pop("", 0) * (device.type != "cpu")
+        needed = outside + 2 * max(blocks.values(), default=0)
+        if blocks and needed <= USABLE_SHARE * free:
+            size = size_text(sum(blocks.values()))
+            self._log.note("fit", f"on {device}: the model does not fit, so each token reads its layers ({size}) again")
+            return Placement(device, dtype, streaming=Streaming()), True
+        need, available = compared_sizes(round(needed / USABLE_SHARE), max(0, free))
         raise ResourceError(
             f"this model needs about {need} of memory on {device}, and {available} are available",
             remedy="pass another --device, or use a larger machine",

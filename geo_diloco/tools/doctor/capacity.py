@@ -92,11 +92,14 @@ def _check_resources(
         if threads:
             choices = "; the standby keeps the run's state in files, because it does not fit in memory"
     results = {"disk": _compare("disk", disk, disk_space(folder))}
+    scratch = 0
     try:
         if "learner" in processes:
             device = likely_device(processes["learner"].device)
             plan = fit_learner(manifest, layout, processes["learner"].model_copy(update={"device": str(device)}))
             memory += plan.needed_bytes * uses_main_memory(device)
+            scratch = plan.scratch_bytes
+            results["disk"] = _compare("disk", disk + scratch, disk_space(folder))
             choices += (
                 "; the script's batches and reference model are extra" if manifest.script else f"; training {plan}"
             )
@@ -107,7 +110,14 @@ def _check_resources(
     for role, config in processes.items():
         for lifted in ({"max_memory": 0}, {"max_disk": 0}, {}):  # the check stops at the first shortage
             try:
-                check_resources(manifest, layout, role, config.model_copy(update=lifted), folder)
+                check_resources(
+                    manifest,
+                    layout,
+                    role,
+                    config.model_copy(update=lifted),
+                    folder,
+                    scratch_bytes=scratch * (role == "learner"),
+                )
             except ResourceError as exc:
                 check = "disk" if isinstance(exc, DiskShortageError) else "memory"
                 results[check] = finding_from(f"{check}-low", exc)

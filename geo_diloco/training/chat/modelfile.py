@@ -1,4 +1,4 @@
-"""Write a chat model's template and stop token as a Modelfile, since Ollama does not read Jinja templates."""
+"""Write a chat model's template and stop token as a Modelfile, for versions of Ollama that read no Jinja."""
 
 from __future__ import annotations
 

@@ -23,15 +23,18 @@ _TURNS = (
 )
 
 
-def untrained_template_tokens(model: Any, spec: DataSpec, folder: Path) -> dict[int, str]:
-    """Return the tokens by id. `folder` holds the run's tokenizer. Raises DataError."""
+def untrained_template_tokens(model: Any, spec: DataSpec, folder: Path, *, runs_model: bool = True) -> dict[int, str]:
+    """Return the tokens by id. `folder` holds the run's tokenizer. Raises DataError.
+
+    Without `runs_model`, only the embeddings are judged.
+    """
     tokenizer, chat = load_tokenizer(folder), spec.chat or ChatSpec()
     templates = chosen_templates(chat.template, folder, tokenizer)
     config = model.config.get_text_config()
     conversation = json.dumps({"messages": [{"role": role, "content": text} for role, text in _TURNS]}).encode()
     with closing(ChatEncoder(tokenizer, templates, replace(spec, chat=chat), vocabulary=config.vocab_size)) as encoder:
         examples = list(encoder.examples([conversation], 1024, Skipped()))
-        end = encoder.end_of_turn
+        end = encoder.end_of_turn if runs_model else None
     example = (examples[0] & TOKEN).tolist() if examples else []
     added = tokenizer.added_tokens_decoder
     markers = {index for index, token in added.items() if token.content.strip() and index < config.vocab_size}

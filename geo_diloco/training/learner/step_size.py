@@ -1,7 +1,9 @@
 """Follow the run's planned batch size, as far as the device stays efficient.
 
 A step takes a fixed time, for kernel launches and the optimizer, and a time for each sequence. Timing real steps of one
-size and of a larger one gives both, so no work is spent on the measurement.
+size and of a larger one gives both, so no work is spent on the measurement. Where the two overlap, as launches or a
+streamed base's copies do with a GPU's computation, small steps all take equally long. So a size that a line through
+two timings suggests is timed itself, before the sizes below it are ruled out.
 """
 
 from __future__ import annotations
@@ -38,12 +40,14 @@ def step_clock(device: torch.device) -> Callable[[], float]:
 class StepSizer:
     """Chooses the sequences of each step. Call `next_size` before a step, and `step_done` after it."""
 
-    def __init__(self, full_size: int, clock: Callable[[], float], on_floor: Callable[[int, int], None]) -> None:
+    def __init__(
+        self, full_size: int, clock: Callable[[], float], on_floor: Callable[[int, int], None], *, floor: int = 1
+    ) -> None:
         """`on_floor` is told the planned size and the larger one that is used, whenever that pair changes."""
         self._full_size = full_size
         self._clock = clock
         self._on_floor = on_floor
-        self._floor = 1
+        self._floor = min(floor, full_size)
         """Every size below this one has been found too slow."""
         self._efficient = full_size
         """The smallest size that has been found fast enough."""
@@ -51,6 +55,10 @@ class StepSizer:
         """The size of the first step of the pairs that are being timed."""
         self._seconds: list[float] = []
         """The times of those steps, small and larger by turns."""
+        self._suggested = 0
+        """The size that the last pairs suggest timing next."""
+        self._earlier: tuple[int, float] | None = None
+        """The larger size of those pairs, and its time over their smaller one's."""
         self._began: float | None = None
         self._reported: tuple[int, int] | None = None
 
@@ -59,7 +67,7 @@ class StepSizer:
             return self._full_size
         size = max(planned, self._floor)
         if size < self._efficient:
-            return self._next_timed(size)
+            return self._next_timed(max(size, self._suggested))
         if size > planned and self._reported != (planned, size):
             self._reported = planned, size
             self._on_floor(planned, size)
@@ -85,17 +93,30 @@ class StepSizer:
         return self._larger if len(self._seconds) % 2 else size
 
     def _conclude(self) -> None:
-        """Find the smallest efficient size between the two timed ones. If there is none, larger ones are timed next."""
+        """Find the smallest efficient size up to the timed one. If there is none, choose a larger one to time."""
         pairs = zip(self._seconds[::2], self._seconds[1::2], strict=True)
         ratio = median(larger / max(small, 1e-9) for small, larger in pairs)
         per_sequence = max(0.0, ratio - 1) / (self._larger - self._small)
 
+        def line(size: int) -> float:
+            return 1 + per_sequence * (size - self._small)
+
+        shortest = 1.0 if self._earlier is None else min(1.0, line(self._earlier[0]) / self._earlier[1])
+
         def throughput(size: int) -> float:
-            return size / (1 + per_sequence * (size - self._small))
+            return size / max(shortest, line(size))
 
         needed = THROUGHPUT_MIN * throughput(self._full_size)
-        efficient = next((each for each in range(self._small, self._larger + 1) if throughput(each) >= needed), None)
-        if efficient != self._small:
-            self._floor = efficient or self._larger
-        self._efficient = efficient or self._efficient
+        smallest = self._small if self._earlier is None else self._floor
+        efficient = next((each for each in range(smallest, self._larger + 1) if throughput(each) >= needed), None)
         self._seconds = []
+        if efficient is not None and efficient <= self._small:
+            self._efficient = efficient
+            self._floor = self._floor if self._earlier is None else efficient
+            self._suggested = 0
+            self._earlier = None
+            return
+        self._floor = self._small + 1
+        self._earlier = self._larger, ratio
+        limit = min(self._efficient - 1, self._full_size // 2)  # a pair needs a larger size
+        self._suggested = min(efficient or self._larger, limit)

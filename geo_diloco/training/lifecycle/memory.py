@@ -38,6 +38,15 @@ def local_part(tensor: Tensor) -> Tensor:
     return tensor.detach()
 
 
+def placeholder(like: Tensor, value: float = 0, device: torch.device | str = "cpu") -> Tensor:
+    """Return a tensor of this shape and type that takes the memory of one value."""
+    return torch.full((), value, dtype=like.dtype, device=device).expand(like.shape)
+
+
+def is_placeholder(tensor: Tensor) -> bool:
+    return tensor.numel() > 1 and not any(tensor.stride())
+
+
 def training_tensors(
     model: nn.Module, *optimizers: torch.optim.Optimizer, masters: Mapping[str, Tensor] | None = None
 ) -> list[list[Tensor]]:
@@ -61,7 +70,7 @@ class Offload:
 
     def __init__(self, model: nn.Module, *optimizers: torch.optim.Optimizer, masters: Mapping[str, Tensor]) -> None:
         groups = training_tensors(model, *optimizers, masters=masters)
-        self._groups = [(tied[0].device, tied) for tied in groups if not tied[0].is_cpu]
+        self._groups = [(tied[0].device, tied) for tied in groups if not (tied[0].is_cpu or is_placeholder(tied[0]))]
         self.num_bytes = sum(tied[0].nbytes for _, tied in self._groups)
 
     def to_host(self) -> bool:

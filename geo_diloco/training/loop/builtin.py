@@ -27,10 +27,12 @@ from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers, layers_of
 from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
 from geo_diloco.training.loop.loss_scaling import LoopPrecision
+from geo_diloco.training.models.frozen import Placement
 from geo_diloco.training.models.hub import one_line
 from geo_diloco.training.models.kernels import fast_kernels
 from geo_diloco.training.models.lora import quantize_base_
 from geo_diloco.training.models.loss import next_token_loss
+from geo_diloco.training.models.streaming import BaseStreamer, is_streamed
 from geo_diloco.training.state.muon import MuonWithAdamW, hidden_matrices, make_muon
 
 if TYPE_CHECKING:
@@ -75,7 +77,10 @@ class TrainingPeer(EvaluatingPeer, Protocol):
         """Like `data`, but also for a chat run."""
 
     def _refit(self) -> bool:
-        """Change the settings to those for a 4-bit base. Return False if that is not possible."""
+        """Change the settings to those for a 4-bit base, or else a streamed one. Return False if none is left."""
+
+    @property
+    def _placement(self) -> Placement: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +114,7 @@ def train(peer: TrainingPeer, on_start: Callable[[], None] = lambda: None) -> Tr
                 f"a rank on {peer.device} ran out of memory ({cause}). Restart with a smaller --micro-batch, "
                 "--activation-checkpointing, or --parallel fsdp on more ranks; raise --max-memory if it is set"
             ) from error
-        smaller = "--quantize-base or " if peer.manifest.model.lora else ""
+        smaller = "--quantize-base or " if peer.manifest.model.lora and not peer.config.quantize_base else ""
         raise ResourceError(
             f"training on {peer.device} ran out of memory, and a smaller micro-batch cannot help ({cause}). Close "
             f"other programs, raise --max-memory if it is set, or try {smaller}another --device"
@@ -120,10 +125,12 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     model = _build_fitting_model(peer)
     if peer.config.activation_checkpointing:
         enable_activation_checkpointing(model)
-    if peer.config.compile:
+    if peer.config.compile and not is_streamed(model):
         compile_layers(model)
     optimizer = make_optimizer(model, peer.manifest.inner)
     learner = peer.learner(model, optimizer)
+    if peer.config.compile and is_streamed(model):
+        learner.warn("compile", "--compile is ignored, because a streamed base's layers can't be compiled")
     precision = LoopPrecision(peer.device, peer.dtype)
     if precision.scaler.is_enabled():
         learner.register_state("loss_scaler", precision.scaler)
@@ -184,17 +191,17 @@ def _is_compile_failure(error: BaseException) -> bool:
 
 
 def _build_fitting_model(peer: TrainingPeer) -> nn.Module:
-    """Build the model, with a 4-bit base if there is no room for a larger one."""
-    try:
-        return _build_model(peer)
-    except (RuntimeError, MemoryError) as error:
-        if not is_out_of_memory(error) or _is_parallel(peer):
-            raise
-        failure = error.with_traceback(None)  # the traceback keeps the weights alive
-    empty_caches([peer.device])
-    if not peer._refit():
-        raise failure
-    return _build_model(peer)
+    """Build the model, with a 4-bit or a streamed base if there is no room for a larger one."""
+    while True:
+        try:
+            return _build_model(peer)
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error) or _is_parallel(peer):
+                raise
+            failure = error.with_traceback(None)  # the traceback keeps the weights alive
+        empty_caches([peer.device])
+        if not peer._refit():
+            raise failure
 
 
 def _build_model(peer: TrainingPeer) -> nn.Module:
@@ -226,7 +233,7 @@ class _GradientPasses:
         self._learner = learner
         self._peer = peer
         self._precision = precision
-        self._micro_batch = peer.config.micro_batch
+        self._micro_batch = self._planned_micro_batch = peer.config.micro_batch
         self._recomputes = peer.config.activation_checkpointing
 
     def run(self, batch: Batch) -> Tensor | None:
@@ -270,7 +277,7 @@ class _GradientPasses:
         return self._learner.should_stop() or bool(self._learner.control.pause_reasons)
 
     def _use_less_memory(self, batch_size: int) -> bool:
-        """Halve the micro-batch, recompute activations, or quantize the base. Returns False if none is possible."""
+        """Halve the micro-batch, recompute activations, or quantize or stream the base. Return False if none can."""
         size = min(self._micro_batch or batch_size, batch_size)
         if size > 1:
             self._micro_batch = (size + 1) // 2
@@ -278,12 +285,23 @@ class _GradientPasses:
         elif self._start_recomputing():
             remedy = "--micro-batch 1 --activation-checkpointing"
         elif self._peer._refit():
-            quantize_base_(self._learner.model, self._precision.dtype)
-            remedy = "--micro-batch 1 --quantize-base"
+            remedy = self._shrink_base(self._peer._placement)
         else:
             return False
         self._learner.warn("memory", f"out of memory; retrying the batch with {remedy}")
         return True
+
+    def _shrink_base(self, placement: Placement) -> str:
+        model = self._learner.model
+        if placement.streaming is None:
+            quantize_base_(model, self._precision.dtype)
+            return "--micro-batch 1 --quantize-base"
+        for layer in layers_of(model):
+            vars(layer).pop("forward", None)  # undoes `compile_layers`
+        BaseStreamer(model, placement).evict_all()
+        empty_caches([placement.device])
+        self._micro_batch = self._planned_micro_batch  # a larger one hides the copies better
+        return "the base streamed from main memory or disk"
 
     def _start_recomputing(self) -> bool:
         if self._recomputes:

@@ -9,6 +9,7 @@ from torch.amp import GradScaler
 from geo_diloco.errors import ModelError
 from geo_diloco.training.checkpoint.contents import is_dtensor
 from geo_diloco.training.models.frozen import expand_on_use
+from geo_diloco.training.models.streaming import release_layers
 
 FIRST_SCALE = 2.0**16
 
@@ -37,6 +38,7 @@ class LoopPrecision:
                 "this model overflows float16, and FSDP cannot change its precision while it runs",
                 remedy="join again with --dtype float32",
             )
+        release_layers(model)
         expand_on_use(model, torch.float32)
         self.dtype = torch.float32
         self.scaler = GradScaler(self.device.type, enabled=False)

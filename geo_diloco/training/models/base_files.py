@@ -30,6 +30,7 @@ _TOKENIZER_FILES = (
     *("vocab.txt", "tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "tekken.json"),
     *(_TEMPLATE, "chat_template.json", "normalizer.json"),
 )
+_DRAFT_LAYER_COUNTS = ("mtp_num_hidden_layers", "num_nextn_predict_layers")
 _SAVED_SUFFIXES = (".json", ".jinja", ".txt", ".model", ".spm", ".codes", ".tiktoken")
 _NOT_TOKENIZER_PREFIXES = ("model.", "pytorch_model", "adapter_")
 
@@ -121,7 +122,7 @@ def write_config(spec: ModelSpec, assets: Path | None, folder: Path, *, dtype: s
     saved = _read(folder / CONFIG)
     original = _read(assets / ORIGINALS / CONFIG) if assets is not None and has_original_config(assets) else {}
     if not original or not (is_whole or original.get("model_type") == saved.get("model_type")):
-        _write(folder / CONFIG, with_rope_for_version_4(saved))
+        _write(folder / CONFIG, _without_draft_layers(with_rope_for_version_4(saved)))
         return False
     config = _with_dtype(without_code(original), dtype)
     if vocabulary_of(ModelSpec(config=config)) != vocabulary_of(spec) and (spec.stored_vocab_size or spec.from_scratch):
@@ -133,9 +134,20 @@ def write_config(spec: ModelSpec, assets: Path | None, folder: Path, *, dtype: s
         config.pop("num_labels", None)
     if not is_whole or spec.architecture is not None:
         config["architectures"] = saved.get("architectures")
-    config.pop("quantization_config", None)
+    if not is_whole:
+        config = _without_draft_layers(config)
+    packing = config.pop("quantization_config", None)
+    if is_whole and spec.stored_format is not None and isinstance(packing, Mapping):
+        kept = packing.get("modules_to_not_convert")
+        config["quantization_config"] = {"quant_method": spec.stored_format, "modules_to_not_convert": kept}
     _write(folder / CONFIG, config)
     return True
+
+
+def _without_draft_layers(config: Mapping[str, Any]) -> dict[str, Any]:
+    """transformers drops the layers that predict several tokens, and llama.cpp fails if the config still counts any."""
+    parts = {key: _without_draft_layers(part) for key, part in _parts(config).items()}
+    return {**config, **parts, **{key: 0 for key in _DRAFT_LAYER_COUNTS if config.get(key)}}
 
 
 def without_code(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -55,7 +55,7 @@ class _ExceedsMemory(_TooLarge):
 def bounded_skeleton(spec: ModelSpec, memory_bytes: int, *, compact: bool = False) -> nn.Module:
     """Like `build_skeleton`, but raise ResourceError if the full model would exceed `memory_bytes` or a fixed limit.
 
-    With `compact`, the large matrices of a LoRA base count as 4 bits, because they are never held in float32.
+    With `compact`, the large matrices of a LoRA base do not count, because they can stay in their files.
     """
     try:
         if spec.config is None:
@@ -68,10 +68,11 @@ def bounded_skeleton(spec: ModelSpec, memory_bytes: int, *, compact: bool = Fals
                 model_class(spec.config["model_type"], spec.architecture)
             if spec.lora is not None:
                 importlib.import_module("peft")
-        with _TensorBudget(memory_bytes) as budget, _python_budget():
+        in_files = compact and spec.lora is not None
+        with _TensorBudget(memory_bytes, counts_meta=not in_files) as budget, _python_budget():
             model = build_skeleton(spec)
-        base = [each for each in model.parameters() if compact and spec.lora and not each.requires_grad]
-        saving = sum(_size(each) * 7 // 8 for each in base if each.numel() >= LARGE_TENSOR)
+        base = [each for each in model.parameters() if in_files and not each.requires_grad]
+        saving = sum(_size(each) for each in base if each.numel() >= LARGE_TENSOR)
         budget.require(sum(_size(tensor) for tensor in (*model.parameters(), *model.buffers())) - saving)
     except _TooLarge as error:
         raise error.error_type(f"the run's model is too large: {error}") from None
@@ -135,8 +136,9 @@ def _python_budget() -> Iterator[None]:
 class _TensorBudget(TorchFunctionMode):
     """Checks the size of each tensor that this thread creates, before it is allocated."""
 
-    def __init__(self, memory_bytes: int) -> None:
+    def __init__(self, memory_bytes: int, *, counts_meta: bool = True) -> None:
         self._memory_bytes = memory_bytes
+        self._counts_meta = counts_meta
         self._allocated = self._count = 0
 
     def require(self, size: int) -> None:
@@ -154,7 +156,9 @@ class _TensorBudget(TorchFunctionMode):
             self._allocated += _size((torch.empty if func in _SHAPED else func)(*args, **options | {"device": "meta"}))
             self.require(self._allocated)
         result = func(*args, **kwargs)
-        if isinstance(result, Tensor) and result.is_meta:  # the real build allocates temporaries too
+        if (
+            self._counts_meta and isinstance(result, Tensor) and result.is_meta
+        ):  # the real build allocates temporaries too
             self.require(_size(result))
         return result
 

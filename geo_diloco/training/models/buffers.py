@@ -12,20 +12,21 @@ from torch import Tensor, nn
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.parameters import matching_buffers, persistent_buffers, plain_modules
+from geo_diloco.training.evaluation.heldout import evaluation_mode
 from geo_diloco.training.models.builder import build_skeleton
 
 _STATISTICS = frozenset({"running_mean", "running_var", "num_batches_tracked"})
 _PROBE_TOKENS = 8
 
 
-def with_buffers(manifest: RunManifest, model: nn.Module) -> RunManifest:
+def with_buffers(manifest: RunManifest, model: nn.Module, *, runs_model: bool = True) -> RunManifest:
     """Write the full names into `sync.buffers`, or None if there are none. Raises ModelError for an unusable name."""
     buffers, given = persistent_buffers(model), manifest.sync.buffers
     usable = {name for name, buffer in buffers.items() if _can_synchronise(buffer)}
     if given is None:
         names = usable & (statistics_of(model) | _accumulators(manifest, model, buffers))
-        if usable - names:
-            names |= usable & _changed_by_forward(manifest)
+        if runs_model and usable - names:
+            names |= usable & _changed_by_forward(manifest, model)
     else:
         names = set(matching_buffers(model, given))
         for name in sorted(names - usable):
@@ -75,9 +76,15 @@ def _accumulators(manifest: RunManifest, model: nn.Module, buffers: dict[str, Te
     }
 
 
-def _changed_by_forward(manifest: RunManifest) -> set[str]:
-    """Run a training pass on another instance, so that the run's initial state stays reproducible."""
-    model = build_skeleton(manifest.model, allocate=True)
+def _changed_by_forward(manifest: RunManifest, model: nn.Module) -> set[str]:
+    """Run a training pass that leaves the run's initial state reproducible."""
+    if manifest.model.lora is None:
+        return _changed_by_pass(manifest, build_skeleton(manifest.model, allocate=True))
+    with torch.no_grad(), evaluation_mode(model):  # a second base would not fit, and this restores the buffers
+        return _changed_by_pass(manifest, model.train())
+
+
+def _changed_by_pass(manifest: RunManifest, model: nn.Module) -> set[str]:
     before = {name: buffer.clone() for name, buffer in persistent_buffers(model).items() if _can_synchronise(buffer)}
     with suppress(Exception), torch.random.fork_rng(devices=[]):  # a script's model may take any other input
         if callable(loss := getattr(model, "training_loss", None)):

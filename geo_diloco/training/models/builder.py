@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import itertools
 import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
@@ -22,11 +21,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import safe_open
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from geo_diloco.errors import ConfigError, ModelError
+from geo_diloco.errors import ConfigError, ModelError, ResourceError
 from geo_diloco.manifest import ModelSpec, RunManifest, keys_naming_code
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import (
@@ -38,13 +36,14 @@ from geo_diloco.numerics.fragments import (
     plain_parameters,
 )
 from geo_diloco.numerics.parameters import plain_modules
-from geo_diloco.training.lifecycle.memory import is_out_of_memory
-from geo_diloco.training.models.base_weights import BASE_PREFIX, read_base
+from geo_diloco.training.lifecycle.memory import is_out_of_memory, is_placeholder, placeholder
+from geo_diloco.training.models.base_reader import BaseTensor, find_tensors
+from geo_diloco.training.models.base_weights import BASE_PREFIX, is_large_base, stored_tensors
 from geo_diloco.training.models.factories import from_factory
 from geo_diloco.training.models.factories import model_factory as model_factory
 from geo_diloco.training.models.families import auto_class, freeze
 from geo_diloco.training.models.families import set_balancing_loss as set_balancing_loss
-from geo_diloco.training.models.frozen import Placement, expand_on_use, place_
+from geo_diloco.training.models.frozen import Placement, Streaming, expand_on_use, place_
 from geo_diloco.training.models.heads import model_class
 from geo_diloco.training.models.hub import load_pretrained, one_line
 from geo_diloco.training.models.hub import with_config as with_config
@@ -53,6 +52,8 @@ from geo_diloco.training.models.initial_folder import GENERATION_CONFIG as GENER
 from geo_diloco.training.models.initial_folder import initial_folder, load_initial
 from geo_diloco.training.models.kernels import use_reference_kernels_on_cpu
 from geo_diloco.training.models.lora import add_adapters, base_name, check_adapters, is_adapter
+from geo_diloco.training.models.streaming import BaseStreamer
+from geo_diloco.training.models.tensor_files import tensors_in_files
 from geo_diloco.training.models.vocabulary import vocabulary_of as vocabulary_of
 
 FIXED_TENSORS = "model/fixed.safetensors"
@@ -101,8 +102,8 @@ def build_model(
     if spec.lora is not None and assets is not None:
         load_initial_adapter(model, assets)
     if shard is not None:
-        if placement is not None and spec.lora is not None:
-            _retype_base(model, placement.dtype)
+        if spec.lora is not None and assets is not None:
+            _retype_base(model, torch.float32 if placement is None else placement.dtype)
         shard(model)
     if assets is not None:
         load_lora_base(model, spec, assets, None if shard else placement)
@@ -136,6 +137,14 @@ def initial_trainable(spec: ModelSpec, *, with_weights: bool = True, assets: Pat
     return build_model(spec, with_weights=with_weights, assets=assets if spec.architecture else None)
 
 
+def server_placement(assets: Path, device: torch.device | str = "cpu") -> Placement:
+    """Return how a founder or standby keeps a LoRA base: a large one stays in its files, with one layer in use."""
+    on_cpu = torch.device(device).type == "cpu"
+    return Placement(
+        torch.device(device), streaming=Streaming(prefetches=not on_cpu) if is_large_base(assets) else None
+    )
+
+
 def has_base(model: nn.Module) -> bool:
     """Return whether `build_model` has loaded a LoRA run's frozen weights into this model."""
     return _HAS_BASE in vars(model)
@@ -150,7 +159,8 @@ def _retype_base(model: nn.Module, dtype: torch.dtype) -> None:
 def build_skeleton(spec: ModelSpec, *, allocate: bool = False) -> nn.Module:
     """Build the model without initialising large weights. A factory's model is always built in full.
 
-    Without `allocate`, parameters have their shapes but take no memory, and the model can't be run.
+    Without `allocate`, parameters have their shapes but take no memory, and the model can't be run. Even with it, a
+    LoRA run's base takes none until it is loaded.
     """
     if spec.factory is not None:
         return _build_initialized(spec, with_weights=False)
@@ -158,15 +168,42 @@ def build_skeleton(spec: ModelSpec, *, allocate: bool = False) -> nn.Module:
         importlib.import_module("peft")  # not under the meta device
     if spec.config is None:
         raise ModelError("the run's manifest has neither model.config nor model.factory; found the run again")
+    if allocate and spec.lora is not None:
+        return _around_empty_base(spec)
     with _seeded(spec.seed):
         model = _from_config(spec, _SkipRandomFill() if allocate else torch.device("meta"))
     with contextlib.nullcontext() if allocate else torch.device("meta"):
         model = _with_adapters(model, spec)
+    _use_placeholders(model)
+    return _for_training(model, spec)
+
+
+def empty_base(spec: ModelSpec) -> nn.Module:
+    """Build a model without adapters, whose buffers are real and whose parameters wait for `load_frozen`."""
+    with _seeded(spec.seed):
+        model: Any = _from_config(spec, torch.device("meta"))
+        for module in model.modules():
+            for name, buffer in list(module.named_buffers(recurse=False)):
+                if buffer.is_meta:
+                    setattr(module, name, torch.zeros_like(buffer, device="cpu"))
+        model.initialize_weights()  # which is how `from_pretrained` computes buffers
+    _use_placeholders(model)
+    result: nn.Module = model
+    return result
+
+
+def _around_empty_base(spec: ModelSpec) -> nn.Module:
+    model = _with_adapters(empty_base(spec), spec)
+    for parameter in model.parameters():
+        if parameter.requires_grad and is_placeholder(parameter):  # peft's copy of a head
+            parameter.data = parameter.data.contiguous()
+    return _for_training(model, spec)
+
+
+def _use_placeholders(model: nn.Module) -> None:
     for parameter in model.parameters():
         if parameter.is_meta:
-            placeholder = torch.zeros((), dtype=parameter.dtype, device="cpu").expand(parameter.shape)
-            torch.utils.swap_tensors(parameter, nn.Parameter(placeholder, parameter.requires_grad))  # type: ignore[no-untyped-call]
-    return _for_training(model, spec)
+            torch.utils.swap_tensors(parameter, nn.Parameter(placeholder(parameter), parameter.requires_grad))  # type: ignore[no-untyped-call]
 
 
 def run_layout(manifest: RunManifest, assets: Path | None = None) -> Layout:
@@ -202,32 +239,54 @@ def load_lora_base(model: nn.Module, spec: ModelSpec, assets: Path, placement: P
     if any(vars(module).get(_HAS_BASE) == assets for module in model.modules()):
         return
     skeleton = build_skeleton(replace(spec, lora=None))
-    frozen = {base_name(name): each for name, each in plain_parameters(model).items() if not is_adapter(name)}
-    _check_base(frozen, skeleton, spec)
-    buffers = {base_name(name): each for name, each in plain_buffers(model).items()}
-    owners = {base_name(name): module for name, module in plain_modules(model)}  # a base layer follows its adapter
-    head, loaded = getattr(model, "get_output_embeddings", lambda: None)(), set()
-    head = getattr(head, "original_module", head)  # inside peft's wrapper for trained tokens
+    _check_base(_frozen_parameters(model), skeleton, spec)
     try:
-        for stored, tensor in itertools.chain(_read_fixed(assets), read_base(skeleton, assets, spec.stored_vocab_size)):
-            name = base_name(stored)
-            if (target := frozen.get(name, buffers.get(name))) is None or id(target) in loaded:
-                continue
-            loaded.add(id(target))
-            if placement is None or name not in frozen or tensor.shape != target.shape:
-                load_tensor(name, target, tensor)
-            else:
-                owner = owners[name.rpartition(".")[0]]
-                place_(owner, name, target, tensor, replace(placement, quantize=False) if owner is head else placement)
-        if placement is not None:
-            expand_on_use(model, placement.dtype)
+        sources = find_tensors(skeleton, stored_tensors(assets), spec.stored_vocab_size)
+        for name, fixed in tensors_in_files(_fixed_paths(assets)).items():
+            sources[base_name(name)] = BaseTensor(fixed.on_meta(), fixed.map, is_mapped=True)
+        load_frozen(model, sources, placement)
     except Exception as error:  # another peer chose these files
-        if isinstance(error, ConfigError) or is_out_of_memory(error):
+        if isinstance(error, ConfigError | ResourceError) or is_out_of_memory(error):
             raise
         raise ModelError(
             f"the base weights in {assets} can't be loaded ({one_line(error)}); install the founder's version of "
             "transformers"
         ) from error
+
+
+def _frozen_parameters(model: nn.Module) -> dict[str, Tensor]:
+    return {base_name(name): each for name, each in plain_parameters(model).items() if not is_adapter(name)}
+
+
+def load_frozen(model: nn.Module, sources: Mapping[str, BaseTensor], placement: Placement | None) -> None:
+    """Load a model's buffers, and its parameters other than adapters. Raises ValueError if `sources` do not fit it."""
+    for name, buffer in plain_buffers(model).items():
+        if (source := sources.get(base_name(name))) is not None:
+            load_tensor(name, buffer, source.read())
+    owners = {base_name(name): module for name, module in plain_modules(model)}  # a base layer follows its adapter
+    head = getattr(model, "get_output_embeddings", lambda: None)()
+    head = getattr(head, "original_module", head)  # inside peft's wrapper for trained tokens
+    streamer = BaseStreamer(model, placement) if placement is not None and placement.streaming else None
+    frozen = _frozen_parameters(model)
+    loaded = set()
+    for name, target in frozen.items():
+        if name not in sources or id(target) in loaded:
+            continue
+        loaded.add(id(target))
+        source = sources[name]
+        if placement is None or source.like.shape != target.shape:
+            load_tensor(name, target, source.read())
+            continue
+        owner = owners[name.rpartition(".")[0]]
+        own = replace(placement, quantize=False) if owner is head else placement
+        if streamer is None:
+            place_(owner, name, target, source.read(), own)
+        else:
+            streamer.place_(owner, name, target, source, own)
+    if missing := [name for name, target in frozen.items() if id(target) not in loaded]:
+        raise ValueError(f"the files lack {missing[0]}")
+    if placement is not None:
+        expand_on_use(model, placement.dtype)
 
 
 def _check_base(frozen: Mapping[str, Tensor], skeleton: nn.Module, spec: ModelSpec) -> None:
@@ -246,11 +305,8 @@ def _check_base(frozen: Mapping[str, Tensor], skeleton: nn.Module, spec: ModelSp
         )
 
 
-def _read_fixed(assets: Path) -> Iterator[tuple[str, Tensor]]:
-    if (assets / FIXED_TENSORS).exists():
-        with safe_open(assets / FIXED_TENSORS, "pt") as file:
-            for name in file.offset_keys():
-                yield name, file.get_tensor(name)
+def _fixed_paths(assets: Path) -> list[Path]:
+    return [path for path in [assets / FIXED_TENSORS] if path.exists()]
 
 
 def load_tensor(name: str, target: Tensor, tensor: Tensor) -> None:
@@ -268,9 +324,9 @@ def load_assets(model: Any, assets: Path, *, with_parameters: bool = True) -> No
     """Give the model the run's buffers, frozen parameters and generation config."""
     targets = fixed_tensors(model)
     try:
-        for name, tensor in _read_fixed(assets):
+        for name, tensor in tensors_in_files(_fixed_paths(assets)).items():
             if with_parameters or not isinstance(targets[name], nn.Parameter):
-                load_tensor(name, targets[name], tensor)
+                load_tensor(name, targets[name], tensor.map())
         if (assets / GENERATION_CONFIG).exists():
             from transformers import GenerationConfig
 

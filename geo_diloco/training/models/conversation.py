@@ -10,15 +10,24 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import SafetensorError
 
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import ModelSpec
 from geo_diloco.training.lifecycle.memory import is_out_of_memory
-from geo_diloco.training.models.base_weights import stored_precision
+from geo_diloco.training.models.base_reader import find_tensors
+from geo_diloco.training.models.builder import empty_base, load_frozen
 from geo_diloco.training.models.card import GENERATION_FILE
-from geo_diloco.training.models.frozen import Placement, expand_on_use, place_
-from geo_diloco.training.models.hub import load_pretrained, no_progress_bar, one_line
+from geo_diloco.training.models.frozen import Placement
+from geo_diloco.training.models.hub import (
+    generation_config_file,
+    load_pretrained,
+    no_progress_bar,
+    one_line,
+    weight_files,
+)
 from geo_diloco.training.models.kernels import use_reference_kernels_on_cpu
+from geo_diloco.training.models.tensor_files import tensors_in_files
 
 Messages = Sequence[dict[str, str]]
 
@@ -74,19 +83,26 @@ def greedy_options(model: Any, max_tokens: int) -> dict[str, Any]:
 
 
 def load_placed(spec: ModelSpec, placement: Placement, *, is_compact: bool) -> Any:
-    """Load a pretrained model. If `is_compact`, it keeps its stored precision, or 4 bits, as a learner's base does."""
-    if not is_compact:
-        model: Any = load_pretrained(spec, placement.dtype).to(placement.device)
-    else:
-        model = load_pretrained(spec, stored_precision(spec)).requires_grad_(False)
-        head = model.get_output_embeddings()
-        for name, parameter in list(model.named_parameters()):
-            owner = model.get_submodule(name.rpartition(".")[0])
-            own = Placement(placement.device, placement.dtype) if owner is head else placement
-            place_(owner, name, parameter, parameter.data, own)
-        expand_on_use(model.to(placement.device), placement.dtype)
+    """Load a pretrained model. If `is_compact`, it is read from its files as a learner's base is."""
+    model = _load_compact(spec, placement) if is_compact else load_pretrained(spec, placement.dtype)
+    model.to(placement.device)
     use_reference_kernels_on_cpu(model)
     return model.eval()
+
+
+def _load_compact(spec: ModelSpec, placement: Placement) -> Any:
+    from transformers import GenerationConfig
+
+    model: Any = empty_base(spec).requires_grad_(False)
+    try:
+        load_frozen(model, find_tensors(model, tensors_in_files(weight_files(spec))), placement)
+        if (settings := generation_config_file(spec)) is not None:
+            model.generation_config = GenerationConfig.from_pretrained(settings.parent)
+    except (SafetensorError, OSError, ValueError) as error:
+        raise ModelError(
+            f"{spec.pretrained} can't be loaded ({one_line(error)}); export or download it again"
+        ) from error
+    return model
 
 
 def with_adapter(base: Any, folder: Path, rows: int) -> Any:

@@ -27,7 +27,7 @@ from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
 from geo_diloco.numerics.parameters import plain_buffers, plain_name
 from geo_diloco.training.chat.modelfile import modelfile_text
 from geo_diloco.training.models.base_files import CONFIG, write_config, write_tokenizer_files
-from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, has_base, load_lora_base
+from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, has_base, load_lora_base, make_config
 from geo_diloco.training.models.card import BUFFERS_FILE, GENERATION_FILE, model_card
 from geo_diloco.training.models.families import set_balancing_loss
 from geo_diloco.training.models.heads import is_always_merged
@@ -35,6 +35,7 @@ from geo_diloco.training.models.hub import no_progress_bar
 from geo_diloco.training.models.merging import write_merged
 from geo_diloco.training.models.script_inputs import write_inputs
 from geo_diloco.training.models.script_settings import write_settings
+from geo_diloco.training.models.wrappers import add_wrapper_names, wrapper_names
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 
@@ -130,11 +131,13 @@ def write_model(
         save_file(unshared, folder / "model.safetensors")
     described = {"run": manifest.run_id(), "dtype": dtype, **(facts or {})}
     if is_pretrained and not is_adapter and (folder / CONFIG).exists():
-        if not write_config(spec, assets, folder, dtype=dtype, is_whole=merges_files):
+        has_own_config = write_config(spec, assets, folder, dtype=dtype, is_whole=merges_files)
+        if not has_own_config:
             described["transformers_version"] = version("transformers")
-        _write_modelfile(manifest, assets, folder)
     if script and spec.architecture is not None and assets is not None:
         _write_script_settings(script, manifest.model, assets, folder)
+    if is_pretrained and not is_adapter and assets is not None:
+        _write_modelfile(manifest, model, assets, folder)
     if spec.revision is not None:
         described |= {"base_model": spec.pretrained, "base_revision": spec.revision}
     if spec.factory is not None:
@@ -194,10 +197,14 @@ def _may_chat(manifest: RunManifest) -> bool:
     return manifest.data.chat is not None or (lora is not None and lora.adapter is not None)
 
 
-def _write_modelfile(manifest: RunManifest, assets: Path | None, folder: Path) -> None:
-    if _may_chat(manifest) and assets is not None:
+def _write_modelfile(manifest: RunManifest, model: Any, assets: Path, folder: Path) -> None:
+    is_scripted_chat = (
+        manifest.model.architecture is not None and model.can_generate() and not model.config.is_encoder_decoder
+    )
+    has_own_template = is_scripted_chat and (folder / "chat_template.jinja").exists()  # the script may have set it
+    if _may_chat(manifest) or is_scripted_chat:
         with contextlib.suppress(DataError):  # the model is complete without it
-            if text := modelfile_text(assets / "tokenizer"):
+            if text := modelfile_text(folder if has_own_template else assets / "tokenizer"):
                 (folder / "Modelfile").write_bytes(text.encode())
 
 
@@ -205,6 +212,8 @@ def _save_adapter(model: Any, spec: ModelSpec, folder: Path) -> None:
     config = model.active_peft_config
     config.base_model_name_or_path, config.revision = spec.pretrained, spec.revision
     model.save_pretrained(str(folder), save_embedding_layers=False)  # "auto" reads the path or hub that the spec names
+    if names := wrapper_names(model, make_config(spec.config or {})):
+        add_wrapper_names(names, folder)
 
 
 def _save_buffers(model: nn.Module, names: Sequence[str], folder: Path) -> None:

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -17,15 +18,27 @@ from torch import Tensor, nn
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.training.devices import compute_dtype
-from geo_diloco.training.lifecycle.memory import is_out_of_memory
+from geo_diloco.training.lifecycle.memory import is_out_of_memory, is_placeholder, placeholder
 from geo_diloco.training.models.hub import one_line
+from geo_diloco.training.models.tensor_files import release_pages
 
 HALF = (torch.bfloat16, torch.float16)
 BLOCK_SIZE = 64
 QUANTIZED_BYTES = 0.5 + 4 / BLOCK_SIZE
 """Bytes per 4-bit weight: an NF4 code, and its share of the block's float32 scale."""
+EXPANDED_MAX = 1 << 22
+"""A 16-bit matrix is expanded in slices of at most this many weights."""
 _READ_DIRECTLY = frozenset({"out_proj", "dt_proj", "gate", "router"})
 """The names of layers whose weight some models use directly, without calling the layer."""
+
+
+@dataclass(frozen=True)
+class Streaming:
+    """How a base's layers are fetched from files."""
+
+    folder: Path | None = None
+    """Where weights that need a conversion are kept after it. Without a folder, every fetch converts them."""
+    prefetches: bool = True
 
 
 @dataclass(frozen=True)
@@ -36,6 +49,7 @@ class Placement:
     dtype: torch.dtype = torch.float32
     """The dtype of the computation. With float32, matrices keep the precision in which they were stored."""
     quantize: bool = False
+    streaming: Streaming | None = None
 
 
 class FrozenLinear(nn.Linear):
@@ -52,12 +66,50 @@ class _Product(torch.autograd.Function):
     def forward(ctx: Any, input: Tensor, weight: Tensor, scales: Tensor | None, shape: tuple[int, int]) -> Tensor:
         ctx.save_for_backward(weight, scales)
         ctx.shape = shape
-        return nn.functional.linear(input, _expanded(weight, scales, shape, input.dtype))
+        return project(input, weight if scales is None else _dequantized(weight, scales, shape, input.dtype))
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
         weight, scales = ctx.saved_tensors
-        return gradient @ _expanded(weight, scales, ctx.shape, gradient.dtype), None, None, None
+        if scales is not None:
+            weight = _dequantized(weight, scales, ctx.shape, gradient.dtype)
+        return project_back(gradient, weight), None, None, None
+
+
+def project(input: Tensor, weight: Tensor) -> Tensor:
+    """Return `input @ weight.T` in the input's type, without a converted copy of a large weight."""
+    if not _is_sliced(weight, input.dtype):
+        return nn.functional.linear(input, weight.to(input.dtype))
+    output = input.new_empty((*input.shape[:-1], len(weight)))
+    for rows, matrix in _slices(weight, input.dtype):
+        output[..., rows] = nn.functional.linear(input, matrix)
+    return output
+
+
+def project_back(gradient: Tensor, weight: Tensor) -> Tensor:
+    """Return `gradient @ weight` in the same way."""
+    if not _is_sliced(weight, gradient.dtype):
+        return gradient @ weight.to(gradient.dtype)
+    flat = gradient.reshape(-1, len(weight))
+    total = flat.new_zeros((len(flat), weight.shape[1]))
+    for rows, matrix in _slices(weight, gradient.dtype):
+        total.addmm_(flat[:, rows], matrix)
+    return total.view(*gradient.shape[:-1], -1)
+
+
+def _is_sliced(weight: Tensor, dtype: torch.dtype) -> bool:
+    return weight.dtype in HALF and dtype == torch.float32 and weight.numel() > EXPANDED_MAX
+
+
+def _slices(weight: Tensor, dtype: torch.dtype) -> Iterator[tuple[slice, Tensor]]:
+    """Yield the rows of each slice and their converted values, which the next slice overwrites."""
+    count = max(1, EXPANDED_MAX // weight.shape[1])
+    buffer = weight.new_empty((count, weight.shape[1]), dtype=dtype)
+    for start in range(0, len(weight), count):
+        stored = weight[start : start + count]
+        converted = buffer[: len(stored)].copy_(stored)
+        release_pages(stored)
+        yield slice(start, start + count), converted
 
 
 def has_quantizer() -> bool:
@@ -89,17 +141,25 @@ def place_(owner: nn.Module, name: str, parameter: Tensor, value: Tensor, placem
 
 
 def _place(owner: nn.Module, name: str, parameter: Tensor, value: Tensor, placement: Placement) -> None:
-    if placement.quantize and type(owner) is nn.Linear and is_quantizable(name, value.shape):
+    if quantizes(owner, name, value, placement):
         parameter.data, state = _bitsandbytes().quantize_4bit(
             value.to(placement.device), blocksize=BLOCK_SIZE, quant_type="nf4"
         )
         owner.scales = nn.Parameter(state.absmax, requires_grad=False)
-    elif placement.dtype in HALF:  # a vector stored in float32 may need that precision
-        is_half = value.dim() > 1 or value.dtype in HALF
-        parameter.data = value.to(placement.device, placement.dtype if is_half else torch.float32, copy=True)
     else:
-        dtype = value.dtype if _stays_half(owner, name, value) else torch.float32
-        parameter.data = value.to(placement.device, dtype, copy=True)
+        parameter.data = value.to(placement.device, placed_dtype(owner, name, value, placement), copy=True)
+
+
+def quantizes(owner: nn.Module, name: str, value: Tensor, placement: Placement) -> bool:
+    return placement.quantize and type(owner) is nn.Linear and is_quantizable(name, value.shape)
+
+
+def placed_dtype(owner: nn.Module, name: str, value: Tensor, placement: Placement) -> torch.dtype:
+    """Return the type in which a stored tensor is kept, unless it is quantized."""
+    if placement.dtype in HALF:  # a vector stored in float32 may need that precision
+        is_half = value.dim() > 1 or value.dtype in HALF
+        return placement.dtype if is_half else torch.float32
+    return value.dtype if _stays_half(owner, name, value) else torch.float32
 
 
 def expand_on_use(model: nn.Module, dtype: torch.dtype) -> None:
@@ -109,7 +169,7 @@ def expand_on_use(model: nn.Module, dtype: torch.dtype) -> None:
         half = [name for name, each in own.items() if each.dtype in HALF and dtype == torch.float32]
         kept = [name for name in half if _stays_half(module, f"{prefix}.{name}", own[name])]
         for name in set(half) - set(kept):
-            own[name].data = own[name].data.float()
+            own[name].data = _as_float32(own[name].data)
         if type(module) is nn.Linear and (kept or own["weight"].dtype == torch.uint8):
             module.__class__ = FrozenLinear
         elif isinstance(module, nn.Embedding) and kept:
@@ -117,7 +177,13 @@ def expand_on_use(model: nn.Module, dtype: torch.dtype) -> None:
         elif kept:
             # peft's wrappers add an adapter to stacked weights in their dtype, so these must be expanded before that.
             outermost = model.get_submodule(re.sub(r"(\.base_layer)+$", "", prefix))
-            _expand_while_called(outermost, module, {name: own[name] for name in kept})
+            _expand_while_called(outermost, module, kept)
+
+
+def _as_float32(tensor: Tensor) -> Tensor:
+    if is_placeholder(tensor):  # a streamed weight is converted when it is fetched
+        return placeholder(torch.empty(tensor.shape, device="meta"), torch.nan, tensor.device)
+    return tensor.float()
 
 
 def _is_read_directly(name: str) -> bool:
@@ -137,22 +203,23 @@ def _stays_half(owner: nn.Module, name: str, value: Tensor) -> bool:
     )
 
 
-def _expand_while_called(called: nn.Module, owner: nn.Module, compact: dict[str, nn.Parameter]) -> None:
+def _expand_while_called(called: nn.Module, owner: nn.Module, names: Sequence[str]) -> None:
+    compact: dict[str, nn.Parameter] = {}
+
     def expand(*_: object) -> None:
+        compact.update({name: owner.get_parameter(name) for name in names})
         for name, weight in compact.items():
             owner.register_parameter(name, nn.Parameter(weight.float(), False))
 
     def restore(*_: object) -> None:
-        for name, weight in compact.items():
-            owner.register_parameter(name, weight)
+        while compact:
+            owner.register_parameter(*compact.popitem())
 
     called.register_forward_pre_hook(expand)
     called.register_forward_hook(restore, always_call=True)
 
 
-def _expanded(weight: Tensor, scales: Tensor | None, shape: tuple[int, int], dtype: torch.dtype) -> Tensor:
-    if scales is None:
-        return weight.to(dtype)
+def _dequantized(weight: Tensor, scales: Tensor, shape: tuple[int, int], dtype: torch.dtype) -> Tensor:
     library = _bitsandbytes()
     state = library.QuantState(scales, torch.Size(shape), blocksize=BLOCK_SIZE, quant_type="nf4", dtype=dtype)
     expanded: Tensor = library.dequantize_4bit(weight, state)

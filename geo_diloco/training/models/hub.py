@@ -20,6 +20,7 @@ from torch import nn
 
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest, names_code
+from geo_diloco.training.models.base_reader import MXFP4
 from geo_diloco.training.models.families import auto_class
 from geo_diloco.training.models.heads import label_settings, model_class
 from geo_diloco.training.models.vocabulary import mean_row
@@ -38,7 +39,9 @@ def with_config(spec: ModelSpec, *, any_head: bool = False) -> ModelSpec:
         return spec
     config, revision = _load_config(spec, any_head=any_head)
     values = _without_code(json.loads(config.to_json_string()))
-    if values.pop("quantization_config", None) and not spec.from_scratch:
+    quantization = values.pop("quantization_config", None)
+    is_readable = not quantization or (_is_mxfp4(quantization) and not any_head)  # a script loads the files itself
+    if not (is_readable or spec.from_scratch):
         raise ModelError(
             f"model.pretrained = {spec.pretrained!r} is quantized and can't be trained; name the unquantized model"
         )
@@ -262,7 +265,13 @@ def _load_config(spec: ModelSpec, *, any_head: bool = False) -> tuple[Any, str |
         config.id2label = dict(enumerate(spec.labels))
         config.label2id = label_settings(spec.labels)["label2id"]
     _forget_kernels(config)
+    if _is_mxfp4(getattr(config, "quantization_config", None)):
+        config.quantization_config["dequantize"] = True  # its kernels can't train, and would be downloaded
     return config, path.parent.name if on_hub else None  # the cache names a snapshot's folder after its commit
+
+
+def _is_mxfp4(quantization: object) -> bool:
+    return isinstance(quantization, dict) and quantization.get("quant_method") == MXFP4
 
 
 def _forget_kernels(config: Any) -> None:

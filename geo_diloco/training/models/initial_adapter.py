@@ -25,6 +25,7 @@ from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.training.models.card import BUFFERS_FILE
 from geo_diloco.training.models.hub import find_file, is_hub_name, one_line, with_config
 from geo_diloco.training.models.lora import base_name, targets_of_parameters
+from geo_diloco.training.models.wrappers import WrapperNames
 
 INITIAL_ADAPTER = "adapter/initial.safetensors"
 TOKEN_ROWS = "token_adapter.trainable_tokens_delta"
@@ -206,7 +207,7 @@ def _token_ids(name: str, config: Mapping[str, Any]) -> tuple[int, ...]:
     return lists.pop()
 
 
-def adapter_weights(lora: LoraSpec, model: nn.Module) -> dict[str, Tensor]:
+def adapter_weights(lora: LoraSpec, model: nn.Module, wrapper: WrapperNames | None = None) -> dict[str, Tensor]:
     """Return the weights of `lora.adapter` under the names of the model's parameters. Raises ModelError."""
     if lora.adapter is None:
         return {}
@@ -220,7 +221,7 @@ def adapter_weights(lora: LoraSpec, model: nn.Module) -> dict[str, Tensor]:
     parameters = model.named_parameters(remove_duplicate=False)
     aliases = {_stored_key(name): chosen[id(each)] for name, each in parameters if id(each) in chosen}
     for key, tensor in load_file(_weights_file(adapter)).items():
-        name = aliases.get(key, "")
+        name = aliases.get(key if wrapper is None else wrapper.in_text_model(key), "")
         if name not in trained or tensor.shape[1:] != trained[name].shape[1:]:
             raise ModelError(f"the adapter's {key[:200]} does not fit model.pretrained and model.lora; {remedy}")
         weights[name] = trained[name].detach().clone()

@@ -22,8 +22,9 @@ from geo_diloco import system
 from geo_diloco.errors import ModelError
 from geo_diloco.training.lifecycle.memory import is_out_of_memory
 from geo_diloco.training.models.base_files import copy_tokenizer_files, without_code
-from geo_diloco.training.models.base_weights import BASE_PREFIX, drop_loader_options, link_or_copy, stored_tensors
+from geo_diloco.training.models.base_weights import BASE_PREFIX, drop_loader_options, link_or_copy
 from geo_diloco.training.models.hub import no_progress_bar, one_line
+from geo_diloco.training.models.tensor_files import tensors_in_files
 
 GENERATION_CONFIG = "model/generation_config.json"
 _FOLDER = ".initial"
@@ -91,7 +92,10 @@ def _write_model(config: Any, assets: Path, folder: Path) -> None:
     links = _links(assets)
     for path, name in links.items():
         link_or_copy(path, folder / name)
-    index = {"metadata": {}, "weight_map": {key: links[path] for key, (path, _) in stored_tensors(assets).items()}}
+    index = {
+        "metadata": {},
+        "weight_map": {key: name for path, name in links.items() for key in tensors_in_files([path])},
+    }
     (folder / "model.safetensors.index.json").write_text(json.dumps(index), "utf-8")
     config = copy.deepcopy(config)
     drop_loader_options(config)

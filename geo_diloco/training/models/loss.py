@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from geo_diloco.numerics.parameters import COMPILED
 from geo_diloco.training.chat.batch import IGNORED, Batch, MaskedBatch, model_inputs
 from geo_diloco.training.devices import compute_dtype
-from geo_diloco.training.models.frozen import FrozenLinear
+from geo_diloco.training.models.frozen import HALF, FrozenLinear, project, project_back
 
 VOCABULARY_MIN = 1025
 """The smallest vocabulary for which the loss is sliced. Below it, logits are no larger than a layer's activations."""
@@ -186,19 +186,22 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         ctx.factor = rule.scale / count  # applied in float32 later, so that float16 does not underflow
         total, length = states.new_zeros((), dtype=torch.float32), slice_length(len(weight), on_cpu=states.is_cpu)
         with torch.autocast(states.device.type, enabled=False):
-            weight, bias = weight.to(dtype), None if bias is None else bias.to(dtype)
+            is_compact = weight.dtype in HALF and dtype == torch.float32  # it is then expanded in slices
+            weight = weight if is_compact else weight.to(dtype)
             ids = torch.tensor(own_ids, device=states.device) if own_ids else None
             if own_rows is not None:  # what these rows add to the frozen ones
                 own_rows = (own_rows - weight[ids]).to(dtype)
             for start in range(0, len(targets), length):
                 rows, labels = states[start : start + length].to(dtype), targets[start : start + length, None]
-                logits = nn.functional.linear(rows, weight, bias)
+                logits = project(rows, weight)
+                if bias is not None:
+                    logits += bias.to(dtype)
                 if own_rows is not None:
                     logits[:, ids] += rows @ own_rows.T
                 loss, gradient = _slice_loss(logits, labels, rule, trains)
                 total += loss
                 if of_states is not None:
-                    of_states[start : start + length] = gradient @ weight
+                    of_states[start : start + length] = project_back(gradient, weight)
                 if of_states is not None and own_rows is not None:
                     of_states[start : start + length] += gradient[:, ids] @ own_rows
                 if of_own_rows is not None:

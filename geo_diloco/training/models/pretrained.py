@@ -27,20 +27,31 @@ from geo_diloco.training.chat.template import add_template_tokens
 from geo_diloco.training.chat.template_tokens import untrained_template_tokens
 from geo_diloco.training.evaluation.heldout import evaluation_mode
 from geo_diloco.training.models.base_files import store_originals
-from geo_diloco.training.models.base_weights import NEW_WEIGHTS, read_base, stored_dtype, write_base
+from geo_diloco.training.models.base_reader import MXFP4, find_tensors, has_mxfp4
+from geo_diloco.training.models.base_weights import (
+    NEW_WEIGHTS,
+    is_large_base,
+    read_base,
+    stored_dtype,
+    stored_tensors,
+    write_base,
+)
 from geo_diloco.training.models.buffers import with_buffers
 from geo_diloco.training.models.builder import (
     FIXED_TENSORS,
     GENERATION_CONFIG,
     build_model,
     build_skeleton,
+    empty_base,
     fixed_tensors,
     load_assets,
+    load_frozen,
     make_config,
+    server_placement,
     vocabulary_of,
 )
 from geo_diloco.training.models.families import other_modalities, other_task
-from geo_diloco.training.models.frozen import Placement, expand_on_use
+from geo_diloco.training.models.frozen import expand_on_use
 from geo_diloco.training.models.heads import choose_architecture, head_names
 from geo_diloco.training.models.hub import (
     find_file,
@@ -73,6 +84,7 @@ from geo_diloco.training.models.tokenizer_files import (
     save_tokenizer,
 )
 from geo_diloco.training.models.vocabulary import is_blank, mean_row, needs_more_rows, resized, with_rows_of_adapter
+from geo_diloco.training.models.wrappers import wrapper_names
 
 __all__ = ["context_length", "load_tokenizer", "open_tokenizer", "prepare_model", "resolve_manifest", "write_tokenizer"]
 
@@ -89,11 +101,13 @@ _UNDECLARED_KEYS = frozenset({"head_dim", "partial_rotary_factor", "tie_word_emb
 """Config keys that are never reported as unknown, because models read them even if their class omits them."""
 
 
-def prepare_model(manifest: RunManifest, assets: Path, note: Note) -> tuple[RunManifest, nn.Module]:
+def prepare_model(
+    manifest: RunManifest, assets: Path, note: Note, *, runs_model: bool = True
+) -> tuple[RunManifest, nn.Module]:
     """Return the completed manifest and the initial model, and write the assets of model and tokenizer.
 
-    `note` receives warnings. At most two copies of the model are in memory, or of a LoRA base one in its stored
-    precision. Raises ModelError, DataError, OSError.
+    `note` receives warnings. At most two copies of the model are in memory, and a large LoRA base stays in its files.
+    Without `runs_model`, such a base is never computed on. Raises ModelError, DataError, OSError.
     """
     manifest = resolve_manifest(manifest, note)
     manifest = write_tokenizer(manifest, assets, note)
@@ -102,7 +116,7 @@ def prepare_model(manifest: RunManifest, assets: Path, note: Note) -> tuple[RunM
     if spec.architecture is not None:
         spec, model = _prepare_for_script(spec, assets, note)
     elif spec.lora is not None:
-        spec, model = _prepare_lora(spec, manifest.data, assets, note)
+        spec, model = _prepare_lora(spec, manifest.data, assets, note, runs_model=runs_model)
     else:
         model = build_model(spec, with_weights=True)
         if spec.pretrained is not None:
@@ -110,7 +124,7 @@ def prepare_model(manifest: RunManifest, assets: Path, note: Note) -> tuple[RunM
             _write_generation_config(spec, model, assets / GENERATION_CONFIG)
         if spec.factory is None or fixed_tensors(model):
             _write_and_verify(spec, model, assets)
-    return with_buffers(_fit_fragments(replace(manifest, model=spec), model), model), model
+    return with_buffers(_fit_fragments(replace(manifest, model=spec), model), model, runs_model=runs_model), model
 
 
 def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> RunManifest:
@@ -166,7 +180,7 @@ def _prepare_for_script(spec: ModelSpec, assets: Path, note: Note) -> tuple[Mode
     _write_generation_config(spec, loaded, assets / GENERATION_CONFIG)
     del loaded
     gc.collect()
-    model = build_model(_as_received(spec), assets=assets, initialize=True, placement=Placement())
+    model = build_model(_as_received(spec), assets=assets, initialize=True, placement=server_placement(assets))
     if spec.lora is None:
         _write_and_verify(spec, model, assets)
     else:
@@ -186,9 +200,10 @@ def _fit_family(spec: ModelSpec, note: Note) -> ModelSpec:
     config = spec.config or {}
     if "text_config" in config:
         base: Any = build_skeleton(replace(spec, lora=None))
-        if base.config.get_text_config() is base.config:
-            note("only the text model is trained; a full export lacks this model's vision and audio parts")
-        elif spec.frozen is None and (towers := _unadapted_towers(base, spec)):
+        is_text_only = base.config.get_text_config() is base.config
+        if is_text_only and spec.lora is None:
+            note("only the text model is trained; the export lacks its vision and audio parts, which --lora keeps")
+        elif not is_text_only and spec.frozen is None and (towers := _unadapted_towers(base, spec)):
             note(f"text does not train {', '.join(towers)}: they are frozen, and exported unchanged")
             spec = replace(spec, frozen=towers)
     return _fit_targets(spec)
@@ -303,6 +318,21 @@ def _with_actual_tying(spec: ModelSpec, model: Any) -> ModelSpec:
     head = model.get_output_embeddings()
     if head is None or head.weight is model.get_input_embeddings().weight:
         return spec
+    return _untied(spec)
+
+
+def _with_stored_tying(spec: ModelSpec, assets: Path) -> ModelSpec:
+    """Like `_with_actual_tying`, without loading the model."""
+    skeleton: Any = build_skeleton(replace(spec, lora=None))
+    sources = find_tensors(skeleton, stored_tensors(assets), spec.stored_vocab_size)
+    table = skeleton.get_input_embeddings().weight
+    names = [name for name, each in skeleton.named_parameters(remove_duplicate=False) if each is table]
+    first, *others = (sources[name] for name in names)
+    is_tied = bool(others) and all(each is first or torch.equal(each.read(), first.read()) for each in others)
+    return spec if is_tied else _untied(spec)
+
+
+def _untied(spec: ModelSpec) -> ModelSpec:
     config = {**(spec.config or {}), "tie_word_embeddings": False}
     if isinstance(config.get("text_config"), Mapping):
         config["text_config"] = {**config["text_config"], "tie_word_embeddings": False}
@@ -321,9 +351,45 @@ def _as_received(spec: ModelSpec) -> ModelSpec:
     return replace(spec, config=json.loads(json.dumps(spec.config, sort_keys=True)))
 
 
-def _prepare_lora(spec: ModelSpec, data: DataSpec, assets: Path, note: Note) -> tuple[ModelSpec, nn.Module]:
-    """Write the base model's assets, then rebuild the model as a learner does and compare it with the original."""
+def _prepare_lora(
+    spec: ModelSpec, data: DataSpec, assets: Path, note: Note, *, runs_model: bool
+) -> tuple[ModelSpec, nn.Module]:
+    """Write the base model's assets, and build the model from them as a learner does."""
     write_base(spec, assets)
+    if is_large_base(assets) and _has_all_weights(spec, assets):
+        spec, model = _prepare_from_files(spec, data, assets, note, runs_model=runs_model)
+    else:
+        spec, model = _prepare_beside_reference(spec, data, assets, note)
+    _write_initial_adapter(spec, model, assets)
+    return replace(spec, stored_format=MXFP4 if has_mxfp4(stored_tensors(assets)) else None), model
+
+
+def _has_all_weights(spec: ModelSpec, assets: Path) -> bool:
+    skeleton = build_skeleton(replace(spec, lora=None))
+    try:
+        sources = find_tensors(skeleton, stored_tensors(assets), spec.stored_vocab_size)
+    except (SafetensorError, RuntimeError, ValueError):  # loading the model explains it
+        return False
+    return all(name in sources for name, _ in skeleton.named_parameters())
+
+
+def _prepare_from_files(
+    spec: ModelSpec, data: DataSpec, assets: Path, note: Note, *, runs_model: bool
+) -> tuple[ModelSpec, nn.Module]:
+    """Stream the base. It is not compared with transformers' own, which would hold all of it."""
+    spec = _with_stored_tying(spec, assets)
+    base = empty_base(_as_received(spec)).requires_grad_(False)
+    _write_generation_config(spec, base, assets / GENERATION_CONFIG)
+    load_frozen(base, find_tensors(base, stored_tensors(assets), spec.stored_vocab_size), server_placement(assets))
+    use_reference_kernels_on_cpu(base)
+    spec = _with_trained_tokens(spec, data, base, assets, note, runs_model=runs_model)
+    del base
+    gc.collect()
+    return spec, build_model(_as_received(spec), assets=assets, placement=server_placement(assets))
+
+
+def _prepare_beside_reference(spec: ModelSpec, data: DataSpec, assets: Path, note: Note) -> tuple[ModelSpec, nn.Module]:
+    """Load the base with transformers, store what its files lack, and compare the rebuilt model with it."""
     reference = load_pretrained(spec, _base_dtype(assets)).requires_grad_(False)
     spec = _with_actual_tying(spec, reference)
     _write_generation_config(spec, reference, assets / GENERATION_CONFIG)
@@ -333,15 +399,14 @@ def _prepare_lora(spec: ModelSpec, data: DataSpec, assets: Path, note: Note) -> 
     expand_on_use(reference, torch.float32)
     use_reference_kernels_on_cpu(reference)
     expected = _probe(reference)
-    spec = _with_trained_tokens(spec, data, reference, assets, note)
+    spec = _with_trained_tokens(spec, data, reference, assets, note, runs_model=True)
     names = {base_name(name): name for name in fixed_tensors(build_skeleton(spec))} if fixed else {}
     _save_fixed({names[base_name(name)]: tensor for name, tensor in fixed.items()}, assets / FIXED_TENSORS)
     del reference, fixed
     gc.collect()
-    model: Any = build_model(_as_received(spec), assets=assets, placement=Placement())
+    model: Any = build_model(_as_received(spec), assets=assets, placement=server_placement(assets))
     with model.disable_adapter() if spec.lora and spec.lora.token_ids else contextlib.nullcontext():
         _compare_logits(expected, model)
-    _write_initial_adapter(spec, model, assets)
     return spec, model
 
 
@@ -349,12 +414,14 @@ def _embeddings(model: Any) -> list[Any]:
     return list(filter(None, (model.get_input_embeddings(), model.get_output_embeddings())))
 
 
-def _with_trained_tokens(spec: ModelSpec, data: DataSpec, base: Any, assets: Path, note: Note) -> ModelSpec:
+def _with_trained_tokens(
+    spec: ModelSpec, data: DataSpec, base: Any, assets: Path, note: Note, *, runs_model: bool
+) -> ModelSpec:
     """Add the tokens that have no trained rows in the base to those that the adapter trains."""
     assert spec.lora is not None
     ids = set(range(spec.stored_vocab_size, vocabulary_of(spec) or 0)) if spec.stored_vocab_size else set()
     if data.chat is not None and data.tokenizer != "bytes":
-        untrained = untrained_template_tokens(base, data, assets / "tokenizer")
+        untrained = untrained_template_tokens(base, data, assets / "tokenizer", runs_model=runs_model)
         ids |= untrained.keys()
         if added := [token for index, token in untrained.items() if index not in spec.lora.token_ids]:
             listed = printable(" ".join(added[:8]))
@@ -379,7 +446,8 @@ def _write_initial_adapter(spec: ModelSpec, model: nn.Module, assets: Path) -> N
         elif ".modules_to_save." in name:
             original = model.get_parameter(name.replace("modules_to_save.default", "original_module"))
             weights[name] = original.detach().to(torch.float32, copy=True)
-    _save_fixed(weights | adapter_weights(spec.lora, model), assets / INITIAL_ADAPTER)
+    wrapper = wrapper_names(model, make_config(spec.config or {})) if spec.lora.adapter else None
+    _save_fixed(weights | adapter_weights(spec.lora, model, wrapper), assets / INITIAL_ADAPTER)
     load_initial_adapter(model, assets)
     if buffers := adapter_buffers(spec.lora, model):
         fixed = load_file(assets / FIXED_TENSORS) if (assets / FIXED_TENSORS).exists() else {}

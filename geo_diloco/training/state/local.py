@@ -16,9 +16,11 @@ from geo_diloco.numerics.fragments import Layout, plain_buffers
 from geo_diloco.training.checkpoint.nested import tensors_in
 from geo_diloco.training.checkpoint.saving import SavedState, Stateful
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
+from geo_diloco.training.devices import renew_allocator_caps
 from geo_diloco.training.learner.schedule import LearningRates
 from geo_diloco.training.lifecycle.divergence import is_finite
 from geo_diloco.training.lifecycle.memory import Offload
+from geo_diloco.training.models.streaming import release_layers
 from geo_diloco.training.state.buffers import ModelBuffers, WeightsWithBuffers
 from geo_diloco.training.state.fsdp import reshard
 from geo_diloco.training.state.masters import MasterWeights
@@ -101,15 +103,18 @@ class TrainingState:
 
     def offload_bytes(self) -> int:
         """Return the host memory that `offload` needs."""
+        release_layers(self.model)
         return Offload(self.model, *self.optimizers, masters=self.tensors).num_bytes
 
     def offload(self) -> bool:
         """Move the state off the accelerator. Returns False if some of it did not fit."""
+        release_layers(self.model)
         self._offload = self._offload or Offload(self.model, *self.optimizers, masters=self.tensors)
         return self._offload.to_host()
 
     def reload(self) -> bool:
         """Undo `offload`. Returns False if the accelerator has no room."""
+        renew_allocator_caps()
         if self._offload is not None and self._offload.restore():
             self._offload = None
         return self._offload is None

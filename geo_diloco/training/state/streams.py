@@ -17,6 +17,7 @@ from geo_diloco.training.lifecycle.memory import is_out_of_memory
 
 Wait = Callable[[], object]
 """Blocks until a transfer is done with its host memory. May be called from any thread."""
+UPLOAD_BUFFER_BYTES = 32 << 20
 
 
 class BufferPool:
@@ -50,6 +51,44 @@ class BufferPool:
     def clear(self) -> None:
         while self._free:
             self.give_back(*self._free.pop())
+
+
+class Uploader:
+    """Copies pageable host tensors to a device with streams, through two pinned buffers and beside its computation.
+
+    The targets are allocated on the computing stream, so the allocator reuses their memory in that stream's order.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._module = device_module(device)
+        self._stream = self._module.Stream(device)
+        self._buffers = BufferPool(UPLOAD_BUFFER_BYTES // 4, 2, device)
+
+    def mark(self) -> Any:
+        """Return an event for the computation so far, which may still use the memory of newly allocated targets."""
+        return _record(self._module.current_stream(self._device), self._device)
+
+    def upload(self, pairs: Iterable[tuple[Tensor, Tensor]], after: Any) -> Any:
+        """Queue a copy for each (target, host) pair, and return the event of their end. Runs on a worker thread."""
+        self._stream.wait_event(after)
+        with self._module.stream(self._stream):
+            for target, host in pairs:
+                self._upload_in_parts(target.view(-1), host.reshape(-1))
+        return _record(self._stream, self._device)
+
+    def _upload_in_parts(self, target: Tensor, host: Tensor) -> None:
+        count = UPLOAD_BUFFER_BYTES // host.element_size()
+        for start in range(0, len(host), count):
+            values = host[start : start + count]
+            buffer = self._buffers.take(UPLOAD_BUFFER_BYTES // 4)
+            staged = buffer.view(host.dtype)[: len(values)].copy_(values)
+            target[start : start + count].copy_(staged, non_blocking=True)
+            self._buffers.give_back(buffer, _record(self._stream, self._device).synchronize)
+
+    def wait_for(self, event: Any) -> None:
+        """Order the later computation after an upload."""
+        self._module.current_stream(self._device).wait_event(event)
 
 
 def host_buffer(num_elements: int, device: torch.device) -> Tensor:

@@ -96,6 +96,23 @@ def test_a_learner_fits_a_small_card_pauses_resumes_and_returns_with_another_pre
     check_export(tmp_path, base, manifest)
 
 
+def test_a_card_too_small_for_four_bits_streams_the_base_through_a_pause(tmp_path):
+    base, manifest = lora_run(tmp_path, layers=12)
+    log = tmp_path / "learner.log"
+    founding = geo_diloco.found(manifest, run_dir=tmp_path / "founder")
+    with founding as founder, learner(founder, tmp_path, capacity=2.4e6) as process:
+        wait_for_commits(founder, process, 4)
+        assert "base model in 4 bits" in log.read_text()
+        assert "are streamed from main memory" in log.read_text()
+        subprocess.run([*CLI, "pause", tmp_path / "learner"], check=True)
+        wait_until(lambda: "paused:" in log.read_text(), "the pause")
+        subprocess.run([*CLI, "resume", tmp_path / "learner"], check=True)
+        amend(str(tmp_path / "founder"), [f"stop.commits={founder.status()['commits'] + 8}"])
+        assert process.wait() == 0
+    assert "not freed" not in log.read_text()
+    check_export(tmp_path, base, manifest)
+
+
 @pytest.mark.parametrize(("parallel", "dtype"), [("fsdp", "auto"), ("ddp", "float16")])
 def test_two_gpus_take_two_batches_in_half_precision(tmp_path, parallel, dtype):
     base, manifest = lora_run(tmp_path, stop=StopSpec(commits=12))
@@ -132,3 +149,5 @@ def test_bench_device_checks_the_accelerator():
         result
     )
     assert result["tokens_per_s"] > 0 < result["bare_tokens_per_s"]
+    assert result["streaming"].startswith("gradient difference 0,")
+    assert result["streaming_four_bits"].startswith("gradient difference 0,")

@@ -20,6 +20,7 @@ def test_the_report_survives_a_failure_and_a_missing_dht_and_names_no_machine(mo
     small = RunManifest(model=spec, data=DataSpec(sequence_length=16, batch_size=1))
     error = RuntimeError(f"no kernel on {socket.gethostname()} in {Path.home() / 'lib.so'}\nor D:\\ann\\lib.dll")
     monkeypatch.setattr(device, "_manifest", lambda *_, **__: small)
+    monkeypatch.setattr(device, "llama_config", lambda size: spec.config)
     monkeypatch.setattr(device, "empty_caches", Mock())
     monkeypatch.setattr(device, "has_dht", lambda: False)
     monkeypatch.setattr(device_paths, "four_bits", Mock(side_effect=error))

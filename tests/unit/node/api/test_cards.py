@@ -2,7 +2,6 @@
 
 import gc
 import weakref
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -13,6 +12,8 @@ from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.node.api import fitting
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.machine import hardware
+from geo_diloco.node.resources.fitting import TrainingPlan
+from geo_diloco.node.resources.training_memory import Workload
 from tests.support.devices import AMD_WITHOUT_BFLOAT16, AMD_WITHOUT_KERNELS, RTX_4090, WITHOUT_BFLOAT16, install_cards
 
 
@@ -54,17 +55,21 @@ def test_a_peer_lives_as_long_as_its_supervisor():
     assert reference().control is supervisor.control
 
 
-def test_a_refit_starts_from_the_users_settings_and_happens_once(monkeypatch):
-    def plan(quantized):
-        return SimpleNamespace(settings=lambda: {"quantize_base": quantized}, work=SimpleNamespace(on_cpu=False))
-
-    quantized_plan = Mock(side_effect=[None, plan(True)])
-    monkeypatch.setattr(fitting, "fit_learner", lambda *_: plan(False))
-    monkeypatch.setattr(fitting, "quantized_plan", quantized_plan)
+def test_each_refit_starts_from_the_users_settings_and_the_last_plan(monkeypatch):
+    plans = [
+        TrainingPlan(
+            "float32", Workload(rows=1, micro_batch=1, on_cpu=False, quantized=level > 0, streamed=level > 1), 0, 0
+        )
+        for level in range(3)
+    ]
+    smaller_plan = Mock(side_effect=[*plans[1:], None])
+    monkeypatch.setattr(fitting, "fit_learner", lambda *_: plans[0])
+    monkeypatch.setattr(fitting, "smaller_plan", smaller_plan)
     monkeypatch.setattr(fitting, "pause_warning", lambda *_: None)
     peer = OfflinePeer(device="cpu")
     peer._fitting.fit(peer.manifest, peer.layout, 1)
-    assert [peer._refit() for _ in range(3)] == [False, True, False]
-    assert peer.config.quantize_base
-    assert "quantize_base" not in quantized_plan.call_args.args[2].model_fields_set
-    assert [call.args[0] for call in peer._session.log.note.call_args_list] == ["fit", "fit"]
+    assert [peer._refit() for _ in range(3)] == [True, True, False]
+    assert peer._placement.quantize and peer._placement.streaming
+    assert [call.args[3] for call in smaller_plan.call_args_list] == [each.work for each in plans]
+    assert "quantize_base" not in smaller_plan.call_args.args[2].model_fields_set
+    assert [call.args[0] for call in peer._session.log.note.call_args_list] == ["fit"] * 3

@@ -181,6 +181,37 @@ def test_an_integrated_gpu_may_use_the_page_cache(cuda) -> None:
     assert devices.free_memory(GPU) == 8 * GB
 
 
+@pytest.mark.parametrize("is_integrated", [False, True])
+def test_an_intel_gpu_that_cannot_report_its_free_memory_is_usable(monkeypatch, is_integrated) -> None:
+    def refuse(device):
+        raise RuntimeError("the device doesn't support querying the available free memory")
+
+    properties = SimpleNamespace(total_memory=8 * GB, is_integrated_gpu=is_integrated)
+    module = SimpleNamespace(mem_get_info=refuse, get_device_properties=lambda index: properties)
+    module.memory_allocated = module.memory_reserved = lambda device: GB
+    monkeypatch.setattr(devices, "accelerator_type", lambda: "xpu")
+    monkeypatch.setattr(devices, "device_module", lambda device: module)
+    assert devices.free_memory(torch.device("xpu", 0)) == 7 * GB
+    assert devices.uses_main_memory(torch.device("xpu", 0)) == is_integrated
+
+
+@pytest.mark.parametrize(
+    ("system", "release", "is_capped"),
+    [("Windows", "10", True), ("Linux", "6.6.87.2-microsoft-standard-WSL2", True), ("Linux", "6.8.0", False)],
+)
+def test_the_allocator_is_capped_where_a_full_card_would_spill(cuda, monkeypatch, system, release, is_capped) -> None:
+    fractions = []
+    cuda.capabilities = [(8, 6)]
+    monkeypatch.setattr(devices, "platform", SimpleNamespace(system=lambda: system, release=lambda: release))
+    monkeypatch.setattr(devices, "_capped", set())
+    monkeypatch.setattr(devices, "driver_memory", lambda device: ((6 if fractions else 4) * GB, 8 * GB))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda device: GB)
+    monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", lambda share, index: fractions.append(share))
+    devices.cap_allocator(GPU)
+    devices.renew_allocator_caps()
+    assert fractions == [4.75 / 8, 6.75 / 8] * is_capped
+
+
 @pytest.mark.parametrize(("listing", "freest"), [("", 1), ("GPU-uuid0, 90\nGPU-uuid1, [N/A]\nGPU-uuid2, 8000\n", 2)])
 def test_a_gpu_that_another_program_fills_is_avoided(cuda, monkeypatch, listing, freest) -> None:
     cuda.capabilities = [(8, 6)] * 3

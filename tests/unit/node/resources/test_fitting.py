@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import gc
 import weakref
+from concurrent.futures import Future
 from dataclasses import replace
 from functools import cache
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -16,18 +18,18 @@ from torch.utils._pytree import tree_leaves
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, ResourceError
-from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
+from geo_diloco.manifest import Asset, DataSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.node.machine import hardware
 from geo_diloco.node.resources import estimates as resources
 from geo_diloco.node.resources import fitting
 from geo_diloco.node.resources.fitting import choose_plan, fit_learner
-from geo_diloco.node.resources.preflight import checked_layout
+from geo_diloco.node.resources.preflight import check_assets, checked_layout
 from geo_diloco.node.resources.training_memory import HEAP_OVERHEAD, ModelMemory, Workload
 from geo_diloco.training.devices import device_module
 from geo_diloco.training.loop import builtin as loop
-from geo_diloco.training.models import activations, loss
+from geo_diloco.training.models import activations, loss, streaming
 from geo_diloco.training.models.builder import base_layout, build_model, build_skeleton, run_layout
-from geo_diloco.training.models.frozen import Placement, expand_on_use, place_
+from geo_diloco.training.models.frozen import Placement, Streaming, expand_on_use, place_
 from geo_diloco.training.models.kernels import fast_kernels
 from geo_diloco.training.models.lora import base_name
 from geo_diloco.training.models.pretrained import prepare_model
@@ -63,13 +65,17 @@ def chosen(run, **flags):
     return tuple(fit_learner(*run, PeerConfig(**flags)).settings().values())
 
 
-def test_the_micro_batch_shrinks_first_then_activations_are_recomputed_then_the_base_is_quantized(card):
-    run, seen = recipe("Llama-3.2-1B", lora=True, layers=4), []
+def test_the_micro_batch_shrinks_first_then_activations_are_recomputed_then_the_base_is_quantized_and_streamed(card):
+    run, seen = recipe("Llama-3.2-1B", lora=True, layers=8), []
+    streamed = []
     with pytest.raises(
-        ResourceError, match=r"--micro-batch 1 --activation-checkpointing --quantize-base.*a device with"
+        ResourceError,
+        match=r"--micro-batch 1 --activation-checkpointing --quantize-base and a streamed base.*a device with",
     ):
         for card.free in range(8 * GB, 0, -GB // 10):
             seen.append(chosen(run))
+            streamed.append(fit_learner(*run, PeerConfig()).work.streamed)
+    assert streamed == sorted(streamed) and streamed[-1]
     assert seen[0] == ("bfloat16", 8, False, False) and seen[-1] == ("bfloat16", 1, True, True)
     plain = [(checkpointing, -size) for _, size, checkpointing, quantized in seen if not quantized]
     assert plain == sorted(plain) and {(False, -4), (False, -1), (True, -1)} <= set(plain)
@@ -108,18 +114,60 @@ def test_four_bits_are_not_chosen_without_bitsandbytes(card, monkeypatch):
 
 def test_a_base_that_would_take_all_free_memory_is_quantized(card):
     run = recipe("Llama-3.2-1B", lora=True, layers=4)
-    card.free = choose_plan(*run, PeerConfig(quantize_base=False), GPU, 0).needed_bytes + 4 * GB // 10
+    least = Workload(rows=8, micro_batch=1, is_half=True, checkpointing=True, on_cpu=False)
+    card.free = ModelMemory(*run).training_bytes(least) + 4 * GB // 10
     plan = fit_learner(*run, PeerConfig())
     assert plan.work.quantized
     assert plan.needed_bytes + GB // 2 <= card.free
 
 
-def test_four_bits_follow_an_allocation_failure_unless_ruled_out(card):
-    run = recipe("Llama-3.2-1B", lora=True, layers=4)
+@pytest.mark.parametrize(
+    ("lora", "flags", "forms"),
+    [
+        (True, {}, [(True, False), (True, True)]),
+        (True, {"quantize_base": False}, [(False, True)]),
+        (True, {"activation_checkpointing": False}, [(True, False)]),
+        (False, {}, []),
+    ],
+)
+def test_four_bits_and_streaming_follow_allocation_failures_unless_ruled_out(card, lora, flags, forms):
+    run = recipe("Llama-3.2-1B", lora=lora, layers=4)
+    work = Workload(rows=1, micro_batch=1)
+    seen = []
     card.free = 0
-    assert fitting.quantized_plan(*run, PeerConfig()).work.quantized
-    assert fitting.quantized_plan(*run, PeerConfig(quantize_base=False)) is None
-    assert fitting.quantized_plan(*recipe("Llama-3.2-1B", layers=4), PeerConfig()) is None
+    while plan := fitting.smaller_plan(*run, PeerConfig(**flags), work):
+        work = plan.work
+        seen.append((work.quantized, work.streamed))
+    assert seen == forms
+
+
+def test_a_plan_says_where_the_layers_come_from_and_what_that_costs(card, monkeypatch):
+    run = recipe("Llama-3.1-8B", lora=True)
+    card.free = 4 * GB
+    monkeypatch.setattr(resources, "available_memory", lambda: 16 * GB)
+    plan = fit_learner(*run, PeerConfig())
+    assert str(plan).endswith("(3.93 GB) are streamed from main memory, which should cost little time")
+    assert plan.work.micro_batch >= plan.stream.hiding_rows == 1
+    assert plan.scratch_bytes >= plan.stream.streamed_bytes
+    monkeypatch.setattr(resources, "available_memory", lambda: 3 * GB)
+    plan = fit_learner(*run, PeerConfig(micro_batch=1))
+    assert str(plan).endswith("from disk, since main memory is too small, which should cost a factor of 2.7 in speed")
+    assert plan.stream.hiding_rows == 3
+
+
+@pytest.mark.slow
+def test_a_small_server_can_own_a_70b_run(monkeypatch, tmp_path):
+    manifest, layout = recipe("Llama-3.3-70B", lora=True)
+    monkeypatch.setattr(resources, "is_on_ram_disk", lambda folder: False)
+    monkeypatch.setattr(resources, "disk_space", lambda folder: 200 * GB)
+    manifest = replace(manifest, assets=(Asset(name="base/model.safetensors", digest="0" * 64, size=141 * GB),))
+    for gigabytes, can_run in ((4, True), (2, False)):
+        config = PeerConfig(max_memory=gigabytes * GB)
+        assert check_assets(manifest, config) == layout
+        resources.check_resources(manifest, layout, "syncer", config, tmp_path)
+        assert resources.can_run_model(manifest, layout, config) == can_run
+    with pytest.raises(ResourceError, match="base/ is too large"):
+        check_assets(replace(manifest, assets=(replace(manifest.assets[0], size=1000 * GB),)), config)
 
 
 def test_a_card_without_fused_attention_needs_room_for_the_scores(card, monkeypatch):
@@ -219,6 +267,27 @@ class LiveBytes(TorchDispatchMode):
         self.now -= size
 
 
+@pytest.fixture
+def fake_streams(monkeypatch):
+    """Make a fetch allocate its layer in the calling thread, where it is counted, and leave embeddings to the host."""
+
+    def at_once(function, *arguments):
+        future = Future()
+        future.set_result(function(*arguments))
+        return future
+
+    def spill(tensor):
+        shape, dtype = tensor.shape, tensor.dtype
+        make = lambda: torch.empty(shape, dtype=dtype)  # noqa: E731
+        return SimpleNamespace(on_meta=make, map=make)
+
+    monkeypatch.setattr(streaming, "ThreadPoolExecutor", lambda *_, **__: SimpleNamespace(submit=at_once))
+    monkeypatch.setattr(streaming, "SpillFile", lambda folder: SimpleNamespace(add=spill))
+    monkeypatch.setattr(streaming, "_CPU", None)
+    for name in ("read_ahead", "_look_up_on_host"):
+        monkeypatch.setattr(streaming, name, lambda _: None)
+
+
 def fake_peak(manifest, work):
     """Run two micro-batches and the optimizer's state through the real loop code, on fake tensors."""
     model = build_skeleton(manifest.model)
@@ -234,6 +303,8 @@ def fake_peak(manifest, work):
                     own = replace(placement, quantize=False) if module is head else placement
                     place_(module, base_name(f"{prefix}.{name}"), fake, fake.detach(), own)
         expand_on_use(model, torch.bfloat16)
+        if work.streamed:
+            streaming.BaseStreamer(model, replace(placement, streaming=Streaming("unused"))).evict_all()
         if work.checkpointing:
             loop.enable_activation_checkpointing(model)
         moments = [torch.empty(2, *each.shape) for each in model.parameters() if each.requires_grad]
@@ -254,9 +325,12 @@ def fake_peak(manifest, work):
         ("Llama-3.2-3B", True, 12, False),
         ("Llama-3.1-8B", True, 24, False),
         ("Llama-3.1-8B", True, 12, True),
+        ("Llama-3.1-8B", True, 4, True),
+        ("Qwen3-32B", True, 8, True),
+        ("Llama-3.3-70B", True, 12, True),
     ],
 )
-def test_real_sizes_fit_ordinary_cards_without_flags(card, monkeypatch, name, lora, gigabytes, quantized):
+def test_real_sizes_fit_ordinary_cards_without_flags(card, fake_streams, monkeypatch, name, lora, gigabytes, quantized):
     manifest, layout = recipe(name, lora)
     card.free = gigabytes * GB - CONTEXT_BYTES
     plan = fit_learner(manifest, layout, PeerConfig())
@@ -265,6 +339,8 @@ def test_real_sizes_fit_ordinary_cards_without_flags(card, monkeypatch, name, lo
         monkeypatch.setattr(f"transformers.models.{family}.modeling_{family}.create_causal_mask", lambda **_: None)
     peak = fake_peak(manifest, plan.work)
     print(f"{name} on {gigabytes} GB: {plan}; counted {peak / GB:.2f} GB")
+    host = resources.LIBRARY_BYTES + resources.host_bytes(manifest, layout, "learner", PeerConfig())
+    print(f"main memory: {host / GB:.2f} GB")
     assert plan.work.quantized == quantized and peak + GB // 2 <= card.free
     assert 0.95 <= plan.needed_bytes / peak <= 1.25
 

@@ -136,7 +136,7 @@ def test_a_loaded_base_can_go_to_four_bits_and_leave_float16(tmp_path, quantize)
 
 
 @pytest.mark.filterwarnings("ignore:Full backward hook")
-def test_four_bits_are_the_last_resort_when_memory_runs_out(monkeypatch):
+def test_four_bits_follow_checkpointing_when_memory_runs_out(monkeypatch):
     quantized = []
 
     def allocate(size):
@@ -145,6 +145,7 @@ def test_four_bits_are_the_last_resort_when_memory_runs_out(monkeypatch):
 
     peer = HookedPeer(allocate)
     peer._refit = lambda: not quantized
+    peer._placement = Placement(quantize=True)
     monkeypatch.setattr(
         "geo_diloco.training.loop.builtin.quantize_base_", lambda *_: quantized.append(list(peer.sizes))
     )

@@ -1,0 +1,51 @@
+"""Estimate what streaming a LoRA run's base costs a learner. The rates are those of ordinary hardware."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from geo_diloco.common.observability import size_text
+from geo_diloco.node.resources.training_memory import ModelMemory, Workload
+from geo_diloco.training.evaluation.cost import forward_seconds
+
+MEMORY_BYTES_PER_S = 8e9
+"""From the system's file cache, through a pinned buffer and PCIe 3.0."""
+DISK_BYTES_PER_S = 2e9
+"""An NVMe disk."""
+_FETCHES = 2
+_PASSES = 3
+"""A micro-batch fetches each layer twice. With the recomputation, it computes as much as three forward passes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class StreamCost:
+    streamed_bytes: int
+    scratch_bytes: int
+    from_disk: bool
+    hiding_rows: int
+    """The smallest micro-batch whose computation takes as long as its copies."""
+    slowdown: float
+    """The time of a step over that with hidden copies."""
+
+    def __str__(self) -> str:
+        source = "disk, since main memory is too small" if self.from_disk else "main memory"
+        cost = "little time" if self.slowdown < 1.1 else f"a factor of {self.slowdown:.1f} in speed"
+        return (
+            f"the base's layers ({size_text(self.streamed_bytes)}) are streamed from {source}, which should cost {cost}"
+        )
+
+
+def stream_cost(memory: ModelMemory, sequence_length: int, cache_bytes: int, work: Workload) -> StreamCost:
+    """`cache_bytes` is the main memory that is left for the system's file cache."""
+    size = memory.streamed_bytes(work)
+    from_disk = size > cache_bytes
+    copy_s = _FETCHES * size / (DISK_BYTES_PER_S if from_disk else MEMORY_BYTES_PER_S)
+    row_s = _PASSES * forward_seconds(max(1, memory.active_parameters), sequence_length, on_gpu=not work.on_cpu)
+    return StreamCost(
+        streamed_bytes=size,
+        scratch_bytes=memory.scratch_bytes(work),
+        from_disk=from_disk,
+        hiding_rows=max(1, math.ceil(copy_s / row_s)),
+        slowdown=max(1.0, copy_s / (row_s * work.micro_batch)),
+    )
