@@ -95,6 +95,8 @@ class Output(Choice):
 
 _EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
 _SLIDING = {"sliding_window": 16, "query_pre_attn_scalar": 16, "layer_types": ["sliding_attention", "full_attention"]}
+_GEMMA_3 = {"num_hidden_layers": 6, "layer_types": ["sliding_attention"] * 5 + ["full_attention"]}
+"""llama.cpp assumes the published order of the layers."""
 _LLAMA_3 = {"rope_type": "llama3", "rope_theta": 5e5, "factor": 8.0, "original_max_position_embeddings": 32}
 _LLAMA_3 |= {"low_freq_factor": 1.0, "high_freq_factor": 4.0}
 _GPT_OSS = {"num_local_experts": 4, "num_experts_per_tok": 2, "sliding_window": 16, "max_position_embeddings": 131072}
@@ -155,10 +157,10 @@ UNPAIRED = [
     Midway("restart_and_takeover", events.restart_and_take_over, needs_standby=True),
     Model("llama3", "llama", "bfloat16", "trained", {"rope_parameters": _LLAMA_3}),
     Model("qwen3_5", "qwen3_5", "bfloat16", "untrained", has_vision=True),
-    Model("gemma3", "gemma3", "bfloat16", "trained", _SLIDING, has_vision=True),
+    Model("gemma3", "gemma3", "bfloat16", "trained", _SLIDING | _GEMMA_3, has_vision=True),
     Model("gemma4", "gemma4", "bfloat16", "trained", {"final_logit_softcapping": 30.0}, has_vision=True),
     Model("mistral3", "mistral3", "bfloat16", "trained", has_vision=True),
-    Model("gpt_oss", "gpt_oss", "bfloat16", "trained", _GPT_OSS, epoch_factor=2),
+    Model("gpt_oss", "gpt_oss", "bfloat16", "trained", _GPT_OSS, epoch_factor=4),
     Machine("streaming", streams=True),
     Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
     Network("thinnest", join_flags=("--max-up", "64kbit")),
@@ -189,7 +191,7 @@ POPULAR = [
     "calm-qwen3_5-streaming-continued-csv-open-invite-1",
     "calm-llama3-streaming-qlora-messages-open-gguf-1",
     "calm-gemma3-streaming-lora-csv-private-gguf-1",
-    "founder_killed-gemma4-streaming-lora-messages-open-gguf-1",
+    "founder_killed-gemma4-streaming-lora-messages-open-syncer_folder-1",
     "calm-mistral3-streaming-qlora-messages-open-gguf-1",
     "learner_killed-gpt_oss-streaming-lora-messages-open-gguf-1",
     "calm-moe_bf16-streaming-lora-messages-open-gguf-1",

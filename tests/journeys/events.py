@@ -46,6 +46,7 @@ def take_over(run):
 
 def restart_and_take_over(run):
     kill_learner(run)
+    run.wait_status(run.can_fail_over, "the standby and the electors")
     take_over(run)
 
 

@@ -201,7 +201,7 @@ class Run(Peers):
         self.allow(0)
         self.join(self.learners)
         if self.journey.midway.needs_standby:
-            self.wait_status(self._can_fail_over, "the standby and the electors")
+            self.wait_status(self.can_fail_over, "the standby and the electors")
         if self.journey.network.has_relay:
             self.wait_status(lambda status: status["relay"]["peers"], "a learner behind the relay")
         self.journey.midway.happen(self)
@@ -226,7 +226,7 @@ class Run(Peers):
     def _has_all_learners(self, status):
         return sum(each["connected"] for each in status["learners"]) == len(self.learners)
 
-    def _can_fail_over(self, status):
+    def can_fail_over(self, status):
         election = status["election"]
         electors = [each for each in election["electors"] if each["here"]]
         has_majority = len(self.learners) == 1 or len(electors) >= 3

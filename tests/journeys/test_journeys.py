@@ -27,6 +27,7 @@ def export(run):
 
 @pytest.mark.slow
 @pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:Found unexpected adapter keys")  # Qwen3.5's has the names of two classes
 @pytest.mark.parametrize("journey", [*cases.journeys(cases.SEED), *map(Journey.named, POPULAR)], ids=str)
 def test_journey(journey, tmp_path):
     with Run(tmp_path, journey, starting_point(journey)) as run:

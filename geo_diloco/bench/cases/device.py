@@ -144,7 +144,8 @@ def measure_device(
     report.check("float16_fallback", paths.float16_fallback, device)
     report.check("muon_share", paths.muon_share, manifest, device, dtype, config.micro_batch, plan.work.checkpointing)
     report.check("four_bits", paths.four_bits, device, dtype)
-    report.check("streaming", check_streaming, llama_config(size), manifest.data.sequence_length, device, dtype)
+    length = manifest.data.sequence_length
+    report.check("streaming", check_streaming, llama_config(size), length, device, dtype, seconds / 5)
     return figures | {"verdict": report.verdict()}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -21,10 +22,11 @@ from geo_diloco.training.models.hub import no_progress_bar
 
 GRADIENT_TOLERANCE = 0.01
 """The largest relative error. It is not zero, because a GPU's attention sums in a varying order."""
-TIMED_PASSES = 3
 
 
-def check_streaming(config: Mapping[str, Any], length: int, device: torch.device, dtype: torch.dtype) -> dict[str, Any]:
+def check_streaming(
+    config: Mapping[str, Any], length: int, device: torch.device, dtype: torch.dtype, seconds: float
+) -> dict[str, Any]:
     """Train one sequence with each form of the base. Raises ArithmeticError if streaming changes the gradients."""
     spec = ModelSpec(config=config, lora=LoraSpec())
     batch = torch.randint(256, (1, length), generator=torch.Generator().manual_seed(0)).to(device)
@@ -36,8 +38,8 @@ def check_streaming(config: Mapping[str, Any], length: int, device: torch.device
         _save_base(spec, folder)
         for form, quantize in forms.items():
             resident = Placement(device, dtype, quantize)
-            expected, resident_s = _train(spec, folder, resident, batch)
-            found, streamed_s = _train(spec, folder, replace(resident, streaming=Streaming(folder)), batch)
+            expected, resident_s = _train(spec, folder, resident, batch, seconds)
+            found, streamed_s = _train(spec, folder, replace(resident, streaming=Streaming(folder)), batch, seconds)
             error = float((found - expected).norm() / expected.norm())
             if not error <= GRADIENT_TOLERANCE:
                 raise ArithmeticError(f"the gradients of {form} differ by {error:.2g}")
@@ -51,14 +53,17 @@ def _save_base(spec: ModelSpec, assets: Path) -> None:
         base.bfloat16().save_pretrained(assets / BASE_PREFIX)
 
 
-def _train(spec: ModelSpec, assets: Path, placement: Placement, batch: Tensor) -> tuple[Tensor, float]:
-    """Return the gradient, and the seconds of the timed passes."""
+def _train(spec: ModelSpec, assets: Path, placement: Placement, batch: Tensor, seconds: float) -> tuple[Tensor, float]:
+    """Return the gradient, and the time of a pass, measured for at least `seconds`."""
     model = build_model(spec, assets=assets, placement=placement).to(placement.device)
     loop.enable_activation_checkpointing(model)
     scaler = torch.amp.GradScaler(batch.device.type, 1024.0, enabled=placement.dtype == torch.float16)
-    backward(model, batch, placement.dtype, scaler=scaler)  # a warm-up
+    backward(model, batch, placement.dtype, scaler=scaler)
+    gradient = torch.cat([each.flatten() for each in take_gradient(model)])
     began = device_time(placement.device)
-    for _ in range(TIMED_PASSES):
+    passes = 0
+    while not passes or time.perf_counter() - began < seconds:
         backward(model, batch, placement.dtype, scaler=scaler)
-    seconds = device_time(placement.device) - began
-    return torch.cat([each.flatten() for each in take_gradient(model)]), seconds
+        passes += 1
+    pass_s = (device_time(placement.device) - began) / passes
+    return gradient, pass_s

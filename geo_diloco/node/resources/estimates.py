@@ -158,7 +158,12 @@ def mapped_threads(manifest: RunManifest, layout: Layout, role: Role, budget: in
 
     A syncer uses files in `folder` if it needs more than `budget` bytes and files would help.
     """
-    if role != "syncer" or (needed := host_bytes(manifest, layout, role, PeerConfig())) <= budget:
+    if role != "syncer":
+        return 0
+    model = ModelMemory(manifest, layout)
+    if model.has_large_base and mapped_bytes(manifest, layout) + model.streamed_pass_bytes() <= budget:
+        budget -= model.streamed_pass_bytes()  # audits are worth keeping the state in files
+    if (needed := host_bytes(manifest, layout, role, PeerConfig())) <= budget:
         return 0
     if mapped_bytes(manifest, layout) >= needed or (folder is not None and is_on_ram_disk(folder)):
         return 0

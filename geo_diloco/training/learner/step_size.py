@@ -118,5 +118,6 @@ class StepSizer:
             return
         self._floor = self._small + 1
         self._earlier = self._larger, ratio
-        limit = min(self._efficient - 1, self._full_size // 2)  # a pair needs a larger size
+        half = self._full_size // 2  # two sizes that are close would give a noisy line
+        limit = min(self._efficient - 1, half if self._small < half else self._full_size)
         self._suggested = min(efficient or self._larger, limit)

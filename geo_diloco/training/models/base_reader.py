@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor
 
-from geo_diloco.training.models.tensor_files import StoredTensor
+from geo_diloco.training.models.tensor_files import FileTensor
 from geo_diloco.training.models.vocabulary import padded
 
 MXFP4: Final = "mxfp4"
@@ -51,10 +51,10 @@ class _Conversion:
 
     name: str
     converter: Any
-    sources: list[tuple[str, str, StoredTensor]] = field(default_factory=list)
+    sources: list[tuple[str, str, FileTensor]] = field(default_factory=list)
     """The converter's pattern that matched, the key, and the tensor."""
 
-    def run(self, skeleton: Any, read: Callable[[StoredTensor], Tensor]) -> dict[str, Tensor]:
+    def run(self, skeleton: Any, read: Callable[[FileTensor], Tensor]) -> dict[str, Tensor]:
         converter = copy.deepcopy(self.converter)
         for pattern, key, tensor in self.sources:
             converter.add_tensor(self.name, key, pattern, partial(read, tensor))
@@ -79,7 +79,7 @@ class _Conversion:
 
 
 def find_tensors(
-    skeleton: Any, stored: Mapping[str, StoredTensor], stored_vocab_size: int | None = None
+    skeleton: Any, stored: Mapping[str, FileTensor], stored_vocab_size: int | None = None
 ) -> dict[str, BaseTensor]:
     """Return the stored tensors under each of their names in `skeleton`, a model without adapters.
 
@@ -95,9 +95,7 @@ def find_tensors(
     return {name: own.get(name) or tied[id(tensor)] for name, tensor in state.items() if id(tensor) in tied}
 
 
-def _by_model_name(
-    skeleton: Any, state: dict[str, Tensor], stored: Mapping[str, StoredTensor]
-) -> dict[str, BaseTensor]:
+def _by_model_name(skeleton: Any, state: dict[str, Tensor], stored: Mapping[str, FileTensor]) -> dict[str, BaseTensor]:
     from transformers.conversion_mapping import get_model_conversion_mapping
     from transformers.core_model_loading import WeightConverter, dot_natural_key, rename_source_key
 
@@ -121,7 +119,7 @@ def _by_model_name(
         else:
             found[name] = BaseTensor(tensor.on_meta(), tensor.map, (Part(key),), is_mapped=True)
     for conversion in conversions.values():
-        for name, like in conversion.run(skeleton, StoredTensor.on_meta).items():
+        for name, like in conversion.run(skeleton, FileTensor.on_meta).items():
             found[name] = BaseTensor(like, partial(conversion.read, skeleton, name), conversion.parts())
     # A script run's new weights are stored under the model's own names, and override the published ones.
     for name in state.keys() & stored.keys():
@@ -137,15 +135,15 @@ def _padded(tensor: BaseTensor, pad: Callable[[Tensor], Tensor]) -> BaseTensor:
     )
 
 
-def has_mxfp4(stored: Mapping[str, StoredTensor]) -> bool:
+def has_mxfp4(stored: Mapping[str, FileTensor]) -> bool:
     return any(_scales_of(key, stored) for key in stored)
 
 
-def _scales_of(key: str, stored: Mapping[str, StoredTensor]) -> StoredTensor | None:
+def _scales_of(key: str, stored: Mapping[str, FileTensor]) -> FileTensor | None:
     return stored.get(key.removesuffix("blocks") + "scales") if key.endswith("_blocks") else None
 
 
-def _from_mxfp4(blocks: StoredTensor, scales: StoredTensor) -> BaseTensor:
+def _from_mxfp4(blocks: FileTensor, scales: FileTensor) -> BaseTensor:
     experts, outputs, groups, group_bytes = blocks.shape
     like = torch.empty(experts, groups * group_bytes * _MXFP4_PER_BYTE, outputs, dtype=torch.bfloat16, device="meta")
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from geo_diloco.manifest import Asset, ModelSpec, RunManifest
 from geo_diloco.training.models.base_reader import find_tensors
 from geo_diloco.training.models.hub import weight_files
-from geo_diloco.training.models.tensor_files import StoredTensor, tensors_in_files
+from geo_diloco.training.models.tensor_files import FileTensor, tensors_in_files
 
 BASE_PREFIX = "base/"
 NEW_WEIGHTS = "base/new.safetensors"
@@ -69,7 +69,7 @@ def is_large_base(assets: Path) -> bool:
     return sum(path.stat().st_size for path in base_paths(assets)) > LARGE_BASE_BYTES
 
 
-def stored_tensors(assets: Path) -> dict[str, StoredTensor]:
+def stored_tensors(assets: Path) -> dict[str, FileTensor]:
     found = tensors_in_files(base_paths(assets))
     if not found:
         raise FileNotFoundError(f"{assets / BASE_PREFIX} holds no weights")

@@ -145,7 +145,11 @@ def _loading_code(manifest: RunManifest, folder: Path, model: Any) -> list[str]:
         lines.append(f"base = transformers.{loader}.from_pretrained({_literal(spec.pretrained)}{revision})")
         if spec.stored_vocab_size is not None:
             lines.append(f"base.resize_token_embeddings({model.config.get_text_config().vocab_size})")
-        lines.append("model = peft.PeftModel.from_pretrained(base, folder)")
+        if "text_config" in (spec.config or {}) and model.config.get_text_config() is model.config:
+            lines.append("# The adapter also has its weights under the names of the multimodal class.")
+            lines.append('model = peft.PeftModel.from_pretrained(base, folder, strict_adapter_check="ignore")')
+        else:
+            lines.append("model = peft.PeftModel.from_pretrained(base, folder)")
         if (folder / BUFFERS_FILE).exists():
             imports.add("safetensors.torch")
             lines.append(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -111,7 +112,8 @@ def with_adapter(base: Any, folder: Path, rows: int) -> Any:
     from transformers import GenerationConfig
 
     try:
-        with no_progress_bar(quiet=True):
+        with no_progress_bar(quiet=True), warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Found unexpected adapter keys: .*language_model")  # see wrappers.py
             fit_embeddings(base, rows)
             model = PeftModel.from_pretrained(base, os.fspath(folder))
         if (folder / GENERATION_FILE).exists():

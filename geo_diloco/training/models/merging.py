@@ -19,7 +19,7 @@ from geo_diloco.training.models.base_reader import Part, find_tensors
 from geo_diloco.training.models.base_weights import NEW_WEIGHTS, stored_tensors
 from geo_diloco.training.models.builder import FIXED_TENSORS, build_skeleton, vocabulary_of
 from geo_diloco.training.models.lora import base_name
-from geo_diloco.training.models.tensor_files import StoredTensor, release_pages, tensors_in_files, write_in_slices
+from geo_diloco.training.models.tensor_files import FileTensor, release_pages, tensors_in_files, write_in_slices
 
 SHARD_BYTES = 2 << 30
 """A shard is larger only if it holds one tensor."""
@@ -138,18 +138,18 @@ def _shards(sizes: dict[str, int]) -> Iterator[list[str]]:
     yield keys
 
 
-def _work_dtype(stored: StoredTensor) -> torch.dtype:
+def _work_dtype(stored: FileTensor) -> torch.dtype:
     return torch.float32 if stored.dtype.is_floating_point else stored.dtype
 
 
-def _result_of(key: str, stored: StoredTensor, manifest: RunManifest, cast: Callable[[str, Tensor], Tensor]) -> Tensor:
+def _result_of(key: str, stored: FileTensor, manifest: RunManifest, cast: Callable[[str, Tensor], Tensor]) -> Tensor:
     """Return a meta tensor with the shape and type of one tensor of the output."""
     dtype = cast(key, torch.zeros((), dtype=_work_dtype(stored))).dtype
     return torch.empty(_grown(stored.shape, manifest), dtype=dtype, device="meta")
 
 
 def _merged(
-    stored: StoredTensor, result: Tensor, change: Change | None, cast: Callable[[Tensor], Tensor]
+    stored: FileTensor, result: Tensor, change: Change | None, cast: Callable[[Tensor], Tensor]
 ) -> Iterator[Tensor]:
     """Yield one tensor of the output in slices of its rows."""
     values = torch.atleast_1d(stored.map())  # type: ignore[no-untyped-call]

@@ -43,7 +43,7 @@ _mappings: weakref.WeakValueDictionary[int, _Pages] = weakref.WeakValueDictionar
 
 
 @dataclass(frozen=True)
-class StoredTensor:
+class FileTensor:
     """The place of a tensor in a file."""
 
     file: Path | SpillFile
@@ -109,7 +109,7 @@ def _bytes_of(tensor: Tensor) -> Tensor:
     return tensor.detach().reshape(-1).view(torch.uint8)
 
 
-def tensors_in_files(paths: Iterable[Path]) -> dict[str, StoredTensor]:
+def tensors_in_files(paths: Iterable[Path]) -> dict[str, FileTensor]:
     """List the tensors of safetensors files. A later file overrides an earlier one. Raises SafetensorError, OSError."""
     found = {}
     for path in paths:
@@ -121,7 +121,7 @@ def tensors_in_files(paths: Iterable[Path]) -> dict[str, StoredTensor]:
                 if entry["dtype"] not in _DTYPES:
                     raise OSError(f"{path.name} has a tensor of the unknown type {entry['dtype']}")
                 offset = _LENGTH_BYTES + length + entry["data_offsets"][0]
-                found[key] = StoredTensor(path, offset, _DTYPES[entry["dtype"]], tuple(entry["shape"]))
+                found[key] = FileTensor(path, offset, _DTYPES[entry["dtype"]], tuple(entry["shape"]))
     return found
 
 
@@ -151,10 +151,10 @@ class SpillFile:
         self.handle: IO[bytes] = tempfile.TemporaryFile(dir=folder, prefix=".scratch-", suffix=".tmp")  # noqa: SIM115
         weakref.finalize(self, self.handle.close)
 
-    def add(self, tensor: Tensor) -> StoredTensor:
+    def add(self, tensor: Tensor) -> FileTensor:
         """Append a tensor from any device. Raises OSError on a full disk."""
         self.handle.write(bytes(-self.handle.tell() % _ALIGNMENT))
         offset = self.handle.tell()
         self.handle.write(_bytes_of(tensor.cpu()).numpy().data)
         self.handle.flush()
-        return StoredTensor(self, offset, tensor.dtype, tuple(tensor.shape))
+        return FileTensor(self, offset, tensor.dtype, tuple(tensor.shape))

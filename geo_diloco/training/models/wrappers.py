@@ -29,7 +29,7 @@ class WrapperNames:
 
     paths: Mapping[str, str]
     """For the decoder and the output layer, the path in the text model and in the wrapper."""
-    towers: tuple[str, ...]
+    tower_modules: tuple[str, ...]
 
     def in_wrapper(self, key: str) -> str:
         return _moved(key, self.paths)
@@ -66,7 +66,8 @@ def wrapper_names(model: Any, whole: Any) -> WrapperNames | None:
         return None
     pairs = (decoder, twin), (base.get_output_embeddings(), wrapper.get_output_embeddings())
     paths = {_path_of(base, inner): _path_of(wrapper, outer) for inner, outer in pairs}
-    return WrapperNames(paths, other_modalities(wrapper))
+    towers = tuple(f"{name}." for name in other_modalities(wrapper))
+    return WrapperNames(paths, tuple(name for name, _ in wrapper.named_modules() if name.startswith(towers)))
 
 
 def _path_of(model: nn.Module, module: nn.Module) -> str:
@@ -85,6 +86,7 @@ def add_wrapper_names(names: WrapperNames, folder: Path) -> None:
     config["target_modules"] = sorted(map(names.in_both, config["target_modules"]))
     if isinstance(rows := config.get("trainable_token_indices"), dict):
         config["trainable_token_indices"] = {names.in_both(layer): ids for layer, ids in rows.items()}
-    towers = rf"({'|'.join(map(re.escape, names.towers))})(\..*)?" if names.towers else None
-    config["exclude_modules"] = "|".join(filter(None, (config.get("exclude_modules"), towers))) or None
+    endings = tuple(f".{target}" for target in config["target_modules"])
+    if namesakes := [re.escape(name) for name in names.tower_modules if name.endswith(endings)]:
+        config["exclude_modules"] = "|".join(filter(None, (config.get("exclude_modules"), *namesakes)))
     config_file.write_text(json.dumps(config, indent=2) + "\n", "utf-8")

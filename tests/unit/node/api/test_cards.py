@@ -27,6 +27,7 @@ class OfflinePeer(Peer):
 
     def _open(self):
         self._session.log = Mock()
+        self._session.run_dir = Mock()
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ def chosen(run, **flags):
 
 
 def test_the_micro_batch_shrinks_first_then_activations_are_recomputed_then_the_base_is_quantized_and_streamed(card):
-    run, seen = recipe("Llama-3.2-1B", lora=True, layers=8), []
+    run, seen = recipe("Llama-3.2-1B", lora=True, layers=4), []
     streamed = []
     with pytest.raises(
         ResourceError,

@@ -30,8 +30,13 @@ def test_the_step_is_the_smallest_efficient_one(step_seconds, size):
 def test_the_smallest_efficient_step_is_found_whether_or_not_launches_overlap_computation(fixed, combine):
     best = next(size for size in range(1, 65) if size / combine(fixed, size) >= 0.8 * 64 / combine(fixed, 64))
     sizes, _ = sizes_taken(lambda size: combine(fixed, size), planned=1, steps=70, full_size=64)
-    assert best <= sizes[-1] <= best + (best * 1.25 == fixed)  # at exactly the limit, rounding decides
+    assert best <= sizes[-1] <= best + 1
     assert len(set(sizes[60:])) == 1
+
+
+@pytest.mark.parametrize(("launches", "size"), [(4.9, 4), (6, 5), (16, 13)])
+def test_overlapping_launches_do_not_count_as_added_time(launches, size):
+    assert sizes_taken(lambda each: max(launches, each), planned=1, full_size=64)[0][-1] == size
 
 
 def test_a_given_floor_is_never_undercut():

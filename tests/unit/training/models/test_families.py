@@ -51,7 +51,8 @@ def test_a_family_starts_trains_and_exports(tmp_path, monkeypatch, family, lora,
     monkeypatch.setattr(loss, "VOCABULARY_MIN", 0)
     manifest, founders, notes = started(tmp_path, family, lora)
     assets, dtype = tmp_path / "assets", torch.float32 if device == "cpu" else torch.bfloat16
-    assert ("vision" in notes) == ("vision_config" in FAMILIES[family])
+    keeps_tower_unbuilt = family == "qwen3_5" and manifest.model.lora is not None
+    assert ("vision" in notes) == ("vision_config" in FAMILIES[family] and not keeps_tower_unbuilt)
     assert lora is None or not (assets / FIXED_TENSORS).exists()
 
     model = build_model(manifest.model, assets=assets, placement=Placement(torch.device(device), dtype))

@@ -143,8 +143,8 @@ def test_estimates_count_the_base_without_optimizer_state():
         for each in (None, LoraSpec())
     )
     base_bytes = 4 * sum(run_layout(full).num_elements)
-    for role in ("learner", "syncer"):
-        assert base_bytes < estimate(lora, run_layout(lora), role).memory_bytes - LIBRARY_BYTES < 3 * base_bytes
+    assert base_bytes < estimate(lora, run_layout(lora), "learner").memory_bytes - LIBRARY_BYTES < 3 * base_bytes
+    assert estimate(lora, run_layout(lora), "syncer").memory_bytes - LIBRARY_BYTES < base_bytes / 10
 
 
 def test_the_recipe_keeps_the_step_size_and_raises_the_rate(tmp_path):

@@ -2,26 +2,31 @@
 
 import weakref
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import torch
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM
 
 from geo_diloco.errors import ModelError, ResourceError
 from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import named_trainable
+from geo_diloco.tools.admin import chat
 from geo_diloco.training.lifecycle.memory import is_placeholder
 from geo_diloco.training.loop import builtin as loop
 from geo_diloco.training.loop.loss_scaling import LoopPrecision
-from geo_diloco.training.models import base_weights, frozen, streaming
-from geo_diloco.training.models.builder import build_model, build_skeleton, empty_base
+from geo_diloco.training.models import base_weights, frozen, merging, streaming
+from geo_diloco.training.models.builder import build_model, build_skeleton, empty_base, initial_trainable
+from geo_diloco.training.models.export import write_model
 from geo_diloco.training.models.frozen import Placement, Streaming
 from geo_diloco.training.models.kernels import fast_kernels
 from geo_diloco.training.models.pretrained import prepare_model
-from geo_diloco.training.models.streaming import BaseStreamer, is_held, release_layers
+from geo_diloco.training.models.streaming import BaseStreamer, is_held, is_streamed, release_layers
 from geo_diloco.training.state import streams
 from tests.support.devices import ACCELERATOR, DEVICES, on_device
 from tests.support.families import FAMILIES, REAL_SIZES, published_model, save_published
-from tests.support.model_folders import tiny_model
+from tests.support.model_folders import save_folder, tiny_model
 
 TOKENS = torch.arange(48).view(4, 12)
 LORA = LoraSpec(rank=2, token_ids=(5, 6))
@@ -203,3 +208,39 @@ def test_faults_of_a_streamed_base_are_explained(tmp_path):
     (tmp_path / "base").rename(tmp_path / "moved")
     with pytest.raises(ResourceError, match="files can't be read"):
         model(TOKENS)
+
+
+@pytest.mark.parametrize("targets", [(), ("q_proj",)])
+def test_a_merge_passes_fused_experts_through_slices(tmp_path, monkeypatch, targets):
+    monkeypatch.setattr(merging, "_SLICE_ELEMENTS", 100)
+    spec = found(tmp_path, published_model("qwen3_moe"), LoraSpec(rank=2, target_modules=targets))
+    trained = load(spec, tmp_path, Placement()).eval()
+    empty = initial_trainable(spec, assets=tmp_path)
+    empty.load_state_dict(named_trainable(trained), strict=False)
+    write_model(empty, RunManifest(model=spec), tmp_path / "merged", assets=tmp_path, merge=True)
+    assert stored_keys(tmp_path / "merged") == stored_keys(tmp_path / "published")
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
+    torch.testing.assert_close(merged(TOKENS).logits, trained(TOKENS).logits)
+
+
+def stored_keys(folder):
+    return load_file(folder / "model.safetensors").keys()
+
+
+def test_chat_streams_a_model_that_does_not_fit(tmp_path, monkeypatch):
+    save_folder(tmp_path / "model", deep_llama())
+    log = Mock()
+
+    def answer():
+        model = chat.ChatOpener("cpu", tmp_path, log).open(str(tmp_path / "model"), with_base=False)["model"]
+        tokens = model.model.generate(TOKENS[1:2], max_new_tokens=5, do_sample=False, pad_token_id=0)
+        return tokens.tolist(), is_streamed(model.model)
+
+    expected, was_streamed = answer()
+    monkeypatch.setattr(chat, "available_memory", lambda: chat.RESERVE_BYTES + 120_000)
+    assert not was_streamed
+    assert answer() == (expected, True)
+    assert "each token reads its layers" in log.note.call_args.args[1]
+    monkeypatch.setattr(chat, "available_memory", lambda: chat.RESERVE_BYTES)
+    with pytest.raises(ResourceError, match="needs about"):
+        answer()
