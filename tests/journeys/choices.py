@@ -96,7 +96,8 @@ class Output(Choice):
 _EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
 _SLIDING = {"sliding_window": 16, "query_pre_attn_scalar": 16, "layer_types": ["sliding_attention", "full_attention"]}
 _GEMMA_3 = {"num_hidden_layers": 6, "layer_types": ["sliding_attention"] * 5 + ["full_attention"]}
-"""llama.cpp assumes the published order of the layers."""
+_QWEN_3_5 = {"num_hidden_layers": 4, "layer_types": ["linear_attention"] * 3 + ["full_attention"]}
+"""llama.cpp assumes the published order of these families' layers."""
 _LLAMA_3 = {"rope_type": "llama3", "rope_theta": 5e5, "factor": 8.0, "original_max_position_embeddings": 32}
 _LLAMA_3 |= {"low_freq_factor": 1.0, "high_freq_factor": 4.0}
 _GPT_OSS = {"num_local_experts": 4, "num_experts_per_tok": 2, "sliding_window": 16, "max_position_embeddings": 131072}
@@ -156,7 +157,7 @@ UNPAIRED = [
     Midway("calm", events.nothing),
     Midway("restart_and_takeover", events.restart_and_take_over, needs_standby=True),
     Model("llama3", "llama", "bfloat16", "trained", {"rope_parameters": _LLAMA_3}),
-    Model("qwen3_5", "qwen3_5", "bfloat16", "untrained", has_vision=True),
+    Model("qwen3_5", "qwen3_5", "bfloat16", "untrained", _QWEN_3_5, has_vision=True),
     Model("gemma3", "gemma3", "bfloat16", "trained", _SLIDING | _GEMMA_3, has_vision=True),
     Model("gemma4", "gemma4", "bfloat16", "trained", {"final_logit_softcapping": 30.0}, has_vision=True),
     Model("mistral3", "mistral3", "bfloat16", "trained", has_vision=True),

@@ -128,8 +128,10 @@ class ChatOpener:
         outside = blocks.pop("", 0) * (device.type != "cpu")
         needed = outside + 2 * max(blocks.values(), default=0)
         if blocks and needed <= USABLE_SHARE * free:
-            size = size_text(sum(blocks.values()))
-            self._log.note("fit", f"on {device}: the model does not fit, so each token reads its layers ({size}) again")
+            layers = size_text(sum(blocks.values()))
+            self._log.note(
+                "fit", f"on {device}: the model does not fit, so each token reads its layers ({layers}) again"
+            )
             return Placement(device, dtype, streaming=Streaming()), True
         need, available = compared_sizes(round(needed / USABLE_SHARE), max(0, free))
         raise ResourceError(

@@ -60,7 +60,7 @@ def plan_merge(model: Any, manifest: RunManifest, assets: Path) -> dict[str, Cha
     if has_fixed and any(base_name(name) in state for name in tensors_in_files([assets / FIXED_TENSORS])):
         return None
     sources = find_tensors(base, stored_tensors(assets), manifest.model.stored_vocab_size)
-    plan = {}
+    plan: dict[str, Change] = {}
     for name, tensor in state.items():  # a tied weight has several names, and any of them may be stored
         if id(tensor) not in changes:
             continue

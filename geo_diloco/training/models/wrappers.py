@@ -71,7 +71,7 @@ def wrapper_names(model: Any, whole: Any) -> WrapperNames | None:
 
 
 def _path_of(model: nn.Module, module: nn.Module) -> str:
-    return next(name for name, each in model.named_modules() if each is module)
+    return next(str(name) for name, each in model.named_modules() if each is module)
 
 
 def add_wrapper_names(names: WrapperNames, folder: Path) -> None:
