@@ -550,6 +550,7 @@ def _needs_lines(recipe: Recipe) -> list[str]:
     from geo_diloco.config import PeerConfig
     from geo_diloco.node.resources.estimates import estimate
     from geo_diloco.node.resources.fitting import cpu_micro_batch
+    from geo_diloco.node.resources.training_memory import ModelMemory, Workload
     from geo_diloco.training.models.builder import run_layout
 
     manifest = recipe.manifest
@@ -563,7 +564,14 @@ def _needs_lines(recipe: Recipe) -> list[str]:
         f"needs: the founder {_size(founder.memory_bytes)} of memory and {_size(founder_disk)} of disk, a learner "
         f"{_size(learner_memory)} and {_size(learner.disk_bytes + recipe.base_bytes)}, plus the data cache"
     )
-    return [needs, f"  {_gpu_summary(manifest, layout)}"] if recipe.on_gpu else [needs]
+    if recipe.on_gpu:
+        return [needs, f"  {_gpu_summary(manifest, layout)}"]
+    memory = ModelMemory(manifest, layout)
+    if not memory.has_large_base or manifest.script is not None:
+        return [needs]
+    streamed = Workload(rows=manifest.data.batch_size, micro_batch=1, checkpointing=True, streamed=True)
+    least = learner.memory_bytes - learner.device_bytes + memory.training_bytes(streamed)
+    return [needs, f"  a learner with less memory streams the base, and then needs {_size(least)}"]
 
 
 def _gpu_summary(manifest: RunManifest, layout: Layout) -> str:
@@ -577,7 +585,7 @@ def _gpu_summary(manifest: RunManifest, layout: Layout) -> str:
     if manifest.model.lora:
         quantized = replace(least, quantized=True)
         text += f"; with the base in 4 bits, {_size(memory.training_bytes(quantized))} are enough"
-        if memory.has_large_base:
+        if memory.has_large_base and manifest.script is None:
             text += f", or {_size(memory.training_bytes(replace(quantized, streamed=True)))} if it is streamed"
     return text
 

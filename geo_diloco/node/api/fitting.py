@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import nn
@@ -86,7 +86,8 @@ class PeerFitting:
             keep_free_memory()
         else:
             cap_allocator(self.device)
-        self._session.log.note("fit", f"on {device_text(self.device, world_size)}: {plan}")
+        level: Final = "warning" if plan.work.streamed else "info"  # `finetune` and members show only warnings
+        self._session.log.note("fit", f"on {device_text(self.device, world_size)}: {plan}", level=level)
         self._warn("memory", pause_warning(manifest, layout, self.own_config, plan.work))
 
     def check_device(self, used: torch.device | None = None) -> None:

@@ -60,6 +60,8 @@ PEER_FILES = (
     *("samples.json", STANDBY_FOLDER, "tape.[0-9]*.jsonl"),
 )
 """The files that a peer writes besides those in `RunDir`. Any other file belongs to the user."""
+_MEMBER_FILES = ("group-bases", "group-invite.txt", "group-member.key", "group-run-*", "group-settings.toml")
+"""The files of a group's member, which outlast each run."""
 _IGNORE_FILE = ".gitignore"
 _IGNORE_HEADER = b"# Written by geo-diloco, to keep this peer's keys and state out of git.\n"
 _held: dict[int, RunDir] = {}
@@ -350,7 +352,7 @@ def _keep_out_of_git(folder: RunDir) -> None:
     path = folder.root / _IGNORE_FILE
     if os.path.lexists(path):
         return
-    ours = sorted({_IGNORE_FILE, *PEER_FILES, *(each.name for each in folder.named_paths())})
+    ours = sorted({_IGNORE_FILE, *PEER_FILES, *_MEMBER_FILES, *(each.name for each in folder.named_paths())})
     names = set(os.listdir(folder.root))
     names.difference_update(*(fnmatch.filter(names, pattern) for pattern in ours))
     is_shared = bool(names) or folder.root.samefile(os.curdir)

@@ -93,6 +93,7 @@ def _check_resources(
             choices = "; the standby keeps the run's state in files, because it does not fit in memory"
     results = {"disk": _compare("disk", disk, disk_space(folder))}
     scratch = 0
+    has_no_plan = False
     try:
         if "learner" in processes:
             device = likely_device(processes["learner"].device)
@@ -105,6 +106,7 @@ def _check_resources(
             )
     except (ConfigError, ResourceError) as exc:
         results = {"memory": finding_from("memory-low", exc), **results}
+        has_no_plan = True
     else:
         results = {"memory": _compare("memory", memory, available_memory() + LIBRARY_BYTES, choices), **results}
     for role, config in processes.items():
@@ -120,7 +122,8 @@ def _check_resources(
                 )
             except ResourceError as exc:
                 check = "disk" if isinstance(exc, DiskShortageError) else "memory"
-                results[check] = finding_from(f"{check}-low", exc)
+                if not (check == "memory" and has_no_plan):  # that finding also counts the training
+                    results[check] = finding_from(f"{check}-low", exc)
     yield from results.values()
 
 

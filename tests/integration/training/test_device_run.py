@@ -97,10 +97,10 @@ def test_a_learner_fits_a_small_card_pauses_resumes_and_returns_with_another_pre
 
 
 def test_a_card_too_small_for_four_bits_streams_the_base_through_a_pause(tmp_path):
-    base, manifest = lora_run(tmp_path, layers=5)
+    base, manifest = lora_run(tmp_path, layers=10)
     log = tmp_path / "learner.log"
     founding = geo_diloco.found(manifest, run_dir=tmp_path / "founder")
-    with founding as founder, learner(founder, tmp_path, capacity=1.6e6) as process:
+    with founding as founder, learner(founder, tmp_path, capacity=2.7e6) as process:
         wait_for_commits(founder, process, 4)
         assert "base model in 4 bits" in log.read_text()
         assert "are streamed from main memory" in log.read_text()

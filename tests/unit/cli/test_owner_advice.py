@@ -42,6 +42,8 @@ def test_git_sees_the_users_files_and_none_of_a_peers():
     for root in map(Path, ("founder2", "shared", "theirs", ".")):
         hold(root).release()
         (root / "key.pem").write_text("secret")
+    for name in ("group-member.key", "group-invite.txt"):
+        Path("shared", name).write_text("secret")
     subprocess.run(["git", "init", "-q"], check=True)
     seen = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], text=True)
     assert seen.split() == ["shared/notes.txt", "theirs/.gitignore"]

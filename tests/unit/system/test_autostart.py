@@ -25,6 +25,7 @@ def value_of(path, section, key):
     return parser[section][key]
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="a unit is enabled by a symbolic link")
 def test_systemd_gets_an_enabled_unit(tmp_path, monkeypatch):
     monkeypatch.setattr(autostart, "_SYSTEMD_IS_RUNNING", tmp_path)
     autostart.add("lab", ["earlier"], "linux")

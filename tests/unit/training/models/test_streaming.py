@@ -172,8 +172,8 @@ def test_a_loaded_base_can_begin_to_stream_and_leave_float16(tmp_path, device, q
 
 @on_device
 def test_a_missing_wait_for_an_upload_would_be_noticed(tmp_path, monkeypatch):
-    placement = Placement(torch.device(ACCELERATOR))
-    model = load(found(tmp_path, deep_llama()), tmp_path, streamed(placement, tmp_path))
+    placement = Placement(torch.device(ACCELERATOR), streaming=Streaming(prefetches=False))  # a prefetch waits too
+    model = load(found(tmp_path, deep_llama()), tmp_path, placement)
     assert model(TOKENS.to(ACCELERATOR)).logits.isfinite().all()
     monkeypatch.setattr(streams.Uploader, "wait_for", lambda *_: None)
     assert ACCELERATOR != "simulated" or not model(TOKENS.to(ACCELERATOR)).logits.isfinite().all()
