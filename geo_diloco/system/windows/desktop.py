@@ -36,11 +36,12 @@ _ticks_ms = function("kernel32", "GetTickCount", DWORD)
 _set_execution_state = function("kernel32", "SetThreadExecutionState", DWORD, DWORD)
 _last_input = function("user32", "GetLastInputInfo", BOOL, LPVOID)
 _notification_state = function("shell32", "SHQueryUserNotificationState", DWORD, LPVOID)
+# A window may close at any moment, so these return 0 on failure instead of raising.
 _foreground_window = function("user32", "GetForegroundWindow", LPVOID)
-_class_name = function("user32", "GetClassNameW", INT, HANDLE, LPVOID, INT)
-_client_area = function("user32", "GetClientRect", INT, HANDLE, LPVOID)
+_class_name = function("user32", "GetClassNameW", DWORD, HANDLE, LPVOID, INT)
+_client_area = function("user32", "GetClientRect", DWORD, HANDLE, LPVOID)
 _monitor_of = function("user32", "MonitorFromWindow", LPVOID, HANDLE, DWORD)
-_monitor_info = function("user32", "GetMonitorInfoW", INT, HANDLE, LPVOID)
+_monitor_info = function("user32", "GetMonitorInfoW", DWORD, HANDLE, LPVOID)
 
 
 class _MonitorInfo(ctypes.Structure):
