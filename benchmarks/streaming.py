@@ -95,7 +95,9 @@ def running(command: Command) -> Iterator[Command]:
 def write_manifest(folder: Path, model: str, tokens: int) -> Path:
     """Take `init`'s settings, but with a step and an evaluation of one sequence, which a CPU finishes in time."""
     path = folder / "run.toml"
-    flags = "--model", model, "--lora", "--data", "example", "--device", "cpu", "--sequence-length", tokens
+    text_file = folder / "source.txt"  # unlike chats, text fills every sequence
+    text_file.write_text(Path(argparse.__file__).read_text() + Path(subprocess.__file__).read_text())
+    flags = "--model", model, "--lora", "--data", text_file, "--device", "cpu", "--sequence-length", tokens
     Command(folder, "init", "init", path, *flags).finish()
     text = re.sub(r"(?m)^(batch_size|sequences) = .*", r"\1 = 1", path.read_text())
     path.write_text(re.sub(r"(?m)^every_seconds = .*", "every_seconds = 0", text))
@@ -114,9 +116,7 @@ def measure(folder: Path, model: str, tokens: int, steps: int) -> None:
             founder.poll()
         files = sum(each.stat().st_size for each in (home / "assets" / "base").iterdir())
         limit = files // 2 + LIBRARY_BYTES
-        print(
-            f"files {files / 1e9:.2f} GB, --max-memory {limit / 1e9:.2f} GB, steps of up to {tokens} tokens", flush=True
-        )
+        print(f"files {files / 1e9:.2f} GB, --max-memory {limit / 1e9:.2f} GB, steps of {tokens} tokens", flush=True)
         arms = {
             "streamed": ("--max-memory", f"{limit // 10**6}MB"),
             "recomputing": ("--activation-checkpointing",),
@@ -140,8 +140,8 @@ def measure(folder: Path, model: str, tokens: int, steps: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model")
-    parser.add_argument("--tokens", type=int, default=512, help="of one step")
-    parser.add_argument("--steps", type=int, default=3, help="timed in each arm, after one to warm up")
+    parser.add_argument("--tokens", type=int, default=256, help="of one step")
+    parser.add_argument("--steps", type=int, default=2, help="timed in each arm, after one to warm up")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         measure(Path(folder), options.model, options.tokens, options.steps)
