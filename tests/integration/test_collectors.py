@@ -190,4 +190,6 @@ def test_a_released_learner_trains_beside_one_that_uploads_to_a_collector(tmp_pa
         peers.learner("released", invite, code=old)
         peers.wait(lambda: (status := peers.status("founder")).get("collectors") and status["commits"], "a collector")
         peers.wait_commits(12)
+        # On a busy host the standby may be the slower server, and then loses its fragment for a while.
+        peers.wait(lambda: len(received(tmp_path / "founder", MergeReport)) >= 4, "the standby's merges")
     assert len(received(tmp_path / "founder", MergeReport)) >= 4
