@@ -15,16 +15,17 @@ CONVERTER_VARIABLE = "TEST_LLAMA_CPP"
 
 def answer(run, folder, prompt, count):
     """Return llama.cpp's greedy continuation of `prompt` by the model in `folder`."""
-    if CONVERTER_VARIABLE not in os.environ or not shutil.which("llama-completion"):
+    if CONVERTER_VARIABLE not in os.environ or not shutil.which("llama-simple"):
         pytest.skip("needs llama.cpp, which .ci/tools installs")
     file = run.root / "model.gguf"
     run.begin("convert", folder, "--outfile", file, "--outtype", "f32", module=sys.modules[__name__])
     run.expect_end("convert")
-    options = ["--temp", "0", "--threads", "1", "--ctx-size", "256", "-no-cnv", "--no-display-prompt", "--no-warmup"]
-    command = ["llama-completion", "--model", file, "--prompt", prompt, "--predict", str(count), *options]
+    command = ["llama-simple", "-m", file, "-n", str(count), prompt]  # the other programs' log can lose its last words
     result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr[-3000:]
-    return result.stdout
+    _, has_prompt, continuation = result.stdout.partition(prompt)
+    assert has_prompt, result.stdout
+    return continuation
 
 
 def main():
