@@ -10,6 +10,7 @@ from geo_diloco.manifest import ModelSpec
 from geo_diloco.node.context import NodeContext
 from geo_diloco.numerics.fragments import bytes_from_vector, fragment_digest, gather
 from geo_diloco.protocol.messages import Snapshot
+from geo_diloco.training.lifecycle.heap import release_free_memory
 from geo_diloco.training.models.builder import initial_trainable
 
 
@@ -25,13 +26,19 @@ def store_initial_fragments(ctx: NodeContext, snapshot: Snapshot) -> int:
     if not (missing and fits_memory and _follows_from_manifest(ctx.manifest.model)):
         return 0
     try:
-        tensors = ctx.layout.tensors_of(initial_trainable(ctx.manifest.model, assets=ctx.run_dir.assets))
-        vectors = ((p, gather(tensors, ctx.layout, p)) for p in missing)
-        matching = (vector for p, vector in vectors if fragment_digest(vector) == snapshot.heads[p].state_digest)
-        return sum(ctx.store.put(bytes_from_vector(vector)).size for vector in matching)
+        return _store_matching(ctx, snapshot, missing)
     except (LayoutError, ModelError) as error:
         ctx.log.note("join", f"the initial weights can't be rebuilt here, so they are downloaded: {error}")
         return 0
+    finally:
+        release_free_memory()  # the model would stay in this thread's heap, which training does not reuse
+
+
+def _store_matching(ctx: NodeContext, snapshot: Snapshot, fragments: list[int]) -> int:
+    tensors = ctx.layout.tensors_of(initial_trainable(ctx.manifest.model, assets=ctx.run_dir.assets))
+    vectors = ((p, gather(tensors, ctx.layout, p)) for p in fragments)
+    matching = (vector for p, vector in vectors if fragment_digest(vector) == snapshot.heads[p].state_digest)
+    return sum(ctx.store.put(bytes_from_vector(vector)).size for vector in matching)
 
 
 def _follows_from_manifest(spec: ModelSpec) -> bool:

@@ -1,5 +1,6 @@
 """A joining peer rebuilds the initial weights that it can, and trusts only their digests."""
 
+import weakref
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -7,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest, SyncSpec
+from geo_diloco.node.startup import rebuild
 from geo_diloco.node.startup.rebuild import store_initial_fragments
 from geo_diloco.numerics.fragments import bytes_from_vector, fragment_digest, gather
 from geo_diloco.runtime.storage.store import BlobStore
@@ -45,3 +47,19 @@ def test_weights_that_come_out_differently_are_not_used(tmp_path):
 
 def test_a_path_in_the_manifest_is_not_read(tmp_path):
     assert stored_after_joining(tmp_path, SEEDED, replace(SEEDED, pretrained=str(tmp_path))) == [False, False]
+
+
+def test_the_rebuilt_model_goes_back_to_the_system(tmp_path, monkeypatch):
+    weights = []
+    alive_at_release = []
+
+    def build(*arguments, **options):
+        model = initial_trainable(*arguments, **options)
+        weights.extend(weakref.ref(each.untyped_storage()) for each in model.parameters())
+        return model
+
+    monkeypatch.setattr(rebuild, "initial_trainable", build)
+    monkeypatch.setattr(rebuild, "release_free_memory", lambda: alive_at_release.extend(each() for each in weights))
+    assert stored_after_joining(tmp_path, SEEDED, SEEDED) == [True, True]
+    assert alive_at_release
+    assert all(each is None for each in alive_at_release)
