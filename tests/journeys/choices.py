@@ -36,6 +36,8 @@ class Training(Choice):
     learning_rate: float
     has_adapter: bool = True
     continues_adapter: bool = False
+    epoch_factor: float = 1
+    """Scales the budget. A continued adapter must first unlearn other facts, and until then its answers may ramble."""
     init_flags: tuple = ()
     join_flags: tuple = ()
 
@@ -128,7 +130,7 @@ TABLE = {
         Training("full", 0.002, has_adapter=False),
         Training("lora", 0.005, init_flags=("--lora",)),
         Training("qlora", 0.005, init_flags=("--lora",), join_flags=("--quantize-base",), cost=2),
-        Training("continued", 0.005, continues_adapter=True),
+        Training("continued", 0.005, continues_adapter=True, epoch_factor=1.5),
     ],
     "data": [
         Data("messages", "jsonl", task.write_messages),
@@ -256,7 +258,7 @@ class Journey:
 
     @property
     def epochs(self):
-        return self.fleet.epochs * self.model.epoch_factor
+        return self.fleet.epochs * self.model.epoch_factor * self.training.epoch_factor
 
     @property
     def refusal(self):
