@@ -10,8 +10,9 @@ from pathlib import Path
 
 import tomli_w
 
-from geo_diloco.config import PeerConfig, state_root
+from geo_diloco.config import PeerConfig, default_root, state_root
 from geo_diloco.errors import ConfigError, InviteError
+from geo_diloco.manifest import RunId
 from geo_diloco.node.folder.bases import BASES_FOLDER, bases_bytes, prune_bases
 from geo_diloco.node.folder.rundir import RunDir, disk_failures
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -95,13 +96,13 @@ class MemberFolder:
     def remove_runs(self, *, keep: str = "") -> None:
         for folder in self.root.glob(f"{_RUN_PREFIX}*"):
             if folder != self.run_folder(keep):
-                shutil.rmtree(folder, ignore_errors=True)
+                _remove_run(folder)
 
     def remove_abandoned_runs(self) -> None:
         for folder in self.root.glob(f"{_RUN_PREFIX}*"):
             with suppress(OSError):
                 if time.time() - max(each.stat().st_mtime for each in (folder, *folder.iterdir())) > ABANDONED_S:
-                    shutil.rmtree(folder, ignore_errors=True)
+                    _remove_run(folder)
 
     def limit_disk(self, max_disk: int, bases: Mapping[str, int]) -> None:
         """Delete other bases until they fit beside the current run, which has these."""
@@ -111,3 +112,14 @@ class MemberFolder:
         if max_disk and needed > max_disk:  # the run will be skipped
             needed = 0
         prune_bases(self.root, limit - max(stored, needed), bases)
+
+
+def _remove_run(folder: Path) -> None:
+    """Delete a run's files, and the contacts that its learner has left for other peers on this machine."""
+    shutil.rmtree(folder, ignore_errors=True)
+    with suppress(OSError, ConfigError):
+        shared = RunDir(default_root(RunId(folder.name.removeprefix(_RUN_PREFIX))))
+        has_only_contacts = list(shared.root.iterdir()) == [shared.contacts]
+        if has_only_contacts:
+            shared.contacts.unlink()
+            shared.root.rmdir()

@@ -130,6 +130,7 @@ def test_an_idle_member_stays_small_and_obeys_its_user(runs, tmp_path):
         assert max(memory) < min(IDLE_BYTES_MAX, memory[0] + 5e6)
         assert max(files) <= files[0] + 2
         assert max(disk) == disk[0]
+        assert not list(run.state_of(member).glob("runs/*"))
         assert run.members()[member]["runs"] == runs
         assert list((tmp_path / "config").rglob("geo-diloco-lab-*"))
 

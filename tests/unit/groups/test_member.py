@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from geo_diloco.config import PeerConfig
+from geo_diloco.config import PeerConfig, default_root
 from geo_diloco.errors import ConfigError, GeoDilocoError, InviteError, ResourceError
 from geo_diloco.manifest import Asset, DataSpec, ModelSpec, RunManifest, ScriptSpec
 from geo_diloco.node.folder.bases import BASES_FOLDER, keep_bases, kept_base
@@ -193,3 +193,17 @@ def test_leaving_deletes_only_the_members_files(tmp_path):
         MemberFolder(replace(INVITE, group="b" * 64), tmp_path).enter()
     MemberFolder.existing(str(tmp_path)).end()
     assert [each.name for each in tmp_path.iterdir()] == ["run"]
+
+
+@pytest.mark.parametrize("others", [[], ["manifest.json"]], ids=["alone", "beside_a_peer"])
+def test_a_removed_run_takes_its_contacts_along_unless_another_peer_lives_there(tmp_path, monkeypatch, others):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    run = "b" * 40
+    membership = MemberFolder(INVITE, tmp_path)
+    membership.run_folder(run).mkdir()
+    shared = RunDir(default_root(run))
+    shared.root.mkdir(parents=True)
+    for name in (shared.contacts.name, *others):
+        (shared.root / name).touch()
+    membership.remove_runs()
+    assert shared.root.exists() == shared.contacts.exists() == bool(others)
