@@ -28,7 +28,7 @@ from geo_diloco.runtime.driver import Driver
 PREFETCH_BATCHES = 16
 """The most batches that are read ahead. Reading resumes when half of them are left, which saves thread switches."""
 GRANT_WAIT_S = 10.0
-"""How long a connected learner without shares waits before it reads data that is not leased to it."""
+"""How long a learner without shares waits before it reads data without a lease. One that lost its link does not."""
 POLL_S = 0.1
 CLOSE_S = 1.0
 _UNLEASED = -1
@@ -61,7 +61,8 @@ class LeasedBatches:
         """For each share to read, the cursor up to which it has been queued."""
         self._queue: deque[_Item] = deque()
         self._unreported: dict[int, int] = {}
-        self._is_connected = True
+        self._was_connected = False
+        self._has_lost_link = False
         self._is_closed = False
         self._failure: Exception | None = None
         self._thread = threading.Thread(target=self._prefetch, name="geo_diloco data", daemon=True)
@@ -113,7 +114,8 @@ class LeasedBatches:
             if self._is_closed:
                 raise DataError("this peer has left the run; join it again for more data")
             is_finished = self._driver.core.ledger.finished is not None
-            if self._next_share() is None and (is_finished or not self._is_connected or time.monotonic() > deadline):
+            expects_no_grant = is_finished or self._has_lost_link or time.monotonic() > deadline
+            if self._next_share() is None and expects_no_grant:
                 if not is_finished:
                     text = "no leased data is left; training on random shares, which may repeat, until more is leased"
                     self._log.forget("data")
@@ -127,7 +129,8 @@ class LeasedBatches:
 
     def _set_shares(self, effect: ReadShares) -> None:
         with self._changed:
-            self._is_connected = effect.connected
+            self._was_connected |= effect.connected
+            self._has_lost_link = self._was_connected and not effect.connected
             if effect.shares or _UNLEASED not in self._queued:
                 self._taken = {n: max(cursor, self._taken.get(n, 0)) for n, cursor in effect.shares}
                 self._queued = {n: max(cursor, self._queued.get(n, 0)) for n, cursor in self._taken.items()}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 import threading
 from collections.abc import Iterator
 
@@ -27,7 +28,8 @@ from tests.support.protocol.single import begun
 class Loader:
     """Four shares whose sequences are [epoch, share, index], in batches of two."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_connected=True) -> None:
+        self.is_connected = is_connected
         self.lengths = [3, 0, 10**9, 10**9]
         self.num_read = 0
         self.is_full = threading.Event()
@@ -38,6 +40,8 @@ class Loader:
 
     async def _open(self) -> batches.LeasedBatches:
         self.driver = Driver(begun()[0].core, log=EventLog())
+        if not self.is_connected:
+            self.driver.feed(Disconnected(FOUNDER, "not yet"))
         self.driver.interpret({PersistAccounts: self.saves.append})
         return await batches.LeasedBatches.open(self.driver, self, DataSpec(batch_size=2, leased_shares=4), EventLog())
 
@@ -68,8 +72,8 @@ class Loader:
 
 
 @pytest.fixture
-def loader() -> Iterator[Loader]:
-    made = Loader()
+def loader(request) -> Iterator[Loader]:
+    made = Loader(**getattr(request, "param", {}))
     yield made
     made.batches.close()
     made.thread.stop()
@@ -107,6 +111,16 @@ def test_training_goes_on_without_a_syncer(loader: Loader, monkeypatch: pytest.M
     loader.feed(Disconnected(FOUNDER, "cut"))
     assert loader.take() == [[0, 0, 0], [0, 0, 1]]
     assert {loader.take()[0][1] for _ in range(3)} == {0, 2, 3}
+
+
+@pytest.mark.parametrize("loader", [{"is_connected": False}], indirect=True)
+def test_a_learner_that_is_still_connecting_waits_for_its_first_grant(loader, monkeypatch):
+    monkeypatch.setattr(batches, "GRANT_WAIT_S", 1e9)
+    with pytest.raises(SystemExit):
+        loader.batches.next_batch(sys.exit)
+    assert loader.num_read == 0
+    monkeypatch.setattr(batches, "GRANT_WAIT_S", 0)
+    assert loader.take()
 
 
 def test_a_late_grant_ends_the_unleased_data(loader: Loader, monkeypatch: pytest.MonkeyPatch) -> None:
