@@ -18,6 +18,8 @@ from geo_diloco.manifest import ModelSpec, PeerId, RunManifest
 from geo_diloco.numerics.fragments import layout_from_module, named_trainable
 from geo_diloco.training.models import pretrained
 from geo_diloco.training.models.builder import build_model, model_factory, run_layout
+from geo_diloco.training.models.hub import load_pretrained
+from geo_diloco.training.models.initial_folder import load_initial
 from geo_diloco.training.models.pretrained import load_tokenizer, open_tokenizer, prepare_model
 from geo_diloco.training.models.tokenizer_files import save_tokenizer
 from geo_diloco.training.planning.presets import demo_manifest
@@ -204,3 +206,12 @@ def test_a_tokenizer_without_tokenizer_json_travels(tmp_path: Path) -> None:
 
     save_tokenizer(ByT5Tokenizer(), tmp_path)
     assert load_tokenizer(tmp_path).encode("a") == [100, 1]
+
+
+def test_no_loader_takes_kernels_from_the_hub(tmp_path):
+    """transformers 5.27 does so by default if `kernels` is installed, which TRL 1.21 requires."""
+    folder = save_folder(tmp_path / "model")
+    spec = ModelSpec(pretrained=str(folder))
+    plain = load_pretrained(spec)
+    with_head = load_pretrained(replace(spec, architecture=type(plain).__name__))
+    assert not any(each.use_kernels for each in (plain, with_head, load_initial(type(plain), folder)))
