@@ -25,7 +25,7 @@ from geo_diloco.training.models.families import auto_class
 from geo_diloco.training.models.heads import label_settings, model_class
 from geo_diloco.training.models.vocabulary import mean_row
 
-WITHOUT_CODE: Mapping[str, bool] = {"use_safetensors": True, "use_kernels": False}
+LOAD_OPTIONS: Mapping[str, bool] = {"use_safetensors": True, "use_kernels": False}
 """Options of `from_pretrained`. With the `kernels` package installed, it may otherwise run code from the hub."""
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 
@@ -63,7 +63,7 @@ def load_pretrained(spec: ModelSpec, dtype: torch.dtype = torch.float32) -> nn.M
                 revision=revision,
                 trust_remote_code=False,
                 dtype=dtype,
-                **WITHOUT_CODE,
+                **LOAD_OPTIONS,
             )
     except Exception as error:  # a damaged folder can raise anything
         raise ModelError(
@@ -89,7 +89,7 @@ def load_with_head(spec: ModelSpec, dtype: torch.dtype) -> tuple[nn.Module, list
                 dtype=dtype,
                 ignore_mismatched_sizes=bool(spec.labels),
                 output_loading_info=True,
-                **WITHOUT_CODE,
+                **LOAD_OPTIONS,
             )
             for name in sorted(report["missing_keys"]):
                 if name.endswith("masked_spec_embed"):  # transformers leaves this one as uninitialised memory

@@ -23,7 +23,7 @@ from geo_diloco.errors import ModelError
 from geo_diloco.training.lifecycle.memory import is_out_of_memory
 from geo_diloco.training.models.base_files import copy_tokenizer_files, without_code
 from geo_diloco.training.models.base_weights import BASE_PREFIX, drop_loader_options, link_or_copy
-from geo_diloco.training.models.hub import WITHOUT_CODE, no_progress_bar, one_line
+from geo_diloco.training.models.hub import LOAD_OPTIONS, no_progress_bar, one_line
 from geo_diloco.training.models.tensor_files import tensors_in_files
 
 GENERATION_CONFIG = "model/generation_config.json"
@@ -62,7 +62,7 @@ def load_initial(kind: Any, folder: Path, dtype: torch.dtype = torch.float32) ->
     try:
         with no_progress_bar(quiet=True), torch.random.fork_rng(devices=[]):
             model, report = kind.from_pretrained(
-                str(folder), dtype=dtype, local_files_only=True, output_loading_info=True, **WITHOUT_CODE
+                str(folder), dtype=dtype, local_files_only=True, output_loading_info=True, **LOAD_OPTIONS
             )
         if report["missing_keys"]:
             raise KeyError(min(report["missing_keys"]))
