@@ -6,6 +6,7 @@ Unsupported options are skipped. Client and server set the same ones, because th
 from __future__ import annotations
 
 import socket
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -16,6 +17,8 @@ UNSENT_BYTES_MAX = 32 << 10
 """Limit on a socket's unsent bytes. It is small so that accepted writes track what the network has carried."""
 READ_BYTES = 256 << 10
 """aiohttp's read buffer size when there is no download limit. aiohttp buffers up to twice this much."""
+_TCP_NOTSENT_LOWAT = 25 if sys.platform == "linux" else getattr(socket, "TCP_NOTSENT_LOWAT", None)
+"""A Python that is built for old systems, such as conda's, lacks the name although the kernel has the option."""
 
 
 def prepare(sock: socket.socket, *, congestion: Sequence[str], receive_bytes: int = 0) -> None:
@@ -23,9 +26,9 @@ def prepare(sock: socket.socket, *, congestion: Sequence[str], receive_bytes: in
 
     The first available algorithm in `congestion` is used. A nonzero `receive_bytes` sets the receive buffer's size.
     """
-    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+    if _TCP_NOTSENT_LOWAT is not None:
         with suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
     if receive_bytes:
         with suppress(OSError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)

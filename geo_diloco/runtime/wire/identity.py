@@ -5,6 +5,7 @@ The private key never leaves this module, so it can't reach a log or a tape.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import secrets
@@ -13,7 +14,7 @@ import stat
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -29,6 +30,7 @@ from geo_diloco.manifest import PeerId
 _PEER_ID = re.compile(r"[0-9a-f]{64}")
 _SIGNATURE = re.compile(r"[0-9a-f]{128}")
 _KEY_FILE_BYTES_MAX = 4096
+_MFD_CLOEXEC = 1
 
 
 class Identity:
@@ -90,8 +92,12 @@ class Identity:
 @contextmanager
 def _temporary_path(content: bytes) -> Iterator[str]:
     """Yield a path to `content`, because `ssl` loads keys only by path. On Linux it needs no disk space."""
-    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-        with open(os.memfd_create("tls"), "wb", buffering=0) as memory:
+    descriptor = -1
+    if sys.platform == "linux" and os.path.isdir("/proc/self/fd"):
+        with suppress(AttributeError):
+            descriptor = ctypes.CDLL(None).memfd_create(b"tls", _MFD_CLOEXEC)  # conda's Python lacks `os.memfd_create`
+    if descriptor >= 0:
+        with open(descriptor, "wb", buffering=0) as memory:
             memory.write(content)
             yield f"/proc/self/fd/{memory.fileno()}"
     else:
