@@ -180,7 +180,7 @@ def test_a_released_learner_trains_beside_one_that_uploads_to_a_collector(tmp_pa
     model = replace(manifest.model, factory_arguments={"width": 160})
     manifest = replace(manifest, model=model, election=ONE_ELECTOR, sync=replace(manifest.sync, quorum=2))
     (tmp_path / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
-    old = released_code(WIRE_6, tmp_path / "old")
+    old = released_code(WIRE_6)
     with Peers(tmp_path) as peers:
         invite = peers.found(code=old)
         peers.stop("founder")

@@ -62,7 +62,7 @@ def finish(peers):
 
 @pytest.mark.parametrize("is_old", [False, True])
 def test_a_finished_run_goes_on_with_the_old_invite(tmp_path, is_old):
-    code, founder = released_code(WIRE_6, tmp_path / "old") if is_old else REPOSITORY, tmp_path / "founder"
+    code, founder = released_code(WIRE_6) if is_old else REPOSITORY, tmp_path / "founder"
     (tmp_path / "run.toml").write_text(MANIFEST + "stop = { tokens = 8000 }")
     with Peers(tmp_path) as peers:
         invite = peers.found(code)

@@ -39,7 +39,7 @@ def peers(tmp_path):
 
 @each_compatible_release
 def test_an_old_learner_trains_on_while_founder_and_standby_upgrade(peers, tmp_path, commit):
-    old = released_code(commit, tmp_path / "old")
+    old = released_code(commit)
     invite = peers.found(old)
     peers.standby("standby", invite, old)
     peers.learner("learner", invite, code=old)
@@ -64,7 +64,7 @@ def test_an_old_learner_trains_on_while_founder_and_standby_upgrade(peers, tmp_p
 @each_release_weekly
 @pytest.mark.parametrize("is_founder_old", [False, True])
 def test_wire_6_releases_share_a_run_without_newer_features(peers, tmp_path, is_founder_old, commit):
-    old = {"code": released_code(commit, tmp_path / "old")}
+    old = {"code": released_code(commit)}
     founder, learner = (old, {}) if is_founder_old else ({}, old)
     peers.learner("learner", peers.found(**founder), "--no-elector", **learner)
     peers.wait_commits(6)
@@ -73,7 +73,7 @@ def test_wire_6_releases_share_a_run_without_newer_features(peers, tmp_path, is_
 
 @each_compatible_release
 def test_the_owner_commands_work_on_released_servers(peers, tmp_path, commit):
-    old = released_code(commit, tmp_path / "old")
+    old = released_code(commit)
     folder = tmp_path / "founder"
     (tmp_path / "run.toml").write_text(MANIFEST.replace("every_seconds = 0", "every_seconds = 2") + PLAIN)
     invite = peers.found(old)
@@ -98,7 +98,7 @@ def test_the_owner_commands_work_on_released_servers(peers, tmp_path, commit):
 @each_release_weekly
 def test_a_run_is_extended_while_its_released_founder_still_runs(peers, tmp_path, commit):
     (tmp_path / "run.toml").write_text(MANIFEST.replace("100000", "2") + PLAIN)
-    invite = peers.found(released_code(commit, tmp_path / "old"))
+    invite = peers.found(released_code(commit))
     peers.learner("learner", invite, "--no-elector")
     assert peers.ended("learner") == 0
     assert extend(tmp_path / "founder", ["commits=1000"]).commits == 1000
@@ -109,7 +109,7 @@ def test_a_run_is_extended_while_its_released_founder_still_runs(peers, tmp_path
 def test_an_amendment_or_extension_names_the_old_learner_that_it_would_eject(peers, tmp_path):
     folder = tmp_path / "founder"
     warnings = []
-    peers.learner("learner", peers.found(), "--no-elector", code=released_code(WIRE_6, tmp_path / "old"))
+    peers.learner("learner", peers.found(), "--no-elector", code=released_code(WIRE_6))
     peers.wait_commits(2)
     named = f"{peers.status('founder')['learners'][0]['peer'][:8]} (0.1.0 on "
 
@@ -128,7 +128,7 @@ def test_an_amendment_or_extension_names_the_old_learner_that_it_would_eject(pee
 
 def test_without_a_terminal_an_amendment_warns_and_ejects(peers, tmp_path):
     invite = peers.found()
-    peers.learner("learner", invite, "--no-elector", code=released_code(WIRE_6, tmp_path / "old"))
+    peers.learner("learner", invite, "--no-elector", code=released_code(WIRE_6))
     peers.wait_commits(2)
     peers.start("amend", "amend", tmp_path / "founder", "--set", "interval_steps=8")
     assert peers.ended("amend") == 0
@@ -153,7 +153,7 @@ def check_the_remedy(peers, invite):
 
 
 def test_an_old_learner_is_told_to_upgrade_for_buffers(peers, tmp_path):
-    old = released_code(WIRE_6, tmp_path / "old")
+    old = released_code(WIRE_6)
     (tmp_path / "run.toml").write_text(MANIFEST + WITH_BUFFERS)
     peers.learner("learner", invite := peers.found(), "--no-elector", code=old)
     check_refusal(peers, "must upgrade: it has geo-diloco 0.1.0, and the run needs 0.2.0 or newer")
@@ -161,7 +161,7 @@ def test_an_old_learner_is_told_to_upgrade_for_buffers(peers, tmp_path):
 
 
 def test_wire_5_peers_and_current_ones_say_who_must_upgrade(peers, tmp_path):
-    old = released_code(WIRE_5, tmp_path / "old")
+    old = released_code(WIRE_5)
     versions = "geo-diloco 0.1.0 (wire 5)", f"geo-diloco {__version__} (wire 6)"
     invite = peers.found(old)
     peers.learner("learner", invite, "--no-elector", code=old)

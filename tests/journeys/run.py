@@ -19,6 +19,7 @@ from tests.support.ports import free_port
 from tests.support.prepared import prepared
 from tests.support.releases import released_code
 from tests.support.torchrun import AGENT
+from tests.support.waiting import is_alive
 
 PLANNED_EPOCHS = 3
 """`init` plans at least 100 steps. The journey then sets its fleet's budget, which may be lower."""
@@ -86,7 +87,7 @@ class Run(Peers):
         for rank in ranks:
             with suppress(psutil.NoSuchProcess):
                 rank.kill()
-        self.wait(lambda: not any(map(_is_alive, ranks)), f"the end of {name}'s ranks")
+        self.wait(lambda: not any(map(is_alive, ranks)), f"the end of {name}'s ranks")
 
     @staticmethod
     def _is_rank(process):
@@ -276,16 +277,10 @@ class Run(Peers):
             self.begin(name, "join", *arguments, **options)
 
 
-def _is_alive(process):
-    with suppress(psutil.NoSuchProcess):
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    return False
-
-
 def _code_of(release):
     if release is None:
         return REPOSITORY
-    return prepared(f"journey-release-{release}", lambda folder: released_code(release, folder))
+    return released_code(release)
 
 
 def earlier_adapter(journey, base):

@@ -22,9 +22,11 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import types
+import weakref
 from pathlib import Path
 
 import psutil
@@ -45,7 +47,7 @@ _LIBRARIES = (
     "transformers.models.auto.modeling_auto",
     "transformers.models.auto.processing_auto",
     "transformers.models.auto.tokenization_auto",
-    "transformers.models.llama.modeling_llama",
+    *(f"transformers.models.{name}.modeling_{name}" for name in ("gemma3", "gpt2", "llama", "qwen3", "qwen3_moe")),
     "transformers.trainer",
     "peft",
 )
@@ -82,7 +84,7 @@ def stop():
 def start_of(process):
     """Return the arguments and the environment that a `psutil.Process` was started with, even if it is a fork."""
     request = Path(f"/proc/{process.pid}/fd/{_REQUEST_FD}")
-    if request.is_file() and "memfd:" in os.readlink(request):
+    if request.is_file() and os.readlink(request).endswith("(deleted)"):
         return types.SimpleNamespace(**json.loads(request.read_bytes()))
     return types.SimpleNamespace(words=process.cmdline()[1:], environment=process.environ())
 
@@ -165,7 +167,7 @@ def _connect():
 def _fork(request, streams):
     """Have the server fork twice, and adopt the grandchild by ending the process in between."""
     mine, theirs = socket.socketpair()
-    with mine, open(os.memfd_create("request"), "w") as file, open("/proc/thread-self/ns/net", "rb") as namespace:
+    with mine, tempfile.TemporaryFile("w") as file, open("/proc/thread-self/ns/net", "rb") as namespace:
         json.dump(request, file)
         file.flush()
         with theirs:
@@ -197,11 +199,30 @@ def main():
         package = importlib.import_module(f"geo_diloco.{name}")
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
-    importlib.import_module("geo_diloco.runtime.discovery.dht").load_library()
+    _warm_up()
     gc.freeze()
     gc.enable()
     sys.path.remove(str(REPOSITORY))
     _serve(socket.socket(fileno=os.dup(0)))
+
+
+def _warm_up():
+    """Do once what every fork would do at its first use of a library, and at its exit."""
+    from transformers.conversion_mapping import get_checkpoint_conversion_mapping
+
+    from geo_diloco.runtime.discovery.dht import load_library
+    from geo_diloco.runtime.wire.status import RunStatus
+    from geo_diloco.tape import serialization
+
+    load_library()
+    for name in ("cid", "ip4"):
+        importlib.import_module(f"hivemind.utils.multiaddr.codecs.{name}")
+    get_checkpoint_conversion_mapping("llama")  # compiles the patterns of all families
+    RunStatus.model_rebuild()
+    for kind in serialization._KINDS.values():
+        serialization._validator(kind)
+    for finalizer in weakref.finalize._registry:  # torch would unregister its operators
+        finalizer.atexit = False
 
 
 def _serve(connection):
@@ -245,7 +266,7 @@ def _become(caller, request_file, namespace, *streams):
     subprocess.Popen._execute_child = _execute_child
     signal.signal(signal.SIGINT, signal.default_int_handler)
     importlib.invalidate_caches()
-    sys.modules["tempfile"].tempdir = None
+    tempfile.tempdir = None
     sys.modules["numpy"].random.seed()
     sys.modules["torch"].default_generator.seed()
     os.write(caller, str(os.getpid()).encode())

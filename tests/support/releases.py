@@ -7,6 +7,7 @@ import tarfile
 import pytest
 
 from tests.support.forks import REPOSITORY
+from tests.support.prepared import prepared
 
 WIRE_5, WIRE_6 = "3869055", "c9e630b"
 """The released commits. Both call themselves 0.1.0."""
@@ -14,8 +15,15 @@ RELEASE_050 = "e0f6b37b"
 RELEASE_060 = "c32b5bb6"
 
 
-def released_code(commit, folder):
-    """Extract a commit's package into `folder`, or skip the test if the checkout does not have it."""
+def released_code(commit):
+    """Return a folder with a commit's package, or skip the test if the checkout does not have it.
+
+    All tests share the folder, so Python compiles each module once.
+    """
+    return prepared(f"release-{commit}", lambda folder: _extract(commit, folder))
+
+
+def _extract(commit, folder):
     command = ["git", "-C", str(REPOSITORY), "archive", commit, "geo_diloco"]
     try:
         archive = subprocess.run(command, capture_output=True, check=True).stdout
@@ -23,4 +31,3 @@ def released_code(commit, folder):
         pytest.skip(f"needs git and a checkout whose history has the released commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extractall(folder, filter="data")
-    return folder

@@ -2,7 +2,10 @@
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeVar
+
+import psutil
 
 T = TypeVar("T")
 
@@ -10,6 +13,12 @@ LIMIT_S = 300.0
 """Guards against hangs only: far more than a busy machine needs."""
 LEASE_S = 15.0
 """The lease of runs with standbys. A peer that stalls for 10 s loses neither its role nor its seat."""
+
+
+def is_alive(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    return False
 
 
 def wait_until(condition: Callable[[], T], what: str, *, details: Callable[[], str] = str) -> T:

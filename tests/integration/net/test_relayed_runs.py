@@ -154,7 +154,7 @@ def test_the_relay_is_named_while_it_is_down(make_run):
 
 def test_a_released_learner_is_told_to_upgrade(make_run):
     run = make_run("founder", "learner-1")
-    run.released["learner-1"] = released_code(RELEASE_050, run.root / "old")
+    run.released["learner-1"] = released_code(RELEASE_050)
     run.start_founder("--relay", run.relay)
     run.start_learner(1)
     assert run.learners[1].wait() != 0
@@ -164,7 +164,7 @@ def test_a_released_learner_is_told_to_upgrade(make_run):
 @pytest.mark.parametrize("commit", [RELEASE_050, *weekly(WIRE_6)])
 def test_a_released_learner_trains_beside_a_relayed_standby_and_the_owner_is_told(make_run, commit):
     run = make_run("standby-1", "learner-1", "learner-2", "tool", public=("founder",))
-    run.released["learner-1"] = released_code(commit, run.root / "old")
+    run.released["learner-1"] = released_code(commit)
     manifest = run.root / "run.toml"
     manifest.write_text(manifest.read_text().replace("width = 64", "width = 160"))  # large enough for a collector
     run.start_founder(*run.network.flags(run.hosts["founder"]), "--no-port-mapping")

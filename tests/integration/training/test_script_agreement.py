@@ -194,7 +194,7 @@ def test_under_a_released_founder_the_learners_folder_has_the_description(tmp_pa
     command("init", "--model", "base", "--script", "--labels", "score")
     regression = classifier(lambda good: 5.0 * good, num_labels=1)
     with Peers(tmp_path) as peers:
-        code = released_code(RELEASE_060, tmp_path / "release")
+        code = released_code(RELEASE_060)
         peers.start("founder", "start", "run.toml", "--run-dir", "founder", "--port", 0, "--json", code=code)
         invite = peers.wait_printed("founder")["invite"]
         with geo_diloco.join(invite, run_dir=tmp_path / "learner") as peer:  # a script that ends by itself

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 import sys
 import threading
 from pathlib import Path
 
+import psutil
 import pytest
 
 from geo_diloco.demo.processes import Child, ChildFailed, Children, child_environment, describe_status, json_line
 from geo_diloco.errors import GeoDilocoError
+from tests.support.waiting import is_alive, wait_until
 
 WAITS = "import sys; print('{\"ready\": 1}', flush=True); sys.stdin = None; import signal; signal.pause()"
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); " + WAITS
-needs_linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="pidfd and the parent-death signal")
+needs_linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs the parent-death signal")
 DIES = "print('last words'); raise SystemExit(3)"
 
 
@@ -30,10 +31,6 @@ def is_gone(pid: int) -> bool:
     except ProcessLookupError:
         return True
     return False
-
-
-def ended_within(pidfd: int, seconds: float) -> bool:
-    return bool(select.select([pidfd], [], [], seconds)[0])
 
 
 def started(group: Children, code: str = WAITS, name: str = "one") -> Child:
@@ -163,11 +160,10 @@ def test_closing_also_kills_grandchildren(tmp_path: Path) -> None:
     with children(tmp_path) as group:
         child = group.start("one", parent)
         grandchild = group.wait_ready(child, "ready")["ready"]
-        watch = os.pidfd_open(grandchild)
-        assert not ended_within(watch, 0.0)
+        watch = psutil.Process(grandchild)
+        assert is_alive(watch)
     assert child.status == -signal.SIGKILL
-    assert ended_within(watch, 10.0)
-    os.close(watch)
+    wait_until(lambda: not is_alive(watch), "the grandchild's end")
 
 
 @needs_linux
@@ -187,10 +183,9 @@ signal.pause()
     with Children(logs, program=(sys.executable, "-c")) as group:
         outer = group.start("demo", demo)
         pid = group.wait_ready(outer, "ready")["ready"]
-        watch = os.pidfd_open(pid)
+        watch = psutil.Process(pid)
         group.kill(outer)
-        assert ended_within(watch, 10.0)
-        os.close(watch)
+        wait_until(lambda: not is_alive(watch), "the child's end")
 
 
 @pytest.mark.parametrize(
