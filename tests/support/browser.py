@@ -30,7 +30,7 @@ def open_page(url: str) -> Iterator[Any]:
         closing(driver.chromium.launch(executable_path=CHROMIUM, args=flags)) as browser,
     ):
         page = browser.new_context(viewport=SCREENS["desktop"]).new_page()
-        page.set_default_timeout(LIMIT_MS)
+        page.context.set_default_timeout(LIMIT_MS)
         page.on("pageerror", lambda error: errors.append(error))
         page.on("console", lambda line: line.type == "error" and "net::" not in line.text and errors.append(line.text))
         page.on("request", lambda request: request.url.startswith(url) or errors.append(request.url))

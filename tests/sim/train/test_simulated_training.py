@@ -25,7 +25,10 @@ from geo_diloco.protocol.reasons import Why
 from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.sim.train.run import RunOutcome, Simulation
 from geo_diloco.tape.figures import chain_figures
+from geo_diloco.training.data.tokens import heldout_batches
+from geo_diloco.training.evaluation.heldout import heldout_loss
 from geo_diloco.training.experiments.baselines import synchronous_diloco
+from geo_diloco.training.models.builder import build_model
 from tests.support.simulated_training import TOKENS_PER_STEP, fleet, lockstep_manifest, small_manifest, transformer
 
 SPEEDS_MS = (70, 100, 130, 90)
@@ -301,7 +304,8 @@ def test_the_curve_goes_from_theta_0_to_the_end_in_equal_steps() -> None:
     curve = Simulation(manifest, fleet(100, 100), seed=1, num_points=4).run().curve
     assert [point.tokens for point in curve] == [0, 640, 1280, 1920, 2560]
     assert [point.virtual_ms for point in curve] == sorted(point.virtual_ms for point in curve)
-    assert curve[0].heldout == pytest.approx(5.5, abs=0.2)
+    batches = heldout_batches(manifest.data, manifest.evaluation.sequences)  # they differ between Python's versions
+    assert curve[0].heldout == pytest.approx(heldout_loss(build_model(manifest.model), batches))
 
 
 @pytest.mark.slow
