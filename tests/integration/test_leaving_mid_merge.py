@@ -1,7 +1,6 @@
 """A real syncer is told to leave during a merge that lasts until the test ends it."""
 
 import signal
-import subprocess
 import time
 from contextlib import ExitStack
 
@@ -15,6 +14,7 @@ from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.storage.chain import read_entries
 from tests.support.forks import PYTHON
 from tests.support.node.backed_up import steps
+from tests.support.peers import Peers
 from tests.support.threaded_peers import ThreadedServer, tiny_manifest
 from tests.support.waiting import LIMIT_S, wait_until
 
@@ -44,13 +44,8 @@ def merging(tmp_path):
         def start(*flags, with_standby=True):
             (tmp_path / "run.toml").write_text(toml_from_manifest(tiny_manifest()))
             command = ["start", str(tmp_path / "run.toml"), "--port", "0", "--run-dir", str(tmp_path / "run"), *flags]
-            founder = subprocess.Popen(
-                [PYTHON, "-c", SLOW_MERGE.format(root=str(tmp_path)), *command, "--no-port-mapping"],
-                stdout=subprocess.DEVNULL,
-                stderr=stack.enter_context((tmp_path / "stderr").open("wb")),
-            )
-            stack.callback(founder.wait)
-            stack.callback(founder.kill)
+            program = PYTHON, "-c", SLOW_MERGE.format(root=str(tmp_path))
+            founder = stack.enter_context(Peers(tmp_path)).launch("founder", *program, *command, "--no-port-mapping")
             wait_until((tmp_path / "run" / "invite.txt").exists, "the invite")
             invite, standby = (tmp_path / "run" / "invite.txt").read_text().strip(), None
             if with_standby:
@@ -64,7 +59,7 @@ def merging(tmp_path):
 
 
 def said(tmp_path):
-    return (tmp_path / "stderr").read_text()
+    return (tmp_path / "founder.log").read_text()
 
 
 def test_a_long_merge_is_committed_before_the_handover(tmp_path, merging):

@@ -2,10 +2,8 @@
 
 import re
 import shlex
-import subprocess
 import sys
 import time
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -16,35 +14,10 @@ from tests.journeys.choices import TABLE
 from tests.support.forks import FORK_CHILDREN, PYTHON
 from tests.support.net.tinyproxy import require_network_tools
 from tests.support.peers import Peers
-from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-PROGRAMS = {"geo-diloco": [sys.executable, "-m", "geo_diloco"], "python": [sys.executable]}
-
-
-class Terminal:
-    """One running command of the tutorial, whose output goes to a file."""
-
-    def __init__(self, stack: ExitStack, command: str, log: Path) -> None:
-        program, *arguments = shlex.split(command)
-        self._log = log
-        with log.open("w") as output:
-            self.process = stack.enter_context(
-                subprocess.Popen([*PROGRAMS[program], *arguments], cwd=log.parent, stdout=output, stderr=output)
-            )
-        stack.callback(self.process.terminate)
-
-    def output(self) -> str:
-        return self._log.read_text()
-
-    def wait_for(self, text: str) -> None:
-        wait_until(lambda: text in self.output() or self.process.poll() is not None, repr(text))
-        assert text in self.output()
-
-    def finish(self) -> str:
-        assert self.process.wait() == 0, self.output()
-        return self.output()
+PROGRAMS = {"geo-diloco": [PYTHON, "-m", "geo_diloco"], "python": [PYTHON]}
 
 
 def test_the_steps_train_and_export_a_model(repository: Path, tmp_path: Path) -> None:
@@ -62,33 +35,44 @@ def test_the_steps_train_and_export_a_model(repository: Path, tmp_path: Path) ->
     script = blocks("python")[0]
     (tmp_path / "try_model.py").write_text(script)
 
-    with ExitStack() as stack:
+    learners = {"first": first_join, "second": second_join}
+    with Peers(tmp_path) as peers:
 
-        def run(name: str, command: str) -> Terminal:
-            return Terminal(stack, command, tmp_path / f"{name}.log")
+        def begin(name, command):
+            program, *arguments = shlex.split(command)
+            peers.launch(name, *PROGRAMS[program], *arguments, cwd=tmp_path)
 
-        def both_learners_are_training() -> bool:
-            assert all(each.process.poll() is None for each in learners), [each.output() for each in learners]
+        def finish(name):
+            assert peers.ended(name) == 0
+            return peers.log(name)
+
+        def run(name, command):
+            begin(name, command)
+            return finish(name)
+
+        def both_learners_are_training():
             time.sleep(2)  # each call starts a process, which competes with the learners
-            terminal = run("status", status)
-            terminal.process.wait()  # may fail while an overloaded founder answers too slowly
-            return len(re.findall(r"step \d+.*, training$", terminal.output(), re.MULTILINE)) == 2
+            begin("status", status)
+            peers.ended("status")  # may fail while an overloaded founder answers too slowly
+            return len(re.findall(r"step \d+.*, training$", peers.log("status"), re.MULTILINE)) == 2
 
-        check(run("init", init).finish(), "wrote run.toml")
-        founder = run("start", start)
-        founder.wait_for("geo-diloco start founder")
-        check(founder.output(), "geo-diloco join gd1-", "founder/invite.txt")
+        check(run("init", init), "wrote run.toml")
+        begin("start", start)
+        peers.wait(lambda: "geo-diloco start founder" in peers.log("start"), "the founder")
+        check(peers.log("start"), "geo-diloco join gd1-", "founder/invite.txt")
 
-        learners = [run("join", first_join), run("second_join", second_join)]
-        wait_until(both_learners_are_training, "both learners")
-        check((tmp_path / "status.log").read_text(), "tokens merged", "learners:")
+        for name, command in learners.items():
+            begin(name, command)
+        peers.wait(both_learners_are_training, "both learners")
+        check(peers.log("status"), "tokens merged", "learners:")
 
-        check(run("amend", amend).finish(), "tokens 1000000")
-        for learner in learners:
-            check(learner.finish(), "training: on ", "finished: ", "contributed in total")
+        check(run("amend", amend), "tokens 1000000")
+        for name in learners:
+            peers.processes[name].wait()  # the guide's training takes minutes on a busy machine
+            check(finish(name), "training: on ", "finished: ", "contributed in total")
 
-        check(run("export", export).finish(), "final model", "wrote my-model")
-        losses = dict(re.findall(r"^(\w+) loss: (\S+)$", run("load", load).finish(), re.MULTILINE))
+        check(run("export", export), "final model", "wrote my-model")
+        losses = dict(re.findall(r"^(\w+) loss: (\S+)$", run("load", load), re.MULTILINE))
 
     assert float(losses["untrained"]) > 4.5  # a uniform guess of a byte has a loss of 5.55
     assert float(losses["trained"]) < 3
@@ -105,7 +89,9 @@ def test_the_tutorial_fine_tunes_alone_and_in_a_group(repository, tmp_path, monk
 
         def start(name, command, *more):
             arguments = [words.get(each, each) for each in shlex.split(command)]
-            peers.launch(name, PYTHON, FORK_CHILDREN, "-m", "geo_diloco", *arguments, *more, cwd=tmp_path)
+            opens_the_readme = name in ("alone", "chat")
+            python = [sys.executable] if opens_the_readme else [PYTHON, FORK_CHILDREN]
+            peers.launch(name, *python, "-m", "geo_diloco", *arguments, *more, cwd=tmp_path)
 
         def run(name, command, *more):
             start(name, command, *more)

@@ -22,6 +22,7 @@ import signal
 import socket
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import threading
 import time
@@ -41,6 +42,7 @@ _REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED"}
 _PACKAGES = ("cli", "node", "runtime", "tools", "training")
 _LIBRARIES = (
     "torch._dynamo",  # the first optimizer imports it
+    "torch._inductor.compile_fx",  # bitsandbytes imports it
     "torch.distributed.checkpoint",
     "torch.distributed.fsdp",
     "torch.distributed.run",
@@ -144,7 +146,7 @@ def _changes_imports(folder):
     has_own_code = (folder / "sitecustomize.py").exists() or any(
         (folder / name / "__init__.py").exists() for name in ("geo_diloco", "torch", "transformers")
     )
-    return has_own_code and folder != REPOSITORY
+    return has_own_code and folder not in (REPOSITORY, Path(sysconfig.get_path("purelib")).resolve())
 
 
 def _connect():

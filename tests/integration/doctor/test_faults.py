@@ -28,9 +28,10 @@ from geo_diloco.tools.doctor.capacity import check_capacity
 from geo_diloco.tools.doctor.diagnose import check_network
 from geo_diloco.tools.doctor.probes import ProbeLoop, Prober
 from tests.fixtures.generate import MANIFEST
-from tests.support.forks import PYTHON
+from tests.support.forks import FORK_CHILDREN, PYTHON
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
 from tests.support.owner import Owner, until
+from tests.support.peers import Peers
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("doctor")]
 
@@ -50,14 +51,12 @@ class Stage:
     @contextmanager
     def bootstrap(self, host: int) -> Iterator[str]:
         flags = ("--http-port", "31331", "--json", "--no-port-mapping", "--state-dir", self.root / f"bootstrap{host}")
-        command = [PYTHON, "-m", "geo_diloco", "bootstrap", *self.network.flags(host), *flags]
-        with self.network.inside(host):
-            process = subprocess.Popen(command, stdout=subprocess.PIPE)
-        with process:
-            try:
-                yield json.loads(process.stdout.readline())["maddrs"][0]
-            finally:
-                process.terminate()
+        name = f"bootstrap{host}"
+        with Peers(self.root) as peers:
+            with self.network.inside(host):
+                peers.start(name, "bootstrap", *self.network.flags(host), *flags)
+            yield peers.wait_printed(name)["maddrs"][0]
+            peers.stop(name)
 
     @contextmanager
     def found(self, root: Path, manifest: str = MANIFEST, **settings: Any) -> Iterator[Any]:
@@ -90,7 +89,7 @@ class Stage:
 
     def command(self, *args: str) -> tuple[int, dict[str, Any]]:
         with self.network.inside(USER):
-            command = [PYTHON, "-m", "geo_diloco", "doctor", "--json", "--device", "cpu", *args]
+            command = [PYTHON, FORK_CHILDREN, "-m", "geo_diloco", "doctor", "--json", "--device", "cpu", *args]
             done = subprocess.run(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
         print(done.stdout)
         return done.returncode, json.loads(done.stdout)
@@ -102,6 +101,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     with Namespaces(5) as network, pytest.MonkeyPatch.context() as patch:
         for name in [each for each in os.environ if each.lower().endswith("_proxy")]:
             patch.delenv(name)
+        patch.setattr("sys.executable", PYTHON)  # for the doctor's children; in `test_healthy` they start afresh
         network.place_behind(HOME, ROUTER, nat=True)
         stage = Stage(network, tmp_path_factory.mktemp("doctor"))
         with stage.bootstrap(BOOTSTRAP) as stage.maddr, stage.found(stage.root, port=31340) as founder:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
-import signal
 import stat
 import subprocess
 import sys
+import tempfile
 import venv
 import zipfile
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -22,6 +21,7 @@ import yaml
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.control.channel import send_request
+from tests.support.peers import Peers
 from tests.support.waiting import LIMIT_S, wait_until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -125,13 +125,13 @@ def test_the_image_keeps_the_build_of_torch_that_was_asked_for(tmp_path: Path) -
     assert {"torch-2.0+rocm", "learner-1.0"} <= installed
 
 
-class Rental:
+class Rental(Peers):
     """A founder and one rented machine after another. Only `volume` outlives a machine."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self.volume, self.log = root, root / "volume", root / "learner.log"
+        super().__init__(root)
+        self.volume = root / "volume"
         self.volume.mkdir()
-        self.processes: list[subprocess.Popen[bytes]] = []
         self.program = root / "venv/bin/geo-diloco"
         self.program.parent.mkdir(parents=True)
         self.program.write_text(f'#!/bin/sh\nPYTHONPATH="{ROOT}" exec "{sys.executable}" -m geo_diloco "$@"\n')
@@ -139,31 +139,19 @@ class Rental:
         self.env = dict(os.environ)
         self.has_namespaces = subprocess.run([*AS_PID_1, "true"], capture_output=True).returncode == 0
 
-    def spawn(self, command: list[str], log: Path, cwd: Path) -> subprocess.Popen[bytes]:
-        with log.open("wb") as file:
-            process = subprocess.Popen(
-                command, cwd=cwd, env=self.env, stdin=subprocess.DEVNULL, stdout=file, stderr=file, process_group=0
-            )
-        self.processes.append(process)
-        return process
-
     def found(self) -> str:
         model = ModelSpec(factory="tests.support.tiny_language:tiny_language", factory_arguments={"width": 32})
         sync = SyncSpec(num_fragments=2, interval_steps=6, carry_cap=1e6)  # the default cap may drop tokens
         (self.root / "run.toml").write_text(toml_from_manifest(RunManifest(model=model, sync=sync)))
-        command = [str(self.program), "start", "run.toml", "--port", "0", "--run-dir", "founder"]
-        self.spawn(command, self.root / "founder.log", self.root)
-        invite = self.root / "founder/invite-learner.txt"
-        wait_until(invite.exists, "the invite")
-        return invite.read_text()
+        super().found()
+        return (self.root / "founder/invite-learner.txt").read_text()
 
-    def start(self, platform: str, invite: str) -> subprocess.Popen[bytes]:
+    def rent(self, platform: str, invite: str) -> subprocess.Popen[bytes]:
         """Run the platform's command with its variables. Only the volume's path and the device differ."""
         self.env = {name: value for name, value in os.environ.items() if not name.startswith("XDG_")}
         command, home = COMMANDS[platform], self.volume
         if platform == "skypilot":
-            home = self.root / f"machine-{len(self.processes)}"
-            home.mkdir()
+            home = Path(tempfile.mkdtemp(prefix="machine-", dir=self.root))
             (home / "geo-diloco-venv").symlink_to(self.root / "venv")
             self.env |= TASK["envs"] | {"FOLDER": str(self.volume)}
         else:
@@ -171,11 +159,11 @@ class Rental:
             self.env |= IMAGE_ENV | {"PATH": f"{self.program.parent}{os.pathsep}{os.environ['PATH']}"}
         self.env |= {"HOME": str(home), "GEO_DILOCO_DEVICE": "cpu", "GEO_DILOCO_PACE_MS": "30"}
         self.env["GEO_DILOCO_INVITE"] = invite
-        return self.spawn(command, self.log, home)
+        return self.launch("learner", *command, environment=self.env, cwd=home)
 
     def wait_merged(self, learner: subprocess.Popen[bytes], above: int) -> None:
         def merged() -> bool:
-            assert learner.poll() is None, self.log.read_text()
+            assert learner.poll() is None, self.log("learner")
             sockets = Path(self.env["HOME"]).glob(".local/state/geo_diloco/peers/*-*")
             return any((peer := send_request(path, "state")) and peer.tokens_merged > above for path in sockets)
 
@@ -184,7 +172,7 @@ class Rental:
     def evict(self, platform: str, learner: subprocess.Popen[bytes]) -> int:
         """Signal only the process that the platform signals, and return the exit status."""
         if platform == "skypilot":
-            hook = self.spawn(["sh", "-c", HOOK["run"]], self.root / "hook.log", self.root)
+            hook = self.launch("hook", "sh", "-c", HOOK["run"], environment=self.env, cwd=self.root)
             status = learner.wait(LIMIT_S)
             assert hook.wait(LIMIT_S) == 0
             return status
@@ -194,12 +182,8 @@ class Rental:
 
 @pytest.fixture
 def rental(tmp_path: Path) -> Iterator[Rental]:
-    made = Rental(tmp_path)
-    yield made
-    for process in made.processes:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
+    with Rental(tmp_path) as made:
+        yield made
 
 
 @pytest.mark.integration
@@ -207,10 +191,10 @@ def rental(tmp_path: Path) -> Iterator[Rental]:
 @pytest.mark.parametrize("platform", COMMANDS)
 def test_a_learner_is_evicted_resumes_and_completes(rental: Rental, platform: str) -> None:
     invite = rental.found()
-    learner = rental.start(platform, invite)
+    learner = rental.rent(platform, invite)
     rental.wait_merged(learner, 0)
     status = rental.evict(platform, learner)
-    log = rental.log.read_text()
+    log = rental.log("learner")
     assert "leave: saved in" in log and invite.strip() not in log, log
     ((merged, trained),) = re.findall(r"in total: (\d+) tokens merged .* (\d+) trained", log.replace(",", ""))
     assert merged == trained
@@ -223,11 +207,11 @@ def test_a_learner_is_evicted_resumes_and_completes(rental: Rental, platform: st
     if platform != "docker":
         for path in rental.volume.rglob("*"):  # as fsGroup does
             path.chmod(path.stat().st_mode | stat.S_IRGRP | stat.S_IWGRP)
-    learner = rental.start(platform, invite)
+    learner = rental.rent(platform, invite)
     rental.wait_merged(learner, int(merged))
-    subprocess.run([rental.program, "amend", "founder", "--set", "commits=1"], cwd=rental.root, check=True)
+    rental.run("amend", "amend", rental.root / "founder", "--set", "commits=1")
     assert learner.wait(LIMIT_S) == 0
-    log = rental.log.read_text()
+    log = rental.log("learner")
     assert " 0 steps were lost" in log and "finished" in log and "Traceback" not in log, log
     assert (rental.volume / "run/identity.key").read_bytes() == key
 
@@ -236,6 +220,6 @@ def test_a_learner_is_evicted_resumes_and_completes(rental: Rental, platform: st
 @pytest.mark.slow
 @pytest.mark.parametrize("platform", COMMANDS)
 def test_a_bad_invite_is_not_retried_as_an_eviction(rental: Rental, platform: str) -> None:
-    status = rental.start(platform, "gd1-truncated").wait(LIMIT_S)
+    status = rental.rent(platform, "gd1-truncated").wait(LIMIT_S)
     assert (status, job_action(status)) == (2, "FailJob")
-    assert "GD-102" in rental.log.read_text()
+    assert "GD-102" in rental.log("learner")

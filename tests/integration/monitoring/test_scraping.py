@@ -3,7 +3,6 @@
 import json
 import re
 import socket
-import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,8 +19,8 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.generate import MANIFEST
-from tests.support.forks import PYTHON
 from tests.support.owner import until
+from tests.support.peers import Peers
 from tests.support.ports import free_port
 from tests.support.scraping import KIT, fetch, needs_prometheus, prometheus, promtool, role, value
 from tests.support.tensorboard_logs import read
@@ -99,9 +98,9 @@ def test_prometheus_scrapes_every_role_through_a_handover(tmp_path):
     with ExitStack() as stack:
         enter = stack.enter_context
         flags = ["--host=127.0.0.1", "--port=0", "--http-port=0", "--json", f"--state-dir={tmp_path}/bootstrap"]
-        process = enter(subprocess.Popen([PYTHON, "-m", "geo_diloco", "bootstrap", *flags], stdout=subprocess.PIPE))
-        stack.callback(process.terminate)
-        bootstrap = json.loads(process.stdout.readline())
+        peers = enter(Peers(tmp_path))
+        peers.start("bootstrap", "bootstrap", *flags)
+        bootstrap = peers.wait_printed("bootstrap")
         shared = {"metrics": 0, "backup": tmp_path / "backup", "backup_every": 3}
         founder = enter(found(tmp_path, bootstraps=bootstrap["maddrs"], **shared))
         shared |= {"announce": "127.0.0.1", "port": 0}
@@ -165,14 +164,12 @@ def scrape_ranks(invite, root, port):
 
 @pytest.mark.slow
 def test_tensorboard_follows_an_invite_to_the_end(tmp_path):
-    with found(tmp_path, commits=50) as founder, ExitStack() as stack:
-        command = [PYTHON, "-m", "geo_diloco", "tensorboard", founder.invite, f"--logdir={tmp_path}/logs"]
-        process = stack.enter_context(subprocess.Popen(command))
-        stack.callback(process.kill)
+    with found(tmp_path, commits=50) as founder, Peers(tmp_path) as peers:
+        peers.start("tensorboard", "tensorboard", founder.invite, f"--logdir={tmp_path}/logs")
         folder = tmp_path / "logs" / founder.info.run[:8]
         until(folder.exists)
         with geo_diloco.join(founder.invite, run_dir=tmp_path / "learner", pace_ms=250, elector=False) as peer:
             train(peer)
-        assert process.wait(120) == 0
+        assert peers.ended("tensorboard") == 0
         assert read(folder, "loss/heldout")[-1][0] == founder.status()["tokens_total"]
         assert read(folder, "loss/train") and read(folder, "run/tokens_per_second")

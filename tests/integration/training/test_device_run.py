@@ -3,7 +3,7 @@
 import json
 import os
 import subprocess
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
@@ -21,6 +21,7 @@ from tests.support.chats import numbered_chats, published_template, save_chat_mo
 from tests.support.commands import CLI
 from tests.support.forks import PYTHON
 from tests.support.model_folders import tiny_model
+from tests.support.peers import Peers
 from tests.support.torchrun import REPOSITORY, Torchrun
 from tests.support.waiting import wait_until
 
@@ -53,11 +54,8 @@ def lora_run(folder, layers=1, **changes):
 def learner(founder, folder, *flags, capacity=8e9):
     line = [PYTHON, "-c", WITHOUT_RESERVE, "join", founder.invite, "--run-dir", folder / "learner", *flags]
     environment = os.environ | {"SIMULATED_DEVICE_BYTES": str(capacity)}
-    with ExitStack() as stack:
-        log = stack.enter_context((folder / "learner.log").open("ab"))
-        process = stack.enter_context(subprocess.Popen(line, cwd=REPOSITORY, env=environment, stderr=log))
-        stack.callback(process.kill)
-        yield process
+    with Peers(folder) as peers:
+        yield peers.launch("learner", *line, cwd=REPOSITORY, environment=environment)
 
 
 def wait_for_commits(founder, process, more):

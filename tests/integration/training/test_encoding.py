@@ -5,7 +5,6 @@ Lockstep makes a run a function of its seeds, so the two differ by the codec alo
 
 from __future__ import annotations
 
-import subprocess
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,7 +13,7 @@ import pytest
 import geo_diloco
 from geo_diloco.manifest import CodecSpec, EvalSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.training.planning.presets import demo_manifest
-from tests.support.forks import PYTHON
+from tests.support.peers import Peers
 
 pytestmark = [pytest.mark.integration, pytest.mark.benchmark, pytest.mark.timeout(900)]
 
@@ -40,19 +39,12 @@ def manifest(codec: CodecSpec) -> RunManifest:
 
 
 def heldout_losses(root: Path, codec: CodecSpec) -> list[float]:
-    with geo_diloco.found(manifest(codec), run_dir=root / "founder") as founder:
-        join = [PYTHON, "-m", "geo_diloco", "join", founder.invite, "--threads", "1", "--run-dir"]
-        learners = [
-            subprocess.Popen([*join, str(root / f"learner-{i}")], stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-            for i in range(NUM_LEARNERS)
-        ]
-        try:
-            assert founder.wait_finished(timeout_s=400), founder.status()
-            assert [learner.wait(timeout=60) for learner in learners] == [0] * NUM_LEARNERS
-        finally:
-            for learner in learners:
-                learner.kill()
-                learner.wait()
+    names = [f"learner-{index}" for index in range(NUM_LEARNERS)]
+    with geo_diloco.found(manifest(codec), run_dir=root / "founder") as founder, Peers(root) as peers:
+        for name in names:
+            peers.start(name, "join", founder.invite, "--threads", 1, "--run-dir", root / name)
+        assert founder.wait_finished(timeout_s=400), founder.status()
+        assert list(map(peers.ended, names)) == [0] * NUM_LEARNERS
         return [loss for _, loss, _ in founder.status()["heldout"]]
 
 

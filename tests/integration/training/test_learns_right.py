@@ -7,7 +7,6 @@ outer gradients, fragment by fragment at its phase. No encoding, K = M, tau = 0,
 from __future__ import annotations
 
 import copy
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -27,8 +26,8 @@ from geo_diloco.manifest import (
     SyncSpec,
 )
 from geo_diloco.node import export
-from tests.support.forks import PYTHON
 from tests.support.lockstep_learner import inner_step, make_optimizer, tiny_net
+from tests.support.peers import Peers
 from tests.support.waiting import LIMIT_S
 
 pytestmark = pytest.mark.integration
@@ -64,20 +63,12 @@ def manifest(num_learners: int, num_fragments: int) -> RunManifest:
 
 def run(tmp_path: Path, rules: RunManifest, num_learners: int) -> dict[str, Tensor]:
     """The run on real processes; Theta at its end, by parameter name."""
-    with geo_diloco.found(rules, run_dir=tmp_path / "founder") as founder:
-        learners = [
-            subprocess.Popen(
-                [PYTHON, "-m", "tests.support.lockstep_learner", founder.invite, tmp_path / f"{i}", str(i)]
-            )
-            for i in range(num_learners)
-        ]
-        try:
-            assert founder.wait_finished(timeout_s=LIMIT_S), founder.status()
-            assert [learner.wait(timeout=LIMIT_S) for learner in learners] == [0] * num_learners
-        finally:
-            for learner in learners:
-                learner.kill()
-                learner.wait()
+    names = [str(index) for index in range(num_learners)]
+    with geo_diloco.found(rules, run_dir=tmp_path / "founder") as founder, Peers(tmp_path) as peers:
+        for name in names:
+            peers.start(name, founder.invite, tmp_path / name, name, module="tests.support.lockstep_learner")
+        assert founder.wait_finished(timeout_s=LIMIT_S), founder.status()
+        assert list(map(peers.ended, names)) == [0] * num_learners
     export(tmp_path / "founder", tmp_path / "export")
     return load_file(tmp_path / "export" / "model.safetensors")
 

@@ -17,28 +17,22 @@ import pytest
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.control.channel import send_request, sockets_of
+from tests.support.commands import CLI
+from tests.support.peers import Peers
 from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = pytest.mark.integration
 
 
-class Machine:
+class Machine(Peers):
     """One user's processes, in the current folder."""
 
-    def __init__(self) -> None:
-        self.processes: list[subprocess.Popen[bytes]] = []
-
-    def spawn(self, log: str, *command: str) -> subprocess.Popen[bytes]:
-        with open(log, "wb") as file:
-            self.processes.append(subprocess.Popen(command, stdout=file, stderr=file, start_new_session=True))
-        return self.processes[-1]
-
     def command(self, *arguments: str) -> dict[str, Any]:
-        return json.loads(subprocess.check_output(["geo-diloco", *arguments, "--json"], timeout=LIMIT_S))
+        return json.loads(subprocess.check_output([*CLI, *arguments, "--json"], timeout=LIMIT_S))
 
     def wait_merged(self, above: int) -> None:
         def merged() -> bool:
-            assert self.processes[-1].poll() is None, Path("learner.log").read_text()
+            assert self.processes["learner"].poll() is None, self.log("learner")
             return any((peer := send_request(path, "state")) and peer.tokens_merged > above for path in sockets_of())
 
         wait_until(merged, "merged work")
@@ -59,21 +53,15 @@ def machine(tmp_path: Path, repository: Path, monkeypatch: pytest.MonkeyPatch) -
     sync = SyncSpec(num_fragments=2, interval_steps=6, carry_cap=1e6)  # the default cap may drop tokens
     manifest = RunManifest(model=model, sync=sync)
     Path("run.toml").write_text(toml_from_manifest(manifest))
-    made = Machine()
-    try:
-        made.spawn("founder.log", "geo-diloco", "start", "run.toml", "--port", "0", "--run-dir", "founder")
-        wait_until(Path("founder/invite.txt").exists, "the invite")
+    with Machine(tmp_path) as made:
+        made.start("founder", "start", "run.toml", "--port", 0, "--run-dir", "founder")
+        made.wait(Path("founder/invite.txt").exists, "the invite")
         yield made
-    finally:
-        for process in made.processes:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-                process.wait()
 
 
-def contributed() -> tuple[int, int]:
+def contributed(machine: Machine) -> tuple[int, int]:
     """Return the merged and trained tokens that the learner printed at exit."""
-    log = Path("learner.log").read_text()
+    log = machine.log("learner")
     match = re.search(r"contributed in total: (\d+) tokens merged .* (\d+) trained", log.replace(",", ""))
     assert match and "leave: saved in" in log and "Traceback" not in log, log
     return int(match[1]), int(match[2])
@@ -83,7 +71,7 @@ def contributed() -> tuple[int, int]:
 def test_pause_resume_and_leave(machine: Machine) -> None:
     invite = Path("founder/invite.txt").read_text().strip()
     flags = ("--run-dir", "my peer", "--pace", "30", "--leave-within", "5m")
-    learner = machine.spawn("learner.log", "geo-diloco", "join", invite, *flags)
+    learner = machine.launch("learner", "geo-diloco", "join", invite, *flags)
     machine.wait_merged(0)
     assert machine.command("pause")["state"] == "paused"
     paused = machine.command("pause", "my peer")
@@ -92,33 +80,33 @@ def test_pause_resume_and_leave(machine: Machine) -> None:
     machine.wait_merged(paused["tokens_trained"])
     assert machine.command("leave", "my peer")["state"] == "left"
     assert learner.wait(LIMIT_S) == 0
-    merged, trained = contributed()
+    merged, trained = contributed(machine)
     assert merged == trained
-    assert "until `geo-diloco resume`" in Path("learner.log").read_text()
+    assert "until `geo-diloco resume`" in machine.log("learner")
     assert machine.command("leave")["role"] == "founder"
-    assert machine.processes[0].wait(LIMIT_S) == 0
+    assert machine.ended("founder") == 0
     assert not sockets_of()
 
 
 @pytest.mark.slow
 def test_a_slurm_job_requeues_resumes_and_hands_in_on_sigterm(machine: Machine, repository: Path) -> None:
     script = ("bash", str(repository / "examples/slurm/join.sbatch"), "founder/invite.txt", "--pace", "30")
-    job = machine.spawn("learner.log", *script)
+    job = machine.launch("learner", *script)
     machine.wait_merged(0)
     machine.command("pause")  # must not outlive the process
     job.send_signal(signal.SIGUSR1)
     assert job.wait(LIMIT_S) == 0
-    assert Path("learner.log").read_text().endswith("scontrol requeue 7\n")
-    _, before = contributed()
-    job = machine.spawn("learner.log", *script)
+    assert machine.log("learner").endswith("scontrol requeue 7\n")
+    _, before = contributed(machine)
+    job = machine.launch("learner", *script)
     machine.wait_merged(before)
     for process in (job, *psutil.Process(job.pid).children(recursive=True)):  # as in a preemption
         with suppress(psutil.NoSuchProcess):
             process.terminate()
     assert job.wait(LIMIT_S) == 0
-    merged, trained = contributed()
+    merged, trained = contributed(machine)
     assert merged == trained > before
-    log = Path("learner.log").read_text()
+    log = machine.log("learner")
     assert " 0 steps were lost" in log and "scontrol" not in log
 
 
@@ -128,7 +116,7 @@ def test_the_systemd_command_runs_at_low_priority(machine: Machine, repository: 
     line = unit.partition("ExecStart=")[2].splitlines()[0]
     command = ["INVITE=" + Path("founder/invite.txt").read_text(), *line.replace("%h", ".").split()]
     settings = ("GEO_DILOCO_PAUSE_ON_BATTERY=false", "GEO_DILOCO_DEVICE=cpu", "GEO_DILOCO_MAX_DISK=1GB")
-    learner = machine.spawn("learner.log", "env", *settings, *command)
+    learner = machine.launch("learner", "env", *settings, *command)
     machine.wait_merged(0)
     main, priorities = psutil.Process(learner.pid), set()
     for process in (main, *main.children(recursive=True)):
@@ -139,5 +127,5 @@ def test_the_systemd_command_runs_at_low_priority(machine: Machine, repository: 
     assert priorities == {(19, 7)}
     learner.terminate()
     assert learner.wait(LIMIT_S) == 0
-    assert contributed()[0] > 0
-    assert "--max-disk 1GB --leave-within 30s --no-pause-on-battery" in Path("learner.log").read_text()
+    assert contributed(machine)[0] > 0
+    assert "--max-disk 1GB --leave-within 30s --no-pause-on-battery" in machine.log("learner")
