@@ -28,6 +28,7 @@ time.monotonic = virtual.monotonic
 os.environ.update(
     {
         "AWS_EC2_METADATA_DISABLED": "true",
+        "GOGC": "1000",  # p2pd builds a large table at each start, and Go would scan it again and again
         "HF_HUB_OFFLINE": "1",
         "TRANSFORMERS_OFFLINE": "1",
         "HIVEMIND_LOGLEVEL": "ERROR",

@@ -40,7 +40,7 @@ def test_the_core_iterates_no_set_it_has_just_made(sources: list[Any]) -> None:
         f"{source.path}:{node.lineno}"
         for source in sources
         if source.path.startswith("protocol/")
-        for loop in ast.walk(source.tree)
+        for loop in source.nodes
         if isinstance(loop, ast.For | ast.comprehension) and _makes_a_set(node := loop.iter)
     ]
     assert not found

@@ -14,7 +14,7 @@ COMMAND_MODULES = "cli/"
 
 def _functions(sources: list[Any]) -> Iterator[tuple[Any, ast.FunctionDef | ast.AsyncFunctionDef]]:
     for source in sources:
-        for node in ast.walk(source.tree):
+        for node in source.nodes:
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 yield source, node
 
@@ -49,7 +49,7 @@ def test_every_module_has_modern_annotations(sources: list[Any]) -> None:
     old = [
         s.path
         for s in sources
-        if any(isinstance(node, ast.FunctionDef | ast.AnnAssign) for node in ast.walk(s.tree))
+        if any(isinstance(node, ast.FunctionDef | ast.AnnAssign) for node in s.nodes)
         and "from __future__ import annotations" not in s.text
     ]
     assert not old
@@ -59,7 +59,7 @@ def test_only_a_supervisor_catches_everything(sources: list[Any]) -> None:
     """A bare `except` also swallows cancellation; `BaseException` must be raised again."""
     found = []
     for source in sources:
-        for node in ast.walk(source.tree):
+        for node in source.nodes:
             if not isinstance(node, ast.ExceptHandler):
                 continue
             named = ast.unparse(node.type) if node.type else ""

@@ -88,7 +88,7 @@ def test_nothing_that_runs_code_from_bytes_is_imported_or_called(sources: list[A
     found = []
     for source in sources:
         found += [f"{source.path} imports {name}" for name in source.imported_libraries() if name in FORBIDDEN]
-        for node in ast.walk(source.tree):
+        for node in source.nodes:
             if isinstance(node, ast.Call) and ast.unparse(node.func) in ("eval", "exec", "torch.load", "pickle.loads"):
                 found.append(f"{source.path}:{node.lineno} calls {ast.unparse(node.func)}")
             if isinstance(node, ast.keyword) and node.arg == "trust_remote_code" and ast.unparse(node.value) != "False":

@@ -24,7 +24,7 @@ from types import SimpleNamespace
 
 import torch
 import torch._dynamo
-from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 NAME = "simulated"
@@ -33,6 +33,7 @@ HALF = (torch.bfloat16, torch.float16)
 _CPU = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 _VIEWS = {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "set_", "is_set_to"}
 _PRODUCTS = (aten.mm.default, aten.addmm.default, aten.bmm.default)
+_ATTENTION_BACKWARD = aten._scaled_dot_product_flash_attention_for_cpu_backward.default
 _LOWER_PRECISION = ("linear", "matmul", "mm", "bmm", "addmm", "baddbmm", "conv1d", "scaled_dot_product_attention")
 _FULL_PRECISION = ("layer_norm", "cross_entropy_loss", "pow.Tensor_Scalar")
 
@@ -256,6 +257,9 @@ def _compute(op, *args, **kwargs):
         result = op.overloadpacket(*args, **kwargs)
     elif op in _PRODUCTS and {each.dtype for each in args} in ({torch.bfloat16}, {torch.float16}):
         result = op(*(each.float() for each in args), **kwargs).to(args[0].dtype)  # many CPUs emulate these slowly
+    elif op is _ATTENTION_BACKWARD and args[0].dtype in HALF:  # and this
+        wide_args, wide_kwargs = tree_map_only(torch.Tensor, torch.Tensor.float, (args, kwargs))
+        result = tuple(each.to(args[0].dtype) for each in op(*wide_args, **wide_kwargs))
     else:
         result = op(*args, **kwargs)
     for each in tensors:

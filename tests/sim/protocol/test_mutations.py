@@ -360,6 +360,17 @@ REFORMED: list[tuple[Mutation, str]] = [
     (rewinds_the_ledger_but_not_the_state, "does not apply|different Theta|not durable|does not match the|went from"),
     (forgets_that_its_work_was_abandoned, "merged|trained"),
 ]
+LIKELY_SEEDS = {
+    never_expires_late_work: 8,
+    carries_work_submitted_before_a_restart: 8,
+    saves_accounts_without_the_unencoded_sample: 7,
+    forgets_the_merges_of_earlier_terms: 3,
+}
+"""Few seeds show these faults. Any change to the core shifts timings, so the other seeds are tried afterwards."""
+
+
+def seeds_for(mutate, count):
+    return sorted(range(count), key=lambda seed: seed != LIKELY_SEEDS.get(mutate))
 
 
 def for_each(mutations: list[tuple[Mutation, str]]) -> pytest.MarkDecorator:
@@ -390,7 +401,7 @@ def test_a_core_that_breaks_a_rule_with_one_syncer_is_caught(
     mutate(monkeypatch)
     with raises_violation(pattern):
         simulate(lost_learner_plan())
-        for seed in range(20):
+        for seed in seeds_for(mutate, 20):
             simulate(faulty_plan(seed))
 
 
@@ -399,7 +410,7 @@ def test_a_core_that_breaks_a_rule_with_one_syncer_is_caught(
 def test_a_core_that_mishandles_failover_is_caught(mutate: Mutation, pattern: str, monkeypatch: Patch) -> None:
     mutate(monkeypatch)
     with raises_violation(pattern):
-        for seed in range(24):
+        for seed in seeds_for(mutate, 24):
             simulate(failover_plan(seed))
             simulate(drawn_plan(seed))
 

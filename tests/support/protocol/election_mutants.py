@@ -304,7 +304,7 @@ class Mutant:
 
 
 MUTANTS: tuple[Mutant, ...] = (
-    Mutant(votes_twice_in_a_term, "split vote", 2, "I0"),
+    Mutant(votes_twice_in_a_term, "split vote", 17, "I0"),
     Mutant(forgets_its_vote_on_restart, "restart", 0, "I5"),
     Mutant(votes_for_two_processes_of_one_peer, "amnesia", 0, "I0"),
     Mutant(measures_the_lease_by_the_wall_clock, "isolated syncer", 0, "I8"),

@@ -9,6 +9,7 @@ import pytest
 from geo_diloco.bench.cases import overhead
 from geo_diloco.bench.cases.overhead import TurnUsage, compare, measure_overhead, window_alone
 from geo_diloco.errors import GeoDilocoError
+from tests.support.commands import CLI
 
 ALONE = TurnUsage(steps=100, wall_s=10.0, work_s=10.0, thread_s=10.0, process_s=10.0)
 JOINED = TurnUsage(
@@ -52,7 +53,9 @@ def test_a_failed_process_is_reported_with_its_output(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_learner_is_measured_while_it_takes_part_in_a_run():
+def test_a_learner_is_measured_while_it_takes_part_in_a_run(monkeypatch):
+    monkeypatch.setattr(overhead, "PROGRAM", CLI)
+    monkeypatch.setattr("geo_diloco.demo.processes.PROGRAM", CLI)
     said = []
     result = measure_overhead(num_pairs=2, seconds=3.0, say=said.append)
     assert len(result["rows"]) == 2 and len(said) == 3

@@ -4,7 +4,6 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 
 import pytest
 import torch
@@ -16,6 +15,7 @@ from geo_diloco.training.models import merging
 from geo_diloco.training.models.builder import build_model, initial_trainable
 from geo_diloco.training.models.export import write_model
 from tests.support.chats import chat_tokenizer, published_template
+from tests.support.forks import PYTHON
 from tests.support.model_folders import LLAMA, SMALL_LORA, founded
 
 TOKENS = torch.arange(16).view(2, 8)
@@ -127,7 +127,7 @@ def test_transformers_4_reads_the_same_tokens_and_logits(tmp_path, family, optio
         pytest.skip("set TEST_TRANSFORMERS_4 to a folder with transformers 4.57, as .ci/run does")
     save_hub_layout(tmp_path / "base", family)
     exported(tmp_path, **options)
-    command = [sys.executable, "-c", READER, tmp_path / "out"]
+    command = [PYTHON, "-c", READER, tmp_path / "out"]
     old, new = (
         json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": each})) for each in (older, "")
     )
