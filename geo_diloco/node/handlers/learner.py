@@ -66,7 +66,7 @@ from geo_diloco.training.learner.port import (
     RunSchedule,
     SampleOrder,
 )
-from geo_diloco.training.learner.replica import Merge, largest_usual_size
+from geo_diloco.training.learner.replica import Merge
 from geo_diloco.training.learner.reports import Report
 
 
@@ -163,9 +163,7 @@ class LearnerHandler:
             self._driver.start(self._adopt_in_lockstep(effect, theta), name="adopt")
             return
         load: Callable[[], Merge | None] = partial(self._load_merge, effect)
-        has_own_delta = isinstance(effect, Adopt) and effect.participant is not None
-        is_outsized = len(theta) > largest_usual_size(self._ctx.outer.layout)  # it would add to a step's peak memory
-        if has_own_delta and not is_outsized and not self._prefetched:
+        if isinstance(effect, Adopt) and effect.participant is not None and not self._prefetched:
             load = cached = _CachedMerge(load)
             self._prefetched.add(cached)
             self._driver.start(self._prefetch(cached), name="decode")

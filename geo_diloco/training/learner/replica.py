@@ -34,12 +34,6 @@ Merge = tuple[Tensor | None, float]
 """The inputs for adopting one version: this learner's merged delta, if any, and the merged deltas' mean norm."""
 
 
-def largest_usual_size(layout: Layout) -> int:
-    """Return the number of elements of the largest fragment that has at most twice the mean size."""
-    limit = 2 * sum(layout.num_elements) // layout.num_fragments
-    return max(size for size in layout.num_elements if size <= limit)
-
-
 class Replica:
     """A module's trainable parameters by fragment. `theta` and `delta` vectors are float32, 1-D, on the CPU."""
 
@@ -52,7 +46,8 @@ class Replica:
             weights = WeightsWithBuffers(parameters, ModelBuffers(model, layout), layout)
         self.weights = weights
         self._anchors: list[Tensor | None] = [None] * layout.num_fragments
-        self.buffer_size = largest_usual_size(layout)
+        usual_size = 2 * sum(layout.num_elements) // layout.num_fragments
+        self.buffer_size = max(size for size in layout.num_elements if size <= usual_size)
         self._scratch = zero_vector(self.buffer_size)
         """Scratch space for adoptions. A much larger fragment, such as an embedding, gets a temporary vector instead.
         """
