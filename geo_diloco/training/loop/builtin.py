@@ -353,8 +353,11 @@ def enable_activation_checkpointing(model: nn.Module) -> None:
 
 def compile_layers(model: nn.Module) -> None:
     """Compile each layer's `forward`. Equal layers share the result, and hooks and parameter names stay as they are."""
+    # If `kernels` is installed, attention sets and resets a variable. torch would silently leave a checkpointed layer
+    # with such an effect uncompiled.
     for layer in layers_of(model):
-        layer.forward = partial(_call_layer, layer.forward, torch.compile(layer.forward))
+        allow_effects = torch._dynamo.config.patch(skip_fwd_side_effects_in_bwd_under_checkpoint=True)
+        layer.forward = partial(_call_layer, layer.forward, allow_effects(torch.compile(layer.forward)))
 
 
 def _call_layer(plain: Callable[..., Any], compiled: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -135,6 +135,8 @@ def test_installed_gpu_kernels_are_not_called_on_the_cpu(tmp_path, repository):
 import pathlib, sys, pytest
 sys.path.append({str(tmp_path)!r})
 from tests.unit.training.models.test_families import TOKENS, heldout_loss, published_model, started
+from transformers.integrations import hub_kernels
+hub_kernels._PACKAGE_SUPPORTED_DEVICES = dict()  # with this table, newer releases avoid the packages that they know
 for family in ("qwen3_5", "lfm2", "mamba2"):
     assert heldout_loss(started(pathlib.Path({str(tmp_path)!r}, family), family)[1], [TOKENS]) > 0
     with pytest.raises(RuntimeError, match="is_cuda"):
