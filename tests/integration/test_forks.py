@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.support.forks import FORK_CHILDREN, PYTHON
+from tests.support.forks import FORK_CHILDREN, PYTHON, stop
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -50,3 +50,9 @@ def test_other_code_and_other_import_settings_get_a_true_start(tmp_path):
 def test_a_fork_can_start_forks():
     code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {IS_FORK!r}])"
     assert subprocess.check_output([PYTHON, FORK_CHILDREN, "-c", code]) == b"True\n"
+
+
+def test_the_server_starts_while_a_test_makes_all_children_forks(monkeypatch):
+    stop()
+    monkeypatch.setattr(sys, "executable", PYTHON)
+    assert subprocess.check_output([sys.executable, "-c", IS_FORK]) == b"True\n"

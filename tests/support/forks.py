@@ -37,6 +37,8 @@ FORK_CHILDREN = "-Xfork_children"
 """An option for `PYTHON`: the processes that the program starts with `sys.executable` are forks too."""
 REPOSITORY = Path(__file__).resolve().parents[2]
 
+_TRUE_PYTHON = os.path.normpath(PYTHON)
+"""A test may set `sys.executable` to `PYTHON`, but the server cannot be a fork of itself."""
 _READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "OMP_", "MKL_", "HIVEMIND_", "HOME", "XDG_CACHE_HOME")
 _REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED"}
 _PACKAGES = ("cli", "node", "runtime", "tools", "training")
@@ -156,7 +158,7 @@ def _connect():
         _connection, theirs = socket.socketpair()
         with theirs:
             _server = subprocess.Popen(
-                [sys.executable, "-P", "-c", f"import {__name__} as forks; forks.main()"],
+                [_TRUE_PYTHON, "-P", "-c", f"import {__name__} as forks; forks.main()"],
                 stdin=theirs,
                 stdout=subprocess.DEVNULL,
                 cwd=REPOSITORY,
@@ -264,7 +266,7 @@ def _become(caller, request_file, namespace, *streams):
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["environment"])
-    sys.executable = os.path.normpath(PYTHON)
+    sys.executable = _TRUE_PYTHON
     subprocess.Popen._execute_child = _execute_child
     signal.signal(signal.SIGINT, signal.default_int_handler)
     importlib.invalidate_caches()
