@@ -145,9 +145,8 @@ def _request_for(call):
 
 def _changes_imports(folder):
     folder = Path(folder).resolve()
-    has_own_code = (folder / "sitecustomize.py").exists() or any(
-        (folder / name / "__init__.py").exists() for name in ("geo_diloco", "torch", "transformers")
-    )
+    names = ("sitecustomize", "geo_diloco", "torch", "transformers")
+    has_own_code = any((folder / f"{name}{ending}").exists() for name in names for ending in (".py", "/__init__.py"))
     return has_own_code and folder not in (REPOSITORY, Path(sysconfig.get_path("purelib")).resolve())
 
 
