@@ -27,6 +27,10 @@ class Model(Choice):
     """Whether the text model is published inside a multimodal one, as `tests.support.families` describes it."""
 
     @property
+    def has_experts(self):
+        return "num_experts_per_tok" in self.config
+
+    @property
     def must_learn_tokens(self):
         return self.template in ("untrained", "chatml")
 
@@ -117,7 +121,7 @@ TABLE = {
         Model("gemma3_base", "gemma3_text", "bfloat16", "chatml", _SLIDING),
         Model("qwen3_base_fp16", "qwen3", "float16", "untrained", {"tie_word_embeddings": False}),
         Model("gpt2_fp32", "gpt2", "float32", "plain", {"embd_pdrop": 0.0, "resid_pdrop": 0.02}, epoch_factor=2),
-        Model("moe_bf16", "qwen3_moe", "bfloat16", "trained", _EXPERTS),
+        Model("moe_bf16", "qwen3_moe", "bfloat16", "trained", _EXPERTS, epoch_factor=1.25),
     ],
     "machine": [
         Machine("default"),
@@ -259,6 +263,15 @@ class Journey:
     @property
     def epochs(self):
         return self.fleet.epochs * self.model.epoch_factor * self.training.epoch_factor
+
+    @property
+    def adapts_router(self):
+        """Whether the journey needs lower rates. At the others', tokens jump between experts, and the loss spikes."""
+        return self.model.has_experts and self.training.has_adapter
+
+    @property
+    def learning_rate(self):
+        return 0.003 if self.adapts_router else self.training.learning_rate
 
     @property
     def refusal(self):

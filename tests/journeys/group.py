@@ -79,7 +79,7 @@ class GroupRun(Run):
         """Start the command. Its learners stop before their first step, until `allow` lets them go on."""
         journey = self.journey
         flags = [*journey.data.init_flags, *journey.training.join_flags, *journey.machine.join_flags]
-        flags += ["--epochs", journey.epochs, "--learning-rate", journey.training.learning_rate]
+        flags += ["--epochs", journey.epochs, "--learning-rate", journey.learning_rate]
         flags += ["--sequence-length", SEQUENCE_LENGTH, "--name", self.owner, "--to", to]
         flags += [] if journey.training.has_adapter else ["--no-lora"]
         flags += ["--group", "lab"] if self.has_group else []

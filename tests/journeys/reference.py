@@ -42,7 +42,7 @@ def unseen_loss(model, tokenizer, *, is_chat):
 def losses(journey, start):
     """Return the unseen loss before and after training. `start` is the folder that `init` was given."""
     training = journey.training
-    kind = training.continues_adapter, training.has_adapter, journey.training.learning_rate, journey.data.is_chat
+    kind = training.continues_adapter, training.has_adapter, journey.learning_rate, journey.data.is_chat
 
     def build(folder):
         (folder / "losses.json").write_text(json.dumps(_train(journey, start)))
@@ -80,7 +80,7 @@ def _train(journey, start):
     if not is_chat:
         examples = [(tokens, 1) for tokens, _ in examples]
     parameters = [each for each in model.parameters() if each.requires_grad]
-    optimizer = torch.optim.AdamW(parameters, lr=journey.training.learning_rate, betas=(0.9, 0.95))
+    optimizer = torch.optim.AdamW(parameters, lr=journey.learning_rate, betas=(0.9, 0.95))
     steps = round(journey.epochs * len(examples) / ROWS_PER_STEP)
 
     def rate(step):

@@ -129,7 +129,7 @@ class Run(Peers):
         data = self.root / f"rows.{journey.data.suffix}"
         journey.data.write(data, pairs)
         flags = [*journey.training.init_flags, *journey.network.init_flags, *journey.data.init_flags]
-        flags += ["--epochs", PLANNED_EPOCHS, "--learning-rate", journey.training.learning_rate]
+        flags += ["--epochs", PLANNED_EPOCHS, "--learning-rate", journey.learning_rate]
         flags += ["--sequence-length", SEQUENCE_LENGTH]
         if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:
             flags += ["--chat-template", "chatml"]
@@ -155,6 +155,8 @@ class Run(Peers):
         else:
             self.budget = int(tomllib.loads(text)["stop"]["tokens"] * epochs / PLANNED_EPOCHS)
             text = re.sub(r"(?m)^tokens = .*", f"tokens = {self.budget}", text)
+        if self.journey.adapts_router:
+            text = re.sub(r"(?m)^final_share = .*", "final_share = 0.1", text)
         if self.journey.midway.needs_standby:
             text += "\n[election]\none_machine = true\n"
         manifest.write_text(text)
@@ -272,7 +274,7 @@ class Run(Peers):
     def _begin_learner(self, name, *arguments, **options):
         journey = self.journey
         if journey.data.is_script:
-            self.begin(name, journey.epochs, journey.training.learning_rate, *arguments, module=script, **options)
+            self.begin(name, journey.epochs, journey.learning_rate, *arguments, module=script, **options)
         else:
             self.begin(name, "join", *arguments, **options)
 
