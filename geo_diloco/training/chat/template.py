@@ -26,7 +26,7 @@ def install_template(name: str | None, folder: Path, tokenizer: Any, note: Calla
         name = BUILT_IN[0]
         note(
             f'the tokenizer has no chat template, so the run and its export use "plain" (User: ... Assistant: ...); '
-            f"data.chat.template (init --chat-template) takes {_CHOICES}"
+            f"data.chat.template (--chat-template) takes {_CHOICES}"
         )
     text = _template_text(name, tokenizer)
     shutil.rmtree((folder / _FILES["tool_use"]).parent, ignore_errors=True)
