@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from itertools import zip_longest
+from itertools import accumulate, zip_longest
 from statistics import median
 from typing import Literal
 
@@ -12,7 +12,7 @@ from geo_diloco.monitoring.outlook import sequences_amended_at
 from geo_diloco.runtime.wire.samples import SamplesInfo
 from geo_diloco.runtime.wire.status import RunStatus
 
-Verdict = Literal["good", "learned_little", "undertrained", "got_worse", "overfitted", "forgot"]
+Verdict = Literal["good", "learned_little", "undertrained", "got_worse", "overfitted", "unstable", "forgot"]
 
 LITTLE_SHARE = {True: 0.1, False: 0.02}
 """A model has learned little if its loss fell by less than this share: on chats, and on text."""
@@ -22,6 +22,8 @@ RATE_MAX = {True: 5e-4, False: 5e-5}
 RISE_SHARE = 0.1
 RISE_MIN = 0.05
 """A loss has risen from its lowest if it did by both this share and this amount."""
+SPIKE_SHARE = 0.5
+"""The last rise is a spike if the loss has recovered from one of at least this share of its size."""
 MEMORISED_SHARE = 0.1
 MEMORISED_LOSS_MIN = 0.5
 """A model has memorised its rows if their loss is below this share of a held-out loss that is at least this high."""
@@ -67,6 +69,8 @@ class _Losses:
     """The share of the run's tokens after which the loss was lowest."""
     training: float | None
     """The training loss at the end, if rows were trained on more than once."""
+    largest_spike: float
+    """The largest rise before the lowest loss, or 0."""
 
 
 def report_of(status: RunStatus) -> FineTuneReport | None:
@@ -108,7 +112,13 @@ def _losses(status: RunStatus) -> _Losses | None:
     recent = [loss for _, loss, _ in status.training[len(status.training) * 4 // 5 :]]
     has_repeated_rows = (status.epoch or 0) >= 1.5
     training = median(recent) if recent and has_repeated_rows else None
-    return _Losses(status.curve[0][3], rows[-1][3], lowest, tokens / max(1, status.tokens_total), training)
+    spike = _largest_rise([row[3] for row in rows if row[2] <= tokens])
+    return _Losses(status.curve[0][3], rows[-1][3], lowest, tokens / max(1, status.tokens_total), training, spike)
+
+
+def _largest_rise(losses: list[float]) -> float:
+    pairs = zip(accumulate(losses, min), losses, strict=True)
+    return max((loss - lowest for lowest, loss in pairs if _has_risen(lowest, loss)), default=0.0)
 
 
 def _general_answers(samples: SamplesInfo) -> tuple[set[str], set[str]]:
@@ -140,8 +150,11 @@ def _verdict(losses: _Losses, samples: SamplesInfo, known: int, kept: int) -> Ve
     has_memorised = is_high and losses.training is not None and losses.training < MEMORISED_SHARE * losses.final
     has_improved = losses.lowest < losses.first
     has_learned = losses.final <= (1 - LITTLE_SHARE[samples.is_chat]) * losses.first
-    if has_memorised or (has_improved and _has_risen(losses.lowest, losses.final)):
+    if has_memorised:
         return "overfitted"
+    if has_improved and _has_risen(losses.lowest, losses.final):
+        is_spike = losses.largest_spike >= SPIKE_SHARE * (losses.final - losses.lowest)
+        return "unstable" if is_spike else "overfitted"
     if _has_risen(losses.first, losses.final):
         return "got_worse"
     if _fails_to_recall(losses, samples) and has_learned:
@@ -170,6 +183,9 @@ def _words(verdict: Verdict, status: RunStatus, samples: SamplesInfo, losses: _L
         return "The model has begun to learn, but does not know your answers yet.", f"Train again {for_longer}."
     if verdict == "got_worse":
         return "The model got worse.", f"Train again at a lower rate, with {with_rate(0.2)}."
+    if verdict == "unstable":
+        summary = "Training was unstable: the loss went up and down, and ended well above its lowest."
+        return summary, f"Train again at a lower rate, with {with_rate(0.4)}."
     if verdict == "overfitted":
         share = losses.lowest_share if _has_risen(losses.lowest, losses.final) else 1 / 3
         epochs = max(0.1, round(share * (status.epoch or 1), 1))

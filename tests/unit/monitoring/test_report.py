@@ -25,6 +25,10 @@ def text_of(status):
         ([4.3, 2.5, 1.7], {"repeated_answers": 0.1}, "good", ""),
         ([2.0, 5.0, 4.0, 3.0], {}, "got_worse", "--learning-rate 4e-05"),
         ([2.0, 1.2, 1.0, 1.4], {}, "overfitted", "--epochs 2"),
+        ([1.72, 0.8, 0.43, 0.55, 0.41, 0.38, 0.56], {}, "unstable", "--learning-rate 8e-05"),
+        ([1.72, 0.8, 0.43, 0.55, 0.41, 0.38, 0.39], {}, "good", ""),
+        ([2.0, 1.2, 1.35, 1.0, 1.2, 1.4, 1.6], {}, "overfitted", "--epochs 1.5"),  # far more than its spike
+        ([2.0, 1.2, 1.6, 1.0, 1.4], {"training": 0.02}, "overfitted", "--epochs 2.2"),
         ([2.0, 1.8], {"training": 0.02}, "overfitted", "--epochs 1"),  # too short for a curve
         ([2.0, 0.1, 0.01, 0.001], {"kept": 3, "has_adapter": True}, "forgot", "export abababab --adapter-scale 0.5"),
         ([2.0, 0.1, 0.01, 0.001], {"kept": 3}, "forgot", "--learning-rate 6e-05"),
