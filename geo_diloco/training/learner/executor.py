@@ -94,20 +94,12 @@ class OrderExecutor:
             self._report_adoption(order, scales, self._counts())
 
     def start(self, order: SampleOrder | CatchUpOrder) -> None:
-        """Start copying the fragment and leave the rest to the worker.
-
-        On the CPU, a fragment far above the usual size is done inline. Its temporary vectors would otherwise add to the
-        peak of the next backward pass, which uses the same memory.
-        """
+        """Start copying the fragment and leave the rest to the worker."""
         fragment, counts = order.fragment, self._counts()
-        size = self._replica.layout.num_elements[fragment]
-        if size > self._replica.buffer_size and self._replica.weights.device.type == "cpu":
-            self.run(order)
-            return
         lacks_correction = any(job.fragment == fragment and job.sample is None for job in self._jobs)
         if lacks_correction or len(self._jobs) >= self._jobs_max:
             self.finish()
-        buffer = self._buffers.take(size)
+        buffer = self._buffers.take(self._replica.layout.num_elements[fragment])
         copied = self._replica.weights.start_read(fragment, buffer)
         future = self._worker.submit(self._compute, order, buffer, copied, counts)
         sample = order if isinstance(order, SampleOrder) else None

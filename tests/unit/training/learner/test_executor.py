@@ -90,12 +90,6 @@ def test_a_late_merge_subtracts_only_what_is_still_carried(rig: Rig) -> None:
     assert (rig.weight(), rig.samples()) == (200.5, [(1, 1, 10), (0.5, 2, 20)])
 
 
-def test_on_the_cpu_no_copy_of_an_outsized_fragment_outlasts_the_step(rig: Rig) -> None:
-    rig.replica.buffer_size = rig.replica.layout.num_elements[0] - 1
-    rig.step(CatchUpOrder(0, torch.full_like(rig.replica.anchor(0), 100), [(1, lambda: (None, 1e9))]))
-    assert rig.weight() == (100.5 if rig.replica.weights.device.type == "cpu" else 1)
-
-
 def test_the_lag_is_bounded(rig: Rig) -> None:
     rig.step(rig.adoption(100))
     rig.open_soon()
