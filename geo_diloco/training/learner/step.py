@@ -59,6 +59,7 @@ from geo_diloco.training.learner.step_size import StepSizer
 from geo_diloco.training.lifecycle.control import TrainingControl
 from geo_diloco.training.lifecycle.deadline import plan_leave
 from geo_diloco.training.lifecycle.divergence import DivergenceGuard
+from geo_diloco.training.lifecycle.heap import SETTLING_ELEMENTS_MIN, SETTLING_STEPS, release_free_memory
 from geo_diloco.training.lifecycle.metrics import MetricBuffer
 from geo_diloco.training.models.buffers import unsynchronised_warning
 from geo_diloco.training.state.buffers import FixedBufferWatch
@@ -183,6 +184,8 @@ class Learner:
         self._guard = DivergenceGuard(self.state.find_nonfinite, setup.manifest)
         self._sync = _adoption_settings(setup.manifest)
         self._executor = OrderExecutor(self.replica, port, self._sync, self._counts, self._recover, setup.background)
+        is_large = sum(self.replica.layout.num_elements) >= SETTLING_ELEMENTS_MIN
+        self._trims_left = SETTLING_STEPS if is_large and self.replica.weights.device.type == "cpu" else 0
         self._warm_from: int | None = self.num_steps
         self._load(setup)
         if sets_learning_rate:
@@ -219,6 +222,9 @@ class Learner:
         """
         if self._sizer is not None:
             self._sizer.step_done()
+        if self._trims_left:
+            self._trims_left -= 1
+            release_free_memory()
         self._keep_pace()
         boundary = self.boundary(tokens, loss)
         order: Order | None = None

@@ -7,6 +7,10 @@ import sys
 from contextlib import suppress
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+SETTLING_STEPS = 4
+"""The first steps on a CPU allocate the optimizer's state among the gradients, and leave holes that stay unused."""
+SETTLING_ELEMENTS_MIN = 1 << 24
+"""With fewer trained values, those holes are too small to matter."""
 
 
 def keep_free_memory() -> None:
