@@ -184,8 +184,6 @@ class Learner:
         self._guard = DivergenceGuard(self.state.find_nonfinite, setup.manifest)
         self._sync = _adoption_settings(setup.manifest)
         self._executor = OrderExecutor(self.replica, port, self._sync, self._counts, self._recover, setup.background)
-        is_large = sum(self.replica.layout.num_elements) >= SETTLING_ELEMENTS_MIN
-        self._trims_left = SETTLING_STEPS if is_large and self.replica.weights.device.type == "cpu" else 0
         self._warm_from: int | None = self.num_steps
         self._load(setup)
         if sets_learning_rate:
@@ -222,9 +220,8 @@ class Learner:
         """
         if self._sizer is not None:
             self._sizer.step_done()
-        if self._trims_left:
-            self._trims_left -= 1
-            release_free_memory()
+        if self.num_steps - self._first_step < SETTLING_STEPS:
+            self._trim_heap()
         self._keep_pace()
         boundary = self.boundary(tokens, loss)
         order: Order | None = None
@@ -237,6 +234,11 @@ class Learner:
             began = self._setup.clock()
             order = self._port.wait_order(accept)
             self.seconds_waited += self._setup.clock() - began
+
+    def _trim_heap(self) -> None:
+        is_large = sum(self.replica.layout.num_elements) >= SETTLING_ELEMENTS_MIN
+        if is_large and self.replica.weights.device.type == "cpu":
+            release_free_memory()
 
     def _answer_requests_with(self, evaluate: Callable[[EvaluationRequest], None]) -> NodePort:
         """Have `evaluate` called between steps for each request of the syncer. Return the port for its answers."""
