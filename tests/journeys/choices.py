@@ -266,7 +266,7 @@ class Journey:
 
     @property
     def adapts_router(self):
-        """Whether the journey needs lower rates. At the others', tokens jump between experts, and the loss spikes."""
+        """Whether the journey needs lower rates. At the others' rates, its loss spikes."""
         return self.model.has_experts and self.training.has_adapter
 
     @property
