@@ -24,7 +24,6 @@ from types import SimpleNamespace
 
 import torch
 import torch._dynamo
-from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 NAME = "simulated"
@@ -33,6 +32,7 @@ HALF = (torch.bfloat16, torch.float16)
 _CPU = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 _VIEWS = {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "set_", "is_set_to"}
 _PRODUCTS = (aten.mm.default, aten.addmm.default, aten.bmm.default)
+_ATTENTION = aten._scaled_dot_product_flash_attention_for_cpu.default
 _ATTENTION_BACKWARD = aten._scaled_dot_product_flash_attention_for_cpu_backward.default
 _LOWER_PRECISION = ("linear", "matmul", "mm", "bmm", "addmm", "baddbmm", "conv1d", "scaled_dot_product_attention")
 _FULL_PRECISION = ("layer_norm", "cross_entropy_loss", "pow.Tensor_Scalar")
@@ -210,11 +210,13 @@ class _Allocation:
 
 
 def _is_here(value):
-    return isinstance(value, torch.Tensor) and value.device.type == NAME
+    return isinstance(value, torch.Tensor) and value.device == DEVICE
 
 
 def _alias(tensor, storage, like):
     view = like.storage_offset(), like.shape, like.stride()
+    if tensor.is_cpu:
+        return tensor.set_(storage, *view)
     aten.set_.source_Storage_storage_offset.redispatch(_CPU, tensor, storage, *view)
     return tensor
 
@@ -248,18 +250,40 @@ def _check_devices(op, args, tensors):
             raise RuntimeError(f"Expected all tensors to be on the same device, but {op} got tensors of two cards")
 
 
+def _map(function, value):
+    """Do what `tree_map` does, which takes longer than most kernels here."""
+    if isinstance(value, tuple | list):
+        return type(value)([_map(function, each) for each in value])
+    if isinstance(value, dict):
+        return {key: _map(function, each) for key, each in value.items()}
+    return function(value)
+
+
+def _is_half(tensors):
+    return {each.dtype for each in tensors} in ({torch.bfloat16}, {torch.float16})
+
+
+def _widen(value):
+    return value.float() if isinstance(value, torch.Tensor) else value
+
+
 def _compute(op, *args, **kwargs):
-    tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, torch.Tensor)]
+    leaves = []
+    _map(leaves.append, (args, kwargs))
+    tensors = [each for each in leaves if isinstance(each, torch.Tensor)]
     _check_devices(op, args, tensors)
     hosts = {id(each): _to_host(each) for each in tensors}
-    args, kwargs = tree_map(lambda each: hosts[id(each)] if id(each) in hosts else _to_host(each), (args, kwargs))
+    args, kwargs = _map(lambda each: hosts[id(each)] if id(each) in hosts else _to_host(each), (args, kwargs))
     if op._schema.name.startswith("aten::bitwise"):  # torch passes a wrapped number on as a number
         result = op.overloadpacket(*args, **kwargs)
-    elif op in _PRODUCTS and {each.dtype for each in args} in ({torch.bfloat16}, {torch.float16}):
+    elif op in _PRODUCTS and _is_half(args):
         result = op(*(each.float() for each in args), **kwargs).to(args[0].dtype)  # many CPUs emulate these slowly
-    elif op is _ATTENTION_BACKWARD and args[0].dtype in HALF:  # and this
-        wide_args, wide_kwargs = tree_map_only(torch.Tensor, torch.Tensor.float, (args, kwargs))
+    elif op is _ATTENTION_BACKWARD and args[0].dtype in HALF:  # and these
+        wide_args, wide_kwargs = _map(_widen, (args, kwargs))
         result = tuple(each.to(args[0].dtype) for each in op(*wide_args, **wide_kwargs))
+    elif op is _ATTENTION and _is_half(args[:3]):
+        output, logsumexp = op(*_map(_widen, args), **_map(_widen, kwargs))
+        result = output.to(args[0].dtype), logsumexp
     else:
         result = op(*args, **kwargs)
     for each in tensors:
@@ -270,7 +294,7 @@ def _compute(op, *args, **kwargs):
     def restore(value):
         return given[id(value)] if id(value) in given else _to_device(value) if torch.is_tensor(value) else value
 
-    return tree_map(restore, result)
+    return _map(restore, result)
 
 
 def _copy(target, source, non_blocking=False):
@@ -307,6 +331,8 @@ class _Upload:
 
     def __call__(self):
         self.arrive()
+        if self._host.equal(self._values):
+            return
         is_unchanged = torch.allclose(self._host, self._values, 0, 0, equal_nan=True)
         assert is_unchanged, "a host buffer changed while it was being uploaded"
 
@@ -328,7 +354,7 @@ def _autocast(op, dtype, *args, **kwargs):
         return each.to(dtype or torch.get_autocast_dtype(NAME)) if _is_here(each) and each.is_floating_point() else each
 
     with torch._C._ExcludeDispatchKeyGuard(torch._C.DispatchKeySet(torch._C.DispatchKey.AutocastPrivateUse1)):
-        return op(*tree_map(cast, args), **tree_map(cast, kwargs))
+        return op(*_map(cast, args), **_map(cast, kwargs))
 
 
 def _find_op(space, name):

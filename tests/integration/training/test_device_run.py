@@ -19,7 +19,7 @@ from geo_diloco.training.data.tokens import heldout_batches
 from geo_diloco.training.evaluation.heldout import heldout_loss
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.commands import CLI
-from tests.support.forks import PYTHON
+from tests.support.forks import FORK_CHILDREN, PYTHON
 from tests.support.model_folders import tiny_model
 from tests.support.peers import Peers
 from tests.support.torchrun import REPOSITORY, Torchrun
@@ -32,6 +32,16 @@ import tests.support.simulated_device
 from geo_diloco.__main__ import main
 from geo_diloco.node.resources import fitting
 fitting.RESERVE_BYTES = 0  # it exceeds a toy card
+main()
+"""
+SMALLER_BENCH = """
+import sys, tests.support.simulated_device
+from geo_diloco.__main__ import main
+from geo_diloco.bench.cases import device
+from geo_diloco.demo import processes
+from geo_diloco.manifest import DataSpec
+device.DataSpec = lambda **sizes: DataSpec(**sizes | {"sequence_length": 256})
+processes.PROGRAM = (sys.executable, *processes.PROGRAM[1:])
 main()
 """
 
@@ -139,7 +149,7 @@ def test_one_command_trains_the_default_lora_chat_run_on_all_gpus(tmp_path):
 
 
 def test_bench_device_checks_the_accelerator():
-    line = [PYTHON, *ON_DEVICE, "bench", "device", "--size", "1M", "--seconds", "0.1", "--json"]
+    line = [PYTHON, FORK_CHILDREN, "-c", SMALLER_BENCH, "bench", "device", "--size", "1M", "--seconds", "0.1", "--json"]
     result = json.loads(
         subprocess.run(line, cwd=REPOSITORY, check=True, stdout=subprocess.PIPE).stdout.splitlines()[-1]
     )
