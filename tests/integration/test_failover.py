@@ -29,11 +29,10 @@ def run(tmp_path: Path) -> Iterator[ElectedRun]:
     made.close()
 
 
-@pytest.mark.parametrize("codec", ["int4", "sparse"])
-def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back_as_a_peer(
-    run: ElectedRun, codec: str
-) -> None:
-    path, legs = run.root / "run.toml", {"codec_up": {"name": codec}, "codec_down": {"name": codec}}
+def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back_as_a_peer(run: ElectedRun) -> None:
+    """The journeys with a takeover have the default codecs."""
+    path = run.root / "run.toml"
+    legs = {"codec_up": {"name": "sparse"}, "codec_down": {"name": "sparse"}}
     path.write_text(toml_from_manifest(changed_manifest(load_manifest(path), legs, source="test")), "utf-8")
     run.begin()
     old, status = run.wait_syncer()

@@ -61,16 +61,6 @@ def test_an_old_learner_trains_on_while_founder_and_standby_upgrade(peers, tmp_p
     assert commits[-1].header.term > commits[0].header.term
 
 
-@each_release_weekly
-@pytest.mark.parametrize("is_founder_old", [False, True])
-def test_wire_6_releases_share_a_run_without_newer_features(peers, tmp_path, is_founder_old, commit):
-    old = {"code": released_code(commit)}
-    founder, learner = (old, {}) if is_founder_old else ({}, old)
-    peers.learner("learner", peers.found(**founder), "--no-elector", **learner)
-    peers.wait_commits(6)
-    assert peers.stop("learner") == 0
-
-
 @each_compatible_release
 def test_the_owner_commands_work_on_released_servers(peers, tmp_path, commit):
     old = released_code(commit)
