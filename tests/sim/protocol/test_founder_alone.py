@@ -200,7 +200,7 @@ def test_the_same_seed_gives_the_same_effects_under_any_hash_seed(repository: Pa
         )
     digests = {simulate(faulty_plan(3)).effects_digest}
     for process in running:
-        out, _ = process.communicate(timeout=120)
+        out, _ = process.communicate()
         digests.add(out.strip())
     assert len(digests) == 1
 

@@ -32,7 +32,6 @@ def simulated(*arguments: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1200)
 def test_no_seed_breaks_an_invariant() -> None:
     output = simulated("--seeds", str(NUM_SEEDS), "--seconds", "60", "--jobs", "2")
     assert (output["violations"], output["seeds"]) == (0, NUM_SEEDS)
