@@ -48,10 +48,10 @@ _SESSION_VARIABLE = "PYTEST_SESSION_OF_GEO_DILOCO"
 if not _IS_SHARE:
     os.environ[_SESSION_VARIABLE] = uuid.uuid4().hex
 """Inherited by every child, so that one left behind is known as ours, whoever its parent is by then."""
-if _IS_SHARE:
-    os.setsid()  # Linux shares the processor among sessions, and every peer has its own
-else:
+if not _IS_SHARE:
     os.environ[prepared.FOLDER_VARIABLE] = tempfile.mkdtemp(prefix="geo-diloco-prepared-")
+elif os.nice(0) <= 0:  # a new session would lose a low priority
+    os.setsid()  # Linux shares the processor among sessions, and every peer has its own
 
 hypothesis.settings.register_profile(
     "here",
@@ -213,6 +213,19 @@ def virtual_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr("asyncio.events.new_event_loop", virtual.VirtualTimeLoop)
     yield
     virtual.now = None
+
+
+@pytest.fixture
+def direct_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give this process's `found` and `join` the default `dht_host="none"`, which saves a start of p2pd each."""
+    from geo_diloco.config import peer
+
+    load = peer.load_peer_config
+
+    def load_without_dht(flags, **options):
+        return load({"dht_host": peer.NO_HOST} | flags, **options)
+
+    monkeypatch.setattr(peer, "load_peer_config", load_without_dht)
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from geo_diloco.training.evaluation.heldout import Evaluator
 from geo_diloco.training.loop.builtin import train
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
 PLAN = MemoryPlan(size="1M", commits=12, learners=1, sequence_length=16, simulated=False, all_roles=False, pace_ms=0)
 MANIFEST = replace(

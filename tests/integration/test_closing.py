@@ -14,7 +14,7 @@ import geo_diloco
 from geo_diloco.node import export
 from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
 STEP = 1e-3
 STEP_TOKENS = 1024

@@ -17,6 +17,7 @@ from geo_diloco.demo.processes import PROGRAM, Child, Children
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.net.client import poll_status
+from tests.support.tiny_language import TINY_MODEL
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -32,16 +33,16 @@ def fill(path: Path) -> None:
         file.writelines(iter(lambda: bytes(1 << 20), b""))
 
 
-def test_a_full_disk_is_reported_once_by_its_owner(tmp_path: Path) -> None:
+def test_a_full_disk_is_reported_once_by_its_owner(tmp_path: Path, repository: Path) -> None:
     disk = tmp_path / "mount"
     disk.mkdir()
     mounted = ("unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=200m tmpfs "$0" && exec "$@"', str(disk))
     if not shutil.which("unshare") or subprocess.run([*mounted, "true"], capture_output=True).returncode:
         pytest.skip("needs mount namespaces")
-    run = long_demo(hidden_size=32, num_hidden_layers=1)
+    run = replace(long_demo(), model=replace(TINY_MODEL, factory_arguments={"width": 32}))
     run = replace(run, data=replace(run.data, batch_size=1), sync=replace(run.sync, interval_steps=8))
     (tmp_path / "run.toml").write_text(toml_from_manifest(run))
-    with Children(tmp_path, program=(*mounted, *PROGRAM)) as children:
+    with Children(tmp_path, program=(*mounted, "env", f"PYTHONPATH={repository}", *PROGRAM)) as children:
         here = ("--run-dir", str(disk / "run"))
         founder = children.start("founder", "start", str(tmp_path / "run.toml"), *here, "--port", "0", "--json")
         # The founder prints the name of its invite's file, which exists only in its own namespace.

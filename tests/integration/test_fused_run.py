@@ -44,6 +44,7 @@ def test_updates_from_the_kernels_survive_a_handover_and_replay_with_numpy(tmp_p
     assert [each.divergence for each in results] == [None] * 3 and results[0].updates_checked > 0
 
 
+@pytest.mark.usefixtures("direct_peers")
 @pytest.mark.parametrize(
     "codec_up", [CodecSpec(name="int4"), CodecSpec(name="sparse", density=0.25)], ids=["int4", "sparse"]
 )

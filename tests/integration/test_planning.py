@@ -10,7 +10,7 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.training.loop.builtin import inner_step, make_optimizer
 from tests.fixtures.generate import SHORT_MANIFEST
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
 SETTINGS = """
 inner = { schedule = "constant", warmup_steps = 0 }

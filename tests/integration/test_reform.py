@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -34,13 +35,17 @@ def test_the_owner_goes_on_without_most_electors(run: ElectedRun) -> None:
     before = run.commits()
     with pytest.raises(DirectoryError, match="nobody serves this run now"):
         amend(str(left), ["quorum=1"], key=key, limit_s=2.0)
-    text = reform(str(left), ["all-live"], key=key, dry_run=True, confirm=lambda text: False)
-    assert "reform 1: the run goes on after entry" in text and "2 of 3 electors will be treated" in text
     with pytest.raises(ConfigError, match="not that of the run's owner"):
         reform(str(left), ["all-live"], key=left / "identity.key", confirm=lambda text: True)
+    with ThreadPoolExecutor() as pool:  # each surveys the peers for several seconds, and changes nothing
+        dry_run = pool.submit(reform, str(left), ["all-live"], key=key, dry_run=True, confirm=lambda text: False)
+        unknown = pool.submit(reform, str(left), ["nobody"], key=key, confirm=lambda text: True)
+        declined = pool.submit(reform, str(left), ["all-live"], key=key, confirm=lambda text: False)
+    assert "reform 1: the run goes on after entry" in dry_run.result()
+    assert "2 of 3 electors will be treated" in dry_run.result()
     with pytest.raises(ConfigError, match="matches 0 peers"):
-        reform(str(left), ["nobody"], key=key, confirm=lambda text: True)
-    assert reform(str(left), ["all-live"], key=key, confirm=lambda text: False) == "nothing is reformed"
+        unknown.result()
+    assert declined.result() == "nothing is reformed"
     assert "reformed" in reform(str(left), ["all-live"], key=key, confirm=lambda text: True)
     run.wait(lambda: run.commits() > before + 2, "commits in the new branch")
     run.start_founder()

@@ -19,7 +19,7 @@ from geo_diloco.training.loop.builtin import train
 from tests.support.slow_founder import take_an_hour
 from tests.support.waiting import LIMIT_S, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
 MANIFEST = """
 data = { sequence_length = 32, batch_size = 2 }
@@ -71,6 +71,8 @@ def checked_export(folder, batches):
 @pytest.mark.parametrize("is_foreseen", [True, False])
 def test_a_learner_measures_the_first_and_the_final_loss(tmp_path, monkeypatch, is_foreseen):
     monkeypatch.setattr(evaluation, "is_slow_on_cpu", lambda *_: is_foreseen)
+    if not is_foreseen:
+        monkeypatch.setattr(evaluation, "SLOW_S", 15.0)
     with ThreadPoolExecutor(1) as pool, found(tmp_path, 750) as founder:  # five minutes of steps
         began = time.monotonic()
         learner = pool.submit(learn, founder, tmp_path / "learner")

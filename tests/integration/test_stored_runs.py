@@ -115,6 +115,7 @@ def test_a_new_wire_version_leaves_stored_data_valid(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @on_fixed_ports
+@pytest.mark.usefixtures("direct_peers")
 def test_a_full_restart_continues_the_data(root: Path) -> None:
     def train() -> set[bytes]:
         with (

@@ -56,7 +56,7 @@ class ElectedRun(Run):
 
     def start_learner(self, number: int, *more: str) -> None:
         flags = ("--run-dir", str(self.learner_dir(number)), "--threads", "1", "--device", "cpu", "--save-every-s", "1")
-        more = ("--pace", "100", *(more or ("--no-elector",)))
+        more = ("--pace", "150", *(more or ("--no-elector",)))
         self.learners[number] = self._start(f"learner-{number}", "join", self._ready["invite"], *flags, *more)
 
     def http_of(self, folder: Path) -> str:

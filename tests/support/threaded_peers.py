@@ -102,7 +102,7 @@ class ThreadedServer(ThreadedPeer):
 
 class ThreadedLearner(ThreadedPeer):
     def __init__(self, folder, invite, **settings):
-        self._invite, self._settings = invite, {"pace_ms": 40, "port_mapping": False} | settings
+        self._invite, self._settings = invite, {"pace_ms": 80, "port_mapping": False} | settings
         super().__init__(folder)
 
     def _run(self):

@@ -27,6 +27,7 @@ from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.hosting import KIT
 from tests.support.net.systemctl import SERVICE_UID
 from tests.support.net.virtual_host import VirtualHost, require_virtual_hosts
+from tests.support.tiny_language import TINY_MODEL
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -34,6 +35,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 README = (KIT / "README.md").read_text()
 NAMES = ("bootstrap-1", "bootstrap-2", "founder", "standby", "learner-1", "learner-2")
 ROUTER = len(NAMES)
+MANIFEST = replace(demo_manifest(), model=TINY_MODEL, stop=StopSpec(minutes=60.0))
 
 
 class Deployment:
@@ -106,7 +108,7 @@ def test_an_old_invite_outlives_a_bootstrap_and_the_founder(deployment: Deployme
     founder, standby = hosts["founder"], hosts["standby"]
     for name in NAMES[:2]:
         deployment.follow(name, "Install", "Start the bootstraps")
-    manifest = replace(demo_manifest(), admission="token", stop=StopSpec(minutes=60.0))
+    manifest = replace(MANIFEST, admission="token")
     (founder.root / "run.toml").write_text(toml_from_manifest(manifest))
     deployment.follow("founder", "Start a run")
     deployment.wait(lambda: "geo-diloco join gd1-" in founder.logs(), "the invites")
@@ -148,7 +150,7 @@ def test_a_relayed_run_needs_no_open_port_and_outlives_an_upgrade_of_the_relay(d
     (relay,) = re.findall(r"relay://\S+", deployment.follow("bootstrap-1", "Add a relay"))
     deployment.wait(lambda: relay in bootstrap.logs(), "the same address in the journal")
 
-    (founder.root / "run.toml").write_text(toml_from_manifest(replace(demo_manifest(), stop=StopSpec(minutes=60.0))))
+    (founder.root / "run.toml").write_text(toml_from_manifest(MANIFEST))
     deployment.follow("founder", "Add a relay", block=1, relay=relay)
     deployment.wait(lambda: "geo-diloco join gd1-" in founder.logs(), "the invites")
     shutil.copy(founder.root / "my-run/invite.txt", standby.root)

@@ -25,6 +25,7 @@ class ScriptRun(Run):
     def __init__(self, root: Path, examples: Path) -> None:
         super().__init__(root, num_commits=10_000)
         manifest = replace(geo_diloco.load_manifest(examples / "dense.toml"), stop=StopSpec(commits=10_000))
+        manifest = replace(manifest, sync=replace(manifest.sync, interval_steps=12))
         (root / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
         self.invite = root / "founder" / "invite.txt"
 

@@ -164,12 +164,15 @@ def scrape_ranks(invite, root, port):
 
 @pytest.mark.slow
 def test_tensorboard_follows_an_invite_to_the_end(tmp_path):
-    with found(tmp_path, commits=50) as founder, Peers(tmp_path) as peers:
+    with found(tmp_path, commits=10_000) as founder, Peers(tmp_path) as peers:
         peers.start("tensorboard", "tensorboard", founder.invite, f"--logdir={tmp_path}/logs")
         folder = tmp_path / "logs" / founder.info.run[:8]
         until(folder.exists)
-        with geo_diloco.join(founder.invite, run_dir=tmp_path / "learner", pace_ms=250, elector=False) as peer:
-            train(peer)
+        peers.learner("learner", founder.invite, "--no-elector")
+        for tag in ("loss/train", "run/tokens_per_second"):
+            until(lambda tag=tag: any(tag.encode() in each.read_bytes() for each in folder.glob("*tfevents*")))
+        peers.run("finish", "finish", founder.run_dir)
+        assert peers.ended("learner") == 0
         assert peers.ended("tensorboard") == 0
         assert read(folder, "loss/heldout")[-1][0] == founder.status()["tokens_total"]
         assert read(folder, "loss/train") and read(folder, "run/tokens_per_second")

@@ -39,6 +39,7 @@ from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = pytest.mark.integration
 
+MACHINE = {"device": "cpu", "dht_host": "none"}
 MANIFEST = RunManifest(
     name="parallel",
     model=ModelSpec(factory="tests.support.ranks.models:awkward", factory_arguments={"experts": 4}),
@@ -74,10 +75,10 @@ class Comparison:
         is_leader, folder = self._group.is_leader, Path(self._group.broadcast(mkdtemp(dir=self._folder)))
         with ExitStack() as stack:
             if is_leader:
-                run = stack.enter_context(geo_diloco.found(self._manifest, run_dir=folder / "founder", device="cpu"))
+                run = stack.enter_context(geo_diloco.found(self._manifest, run_dir=folder / "founder", **MACHINE))
             invite = self._group.broadcast(run.invite if is_leader else None)
             if is_leader or options.get("parallel") != "off":
-                with geo_diloco.join(invite, run_dir=folder / "learner", device="cpu", threads=1, **options) as peer:
+                with geo_diloco.join(invite, run_dir=folder / "learner", threads=1, **MACHINE, **options) as peer:
                     loop(peer)
             if not is_leader:
                 return {}

@@ -19,7 +19,7 @@ from geo_diloco.training.learner.step import Learner
 from tests.support.script_runs import command, script_run
 from tests.support.torchrun import run_ranks
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
 ROWS = [{"input_ids": [row, 5, 6], "labels": [row, 5, 6]} for row in range(78)]
 """A row's first token is its number."""

@@ -21,7 +21,7 @@ from tests.support.prepared import prepared
 from tests.support.slow_founder import take_an_hour
 from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
 TRAINING = numbered_chats(120, words=3)
 UNSEEN = [turns(f"secret {number}", "the tide") for number in range(6)]

@@ -17,7 +17,7 @@ from tests.support.releases import RELEASE_060, released_code
 from tests.support.script_runs import command, script_run, start, train_in
 from tests.support.script_tasks import TEXTS, arguments, classifier, names, save_encoder, tagger
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("direct_peers")]
 
 LABELS = ("--labels", "no,yes")
 

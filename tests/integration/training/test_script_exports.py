@@ -8,7 +8,7 @@ import torch
 from tests.support.script_runs import command, script_run, train_in
 from tests.support.script_tasks import TASKS, arguments, with_adapters
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("direct_peers")]
 
 
 def leaves(answer):

@@ -11,7 +11,7 @@ from geo_diloco.training.models import base_weights, streaming
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.commands import CLI
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
 
 def test_a_founder_without_memory_for_a_layer_never_runs_the_model(tmp_path, monkeypatch):

@@ -46,7 +46,7 @@ class VirtualHost:
         self._jobs: list[subprocess.Popen[bytes]] = []
         python, checkout = shlex.quote(sys.executable), shlex.quote(str(_CHECKOUT))
         programs = {
-            "geo-diloco": f"env PYTHONPATH={checkout} OMP_NUM_THREADS=1 {python} -m geo_diloco",
+            "geo-diloco": f"env PYTHONPATH={checkout} OMP_NUM_THREADS=1 GEO_DILOCO_PACE_MS=100 {python} -m geo_diloco",
             "systemctl": f"{python} {shlex.quote(systemctl.__file__)}",
             "sudo": "env",
         }

@@ -142,6 +142,7 @@ def test_a_large_download_returns_to_the_cache_after_the_relay_restarts(tmp_path
 
 def test_a_server_that_does_not_send_a_piece_is_asked_directly(tmp_path, monkeypatch):
     monkeypatch.setattr(supplier, "UPLOADS_MAX", 0)
+    monkeypatch.setattr(cache, "ACCEPT_S", 1.0)
 
     async def scenario(site):
         origin = await Origin.start(site, tmp_path)

@@ -31,12 +31,14 @@ FAMILIES = {
 READER = """
 import json, sys, torch, transformers
 
-folder = sys.argv[1]
-tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
 turns = [{"role": "user", "content": "The tide turned at 10:45, didn't it?"}, {"role": "assistant", "content": "Late."}]
-ids = tokenizer.apply_chat_template(turns, return_dict=True)["input_ids"] + tokenizer(" café 数据")["input_ids"]
-model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-print(json.dumps([transformers.__version__, ids, model(torch.tensor([ids])).logits[0, :, :600].tolist()]))
+results = {}
+for folder in sys.argv[1:]:
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    ids = tokenizer.apply_chat_template(turns, return_dict=True)["input_ids"] + tokenizer(" café 数据")["input_ids"]
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    results[folder] = {"ids": ids, "logits": model(torch.tensor([ids])).logits[0, :, :600].tolist()}
+print(json.dumps([transformers.__version__, results]))
 """
 
 
@@ -112,24 +114,28 @@ def test_merging_in_slices_and_shards_gives_the_trained_model(tmp_path, monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("family", "options"),
-    [
+def test_transformers_4_reads_the_same_tokens_and_logits(tmp_path):
+    if not (older := os.environ.get("TEST_TRANSFORMERS_4")):
+        pytest.skip("set TEST_TRANSFORMERS_4 to a folder with transformers 4.57, as .ci/run does")
+    cases = [
         ("llama3", {}),
         ("qwen3", {"template": "chatml"}),
         ("gemma3", {}),
         ("gemma3", {"has_originals": False}),
         ("llama3", {"has_originals": False, "lora": None}),
-    ],
-)
-def test_transformers_4_reads_the_same_tokens_and_logits(tmp_path, family, options):
-    if not (older := os.environ.get("TEST_TRANSFORMERS_4")):
-        pytest.skip("set TEST_TRANSFORMERS_4 to a folder with transformers 4.57, as .ci/run does")
-    save_hub_layout(tmp_path / "base", family)
-    exported(tmp_path, **options)
-    command = [PYTHON, "-c", READER, tmp_path / "out"]
-    old, new = (
-        json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": each})) for each in (older, "")
-    )
-    assert (old[0][0], new[0][0]) == ("4", "5") and old[1] == new[1]
-    torch.testing.assert_close(torch.tensor(old[2]), torch.tensor(new[2]), atol=1e-4, rtol=0)
+    ]
+    exports = []
+    for family, options in cases:
+        root = tmp_path / "-".join([family, *options])
+        root.mkdir()
+        save_hub_layout(root / "base", family)
+        exported(root, **options)
+        exports.append(str(root / "out"))
+
+    def read_with(major, path):
+        output = subprocess.check_output([PYTHON, "-c", READER, *exports], env=os.environ | {"PYTHONPATH": path})
+        version, results = json.loads(output)
+        assert version.startswith(f"{major}.")
+        return {each: {name: torch.tensor(values) for name, values in results[each].items()} for each in exports}
+
+    torch.testing.assert_close(read_with(4, older), read_with(5, ""), atol=1e-4, rtol=0)
