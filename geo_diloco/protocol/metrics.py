@@ -60,6 +60,18 @@ def update_metrics(table: dict[str, float], metrics: Iterable[MetricValue], sele
             table[metric.name] = metric.value
 
 
+def merged_cost(records: Sequence[tuple[int, float]], commits: int, sweep: int) -> float | None:
+    """Return the cost of Theta after `commits`, if a recent record describes it. `records` are (commits, cost).
+
+    Learners measure their replicas, whose work reaches Theta over the next `sweep` commits. By then Theta also has
+    some later work, so it gets the highest cost since that record.
+    """
+    merged = [at for at, _ in records if sweep <= commits - at <= 2 * sweep]
+    if not merged:
+        return None
+    return max(cost for at, cost in records if at >= merged[-1])
+
+
 def cost_trend(costs: Sequence[float]) -> CostTrend | None:
     """Classify a noisy history, or return None if it is too short. Successive differences measure the noise."""
     if len(costs) < 2 * WINDOW_MIN:

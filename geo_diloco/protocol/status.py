@@ -140,6 +140,8 @@ class TrainingStatus:
     step: int
     tokens: int
     loss: float | None
+    final_value: float | None = None
+    """The selected metric, if the script has reported it since the run's end."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

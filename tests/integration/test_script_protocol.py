@@ -1,34 +1,24 @@
 """The length, the metrics and the end of a script run, with real peers on threads."""
 
-from dataclasses import replace
-
 import pytest
 import torch
 
 import geo_diloco
 from geo_diloco.cli.monitor.status_text import status_lines
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import SCRIPT_SHARES, AdaptiveSpec, DataSpec, OuterSpec, ScriptSpec
 from geo_diloco.monitoring.metrics import StatusCollector
 from geo_diloco.node import amend, export, hand_over, list_snapshots
 from geo_diloco.node.folder.finished import ended_status
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.tools.admin.extend import extend
 from geo_diloco.tools.admin.finish import finish
-from tests.support.threaded_peers import ThreadedPeer, ThreadedServer, health_of, tiny_manifest
+from tests.support.script_runs import script_manifest
+from tests.support.threaded_peers import ThreadedPeer, ThreadedServer, health_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
-
-def script_manifest():
-    tiny = tiny_manifest(script=ScriptSpec(maximize="reward"), outer=OuterSpec(eta=1.0, mu=0.0))
-    return replace(
-        tiny,
-        data=DataSpec(own="script", leased_shares=SCRIPT_SHARES, sequence_length=2, batch_size=1),
-        sync=replace(tiny.sync, merge="mean"),
-        adaptive=AdaptiveSpec(interval_steps=4, eta=1.0, mu=0.0),
-    )
+SWEEP = script_manifest().sync.num_fragments
 
 
 class NoisyLearner(ThreadedPeer):
@@ -79,6 +69,49 @@ def test_one_learner_finishes_with_its_declared_samples(tmp_path):
     assert next(each for each in list_snapshots(folder) if each["best"])["reported"]["reward"] > 0
     export(folder, tmp_path / "model")
     assert "reward, as learners reported it" in (tmp_path / "model/README.md").read_text()
+
+
+@pytest.mark.usefixtures("direct_peers")
+def test_snapshots_and_the_final_model_get_the_values_of_their_own_weights(tmp_path, monkeypatch):
+    """The reward counts a replica's samples. A learner that leaves early has no say about the final model."""
+    monkeypatch.setattr("geo_diloco.node.handlers.archive.WRITE_BYTES_PER_S", 1e12)
+    folder = tmp_path / "founder"
+
+    def train(name, steps):
+        with geo_diloco.join(founder.invite, run_dir=tmp_path / name, pace_ms=40, port_mapping=False) as peer:
+            model = peer.build_model()
+            learner = peer.learner(model, torch.optim.SGD(model.parameters()))
+            learner._declare_workload(rows=20_000, samples=20_000, step_samples=500)
+            for _ in range(steps):
+                for parameter in model.parameters():
+                    parameter.data += 1e-3 * torch.randn_like(parameter)
+                learner.report_metrics({"reward": 500 * learner.num_steps})
+                if learner.step(500):
+                    learner.report_metrics({"reward": -7})
+                    wait_until(lambda: final_reward(folder) == -7, "the final reward")
+                    return
+            peer.request_stop("test")
+
+    def final_reward(folder):
+        status = ended_status(run, [RunDir(folder)])
+        return status and status.reported_values.get("reward")
+
+    with geo_diloco.found(script_manifest(), run_dir=folder) as founder:
+        run = founder.status()["run"]
+        train("early", 2)
+        train("late", 1000)
+        curve = founder.status()["reported"]["curve"]
+    assert curve[-1][3] == -7
+    measured = [each for each in list_snapshots(folder) if each["reported"]]
+    assert measured
+    for snapshot in measured:
+        merged = [value for _, commits, _, value in curve if commits + SWEEP <= snapshot["snapshot"]]
+        assert snapshot["reported"]["reward"] <= max(merged, default=-7)
+    with geo_diloco.found(folder) as founder:
+        wait_until(lambda: founder.status()["reported"]["curve"] == curve, "the same curve after a restart")
+    for name in ("founder", "late"):
+        export(tmp_path / name, tmp_path / f"{name}-model")
+        assert "| reward, as learners reported it | -7 |" in (tmp_path / f"{name}-model/README.md").read_text()
 
 
 @pytest.mark.slow

@@ -141,7 +141,7 @@ def reported_loss_is_true(run, status, export):
         assert not status["heldout"]
         return
     if run.journey.data.is_script:
-        _script_is_kept(run, export)
+        _script_is_kept(run, status, export)
         return
     rows = [json.loads(line) for line in run.command("preview", "run.toml", "--json").splitlines() if line[:1] == "{"]
     rows = [row for row in rows if row.pop("split") == "heldout"]
@@ -169,17 +169,21 @@ def report_raises_no_alarm(run, status):
         assert all(each.expected and each.after for each in report.examples), report
 
 
-def _script_is_kept(run, export):
+def _script_is_kept(run, status, export):
     """The export has the script's settings, and no higher loss than the learners measured at their end."""
     assert transformers.GenerationConfig.from_pretrained(export.folder).max_new_tokens == script.MAX_NEW_TOKENS
     if not (export.folder / "adapter_config.json").exists():
         assert f'PARAMETER stop "{models.END_OF_TURN}"' in (export.folder / "Modelfile").read_text()
     last = float(re.findall(r"'eval_loss': '?([\d.e-]+)", run.log(run.learners[-1]))[-1])
     loss = reference.unseen_loss(export.model, export.tokenizer, is_chat=True)
+    stated = export.facts["reported_metrics"]["eval_loss"]
+    assert RunStatus.model_validate(status).reported_values["eval_loss"] == pytest.approx(last, abs=0.01)
     if export.facts["final"]:
         assert loss == pytest.approx(last, abs=0.01)
+        assert stated == pytest.approx(loss, abs=0.01)
     else:
-        assert export.facts["reported_metrics"]["eval_loss"] <= last + 0.001
+        assert stated <= last + 0.001
+        assert loss <= last + 0.05
 
 
 def loss_is_close_to_a_plain_loops(run, export):

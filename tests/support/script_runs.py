@@ -1,12 +1,25 @@
 """Found a run from `init --script` in this process."""
 
 from contextlib import contextmanager
+from dataclasses import replace
 
 from typer.testing import CliRunner
 
 import geo_diloco
 from geo_diloco.cli.app import app
+from geo_diloco.manifest import SCRIPT_SHARES, AdaptiveSpec, DataSpec, OuterSpec, ScriptSpec
 from tests.support.chats import save_chat_model
+from tests.support.threaded_peers import tiny_manifest
+
+
+def script_manifest():
+    tiny = tiny_manifest(script=ScriptSpec(maximize="reward"), outer=OuterSpec(eta=1.0, mu=0.0))
+    return replace(
+        tiny,
+        data=DataSpec(own="script", leased_shares=SCRIPT_SHARES, sequence_length=2, batch_size=1),
+        sync=replace(tiny.sync, merge="mean"),
+        adaptive=AdaptiveSpec(interval_steps=4, eta=1.0, mu=0.0),
+    )
 
 
 def command(*arguments):

@@ -7,10 +7,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 
+from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
-from geo_diloco.manifest import Digest, RunId, Seq, run_id_from_bytes
+from geo_diloco.manifest import Digest, RunId, ScriptSpec, Seq, run_id_from_bytes
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.registry import known_folders
@@ -22,7 +23,9 @@ from geo_diloco.protocol.chain.ledger import SERIES_MAX, Ledger
 from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS, loss_curve, round_of
 from geo_diloco.protocol.events import Totals
 from geo_diloco.protocol.messages import Commit, Entry, Found, Record, Reform, ending_of
+from geo_diloco.protocol.metrics import signed
 from geo_diloco.runtime.storage.chain import read_base, read_log, winning_chain
+from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.status import (
     RunStatus,
     TimedRoundInfo,
@@ -110,7 +113,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
     whole, last = whole_ledger(run, folder, chain), last_status(folder)
     ledger = whole or partial_ledger([entry for _, entry in chain])
     measured = max((seq for seq, _ in ledger.heldout), default=-1)
-    late = {Seq(seq): loss for seq, loss, _ in last.heldout if last.finished} | dict(late_losses(folder))
+    late = _losses_at_end(last, manifest.script) | dict(late_losses(folder))
     heldout = [*ledger.heldout, *sorted(row for row in late.items() if row[0] > measured)]
     ages = {each.seq: each.age_s for each in last.timeline}
     sites = {each.peer for each in last.learners if each.heldout is not None}
@@ -153,6 +156,15 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
     return with_reported(status, manifest.script, last.reported_values)
 
 
+def _losses_at_end(last: RunStatus, script: ScriptSpec | None) -> dict[Seq, float]:
+    """Return the held-out losses, or a script run's costs, of a peer that left after the run's end."""
+    if not last.finished:
+        return {}
+    if script is not None and last.reported is not None:
+        return {Seq(seq): signed(script, value) for seq, _, _, value in last.reported.curve}
+    return {Seq(seq): loss for seq, loss, _ in last.heldout}
+
+
 def whole_ledger(run: RunId, folder: RunDir, chain: Sequence[tuple[Digest, Entry]]) -> Ledger | None:
     """Replay the chain, or return None if the folder has neither its start nor a base."""
     stored = read_base(folder.chain, run)
@@ -190,6 +202,13 @@ def late_losses(folder: RunDir) -> list[tuple[Seq, float]]:
         return [(Seq(int(seq)), float(loss)) for seq, loss in json.loads((folder.root / LATE_FILE).read_bytes())]
     except (OSError, ValueError, TypeError, OverflowError, RecursionError):
         return []
+
+
+def save_late_losses(folder: RunDir, late: Sequence[tuple[Seq, float]], log: EventLog) -> None:
+    try:
+        atomic_write(folder.root / LATE_FILE, json.dumps(late).encode(), syncs=False)
+    except OSError as exc:
+        log.note("evaluation", f"the final measurement is not saved: {exc}", level="warning", cause=exc)
 
 
 def recorded_run_end(folder: RunDir) -> bool:

@@ -134,6 +134,10 @@ class Archiver:
         """Save the weights if `wants` accepts them. `fragments` is read only in that case. A failure is logged."""
         if is_final and loss is not None:
             self._correct_loss(commit, loss, sequences)
+            if self._ctx.manifest.script is not None:
+                # The last sweep only merges finished work, so an estimate within it must not beat the final model.
+                for partly_merged in range(commit - self._ctx.layout.num_fragments + 1, commit):
+                    self._correct_loss(partly_merged, None, sequences)
         if not self.wants(commit, loss, is_final=is_final, sequences=sequences):
             return
         ctx, self._tried_at = self._ctx, self._clock()
@@ -162,8 +166,8 @@ class Archiver:
         except OSError as exc:
             ctx.log.note("snapshots", f"a rollback snapshot was not saved: {exc}", level="warning", cause=exc)
 
-    def _correct_loss(self, commit: int, loss: float, sequences: int) -> None:
-        """Give weights that are already saved the loss of a later measurement."""
+    def _correct_loss(self, commit: int, loss: float | None, sequences: int) -> None:
+        """Give weights that are already saved the loss of a later measurement, or none."""
         for record in self._kept:
             if record.commit == commit and record.loss != loss:
                 with suppress(OSError):

@@ -7,12 +7,15 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
 
+from geo_diloco.manifest import Seq
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.finished import late_losses, save_late_losses
 from geo_diloco.node.handlers.archive import Archiver, HeldWeights
 from geo_diloco.node.handlers.evaluation_model import EvaluationModel, Weights
-from geo_diloco.protocol.chain.series import loss_curve
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.chain.series import CURVE_ROWS_MAX, loss_curve
 from geo_diloco.protocol.messages import EvaluationRequest, completed_rollback, is_partly_restored
-from geo_diloco.protocol.metrics import selected_metric, signed
+from geo_diloco.protocol.metrics import merged_cost, selected_metric, signed
 from geo_diloco.runtime.driver import Driver
 
 ARCHIVE_POLL_S = 60.0
@@ -28,6 +31,8 @@ class ArchiveHandler:
         self._learner_loss: asyncio.Future[float | None] | None = None
         """The result of the open request to learners, if the archive waits for it."""
         self._holding = asyncio.Lock()
+        self._late: list[tuple[Seq, float]] = []
+        """The cost of a finished script run's model, if the chain lacks it. The peer's status shares this list."""
 
     def hold_weights(self, driver: Driver, request: EvaluationRequest) -> None:
         self._model.follow_amendments(driver)
@@ -90,11 +95,17 @@ class ArchiveHandler:
                     await model.run(self.archiver.offer, seen, None, map(thetas.pop, [0] * len(thetas)), urgent=False)
             thetas.clear()
 
+    async def finish_by_metric(self, driver: Driver, late: list[tuple[Seq, float]]) -> None:
+        """Offer a script run's final weights, and from now on keep what learners report about them in `late`."""
+        self._late = late
+        await self._archive_by_metric(driver)
+
     async def _follow_metric(self, driver: Driver) -> None:
-        """Offer a script run's weights to the archive periodically, and whenever its metric has a new value."""
+        """Offer a script run's weights to the archive periodically, and whenever they have a cost."""
+        core = driver.core
 
         def news() -> object:
-            return driver.core.ledger.heldout[-1:], _final_cost(driver)
+            return (core.state_ledger() or core.ledger).num_commits, _final_cost(driver)
 
         def has_news() -> bool:
             return news() != seen
@@ -103,31 +114,51 @@ class ArchiveHandler:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(ARCHIVE_POLL_S):
-                    await driver.wait_until(has_news)
-            seen = news()
-            await self.archive_by_metric(driver)
+                    has_cost = False
+                    while not has_cost:
+                        await driver.wait_until(has_news)
+                        seen = news()
+                        has_cost = core.ledger.finished is not None or _running_cost(driver) is not None
+            await self._archive_by_metric(driver)
 
-    async def archive_by_metric(self, driver: Driver) -> None:
-        """Offer Theta to the archive, with the newest recorded cost unless that is more than a sweep old.
-
-        The final Theta gets the newest cost in any case, also one that learners report after the chain has ended.
-        """
+    async def _archive_by_metric(self, driver: Driver) -> None:
         async with self._model.lock:
             await driver.wait_until(lambda: driver.core.state_ledger() is not None)
             ledger = driver.core.state_ledger() or driver.core.ledger
             is_final = driver.core.ledger.finished is not None
-            cost = None
-            for seq, commits, _, recorded in loss_curve(ledger.heldout[-1:], ledger.totals):
-                is_recent = is_final or ledger.num_commits - commits <= len(ledger.heads)
-                if seq >= completed_rollback(ledger.heads) and is_recent:
-                    cost = recorded
-            if (final_cost := _final_cost(driver)) is not None:
-                cost = final_cost
+            cost = self._settle_final_cost(driver) if is_final else _running_cost(driver)
             if is_partly_restored(ledger.heads) or not (is_final or self.archiver.wants(ledger.num_commits, cost)):
                 return
             commit, thetas = await self._ctx.worker.call(self._model.thetas)
             offer = partial(self.archiver.offer, commit, cost, map(thetas.pop, [0] * len(thetas)), is_final=is_final)
             await self._model.run(offer, urgent=False)
+
+    def _settle_final_cost(self, driver: Driver) -> float | None:
+        """Return the newest cost, and store it if learners have reported it after the chain's end."""
+        ledger = driver.core.ledger
+        last_commit = ledger.totals[-1].seq if ledger.totals else 0
+        stored = self._late or late_losses(self._ctx.run_dir)
+        self._late[:] = [(seq, cost) for seq, cost in stored if seq > last_commit]
+        costs = [cost for _, cost in self._late or _current_records(ledger)]
+        known = costs[-1] if costs else None
+        reported = _final_cost(driver)
+        if reported is None or reported == known:
+            return known
+        self._late[:] = [(ledger.seq, reported)]
+        save_late_losses(self._ctx.run_dir, self._late, self._ctx.log)
+        return reported
+
+
+def _current_records(ledger: Ledger) -> list[tuple[int, float]]:
+    """Return the commits and cost of the recent records that no rollback has discarded."""
+    curve = loss_curve(ledger.heldout[-CURVE_ROWS_MAX:], ledger.totals)
+    rollback = completed_rollback(ledger.heads)
+    return [(commits, cost) for seq, commits, _, cost in curve if seq >= rollback]
+
+
+def _running_cost(driver: Driver) -> float | None:
+    ledger = driver.core.state_ledger() or driver.core.ledger
+    return merged_cost(_current_records(ledger), ledger.num_commits, len(ledger.heads))
 
 
 def _final_cost(driver: Driver) -> float | None:

@@ -12,7 +12,6 @@ The model is shared with audits (`audits.py`), the snapshot archive (`archiving.
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -23,7 +22,7 @@ from geo_diloco.errors import DataError
 from geo_diloco.manifest import Seq
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.evaluators import record_evaluators
-from geo_diloco.node.folder.finished import LATE_FILE, late_losses
+from geo_diloco.node.folder.finished import LATE_FILE, late_losses, save_late_losses
 from geo_diloco.node.handlers.answers import AnswerKeeper
 from geo_diloco.node.handlers.archiving import ArchiveHandler
 from geo_diloco.node.handlers.audits import AuditHandler
@@ -33,7 +32,6 @@ from geo_diloco.protocol.effects import Audit, Evaluate, HoldWeights, KeepLearne
 from geo_diloco.protocol.events import Evaluated, EvaluationTimed
 from geo_diloco.protocol.messages import LearnerLoss, completed_rollback
 from geo_diloco.runtime.driver import Driver, Interpreter
-from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.status import SourceLoss
 from geo_diloco.training.chat.batch import Batch
 from geo_diloco.training.data.local import source_name
@@ -207,7 +205,7 @@ class EvaluationHandler:
         """Once the run has finished, add the first and final held-out losses to `late` if the chain lacks them."""
         ctx, ledger = self._ctx, driver.core.ledger
         if ctx.manifest.script is not None:
-            await self._archive.archive_by_metric(driver)
+            await self._archive.finish_by_metric(driver, late)
             return
         if ledger.opened is None or ledger.opened.syncer != ctx.identity.peer_id:
             return
@@ -257,10 +255,7 @@ class EvaluationHandler:
     def _save_late_losses(self, ledger: Ledger, late: list[tuple[Seq, float]]) -> None:
         newest = max((seq for seq, _ in (*ledger.heldout, *late)), default=-1)
         late += [result for result in self._results if result[0] > newest]
-        try:
-            atomic_write(self._ctx.run_dir.root / LATE_FILE, json.dumps(late).encode(), syncs=False)
-        except OSError as exc:
-            self._ctx.log.note("evaluation", f"the final held-out loss is not saved: {exc}", level="warning", cause=exc)
+        save_late_losses(self._ctx.run_dir, late, self._ctx.log)
 
     async def archive_periodically(self, driver: Driver) -> None:
         """Archive snapshots on a peer that gets no `Evaluate` effects. A standby measures its own weights."""

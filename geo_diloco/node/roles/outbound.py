@@ -42,6 +42,8 @@ from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.effects import PersistAccounts, ReadyToLeave, TokensMerged
 from geo_diloco.protocol.events import Resumed, SnapshotLoaded, StartRequested, StopRequested
 from geo_diloco.protocol.messages import Snapshot, completed_rollback
+from geo_diloco.protocol.metrics import signed
+from geo_diloco.protocol.status import PeerStatus
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import snapshot_loaded_event, snapshots_in
 from geo_diloco.runtime.wire.status import RunStatus, schedule_info, with_code, with_reported
@@ -273,7 +275,7 @@ class OutboundNode(Node):
             fields |= {"state": self.control.state, "pause_reasons": list(self.control.pause_reasons)}
             fields |= {"tokens_merged": self.control.work.tokens_merged, "share": self.control.work.share}
         if status.rules.script is not None:
-            fields["curve"] = loss_curve(status.heldout[-1:], status.totals)
+            fields["curve"] = loss_curve(_newest_cost(status), status.totals)
         run_status = RunStatus(
             role=status.role,
             term=status.term,
@@ -295,6 +297,14 @@ class OutboundNode(Node):
             **fields,
         )
         return with_reported(run_status, status.rules.script, {}).to_json()
+
+
+def _newest_cost(status: PeerStatus) -> Sequence[tuple[int, float]]:
+    """Return this learner's own measurement of a script run's final model, or else the chain's last record."""
+    value = None if status.training is None else status.training.final_value
+    if value is None or status.finished is None:
+        return status.heldout[-1:]
+    return [(status.seq, signed(status.rules.script, value))]
 
 
 def _join_status(join: JoinContext, config: PeerConfig) -> dict[str, Any]:

@@ -128,6 +128,7 @@ class LearnerMachine:
         self._evaluation_request: EvaluationRequest | None = None
         """A request whose commits this learner has yet to adopt."""
         self._workload: DeclaredWork | None = None
+        self._final_value: float | None = None
         self._unsent_metrics: dict[str, float] = {}
         self._progress_at: MonoMs | None = None
         self._progress_ms = PROGRESS_MS
@@ -709,6 +710,8 @@ class LearnerMachine:
     def metrics_reported(self, event: MetricsReported) -> list[Effect]:
         """Send the metrics now, or with the next report if the syncer of a large run has asked for fewer."""
         update_metrics(self._unsent_metrics, event.metrics, selected_metric(self._rules.script))
+        if self._ledger.finished is not None:
+            self._final_value = dict(event.metrics).get(selected_metric(self._rules.script), self._final_value)
         can_wait = self._progress_ms > PROGRESS_MS and self._activity == "training" and not self.limit.is_waiting
         return [] if can_wait or not self.limit.syncer_sets_limits else self._send_if_connected(self._progress())
 
@@ -753,7 +756,7 @@ class LearnerMachine:
         return all_of(down, *self._uplink.describe())
 
     def training_status(self) -> TrainingStatus:
-        return TrainingStatus(step=self.step, tokens=self.tokens, loss=self._loss)
+        return TrainingStatus(step=self.step, tokens=self.tokens, loss=self._loss, final_value=self._final_value)
 
     def fragment_replaced(self, fragment: FragmentId, version: Version, now: MonoMs) -> None:
         """Count the download of a whole fragment, which replaces its updates up to `version`."""

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from statistics import fmean, median
 
-from geo_diloco.manifest import MonoMs, ScriptSpec
+from geo_diloco.manifest import MonoMs, PeerId, ScriptSpec
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.metrics import METRICS_MAX, MetricValue, is_admissible, selected_metric, signed, update_metrics
 from geo_diloco.protocol.syncer.membership import Member, Membership
@@ -26,6 +26,9 @@ class Scoreboard:
         self._has_news = False
         self._recorded_commits = ledger.num_commits if ledger.heldout else -len(ledger.heads)
         self._recorded_progress = ledger.progress
+        self._recorded_value: float | None = None
+        self._final_scores: dict[PeerId, float] = {}
+        """What learners have reported since the run's end, when they hold the final weights."""
 
     def report(self, member: Member, metrics: Sequence[MetricValue]) -> None:
         metrics = metrics[:METRICS_MAX] if member.trains else ()
@@ -34,11 +37,14 @@ class Scoreboard:
             if metric.name == self._selected and is_admissible(metric, self._selected):
                 member.new_scores.append(metric.value)
                 self._has_news = True
+                if self._ledger.finished is not None:
+                    self._final_scores[member.peer] = metric.value
 
     def rolled_back(self) -> None:
         """Forget the values of the discarded weights."""
         self._recorded_commits = self._ledger.num_commits
         self._recorded_progress = self._ledger.progress
+        self._recorded_value = None
         for member in self._membership.all():
             member.new_scores.clear()
             member.score = None
@@ -62,7 +68,8 @@ class Scoreboard:
             member.new_scores.clear()
         self._recorded_commits = ledger.num_commits
         self._recorded_progress = ledger.progress
-        return signed(self._script, median(each.score for each in voters if each.score is not None))
+        self._recorded_value = median(each.score for each in voters if each.score is not None)
+        return signed(self._script, self._recorded_value)
 
     def medians(self) -> tuple[MetricValue, ...]:
         """Return the median of the latest values of the most widely reported metrics, sorted by name."""
@@ -72,8 +79,17 @@ class Scoreboard:
         for member in current or reporters:
             for name, value in member.metrics.items():
                 values[name].append(value)
+        if self._ledger.finished is not None and (final := self._final_values()):
+            values[self._selected] = final
         names = sorted(values, key=lambda name: (name != self._selected, -len(values[name])))[:METRICS_MAX]
         return tuple(MetricValue(name, median(values[name])) for name in sorted(names))
+
+    def _final_values(self) -> list[float]:
+        """Return the selected metric's values for the final model. Learners that left before the end have none."""
+        measured = [self._final_scores[each.peer] for each in self._trusted() if each.peer in self._final_scores]
+        if measured or self._recorded_value is None:
+            return measured
+        return [self._recorded_value]
 
     def _trusted(self) -> list[Member]:
         standings = self._membership.standings

@@ -498,7 +498,7 @@ class RunStatus(_StatusModel):
 
     @property
     def reported_values(self) -> dict[str, float]:
-        """A bounded table of the reported metrics. The selected one is first, and as the chain last recorded it."""
+        """A bounded table of the reported metrics. The selected one is first, with the last value of its curve."""
         reported = self.reported or ReportedInfo()
         is_current = reported.curve and reported.curve[-1][0] >= self.rollback
         recorded = {reported.selected: reported.curve[-1][3]} if is_current else {}

@@ -373,8 +373,11 @@ class Learner:
         Raises:
             UserError: If `metrics` is not a mapping.
         """
+        is_over = self.finished or self._port.is_over
+        if is_over:  # values of earlier weights must not be averaged with those of the final model
+            self._send_metrics(at_once=True)
         self._metric_buffer.add(metrics)
-        self._send_metrics(at_once=self.finished or self._port.is_over)
+        self._send_metrics(at_once=is_over)
 
     def _send_metrics(self, *, at_once: bool = False) -> None:
         if metrics := self._metric_buffer.take(time.monotonic(), at_once=at_once):

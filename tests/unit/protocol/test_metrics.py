@@ -6,7 +6,7 @@ import random
 import pytest
 import torch
 
-from geo_diloco.protocol.metrics import METRICS_MAX, cost_trend
+from geo_diloco.protocol.metrics import METRICS_MAX, cost_trend, merged_cost
 from geo_diloco.training.lifecycle.metrics import MetricBuffer
 
 
@@ -24,6 +24,20 @@ def test_noise_is_no_collapse(chances):
 @pytest.mark.parametrize("chances", [[0.8] * 15 + [0.1] * 5, [0.9 - n / 50 for n in range(40)]])
 def test_a_collapse_is_found(chances):
     assert all(alarms(chances, seed) for seed in range(20))
+
+
+@pytest.mark.parametrize(
+    ("records", "cost"),
+    [
+        pytest.param([(7, 1.46), (12, 1.27), (13, 0.99), (16, 0.62)], 1.27, id="replicas ahead"),
+        pytest.param([(8, 0.9), (12, 0.5)], 0.5, id="merged"),
+        pytest.param([(12, 0.5), (15, 3.0)], 3.0, id="collapse"),
+        pytest.param([(13, 0.5)], None, id="not merged"),
+        pytest.param([(7, 0.5)], None, id="outdated"),
+    ],
+)
+def test_merged_weights_get_no_credit_for_work_that_they_lack(records, cost):
+    assert merged_cost(records, commits=16, sweep=4) == cost
 
 
 def test_the_buffer_averages_bounds_and_limits_its_rate():

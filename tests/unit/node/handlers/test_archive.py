@@ -19,6 +19,7 @@ from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive
 from geo_diloco.runtime.storage.rollbacks import Rollback, is_discarded
 from tests.support.node.contexts import node_context
 from tests.support.node.large_run import MANIFEST
+from tests.support.script_runs import script_manifest
 
 LAYOUT = layout_from_module(torch.nn.Linear(499, 500), num_fragments=2)
 """1 MB, so one snapshot per second may be written."""
@@ -48,6 +49,16 @@ def test_the_best_and_periodic_snapshots_are_archived(tmp_path: Path) -> None:
     assert offer(tmp_path, 600, 9.0) == [0, 20, 600]
     stored = SnapshotArchive(tmp_path / "snapshots")
     assert stored.read(stored.find("best"), 1).unique().tolist() == [3.0]
+
+
+@pytest.mark.parametrize(("earlier", "best"), [(18, 18), (19, 20)])
+def test_an_estimate_in_a_script_runs_last_sweep_does_not_beat_the_final_model(tmp_path, earlier, best):
+    ctx = node_context("syncer", tmp_path, script_manifest(), LAYOUT)
+    archiver = archive.Archiver(ctx)
+    archiver.offer(earlier, 0.6, map(torch.zeros, LAYOUT.num_elements))
+    archiver.offer(20, 0.7, map(torch.zeros, LAYOUT.num_elements), is_final=True)
+    ctx.chain.close()
+    assert SnapshotArchive(tmp_path / "snapshots").find("best").commit == best
 
 
 def test_losses_on_other_sequences_are_not_compared(tmp_path: Path) -> None:
