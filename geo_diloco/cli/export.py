@@ -59,7 +59,8 @@ def snapshots(
     from geo_diloco.node import list_snapshots
 
     found = list_snapshots(Path(locate(run_dir, SERVERS, takes_invite=False)))
-    measure = "reported by learners" if found and "reported" in found[0] else "held-out loss"
+    is_script_run = found and "reported" in found[0]
+    measure = "reported by learners (an estimate, except at the end)" if is_script_run else "held-out loss"
     lines = [f"snapshot  saved             {measure}" if found else "no snapshots; founders and standbys keep them"]
     for each in found:
         saved = time.strftime("%Y-%m-%d %H:%M", time.localtime(each["saved_at"]))

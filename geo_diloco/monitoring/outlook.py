@@ -110,7 +110,7 @@ def _metric_trend(status: RunStatus, reported: ReportedInfo) -> Trend:
     if trend is None:
         return Trend("unknown", f"Learners report {name} {values[-1]:.4g}; a trend needs more reports.")
     verb = {"improving": "improved", "flat": "hardly changed", "rising": "got worse"}[trend.state]
-    change = f"from {sign * trend.before:.4g} to {sign * trend.after:.4g}"
+    change = f"from a mean of {sign * trend.before:.4g} to a recent mean of {sign * trend.after:.4g}"
     return Trend(trend.state, f"The {name} that learners report {verb}, {change}.")
 
 

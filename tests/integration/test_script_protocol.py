@@ -102,6 +102,7 @@ def test_snapshots_and_the_final_model_get_the_values_of_their_own_weights(tmp_p
         train("late", 1000)
         curve = founder.status()["reported"]["curve"]
     assert curve[-1][3] == -7
+    assert "reward -7 for the final model" in (folder / "log.jsonl").read_text()
     measured = [each for each in list_snapshots(folder) if each["reported"]]
     assert measured
     for snapshot in measured:

@@ -146,6 +146,9 @@ class ArchiveHandler:
             return known
         self._late[:] = [(ledger.seq, reported)]
         save_late_losses(self._ctx.run_dir, self._late, self._ctx.log)
+        script = self._ctx.manifest.script
+        text = f"learners report {selected_metric(script)} {signed(script, reported):.4g} for the final model"
+        self._ctx.log.note("evaluation", text, is_final=True)
         return reported
 
 

@@ -206,7 +206,7 @@ class ProgressLogger:
         parts = [f"the run is finished ({text_of(status.finished or '')}): {merged}"]
         if status.rules.script is not None:
             if reported := self._loss_text(status):
-                parts.append(f"{reported} for their own weights before the last merge")
+                parts.append(f"{reported} before the last merge")
         elif status.heldout and (not status.totals or status.heldout[-1][0] >= status.totals[-1].seq):
             parts.append(f"final {self._loss_text(status)}")
         elif status.heldout:

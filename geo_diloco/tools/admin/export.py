@@ -148,7 +148,8 @@ def write_export(
     if snapshot is None:
         _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
     else:
-        log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}")
+        remark = ", which is its final model" if weights.is_final else ""
+        log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}{remark}")
     _report_caveats(weights, metadata, log)
 
 

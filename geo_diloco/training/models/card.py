@@ -33,6 +33,7 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
     if not is_trained:
         summary = "These are the initial weights of a geo_diloco run. They hold none of its training."
     reported = facts.get("reported_metrics", {})
+    origin = "as learners reported it" if facts.get("final", True) else "estimated from learners' reports"
     rows = {
         "Base model": base and f"{_text(base)}, revision {_text(spec.revision)}",
         "Method": f"LoRA of rank {spec.lora.rank}" if spec.lora else "All weights",
@@ -43,7 +44,7 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         "Measured by": _evaluators_text(facts),
         "Warning": "The learners' last work changed no weight" if facts.get("weights_unchanged") else None,
         **{_text(name): f"{value:.4g}" for name, value in facts.get("metrics", {}).items()},
-        **{f"{_text(name)}, as learners reported it": f"{value:.4g}" for name, value in reported.items()},
+        **{f"{_text(name)}, {origin}": f"{value:.4g}" for name, value in reported.items()},
         "Needs": _version_text(facts),
         "Run": f"`{manifest.run_id()}`" + (f", commit {facts['commit']}" if "commit" in facts else ""),
     }

@@ -221,3 +221,4 @@ def test_the_best_snapshot_is_no_worse_than_the_final_model(tmp_path, monkeypatc
         shutil.rmtree(tmp_path / "founder" / "snapshots" / str(commits))
     command("export", tmp_path / "founder", "--snapshot", "best", "--to", tmp_path / "best")
     assert ('"final": true' in (tmp_path / "best" / "geo_diloco.json").read_text()) == (goal == "--minimize")
+    assert ("estimated" in (tmp_path / "best" / "README.md").read_text()) == (goal == "--maximize")
