@@ -95,6 +95,9 @@ class Policies:
     pools_download_rates: bool = _since(7)
     """A learner's download rate covers several updates, and its link is not blamed if most are behind."""
 
+    limits_handed_in_work: bool = _since(8)
+    """Work that is handed in leaves room for learners that are reconnecting, and may get no outer momentum."""
+
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}
 

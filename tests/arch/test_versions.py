@@ -19,6 +19,7 @@ RELEASES = {
     "0.9.0": {"wire": 6, "format": 5, "tape": 5, "core": 7, "backup": 1},
     "0.10.0": {"wire": 6, "format": 5, "tape": 5, "core": 7, "backup": 1},
     "0.11.0": {"wire": 6, "format": 5, "tape": 5, "core": 7, "backup": 1},
+    "0.12.0": {"wire": 6, "format": 5, "tape": 5, "core": 8, "backup": 1},
 }
 """Append a row for each package version. Never edit one."""
 

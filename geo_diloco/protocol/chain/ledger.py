@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field, fields, replace
+from itertools import groupby, islice
 from typing import Any, TypeVar
 
 from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
@@ -212,6 +213,11 @@ class Ledger:
             if participant.first_step < self.merged_until.get((participant.peer, commit.fragment), 0):
                 return Why.STEPS_MERGED_TWICE(participant.peer)
         return None
+
+    def recent_contributors(self) -> set[PeerId]:
+        """Return the learners in the commits of the last sync interval."""
+        commits = groupby(reversed(self.merged_until), key=lambda key: key[1])
+        return {peer for _, keys in islice(commits, len(self.heads)) for peer, _ in keys}
 
     def apply(self, entry: Entry, digest: Digest) -> None:
         """Apply an entry that `why_not` accepts."""

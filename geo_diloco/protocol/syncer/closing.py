@@ -10,7 +10,6 @@ A learner older than 0.6.0 knows no limits. It keeps training, and the closing r
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import groupby, islice
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, Version
 from geo_diloco.manifest.codecs import typical_bits
@@ -84,7 +83,7 @@ class Closing:
         self.deadline: MonoMs | None = None
 
     def begin(self, now: MonoMs) -> None:
-        self._absent = _recent_contributors(self._ledger)
+        self._absent = self._ledger.recent_contributors()
         self._absent_until = MonoMs(now + self._lease_ms)
 
     @property
@@ -355,12 +354,6 @@ class Closing:
             return member.is_active and member.keeps_up
         is_merged = self._ledger.merged_until.get((member.peer, fragment), 0) >= member.step
         return fragment in member.owed and not is_merged
-
-
-def _recent_contributors(ledger: Ledger) -> set[PeerId]:
-    """Return the learners in the commits of the last sync interval."""
-    commits = groupby(reversed(ledger.merged_until), key=lambda key: key[1])
-    return {peer for _, keys in islice(commits, len(ledger.heads)) for peer, _ in keys}
 
 
 def _may_wait(member: Member) -> bool:

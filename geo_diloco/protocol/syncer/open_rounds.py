@@ -45,6 +45,8 @@ from geo_diloco.protocol.syncer.tally import (
 from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 MERGE_RETRY_MS = 1000
+RECONNECT_MS = 15_000
+"""How long a new syncer expects the learners of the last term."""
 ROUND_HISTORY_MAX = 12
 BEHIND_SWEEPS = 2
 """A learner that misses this many sweeps is behind. One that is merely late delivers to every other sweep."""
@@ -83,9 +85,13 @@ class OpenRounds:
         self._update_shares: deque[float] = deque(maxlen=POOLED_DOWNLOADS)
         self._conditions: RunConditions | None = None
         self._history: deque[RoundStatus] = deque(maxlen=ROUND_HISTORY_MAX)
+        self._earlier_learners: set[PeerId] = set()
+        self._began_at = MonoMs(0)
 
     def begin(self, now: MonoMs) -> None:
         """Start the clock and the schedule, once the term has begun."""
+        self._earlier_learners = self._ledger.recent_contributors()
+        self._began_at = now
         self._clock = InnerClock(at=now)
         self._schedule = FragmentSchedule(self.rules.sync, [head.version for head in self._ledger.heads])
 
@@ -524,9 +530,15 @@ class OpenRounds:
             if member.peer not in taken and self._membership.is_awaited(member.peer):
                 member.missed_rounds += 1
         absent = [each.peer for each in live if each.peer not in taken and self._counts_as_absent(each)]
+        is_handed_in = not is_last and self._should_flush(round_.fragment)
+        if is_handed_in and self.rules.policies.limits_handed_in_work:
+            absent += self._reconnecting(taken, now)
+            if absent and self.rules.script is not None:
+                # Each learner's merge would apply the momentum again, with no training in between to correct it.
+                outer = replace(outer, mu=0.0)
         counted, portion = self._weight_policy.weigh(closing.taken, absent, round_.fragment, now)
         rbar_min = self._weight_policy.rbar_min(counted, round_.fragment)
-        round_.closing = closing = replace(closing, counted=counted, portion=portion, rbar_min=rbar_min)
+        round_.closing = closing = replace(closing, outer=outer, counted=counted, portion=portion, rbar_min=rbar_min)
         round_.retry_at = round_.recheck_at = None
         for item in closing.taken:
             item.merging = True
@@ -542,6 +554,13 @@ class OpenRounds:
             portion=portion,
             rule=rule,
         )
+
+    def _reconnecting(self, taken: set[PeerId], now: MonoMs) -> list[PeerId]:
+        """Return the learners that trained beside those `taken` in the last term, and may yet find this syncer."""
+        if now - self._began_at >= RECONNECT_MS or not taken & self._earlier_learners:
+            return []
+        missing = (peer for peer in sorted(self._earlier_learners - taken) if self._membership.get(peer) is None)
+        return [peer for peer in missing if not self._membership.standings.is_suspect(peer)]
 
     def _ends_at_mean(self) -> bool:
         """Return whether a closing round moves Theta to the mean of the learners' weights, without an outer step.

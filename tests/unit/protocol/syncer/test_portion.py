@@ -6,15 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from geo_diloco.manifest import FragmentId, PeerId, SyncSpec
+from geo_diloco.manifest import FragmentId, OuterSpec, PeerId, ScriptSpec, SyncSpec
 from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR, WEIGHT_FACTOR, Pace, count
 from geo_diloco.protocol.effects import Effect, Merge, Seal
 from geo_diloco.protocol.events import BlobArrived, ContributionChecked
 from geo_diloco.protocol.messages import Commit, RoundOpen
+from geo_diloco.protocol.syncer.open_rounds import RECONNECT_MS
 from geo_diloco.protocol.syncer.tally import GIVE_UP_INTERVALS
 from geo_diloco.protocol.syncer.weights import SyncInterval, portion
 from geo_diloco.sim.protocol.disk import fake_digest
-from tests.support.protocol.chains import ANN, BEN, CYD, SYNC, contribution
+from tests.support.protocol.chains import ANN, BEN, CYD, SYNC, ChainBuilder, contribution, participant
 from tests.support.protocol.single import Syncing, hello, only, progress, said
 
 PER_STEP = 100
@@ -190,3 +191,37 @@ def test_a_learner_that_never_delivers_stops_reducing_the_portion() -> None:
         portions.append(merge.portion)
         it.merged(merge)
     assert portions[0] == pytest.approx(2 / 3) and portions[-1] == 1.0
+
+
+def pause_and_hand_in(it, peer):
+    head = it.core.ledger.heads[1]
+    it.hear(replace(progress(16), activity="paused"), peer)
+    claim = contribution(peer, base=head.base, fragment=1, base_version=head.version, first_step=8, last_step=16)
+    (merge,) = only(it.hand_in(claim) + it.pass_time(100), Merge)
+    return merge
+
+
+@pytest.mark.parametrize(("peer", "after_ms", "expected"), [(ANN, 0, 1 / 2), (ANN, RECONNECT_MS, 1), (CYD, 0, 1)])
+def test_a_new_syncer_leaves_room_for_the_learners_of_the_last_term(peer, after_ms, expected):
+    chain = ChainBuilder.opened()
+    base = chain.ledger().heads[1].base
+    chain.commit(1, *(participant(each, base, 0, 0, 8) for each in sorted((ANN, BEN))))
+    it = Syncing.resuming(chain)
+    for _ in range(1 + after_ms // 1000):
+        it.pass_time(1000)
+    it.join(peer)
+    assert pause_and_hand_in(it, peer).portion == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("script", "others", "mu"), [(ScriptSpec(), [BEN], 0.0), (ScriptSpec(), [], 0.5), (None, [BEN], 0.5)]
+)
+def test_a_script_run_applies_no_momentum_for_each_paused_learner(script, others, mu):
+    it = Syncing.founding(outer=OuterSpec(eta=1.0, mu=0.5), script=script)
+    it.join(ANN)
+    for peer in others:
+        it.join(peer)
+        it.hear(replace(progress(16), activity="paused"), peer)
+    merge = pause_and_hand_in(it, ANN)
+    (commit,) = [seal.entry for seal in only(it.merged(merge), Seal) if isinstance(seal.entry, Commit)]
+    assert merge.mu == commit.mu == mu
