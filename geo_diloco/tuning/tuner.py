@@ -105,7 +105,7 @@ class _TermTuner:
         speeds = self._measure_speeds(learners)
         self._step_tokens.append(median_low(each.step_tokens or rules.tokens_per_step for each in learners))
         wanted = fitted(rules, speeds, current, is_sticky=speeds.keys() == self._planned_for)
-        if self._is_step_due(wanted != current, fleet, len(learners), now):
+        if self._is_step_due(wanted, fleet, len(learners), now):
             self._planned_for = frozenset(speeds)
             self._step_tokens.clear()
             return _with_first_interval(wanted, rules, fleet, len(learners))
@@ -128,14 +128,17 @@ class _TermTuner:
             for each in learners
         }
 
-    def _is_step_due(self, is_outdated: bool, fleet: FleetView, num_learners: int, now: MonoMs) -> bool:
-        if not is_outdated:
+    def _is_step_due(self, wanted: FleetPlan, fleet: FleetView, num_learners: int, now: MonoMs) -> bool:
+        current = _current(fleet)
+        if wanted == current:
             self._outdated_since = None
             return False
         if self._outdated_since is None:
             self._outdated_since = now
         knows_fleet = bool(self._planned_for) or fleet.plan is None
         has_grown = knows_fleet and num_learners > len(self._planned_for)
+        if not knows_fleet and fleet.rules.script is not None:  # the momentum shows how many learners the plan is for
+            has_grown = (wanted.mu or 0.0) > (current.mu or 0.0)
         has_settled = now >= max(self._settled_at, self._outdated_since + SETTLE_MS)
         if has_grown or has_settled:
             self._outdated_since = None

@@ -1,0 +1,41 @@
+"""When a syncer replaces the plan that it has found."""
+
+from dataclasses import replace
+
+import pytest
+
+from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
+from geo_diloco.tuning.fitting import fitted, manifest_plan
+from geo_diloco.tuning.tuner import _TermTuner
+from tests.support.script_runs import script_manifest
+
+
+@pytest.mark.parametrize(("planned", "present", "mu"), [(1, 2, 0.5), (4, 2, 0.75)])
+def test_a_script_runs_plan_grows_at_once_but_waits_for_missing_learners(planned, present, mu):
+    rules = script_manifest().rules()
+    learner = LearnerView(
+        peer="",
+        is_expected=True,
+        step_tokens=0,
+        proven_rate=0,
+        upload_bytes_per_s=0,
+        download_bytes_per_s=0,
+        round_trip_ms=0,
+        workload=None,
+    )
+    fleet = FleetView(
+        term=2,
+        rules=rules,
+        plan=fitted(rules, dict.fromkeys(range(planned), 1.0), manifest_plan(rules), is_sticky=False),
+        is_at_servers=False,
+        learners=tuple(replace(learner, peer=str(number)) for number in range(present)),
+        has_begun=True,
+        progress=0.1,
+        num_commits=4,
+        num_elements=100,
+        pace_us=None,
+        merge_ms=0,
+        update_share=1.0,
+        num_servers=1,
+    )
+    assert _TermTuner(fleet, 0).plan(fleet, 0).mu == mu
