@@ -170,10 +170,11 @@ def test_a_released_learner_trains_beside_a_relayed_standby_and_the_owner_is_tol
     run.start_founder(*run.network.flags(run.hosts["founder"]), "--no-port-mapping")
     run.start_standby(1, "--relay", run.relay)
     run.wait(lambda: run.election("founder")["standbys"], "the standby")
-    run.start_learner(1, "--pace", "100")
     run.start_learner(2)
-    run.wait(lambda: len(run.election("standby-1").get("roster", ())) == 3, "three electors")
     run.wait(lambda: any(each["fragments"] for each in run.status().get("collectors", ())), "a collector")
+    run.start_learner(1, "--pace", "100")
+    run.wait(lambda: len(run.election("standby-1").get("roster", ())) == 3, "three electors")
     for _ in range(3):
         wait_all_merged(run, "founder")
+    assert "is not host:port" not in run.log("learner-1")
     assert "too old to use a relay" in run.tool("status")
