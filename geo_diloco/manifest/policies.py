@@ -97,6 +97,8 @@ class Policies:
 
     limits_handed_in_work: bool = _since(8)
     """Work that is handed in leaves room for learners that are reconnecting, and may get no outer momentum."""
+    closes_stuck_rounds: bool = _since(8)
+    """A round with only late work does not wait for ever for a learner that delivers only to other fragments."""
 
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}

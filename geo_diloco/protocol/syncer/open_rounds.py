@@ -359,7 +359,7 @@ class OpenRounds:
         is_overdue = overdue_at is not None and now >= overdue_at
         round_.tally.is_forced = should_flush or is_overdue or conditions.ending is not None
         inputs = round_.quorum_inputs(now, conditions, self._clock.ms_until(round_.due_again), sync)
-        decision = self._free_slot_in_time(decide(inputs, sync), inputs)
+        decision = self._free_slot_in_time(self._decide_quorum(inputs), inputs)
         hold = self.pacer.hold(round_, conditions.live, sync, now)
         if decision.close and hold is not None:
             decision = hold
@@ -385,6 +385,20 @@ class OpenRounds:
             return [*effects, self._close(round_, now, reason)]
         round_.is_dirty = close
         return []
+
+    def _decide_quorum(self, inputs: QuorumInputs) -> QuorumDecision:
+        """Apply `decide`, and in time give up on learners that deliver to other fragments but not to this round."""
+        sync = self.rules.sync
+        decision = decide(inputs, sync)
+        has_no_deadline = not decision.close and decision.until is None
+        late_work_suffices = inputs.fresh + inputs.late >= sync.quorum and not sync.lockstep
+        if not (has_no_deadline and late_work_suffices and self.rules.policies.closes_stuck_rounds):
+            return decision
+        interval_ms = sync.interval_steps * (self.pacer.step_us() or 0) // 1000
+        stuck_at = MonoMs(inputs.opened_at + max(AWAY_MS, 2 * GIVE_UP_INTERVALS * interval_ms))
+        if inputs.now < stuck_at:
+            return replace(decision, until=stuck_at)
+        return decide(replace(inputs, given_up=inputs.missing), sync)
 
     def _free_slot_in_time(self, decision: QuorumDecision, inputs: QuorumInputs) -> QuorumDecision:
         """End a grace window for a minority of the learners before the round keeps another one from opening.

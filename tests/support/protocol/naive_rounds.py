@@ -16,7 +16,7 @@ from geo_diloco.protocol.syncer.inbox import InboxItem
 from geo_diloco.protocol.syncer.machine import SyncerMachine
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
-from geo_diloco.protocol.syncer.quorum import QuorumDecision, QuorumInputs, decide
+from geo_diloco.protocol.syncer.quorum import QuorumDecision, QuorumInputs
 from geo_diloco.protocol.syncer.rounds import Round
 from geo_diloco.protocol.syncer.tally import GIVE_UP_INTERVALS, Estimates, Tally, delivery_state_of
 
@@ -193,7 +193,9 @@ class Naive:
         return round_.closing is None and (round_.retry_at is None or now >= round_.retry_at)
 
     def decision(self, round_: Round, now: MonoMs) -> QuorumDecision:
-        decision, overdue_at = decide(self.quorum_inputs(round_, now), self._sync), self._rounds._overdue_at(round_)
+        inputs = self.quorum_inputs(round_, now)
+        decision = self._rounds._free_slot_in_time(self._rounds._decide_quorum(inputs), inputs)
+        overdue_at = self._rounds._overdue_at(round_)
         assert round_.tally.is_forced == (overdue_at is not None and now >= overdue_at)
         if overdue_at is None or now >= overdue_at:
             return decision

@@ -11,6 +11,7 @@ from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR, WEIGHT_FACTOR, 
 from geo_diloco.protocol.effects import Effect, Merge, Seal
 from geo_diloco.protocol.events import BlobArrived, ContributionChecked
 from geo_diloco.protocol.messages import Commit, RoundOpen
+from geo_diloco.protocol.syncer.membership import AWAY_MS
 from geo_diloco.protocol.syncer.open_rounds import RECONNECT_MS
 from geo_diloco.protocol.syncer.tally import GIVE_UP_INTERVALS
 from geo_diloco.protocol.syncer.weights import SyncInterval, portion
@@ -225,3 +226,20 @@ def test_a_script_run_applies_no_momentum_for_each_paused_learner(script, others
     merge = pause_and_hand_in(it, ANN)
     (commit,) = [seal.entry for seal in only(it.merged(merge), Seal) if isinstance(seal.entry, Commit)]
     assert merge.mu == commit.mu == mu
+
+
+def test_late_work_is_merged_although_another_learner_delivers_only_to_other_fragments():
+    it = thin({ANN: 100_000, BEN: 100_000})
+    base = it.core.ledger.heads[0].base
+    it.train(1000)
+    it.merged(only(it.hand_in(contribution(ANN, base=base)), Merge)[0])
+    it.hand_in(contribution(BEN, base=base))
+    fragments = set()
+    while it.now < 2 * AWAY_MS and 0 not in fragments:
+        head = it.core.ledger.heads[1]
+        steps = {"first_step": 8 * head.version, "last_step": 8 * head.version + 8}
+        claim = contribution(ANN, base=head.base, fragment=1, base_version=head.version, **steps)
+        for merge in only(it.hand_in(claim) + it.train(800), Merge):
+            fragments.add(merge.fragment)
+            it.merged(merge)
+    assert AWAY_MS < it.now < 2 * AWAY_MS
