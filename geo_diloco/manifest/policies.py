@@ -96,7 +96,9 @@ class Policies:
     """A learner's download rate covers several updates, and its link is not blamed if most are behind."""
 
     limits_handed_in_work: bool = _since(8)
-    """Work that is handed in leaves room for learners that are reconnecting, and may get no outer momentum."""
+    """In a script run, a merge of handed-in work has no outer momentum if it lacks a learner."""
+    weighs_delayed_learners: bool = _since(8)
+    """A learner keeps its weight while it reconnects, stalls or hands in its work, and through one long step."""
     closes_stuck_rounds: bool = _since(8)
     """A round with only late work does not wait for ever for a learner that delivers only to other fragments."""
 

@@ -163,7 +163,7 @@ class Participant:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LeftOut:
-    """A live learner whose work is not in this commit, and why."""
+    """A live or delayed learner whose work is not in this commit, and why."""
 
     peer: PeerId
     reason: Text

@@ -76,9 +76,12 @@ class Member:
     last_seen_at: MonoMs
     """The time of the last `Hello`, or of the last `Progress` with a new step or activity."""
     disconnected_at: MonoMs | None = None
+    returned_at: MonoMs | None = None
+    """The time of the last `Hello`, if the learner had trained before it."""
     step: int = 0
     tokens: int = 0
     step_time_us: int = 0
+    previous_step_time_us: int = 0
     upload_bytes_per_s: int = 0
     download_bytes_per_s: int = 0
     loss: float | None = None
@@ -341,6 +344,7 @@ class Membership:
             known.delivered_step = hello.step
             self._members[peer] = known
         known.connected, known.disconnected_at, known.last_seen_at, known.said_goodbye = True, None, now, False
+        known.returned_at = now if hello.step > 0 else None
         known.activity = "training"  # a paused learner says so again after every Welcome
         known.obeys_limits = hello.trains and hello.obeys_limits
         known.limit = known.backlog = None
@@ -360,6 +364,7 @@ class Membership:
             return
         if progress.step > member.step or member.step_time_us == 0:
             member.last_seen_at = now
+            member.previous_step_time_us = member.step_time_us
         member.evaluates = progress.evaluates if member.obeys_limits else "none"
         was_waiting = member.is_waiting
         member.backlog = progress.backlog if member.obeys_limits else None

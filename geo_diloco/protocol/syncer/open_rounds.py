@@ -30,11 +30,12 @@ from geo_diloco.protocol.schedule import (
 )
 from geo_diloco.protocol.status import RoundStatus, Waiting
 from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR
+from geo_diloco.protocol.syncer.delayed import BEHIND_SWEEPS, DelayedLearners
 from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
 from geo_diloco.protocol.syncer.pacing import Pacer
 from geo_diloco.protocol.syncer.quorum import QuorumDecision, QuorumInputs, decide
-from geo_diloco.protocol.syncer.rounds import ClosedRound, Round, close_round, merge_inputs
+from geo_diloco.protocol.syncer.rounds import ClosedRound, Round, also_left_out, close_round, merge_inputs
 from geo_diloco.protocol.syncer.tally import (
     GIVE_UP_INTERVALS,
     Estimates,
@@ -45,11 +46,7 @@ from geo_diloco.protocol.syncer.tally import (
 from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 MERGE_RETRY_MS = 1000
-RECONNECT_MS = 15_000
-"""How long a new syncer expects the learners of the last term."""
 ROUND_HISTORY_MAX = 12
-BEHIND_SWEEPS = 2
-"""A learner that misses this many sweeps is behind. One that is merely late delivers to every other sweep."""
 
 
 class OpenRounds:
@@ -85,13 +82,11 @@ class OpenRounds:
         self._update_shares: deque[float] = deque(maxlen=POOLED_DOWNLOADS)
         self._conditions: RunConditions | None = None
         self._history: deque[RoundStatus] = deque(maxlen=ROUND_HISTORY_MAX)
-        self._earlier_learners: set[PeerId] = set()
-        self._began_at = MonoMs(0)
+        self._delayed = DelayedLearners(ledger, membership)
 
     def begin(self, now: MonoMs) -> None:
         """Start the clock and the schedule, once the term has begun."""
-        self._earlier_learners = self._ledger.recent_contributors()
-        self._began_at = now
+        self._delayed.merged(self._ledger.recent_contributors())
         self._clock = InnerClock(at=now)
         self._schedule = FragmentSchedule(self.rules.sync, [head.version for head in self._ledger.heads])
 
@@ -544,12 +539,15 @@ class OpenRounds:
             if member.peer not in taken and self._membership.is_awaited(member.peer):
                 member.missed_rounds += 1
         absent = [each.peer for each in live if each.peer not in taken and self._counts_as_absent(each)]
+        if self.rules.policies.weighs_delayed_learners and not (is_last or self.rules.sync.lockstep):
+            delayed = self._delayed.beside(taken, round_.fragment, now)
+            absent = sorted(delayed.union(absent))
+            closing = also_left_out(closing, sorted(delayed - {each.peer for each in live}), round_, items)
         is_handed_in = not is_last and self._should_flush(round_.fragment)
-        if is_handed_in and self.rules.policies.limits_handed_in_work:
-            absent += self._reconnecting(taken, now)
-            if absent and self.rules.script is not None:
-                # Each learner's merge would apply the momentum again, with no training in between to correct it.
-                outer = replace(outer, mu=0.0)
+        is_partial_script_merge = bool(absent) and self.rules.script is not None
+        if is_handed_in and is_partial_script_merge and self.rules.policies.limits_handed_in_work:
+            # Each learner's merge would apply the momentum again, with no training in between to correct it.
+            outer = replace(outer, mu=0.0)
         counted, portion = self._weight_policy.weigh(closing.taken, absent, round_.fragment, now)
         rbar_min = self._weight_policy.rbar_min(counted, round_.fragment)
         round_.closing = closing = replace(closing, outer=outer, counted=counted, portion=portion, rbar_min=rbar_min)
@@ -568,13 +566,6 @@ class OpenRounds:
             portion=portion,
             rule=rule,
         )
-
-    def _reconnecting(self, taken: set[PeerId], now: MonoMs) -> list[PeerId]:
-        """Return the learners that trained beside those `taken` in the last term, and may yet find this syncer."""
-        if now - self._began_at >= RECONNECT_MS or not taken & self._earlier_learners:
-            return []
-        missing = (peer for peer in sorted(self._earlier_learners - taken) if self._membership.get(peer) is None)
-        return [peer for peer in missing if not self._membership.standings.is_suspect(peer)]
 
     def _ends_at_mean(self) -> bool:
         """Return whether a closing round moves Theta to the mean of the learners' weights, without an outer step.
@@ -626,6 +617,7 @@ class OpenRounds:
         self._schedule.push(entry.fragment, round_.due_again)
         merge_ms = (round_.merged_at or now) - closing.at
         self._merges_ms.append(merge_ms)
+        self._delayed.merged(each.peer for each in entry.participants)
         codec = self.rules.codec_down
         typical_bytes = self._ledger.num_elements[entry.fragment] * typical_bits(codec.name, codec.density) / 8
         self._update_shares.append(entry.update.size / max(1.0, typical_bytes))

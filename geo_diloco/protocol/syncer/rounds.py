@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from geo_diloco.manifest import Digest, FragmentId, MonoMs, OuterSpec, PeerId, SyncSpec, Version
 from geo_diloco.protocol.chain.plausibility import Counted
@@ -111,7 +111,7 @@ def close_round(
     taken = tuple(held[peer] for peer in sorted(held) if held[peer].ready)
     taken_peers = {item.contribution.id.peer for item in taken}
     left_out = tuple(
-        LeftOut(peer=member.peer, reason=_why_left_out(member, round_, held))
+        LeftOut(peer=member.peer, reason=_why_left_out(member.peer, round_, held))
         for member in live
         if member.peer not in taken_peers
     )[:LEFT_OUT_MAX]
@@ -128,10 +128,18 @@ def close_round(
     )
 
 
-def _why_left_out(member: Member, round_: Round, held: dict[PeerId, InboxItem]) -> Reason:
-    if member.peer in held:
+def also_left_out(
+    closing: ClosedRound, peers: list[PeerId], round_: Round, held: dict[PeerId, InboxItem]
+) -> ClosedRound:
+    """Add learners that are not live to those that a closed round lacks."""
+    more = tuple(LeftOut(peer=peer, reason=_why_left_out(peer, round_, held)) for peer in peers)
+    return replace(closing, left_out=(closing.left_out + more)[:LEFT_OUT_MAX], live=closing.live + len(more))
+
+
+def _why_left_out(peer: PeerId, round_: Round, held: dict[PeerId, InboxItem]) -> Reason:
+    if peer in held:
         return Why.NOT_UPLOADED()
-    return Why.NOT_ENCODED() if member.peer in round_.sampled else Why.NOT_SAMPLED()
+    return Why.NOT_ENCODED() if peer in round_.sampled else Why.NOT_SAMPLED()
 
 
 def merge_inputs(closing: ClosedRound) -> tuple[MergeInput, ...]:

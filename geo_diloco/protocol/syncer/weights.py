@@ -274,9 +274,17 @@ class WeightPolicy:
         )
 
     def _pace(self, peer: PeerId) -> Pace:
-        """Return a peer's reported pace, or zeros if it is not a member."""
+        """Return a peer's reported pace, or zeros if it is not a member.
+
+        One long step, such as a wait for data during a failover, says nothing about the work in its deltas.
+        """
         member = self._membership.get(peer)
-        return Pace(0, 0, 0) if member is None else member.pace
+        if member is None:
+            return Pace(0, 0, 0)
+        has_slowed = 0 < member.previous_step_time_us < member.step_time_us
+        if has_slowed and self._rules.policies.weighs_delayed_learners:
+            return replace(member.pace, step_time_us=member.previous_step_time_us)
+        return member.pace
 
     def amend(self, rules: RunRules) -> None:
         self._rules = rules

@@ -9,10 +9,10 @@ import pytest
 from geo_diloco.manifest import FragmentId, OuterSpec, PeerId, ScriptSpec, SyncSpec
 from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR, WEIGHT_FACTOR, Pace, count
 from geo_diloco.protocol.effects import Effect, Merge, Seal
-from geo_diloco.protocol.events import BlobArrived, ContributionChecked
-from geo_diloco.protocol.messages import Commit, RoundOpen
+from geo_diloco.protocol.events import BlobArrived, ContributionChecked, Disconnected
+from geo_diloco.protocol.messages import Commit, Goodbye, RoundOpen
+from geo_diloco.protocol.syncer.delayed import BEHIND_SWEEPS, RECONNECT_MS
 from geo_diloco.protocol.syncer.membership import AWAY_MS
-from geo_diloco.protocol.syncer.open_rounds import RECONNECT_MS
 from geo_diloco.protocol.syncer.tally import GIVE_UP_INTERVALS
 from geo_diloco.protocol.syncer.weights import SyncInterval, portion
 from geo_diloco.sim.protocol.disk import fake_digest
@@ -194,6 +194,67 @@ def test_a_learner_that_never_delivers_stops_reducing_the_portion() -> None:
     assert portions[0] == pytest.approx(2 / 3) and portions[-1] == 1.0
 
 
+def only_ann_goes_on():
+    it = thin(grace=True)
+    it.merged(it.merge(ANN, BEN, CYD))
+    it.us = {ANN: 100_000}
+    return it
+
+
+def report(it, peer, step_us=100_000, **changes):
+    step = 1 + max(8, it.now // 100)
+    it.hear(replace(progress(step, step_us), tokens=PER_STEP * step, **changes), peer)
+
+
+def disconnect(it, peer):
+    it.give(Disconnected(peer, "connection lost"))
+
+
+def share_outage(it, peer):
+    disconnect(it, peer)
+    it.hear(hello(step=8), ANN)
+
+
+def leave_before_outage(it, peer):
+    it.hear(Goodbye(reason="leaving"), peer)
+    share_outage(it, peer)
+
+
+@pytest.mark.parametrize(
+    ("event", "expected"),
+    [
+        pytest.param(lambda it, peer: report(it, peer, activity="paused"), 1 / 3, id="pause"),
+        pytest.param(lambda it, peer: report(it, peer, 5_000_000), 1 / 3, id="one_long_step"),
+        (share_outage, 1 / 3),
+        (disconnect, 1),
+        (leave_before_outage, 1),
+    ],
+)
+def test_a_merge_leaves_room_for_work_that_is_only_delayed(event, expected):
+    it = only_ann_goes_on()
+    event(it, BEN)
+    event(it, CYD)
+    assert it.merge(ANN).portion == pytest.approx(expected)
+
+
+def test_a_paused_learner_whose_work_is_merged_needs_no_room():
+    it = only_ann_goes_on()
+    it.hear(replace(progress(8), activity="paused"), BEN)
+    disconnect(it, CYD)
+    assert it.merge(ANN).portion == 1
+
+
+def test_silent_learners_keep_their_weight_for_two_sweeps():
+    it = only_ann_goes_on()
+    it.now += 60_000
+    portions = []
+    for _ in range(BEHIND_SWEEPS * SYNC.num_fragments + 1):
+        merge = it.merge(ANN)
+        portions.append(merge.portion)
+        it.merged(merge)
+    assert portions == pytest.approx([1 / 3] * 4 + [1])
+
+
 def pause_and_hand_in(it, peer):
     head = it.core.ledger.heads[1]
     it.hear(replace(progress(16), activity="paused"), peer)
@@ -208,9 +269,10 @@ def test_a_new_syncer_leaves_room_for_the_learners_of_the_last_term(peer, after_
     base = chain.ledger().heads[1].base
     chain.commit(1, *(participant(each, base, 0, 0, 8) for each in sorted((ANN, BEN))))
     it = Syncing.resuming(chain)
-    for _ in range(1 + after_ms // 1000):
+    it.pass_time(1000)
+    it.hear(hello(step=8), peer)
+    for _ in range(after_ms // 1000):
         it.pass_time(1000)
-    it.join(peer)
     assert pause_and_hand_in(it, peer).portion == pytest.approx(expected)
 
 
