@@ -172,7 +172,7 @@ UNPAIRED = [
     Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
     Network("thinnest", join_flags=("--max-up", "64kbit")),
     Network("finetune", has_relay=True, uses_finetune=True),
-    Fleet("8", 8, epochs=6),
+    Fleet("8", 8, epochs=9),
     Data("script", "jsonl", task.write_messages, is_script=True),
 ]
 """Values that only named journeys use, because their pairs would add little or cost too much."""
