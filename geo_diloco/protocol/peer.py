@@ -251,6 +251,11 @@ class PeerMachine:
         """Whether this peer needs a connection to the syncer: it is not the syncer and has not left."""
         return self._syncer is None and not self._ready_to_leave
 
+    @property
+    def num_pending_updates(self) -> int:
+        """The number of durable commits that this peer has not applied yet."""
+        return self._chain.fold.pending()
+
     def state_ledger(self) -> Ledger | None:
         """Return the ledger that matches the outer state exactly, or None while the state is between entries.
 

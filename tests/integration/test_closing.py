@@ -3,6 +3,7 @@
 Every step adds `STEP` to every weight, and the outer step is a plain average, so the weights count the merged steps.
 """
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,7 +13,9 @@ from safetensors.torch import load_file
 
 import geo_diloco
 from geo_diloco.node import export
-from tests.support.waiting import LIMIT_S
+from geo_diloco.node.handlers.follower import FollowerHandler
+from geo_diloco.node.roles import base
+from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
@@ -88,3 +91,30 @@ def test_eight_learners_stop_at_a_budget_of_100_steps_and_their_work_is_in_the_e
     print(f"{len(run.steps)} steps trained, {merged} merged; export: {8 * min(run.exported_steps):.1f}")
     assert merged >= max(100, 0.98 * len(run.steps))
     assert 8 * min(run.exported_steps) >= 0.98 * len(run.steps)
+
+
+def test_a_learner_ends_if_the_syncer_leaves_before_its_last_download(tmp_path, monkeypatch):
+    monkeypatch.setattr(base, "LAST_UPDATES_S", 0.2)
+    monkeypatch.setattr(FollowerHandler, "_fetch_once", lambda *_: asyncio.Event().wait())
+    (tmp_path / "run.toml").write_text(MANIFEST.replace("INTERVAL", "1000") + f"tokens = {STEP_TOKENS}")
+    log = tmp_path / "learner" / "log.jsonl"
+
+    def leave_at_the_end(founder):
+        wait_until(lambda: "the run is finished" in log.read_text(), "the learner to hear of the end")
+        founder.close()
+
+    with (
+        geo_diloco.found(tmp_path / "run.toml", run_dir=tmp_path / "founder", port=0, port_mapping=False) as founder,
+        geo_diloco.join(founder.invite, run_dir=log.parent, device="cpu", pace_ms=100, elector=False) as peer,
+        ThreadPoolExecutor() as pool,
+    ):
+        leaving = pool.submit(leave_at_the_end, founder)
+        model = peer.build_model()
+        learner = peer.learner(model, torch.optim.SGD(model.parameters(), lr=0.0))
+        for parameter in model.parameters():
+            parameter.data.add_(STEP)  # an empty update would need no download
+        while not learner.step(tokens=STEP_TOKENS):
+            pass
+        leaving.result()
+        assert peer.finished
+    assert "left before this peer had the final weights" in log.read_text()

@@ -83,6 +83,8 @@ LEAVE_S = 1.5
 """Time limit of each shutdown step that waits for other peers or tasks."""
 MERGE_S = 600.0
 """The longest that a leaving syncer waits for its running merges."""
+LAST_UPDATES_S = 60.0
+"""How long a peer without a syncer waits for another of a finished run's last updates."""
 STRANDED_S = 60.0
 """How long a peer that can't follow the owner's reform waits for the missing entries before it fails."""
 
@@ -216,6 +218,7 @@ class Node(ABC):
         self._spawn(self.locator.keep_records_current(lambda: self.reconnector.connection != 0), name="peer lookup")
         self._spawn(self.locator.contact_updater().run(), name="contacts")
         self._spawn(self._end_if_stranded(), name="stranded")
+        self._spawn(self._end_if_left_behind(), name="left behind")
         self._spawn(PolicyHandler(self.ctx, self.driver, self.links).run(), name="policy")
         if self.ctx.manifest.script is not None:
             self._spawn(self.description.run(), name="description")
@@ -291,6 +294,26 @@ class Node(ABC):
         raise RunDirError(
             f"{brief_text_of(stranded)}: the run was restored or reformed from before this peer's state; {advice}"
         )
+
+    async def _end_if_left_behind(self) -> None:
+        """Finish without a finished run's last updates, if the syncer has left and no other peer supplies them."""
+
+        def num_unreachable() -> int:
+            is_alone = self.reconnector.connection == 0 and not self.core.serves
+            return self.core.num_pending_updates if is_alone and self.core.ledger.finished is not None else 0
+
+        while True:
+            await self.driver.wait_until(lambda: self.core.ledger.finished is not None)
+            before = num_unreachable()
+            await asyncio.sleep(LAST_UPDATES_S if before else 1.0)
+            if before and num_unreachable() == before:
+                break
+        text = "the syncer left before this peer had the final weights; export the model on the syncer's machine"
+        self.ctx.log.note("finished", text, level="warning")
+        self._finish_incomplete()
+
+    def _finish_incomplete(self) -> None:
+        self.finished.set()
 
     async def _seek(self) -> None:
         await self.reconnector.run()

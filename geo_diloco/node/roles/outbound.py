@@ -221,6 +221,12 @@ class OutboundNode(Node):
 
     # ---- end
 
+    def _finish_incomplete(self) -> None:
+        super()._finish_incomplete()
+        if self.learner is not None:
+            self.learner.mailbox.finish("the run is finished")
+            self.learner.started.set()
+
     async def leave_after(self, last_save: int | None) -> None:
         """Leave once checkpoint number `last_save` is on disk. That is the only wait without a time limit."""
         self._last_save = last_save
