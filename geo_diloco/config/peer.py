@@ -28,7 +28,15 @@ from geo_diloco.system.local_socket import socket_name
 ENVIRONMENT_PREFIX = "GEO_DILOCO_"
 CONFIG_FILE_VARIABLE = "GEO_DILOCO_CONFIG"
 """The environment variable that names a TOML file of settings, as `--config` does."""
-_NOT_SETTINGS = (CONFIG_FILE_VARIABLE, "GEO_DILOCO_INVITE", "GEO_DILOCO_HIDE_INVITE", "GEO_DILOCO_BOOTSTRAP_JOIN")
+SIDECAR_VARIABLE = "GEO_DILOCO_SIDECAR"
+"""A learner sets this environment variable for the standby that it starts."""
+_NOT_SETTINGS = (
+    CONFIG_FILE_VARIABLE,
+    SIDECAR_VARIABLE,
+    "GEO_DILOCO_INVITE",
+    "GEO_DILOCO_HIDE_INVITE",
+    "GEO_DILOCO_BOOTSTRAP_JOIN",
+)
 
 _BOOTSTRAP = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/[^/\s]+/tcp/[0-9]{1,5}/p2p/[1-9A-HJ-NP-Za-km-z]{40,70}")
 BOOTSTRAPS_MAX = 15

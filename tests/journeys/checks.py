@@ -164,8 +164,9 @@ def report_raises_no_alarm(run, status):
         assert report is None
         return
     assert report.verdict == "good", report
-    has_left_at_once = run.syncer != "founder"  # a standby that trains does not stay to sample answers
-    if run.journey.data.is_chat and not has_left_at_once:
+    if run.syncer != "founder":
+        assert "report: Verdict: Keep this model" in run.log(run.syncer)
+    if run.journey.data.is_chat:
         assert all(each.expected and each.after for each in report.examples), report
 
 

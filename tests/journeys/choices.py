@@ -224,7 +224,7 @@ IMPOSSIBLE = [
     # A run on the sites' own data has no loss of its own, and so no best snapshot.
     {"own_parquet", "rollback"},
     {"own_parquet", "best"},
-    # An invite exports from the syncer, and a standby that trains leaves as soon as the run is finished.
+    # An invite exports from the syncer, and a standby that trains leaves as soon as it has completed the run.
     {"takeover", "invite"},
     # The learner of 0.6.0 crashes if LoRA trains the rows of tokens.
     *(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import os
 import sys
 import threading
 import time
@@ -14,6 +15,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from geo_diloco.config import PeerConfig, peer_config_from
+from geo_diloco.config.peer import SIDECAR_VARIABLE
 from geo_diloco.errors import ConfigError, UserError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.founder import Founder, ListeningPeer
@@ -27,6 +29,7 @@ from geo_diloco.node.startup.found import FounderInfo
 from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
+from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.distributed.agreement import RankAgreement
 from geo_diloco.training.distributed.group import launched_ranks
 
@@ -271,7 +274,7 @@ def run_standby(invite: str | Path | Invite, config: PeerConfig) -> int:
         ) as standby,
     ):
         install_gc_policy()
-        _serve_until_done(standby, signals)
+        _serve_until_done(standby, signals, is_sidecar=SIDECAR_VARIABLE in os.environ)
     return 0
 
 
@@ -289,17 +292,27 @@ def _supervised(role: str, config: PeerConfig) -> Iterator[tuple[PeerSupervisor,
             raise supervisor.failure
 
 
-def _serve_until_done(peer: ListeningPeer, signals: StopSignals) -> None:
+def _serve_until_done(peer: ListeningPeer, signals: StopSignals, *, is_sidecar: bool = False) -> None:
     """Block until a stop is requested, or the run is finished and no peer needs this one."""
     idle_since: float | None = None
     while not signals.stop_requested.is_set():
         if peer.failure is not None:
             raise peer.failure
-        idle = peer.is_finished and (peer.num_connected == 0 or not peer.serves)
+        holds_up_learner = is_sidecar and peer.is_finished and peer.serves
+        if holds_up_learner and not _is_needed(RunStatus.parse(peer.status())):
+            return
+        idle = peer.is_finished and (peer.num_connected == 0 or not peer.serves or is_sidecar)
         idle_since = (idle_since or time.monotonic()) if idle else None
         if idle_since is not None and time.monotonic() - idle_since > LINGER_S:
             return
         time.sleep(POLL_S)
+
+
+def _is_needed(status: RunStatus) -> bool:
+    """Return whether a learner or a standby may still lack the last updates of a finished run."""
+    standbys = None if status.election is None else status.election.standbys
+    is_standby_behind = any(each.here and (each.stored_seq or 0) < status.seq for each in standbys or ())
+    return is_standby_behind or any(each.connected for each in status.learners)
 
 
 def run_follower(invite: str | Path | Invite, config: PeerConfig) -> int:

@@ -131,7 +131,11 @@ class PeerSession:
         self.is_closed = True
         self.signals.raises = False
         self.signals.is_saving = saving is not None
-        self._stop_sidecar()
+        is_normal_end = saving is not None and self.supervisor.control.leave_reason is None
+        if self._sidecar is not None and is_normal_end and self._has_finished_run(self._sidecar):
+            self._sidecar.expect_exit()
+        else:
+            self._stop_sidecar()
         try:
             for stop_reading in self._readers:
                 stop_reading()
@@ -146,6 +150,13 @@ class PeerSession:
             self.run_dir.release()
             self.supervisor.close()
             self.signals.restore()
+
+    def _has_finished_run(self, sidecar: Sidecar) -> bool:
+        """Return whether the run is finished, and this learner's standby was its last syncer."""
+        if self.node is None:
+            return False
+        ledger = self.node.core.ledger
+        return ledger.finished is not None and ledger.opened is not None and sidecar.is_peer(ledger.opened.syncer)
 
     def _stop_sidecar(self) -> None:
         if self._sidecar is not None:

@@ -2,7 +2,8 @@
 
 The process is equivalent to `join --no-train --announce`, with its own identity and a folder inside the learner's. It
 is separate so that merging and the training script never block each other on the GIL. When the learner leaves, the
-standby hands over and leaves too; if the learner is killed, `runtime/discovery/watchdog.py` ends it.
+standby hands over and leaves too; if the learner is killed, `runtime/discovery/watchdog.py` ends it. A standby that
+is the syncer of a finished run first completes its work, and the learner waits for that.
 """
 
 from __future__ import annotations
@@ -18,14 +19,19 @@ from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.common.observability import LOG_SEGMENT_BYTES, EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.listen import offset_port
-from geo_diloco.config.peer import ENVIRONMENT_PREFIX, LIMIT_MIN
+from geo_diloco.config.peer import ENVIRONMENT_PREFIX, LIMIT_MIN, SIDECAR_VARIABLE
 from geo_diloco.config.quantities import RATE_MIN
+from geo_diloco.manifest import PeerId
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.discovery.p2pd import WATCHDOG
+from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import INVITE_VARIABLE
 
 TERM_S = 3600.0
 """Seconds after which a leaving standby is killed. It normally exits once its last snapshot is written or stalls."""
+FINISH_S = 600.0
+"""How long a learner waits for its standby to measure the final model and to serve the last updates."""
 FOLLOW_S = 3.0
 LEARNER_ONLY_SETTINGS = {name for name, setting in SETTINGS.items() if setting.scope == "learner"}
 SHARED_SETTINGS = {name for name, setting in SETTINGS.items() if setting.scope == "both"}
@@ -76,7 +82,7 @@ def _text(name: str, value: object) -> str:
 
 
 def follow_console(console: Path, offset: int, log: EventLog) -> int:
-    """Repeat the standby's lines about its relay from `offset` on, and limit the file's size. Return the new offset."""
+    """Repeat the standby's relay lines and report from `offset` on, and limit the file. Return the new offset."""
     with console.open("rb") as file:
         file.seek(offset)
         lines, newline, _ = file.read(LOG_SEGMENT_BYTES).rpartition(b"\n")
@@ -85,6 +91,9 @@ def follow_console(console: Path, offset: int, log: EventLog) -> int:
         topic, _, text = line.partition(": ")
         if topic == "relay":
             log.note("standby's relay", text)
+        elif topic == "report":
+            log.forget(topic)
+            log.note(topic, text)
     if size > LOG_SEGMENT_BYTES:  # its log.jsonl has the same lines
         os.truncate(console, 0)
         return 0
@@ -96,11 +105,13 @@ class Sidecar:
 
     def __init__(self, invite: Invite, folder: Path, config: PeerConfig, log: EventLog) -> None:
         self._log = log
+        self._key = RunDir(folder).identity_key
         self._is_leaving = False
         command = [sys.executable, "-m", "geo_diloco", "join", "--no-train"]
         command += ["--metrics", offset_port(config.metrics, 1) or "none"]
         folder.mkdir(parents=True, exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
+        environment[SIDECAR_VARIABLE] = "1"
         watchdog_command = [sys.executable, "-I", "-S", str(WATCHDOG), str(os.getpid()), "", str(TERM_S)]
         with (folder / "console.log").open("ab") as console:
             offset = console.tell()
@@ -114,18 +125,31 @@ class Sidecar:
             )
         where = f"at {config.announce}" if config.announce else "through the relay"
         log.note("standby", f"beside this learner a standby can take over, {where}; its files: {folder}")
-        threading.Thread(target=self._wait, args=(folder / "console.log", offset), name="standby", daemon=True).start()
+        arguments = folder / "console.log", offset
+        self._watcher = threading.Thread(target=self._wait, args=arguments, name="standby", daemon=True)
+        self._watcher.start()
+
+    def is_peer(self, peer: PeerId) -> bool:
+        """Return whether the standby is running, and has this identity."""
+        has_started = self._process.poll() is None and self._key.exists()
+        return has_started and Identity.load_or_create(self._key).peer_id == peer
 
     def _wait(self, console: Path, offset: int) -> None:
         """Watch the standby process: follow its console log from `offset`, and warn if it exits unexpectedly."""
-        while (status := self._process.poll()) is None:
+        status = None
+        while status is None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                status = self._process.wait(FOLLOW_S)
             with contextlib.suppress(OSError):
                 offset = follow_console(console, offset, self._log)
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(FOLLOW_S)
         if not self._is_leaving:
             text = f"this learner's standby exited (exit status {status}): see console.log in its folder"
             self._log.note("standby", text, level="warning")
+
+    def expect_exit(self) -> None:
+        """Let the standby end by itself, which it does once it has completed a finished run."""
+        self._is_leaving = True
+        self._log.note("standby", "this machine is the syncer, and stays to complete the run; Ctrl-C leaves at once")
 
     def request_leave(self) -> None:
         """Ask the standby to leave, without waiting, so that it shuts down in parallel with the learner."""
@@ -136,7 +160,9 @@ class Sidecar:
                 stdin.close()
 
     def close(self) -> None:
-        """Ask the standby to leave, and wait for it to exit."""
+        """Wait for the standby to exit. After `expect_exit`, it has `FINISH_S` before it is asked to leave."""
+        if self._is_leaving:
+            self._watcher.join(FINISH_S)
         self.request_leave()
         try:
             self._process.wait(TERM_S + 1.0)
