@@ -11,6 +11,7 @@
     │   ├── RunDirError            GD-106  a run directory that is missing, in use or damaged
     │   ├── BackupError            GD-109  a backup location that can't be used or restored from
     │   └── ResourceError          GD-107  too little memory or disk for the run
+    │       └── DiskShortageError  GD-107  too little disk
     ├── DirectoryError             GD-201  the DHT can't be started or reached (exit 3)
     ├── RefusedError               GD-202  the run refused to admit this peer (exit 4)
     │   └── ExcludedError          GD-210  this learner is excluded for bad work (exit 4)
@@ -116,6 +117,10 @@ class ResourceError(UserError):
     """A run that needs more memory or disk than this machine has."""
 
     code = "GD-107"
+
+
+class DiskShortageError(ResourceError):
+    """A role needs more disk space than is free, or than `max_disk` allows."""
 
 
 class ConsentError(DataError):

@@ -13,7 +13,7 @@ from torch import nn
 
 from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import ResourceError
+from geo_diloco.errors import DiskShortageError, ResourceError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.manifest.codecs import CODECS, typical_bits
 from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk, memory_remedy
@@ -52,10 +52,6 @@ _STATE_DISK_BYTES = {"learner": 3 * 16 + 4, "follower": 4 * 4, "syncer": 4 * 8 +
 This covers two checkpoints or snapshots, a third being written, the snapshot that the peer joined with, and the weights
 file for evaluation.
 """
-
-
-class DiskShortageError(ResourceError):
-    """A role needs more disk space than is free, or than `max_disk` allows."""
 
 
 @dataclass(frozen=True)

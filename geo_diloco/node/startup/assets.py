@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from geo_diloco.common.observability import EventLog, TaskProgress, compared_sizes
 from geo_diloco.common.retry import Backoff
-from geo_diloco.errors import ResourceError, TransferError
+from geo_diloco.errors import DiskShortageError, TransferError
 from geo_diloco.manifest import Asset
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
@@ -28,7 +28,7 @@ def check_download(what: str, needed: int, *, max_disk: int, remedy: str = "") -
     """Raise ResourceError if a download would take the peer's folder beyond `max_disk`."""
     if 0 < max_disk < needed:
         need, allowed = compared_sizes(needed, max_disk)
-        raise ResourceError(
+        raise DiskShortageError(
             f"with {what}, this peer needs {need}, and --max-disk allows it {allowed}; pass a higher --max-disk{remedy}"
         )
 
@@ -54,7 +54,7 @@ class Downloader:
         queue = deque(await asyncio.to_thread(lambda: [ref for ref in dict.fromkeys(refs) if not store.blobs.has(ref)]))
         total, free = sum(ref.size for ref in queue), shutil.disk_usage(store.root).free
         if total > free:
-            raise ResourceError(
+            raise DiskShortageError(
                 f"downloading {what} needs {total / 1e9:.2f} GB of disk, and {store.root} has {free / 1e9:.2f} GB "
                 f"free; free some space or give another --run-dir{remedy}"
             )

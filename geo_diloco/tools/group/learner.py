@@ -13,12 +13,12 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, BinaryIO
 
 from geo_diloco import errors
 from geo_diloco.config import PeerConfig, peer_config_from
-from geo_diloco.errors import ConfigError, GeoDilocoError, RunOverError
+from geo_diloco.errors import ConfigError, ConsentError, GeoDilocoError, RunOverError
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.lifecycle.imports import lasting_imports, own_collector
 
@@ -115,6 +115,33 @@ def _check_is_built_in(manifest: RunManifest) -> None:
         raise ConfigError("this run needs a script, and a member runs no code but geo-diloco's")
     if manifest.data.own is not None:
         raise ConfigError("this run trains on each learner's own files, and a member lends none")
+    for key in _keys_with_local_paths(manifest):
+        raise ConsentError(f"this run does not serve what its {key} names, and a member lends none of its files")
+
+
+def _keys_with_local_paths(manifest: RunManifest) -> Iterator[str]:
+    """Yield the keys that would have a learner look for files on its own machine.
+
+    Only the founder reads `model.pretrained`, `model.lora.adapter`, `data.chat.template` and `data.test_source`.
+    """
+    from geo_diloco.training.data.sources import is_remote
+
+    data = manifest.data
+    for part in data.parts():
+        if not (part.serve or part.source == "stdlib" or is_remote(part.source)):
+            yield "data.mix" if data.mix else "data.source"
+    serves_tokenizer = any(asset.name.startswith("tokenizer/") for asset in manifest.assets)
+    if data.tokenizer != "bytes" and not serves_tokenizer:
+        yield "data.tokenizer"
+    if _names_backbone(manifest.model.config):
+        yield "model.config"
+
+
+def _names_backbone(config: object) -> bool:
+    """transformers reads the config of a vision model's `backbone` from the hub, or from a folder of that name."""
+    if not isinstance(config, Mapping):
+        return False
+    return isinstance(config.get("backbone"), str) or any(map(_names_backbone, config.values()))
 
 
 def _follow(orders: BinaryIO, may_begin: threading.Event) -> None:

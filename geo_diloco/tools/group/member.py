@@ -16,10 +16,15 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.config.hours import Hours
 from geo_diloco.errors import (
     ConfigError,
+    ConsentError,
+    DataError,
+    DiskShortageError,
     GeoDilocoError,
     LayoutError,
+    ModelError,
     RefusedError,
     RemoteProtocolError,
+    ResourceError,
     RunDirError,
     TransferError,
     UserError,
@@ -55,6 +60,19 @@ DISK_EVERY_S = 5.0
 TICK_S = 0.1
 _HAS_RUN = (GroupStage.GATHERING, GroupStage.TRAINING)
 _FINAL_FAILURES = (UserError, RefusedError, LayoutError)
+_TOLD_TO_OWNER: dict[type, str] = {
+    DiskShortageError: "it needs more disk space than this machine has free, or than its --max-disk allows",
+    ResourceError: "it needs more memory than this machine has free, or than its --max-memory allows",
+    ConsentError: "it names files that it does not serve, or a URL that is not public",
+    DataError: "its data, tokenizer or chat template can't be read on this machine",
+    ConfigError: "it needs a script or a member's own data, or does not suit this machine's flags",
+    ModelError: "its model can't be built or trained on this machine; compare the versions of transformers",
+    LayoutError: "its model has other tensors on this machine; compare the versions of transformers",
+    RunDirError: "this machine's folder for it is full, damaged or not writable",
+    RefusedError: "it refused this machine, or needs a newer release of geo-diloco on it",
+    GeoDilocoError: "its learner failed on this machine, or was killed for lack of memory",
+}
+"""All that the owner learns of a failure, by its type. An error's own message may quote what the learner has read."""
 
 
 class GroupClient:
@@ -227,15 +245,16 @@ class GroupMember:
     def _take_failure(self, failure: GeoDilocoError) -> None:
         self._crashes += 1
         if isinstance(failure, _FINAL_FAILURES) or self._crashes >= ATTEMPTS:
-            self._skip(f"{failure} ({failure.code})")
+            self._skip(_reason_for_owner(failure), in_full=f"{failure} ({failure.code})")
         else:
             self.tell(f"{failure}; trying again")
 
-    def _skip(self, why: str) -> None:
+    def _skip(self, why: str, *, in_full: str = "") -> None:
+        """The owner is told `why`. `in_full` stays on this machine."""
         self._is_done = True
         self._why_skipped = why
         self._membership.remove_runs()
-        self.tell(f"skipping this run: {why}")
+        self.tell(f"skipping this run: {in_full or why}")
 
     def _look_after_disk(self) -> None:
         if time.monotonic() - self._disk_checked_at < DISK_EVERY_S:
@@ -252,6 +271,11 @@ class GroupMember:
         if text != self._said:
             self._said = text
             self._say(text)
+
+
+def _reason_for_owner(failure: GeoDilocoError) -> str:
+    kind = next(each for each in type(failure).__mro__ if each in _TOLD_TO_OWNER)
+    return f"{_TOLD_TO_OWNER[kind]} ({failure.code})"
 
 
 def member_name(config: PeerConfig) -> str:

@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.errors import ModelError, ResourceError
+from geo_diloco.errors import DiskShortageError, ModelError, ResourceError
 from geo_diloco.training.devices import has_streams
 from geo_diloco.training.lifecycle.heap import release_free_memory
 from geo_diloco.training.lifecycle.memory import is_placeholder, placeholder
@@ -195,7 +195,7 @@ class BaseStreamer:
                 stored = self._spill.add(getattr(owner, name))
             except OSError as error:
                 problem = f"the streamed base can't be written to {folder} ({error.strerror or error})"
-                raise ResourceError(problem, remedy="free some disk space, or choose another --run-dir") from error
+                raise DiskShortageError(problem, remedy="free some disk space, or choose another --run-dir") from error
             self._stream(owner, name, stored.on_meta(), stored.map)
 
     def _stream(self, owner: nn.Module, name: str, like: Tensor, read: Callable[[], Tensor]) -> None:

@@ -7,8 +7,17 @@ from dataclasses import replace
 import pytest
 
 from geo_diloco.config import PeerConfig, default_root
-from geo_diloco.errors import ConfigError, GeoDilocoError, InviteError, ResourceError
-from geo_diloco.manifest import Asset, DataSpec, ModelSpec, RunManifest, ScriptSpec
+from geo_diloco.errors import (
+    ConfigError,
+    ConsentError,
+    DataError,
+    DiskShortageError,
+    GeoDilocoError,
+    InviteError,
+    RefusedError,
+    ResourceError,
+)
+from geo_diloco.manifest import Asset, ChatSpec, DataSpec, LoraSpec, ModelSpec, RunManifest, ScriptSpec, SourceSpec
 from geo_diloco.node.folder.bases import BASES_FOLDER, keep_bases, kept_base
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.wire.group import FORMAT, Announcement, GroupInvite, GroupStage, MemberState
@@ -123,9 +132,28 @@ def test_a_failing_run_is_skipped_and_the_next_is_not(bench, failure, tries):
     while bench.end(failure=failure) != MemberState.SKIPPED:
         assert len(bench.learners) <= tries
     assert len(bench.learners) == tries
-    assert "too big" in bench.member.report()[1] and "too big" in bench.said[-1]
+    assert failure.code in bench.member.report()[1] and "too big" in bench.said[-1]
     assert not bench.runs()
     assert bench.tell(GroupStage.TRAINING, run=2) == MemberState.TRAINING
+
+
+@pytest.mark.parametrize(
+    ("kind", "hint"),
+    [
+        (DataError, "its data"),
+        (ResourceError, "--max-memory"),
+        (DiskShortageError, "--max-disk"),
+        (RefusedError, "newer release"),
+        (InviteError, "its learner failed"),
+    ],
+)
+def test_the_owner_learns_the_kind_of_a_failure_and_not_its_message(bench, kind, hint):
+    bench.tell(GroupStage.TRAINING)
+    assert bench.end(failure=kind("a private line")) == MemberState.SKIPPED
+    told = bench.member.report()[1]
+    assert "private" not in told
+    assert hint in told
+    assert "a private line" in bench.said[-1]
 
 
 def test_a_run_of_a_newer_release_is_skipped(bench):
@@ -157,6 +185,31 @@ def test_a_run_that_needs_code_or_the_members_files_is_refused(changes):
     program._check_is_built_in(RunManifest())
     with pytest.raises(ConfigError, match="a member"):
         program._check_is_built_in(replace(RunManifest(), **changes))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"data": DataSpec(source="~/note")},
+        {"data": DataSpec(source="file:///note")},
+        {"data": DataSpec(mix=(SourceSpec(source="/rows", serve=True), SourceSpec(source="~/note")))},
+        {"data": DataSpec(tokenizer="~/folder")},
+        {"model": ModelSpec(config={"vision_config": {"backbone": "some/folder"}})},
+    ],
+)
+def test_a_run_that_names_a_path_without_serving_it_is_refused(changes):
+    with pytest.raises(ConsentError, match="a member"):
+        program._check_is_built_in(replace(RunManifest(), **changes))
+
+
+def test_a_run_that_serves_the_owners_files_is_accepted():
+    mix = (SourceSpec(source="/rows", serve=True), SourceSpec(source="hf://datasets/some/rows"))
+    manifest = RunManifest(
+        model=ModelSpec(pretrained="/base", config={"model_type": "llama"}, lora=LoraSpec(adapter="/adapter")),
+        data=DataSpec(mix=mix, tokenizer="/base", chat=ChatSpec(template="/chat.jinja")),
+        assets=(Asset(name="tokenizer/tokenizer.json", digest="0" * 64, size=1),),
+    )
+    program._check_is_built_in(manifest)
 
 
 @pytest.mark.parametrize("text", ["env:HOME", __file__])
