@@ -23,6 +23,8 @@ class CorpusSummary(BaseModel):
     """The `record_key` of each held-out record that repeats a training record, and is therefore not measured."""
     repeated_answers: Annotated[float, Field(ge=0, le=1)] = 0.0
     """The share of the measured conversations whose last answer a training row has too."""
+    file_digests: list[str] = []
+    """The `files_digest` of each source, or "" for one that is served or remote. Earlier releases wrote none."""
 
 
 def has_summary(manifest: RunManifest) -> bool:

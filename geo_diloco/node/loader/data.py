@@ -6,7 +6,7 @@ import functools
 import os
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,7 +26,7 @@ from geo_diloco.training.data.cache import TokenCache
 from geo_diloco.training.data.chunks import content_digest, decompress
 from geo_diloco.training.data.corpus import run_encoder
 from geo_diloco.training.data.index import CorpusIndex, FileList, open_reader
-from geo_diloco.training.data.local import chunk_function, open_files, split_pattern
+from geo_diloco.training.data.local import chunk_function, files_digest, open_files, split_pattern
 from geo_diloco.training.data.mixture import Mixture, heldout_sequences
 from geo_diloco.training.data.sources import Location, SourceUnavailable, is_remote
 from geo_diloco.training.data.sources.stores.retries import Retries
@@ -35,6 +35,7 @@ from geo_diloco.training.data.streaming import ChunkSource, DataSource
 from geo_diloco.training.data.survey import survey
 from geo_diloco.training.data.tokenizer import Encoder
 from geo_diloco.training.data.tokens import TokenStream, evaluation_batches, share_tokens, whole_share
+from geo_diloco.training.models.hub import is_hub_name
 
 RETRY_S = 10.0
 
@@ -62,6 +63,8 @@ class PeerData:
         self._manifest, self._spec = manifest, manifest.data
         self._folder, self._config, self._log, self._fetch = folder, config, log, fetch
         self._cancelled = threading.Event()
+        self._copies: dict[int, Path] = {}
+        """The folder with this machine's copy of each source that has been looked for."""
 
     def cancel(self) -> None:
         """End reads that wait for the network. Thread-safe."""
@@ -123,7 +126,7 @@ class PeerData:
 
     def check(self) -> None:
         """Raise ConsentError early, before the state is downloaded, if `looping_stream` would raise it."""
-        if self._index is None and self._spec.source != "stdlib":
+        if self._index is None and self._spec.source != "stdlib" and self._config.data_dir is None:
             self._require_trust("data.source", self._spec.source)
 
     def looping_stream(self, *, share: int, cursor: int, pass_number: int) -> TokenStream:
@@ -166,7 +169,7 @@ class PeerData:
         return is_trusted(self._manifest.run_id(), self._folder)
 
     def _require_trust(self, key: str, path: str) -> None:
-        if self._config.data_dir is None and not self._is_trusted:
+        if not self._is_trusted:
             raise ConsentError(
                 f"the run's manifest has {key} = {path!r} and no digests for it, so it is not read on this machine; "
                 "choose the data to train on with --data-dir PATH"
@@ -175,10 +178,21 @@ class PeerData:
     def _encoder(self) -> Encoder:
         has_asset = any(asset.name.startswith("tokenizer/") for asset in self._manifest.assets)
         if self._spec.tokenizer != "bytes" and not has_asset:
-            self._require_trust("data.tokenizer", self._spec.tokenizer)
+            self._check_named_tokenizer()
         encoder = run_encoder(self._manifest, self._folder.assets if has_asset else None)
         encoder.on_progress = functools.partial(self._log.note, "data")
         return encoder
+
+    def _check_named_tokenizer(self) -> None:
+        """`--data-dir` allows a tokenizer from the hub, but no folder that the manifest chose."""
+        name = self._spec.tokenizer
+        if self._config.data_dir is None:
+            self._require_trust("data.tokenizer", name)
+        elif not (self._is_trusted or is_hub_name(name)):
+            raise ConsentError(
+                f"the run does not serve its tokenizer, and data.tokenizer = {name!r} is not read on this machine",
+                remedy="ask the owner to start a new run",
+            )
 
     def _served(self, index: CorpusIndex, number: int) -> bytes:
         try:
@@ -209,7 +223,7 @@ class PeerData:
         return opened
 
     def _open_named(self, context: _PartContext, index: CorpusIndex) -> ChunkSource:
-        """Open the path or URL that the run names. A local chunk is used only if it has the run's digest."""
+        """Open the path or URL that the run names. Local files are parsed only if they have the run's digest."""
         part, encoder, cache = context
         files, source = read_files(self._folder.assets, part), self._spec.parts()[part].source
         remote = is_remote(files.root)
@@ -217,7 +231,9 @@ class PeerData:
             restricted = not (self._config.allow_private_urls or self._is_trusted)
             location = Location(files.root, restricted=restricted, retries=Retries(self._log, self._cancelled.is_set))
         else:
-            location = Location(str(self._find_copy(files, source)))
+            if part not in self._copies:
+                self._copies[part] = self._find_copy(files, part)
+            location = Location(str(self._copies[part]))
         reader = open_reader(files, location, index, self._spec)
 
         def read(number: int) -> bytes:
@@ -247,13 +263,36 @@ class PeerData:
                 if self._cancelled.wait(RETRY_S):
                     raise
 
-    def _find_copy(self, files: FileList, source: str) -> Path:
-        """Return the folder with regular files of the run's names and sizes. No file is opened."""
-        named, sizes = split_pattern(source)[0].absolute(), files.sizes
-        for root in (named, named.parent, Path(files.root)):
-            if all(os.path.isfile(root / name) and os.path.getsize(root / name) == size for name, size in sizes):
-                return root
+    def _find_copy(self, files: FileList, part: int) -> Path:
+        """Return the folder with the run's files. A file that is missing, unreadable or different gives the same error.
+
+        The digests of chunks can't vouch for a file: they need it parsed, and may cover as little as the owner likes.
+        """
+        source = self._spec.parts()[part].source
+        if is_remote(source):  # the list of files must not lead to a path that the manifest does not show
+            raise _no_copy(source)
+        digest = None if self._is_trusted else self._files_digest(part)
+        named = split_pattern(source)[0].absolute()
+        for root in dict.fromkeys((named, named.parent, Path(files.root).absolute())):
+            with suppress(OSError):
+                if _has_sizes(files, root) and (digest is None or files_digest(files, root) == digest):
+                    return root
         raise _no_copy(source)
+
+    def _files_digest(self, part: int) -> str:
+        digests = read_summary(self._folder.assets).file_digests
+        if part >= len(digests):
+            raise ConsentError(
+                f"the run has no digest of the files of data.source = {self._spec.parts()[part].source!r}, because an "
+                "earlier release founded it, so they are not read on this machine",
+                remedy="name your copy with --data-dir PATH",
+            )
+        return digests[part]
+
+
+def _has_sizes(files: FileList, root: Path) -> bool:
+    """Return whether `root` has regular files of these names and sizes. No file is opened."""
+    return all(os.path.isfile(root / name) and os.path.getsize(root / name) == size for name, size in files.sizes)
 
 
 def _no_copy(source: str) -> ConsentError:

@@ -33,7 +33,14 @@ from geo_diloco.training.data.index import (
     count_shares,
     open_reader,
 )
-from geo_diloco.training.data.local import check_has_sequence, chunk_function, source_in, source_name, split_pattern
+from geo_diloco.training.data.local import (
+    check_has_sequence,
+    chunk_function,
+    files_digest,
+    source_in,
+    source_name,
+    split_pattern,
+)
 from geo_diloco.training.data.mixture import epoch_size, heldout_sequences, leading
 from geo_diloco.training.data.repeats import REPEATS_MAX, RepeatFinder
 from geo_diloco.training.data.sources import Location, is_remote
@@ -176,12 +183,26 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
     epoch = epoch_size(spec, sizes) * length
     repeated = sum(answers) / max(1, len(answers))
     summary = CorpusSummary(
-        sequences=sizes, epoch_tokens=epoch, left_out=left_out[:REPEATS_MAX], repeated_answers=repeated
+        sequences=sizes,
+        epoch_tokens=epoch,
+        left_out=left_out[:REPEATS_MAX],
+        repeated_answers=repeated,
+        file_digests=[_digest_for_copies(*each) for each in zip(files, spec.parts(), strict=True)],
     )
     write_summary(store.root, summary)
     budget = f", so stop.tokens is about {manifest.stop.tokens / epoch:.2f} epochs" if manifest.stop.tokens else ""
     log.note("data", f"an epoch has about {epoch:,} tokens{budget}")
     return shares[leading(spec)]
+
+
+def _digest_for_copies(files: FileList, spec: DataSpec) -> str:
+    """Return the digest by which a learner recognises its own copy of a source, or "" if it needs no copy."""
+    if spec.serve or is_remote(files.root):
+        return ""
+    try:
+        return files_digest(files, Path(files.root))
+    except OSError as error:
+        raise DataError(f"{files.name} can't be read: {error.strerror or error}") from error
 
 
 def _left_out(repeats: RepeatFinder, name: str, log: EventLog) -> list[int]:
@@ -238,6 +259,8 @@ def find_files(source: str, manifest: RunManifest, folder: RunDir, log: EventLog
     While their names and sizes stay the same, they are read as at the first time, whatever a later release would guess.
     """
     note: Callable[[str], None] = partial(log.note, "data")
+    # `start` removes this key, so a manifest that still has it names a path that nothing vouches for.
+    manifest = replace(manifest, data=replace(manifest.data, test_source=None))
     if not has_descriptions(manifest):
         return list_files(source, manifest.data.parts()[part], manifest, note, released=_released_rules(manifest))
     files = list_files(source, described_source(manifest, folder.assets, part), manifest, note)

@@ -1,4 +1,4 @@
-"""Open a corpus that this machine's user chose, without digests."""
+"""Open a corpus that this machine's user chose, and recognise a copy of a run's files."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import itertools
 import os
 from collections.abc import Callable
 from pathlib import Path
+
+from blake3 import blake3
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
@@ -17,6 +19,7 @@ from geo_diloco.training.data.tokenizer import Encoder
 
 SCAN_BYTES_MAX = 32 << 20
 """A learner checks its own data completely up to this size; a larger corpus as it streams."""
+_READ_BYTES = 1 << 20
 
 
 def split_pattern(source: str) -> tuple[Path, Path]:
@@ -43,6 +46,20 @@ def source_in(data_dir: Path, source: str) -> str:
 def source_name(source: str) -> str:
     """Return the last part of a path or URL before any wildcard."""
     return split_pattern(source.partition("?")[0] if "://" in source else source)[0].name or source
+
+
+def files_digest(files: FileList, root: Path) -> str:
+    """Return one digest of all stored bytes of the files below `root`, without parsing them. Raises OSError."""
+    digest = blake3()
+    for name, size in dict.fromkeys(files.sizes):  # the members of an archive share its name
+        left = size
+        with (root / name).open("rb") as file:
+            while left and (data := file.read(min(left, _READ_BYTES))):
+                digest.update(data)
+                left -= len(data)
+            if left or file.read(1):  # files in /proc are longer than their size
+                raise OSError(f"{name} does not have {size:,} bytes")
+    return digest.hexdigest()
 
 
 def chunk_function(reader: ChunkReader, index: CorpusIndex) -> Callable[[int], bytes]:

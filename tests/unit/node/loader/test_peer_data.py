@@ -17,13 +17,15 @@ import pytest
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig, manifest_from_bytes
 from geo_diloco.errors import ConsentError, DataError, ManifestError, RunDirError
-from geo_diloco.manifest import Asset, DataSpec, ModelSpec, RunManifest
+from geo_diloco.manifest import Asset, DataSpec, ModelSpec, RunManifest, SourceSpec
+from geo_diloco.node.folder.corpus_summary import read_summary, write_summary
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.startup.consent import record_founder, record_learner
 from geo_diloco.node.startup.corpus import INDEX_ASSET, check_served_corpus, prepare_corpus, read_index, served_blobs
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.training.data.order import permutation
+from geo_diloco.training.data.sources import Reader
 
 ROWS = [f"<{n:05}>" for n in range(6000)]
 """With its newline a row is 8 tokens, so a sequence holds two whole rows."""
@@ -182,6 +184,58 @@ def test_a_named_path_is_used_only_if_it_has_the_runs_content(tmp_path, monkeypa
             read()
 
 
+def refusal(run, **settings):
+    with pytest.raises(ConsentError) as caught:
+        run.epoch(**settings)
+    return str(caught.value)
+
+
+def test_a_named_file_is_not_parsed_before_its_digest_is_checked(tmp_path, monkeypatch):
+    path = write(tmp_path / "a.jsonl")
+    run = Run(tmp_path, path)
+    monkeypatch.setattr(Reader, "read", lambda *_: pytest.fail("the file was parsed"))
+    write(path, [*ROWS[:-1], "<other>"])
+    if_different = refusal(run)
+    path.unlink()
+    assert refusal(run) == if_different
+
+
+def test_a_run_without_a_digest_of_its_files_needs_the_flag(tmp_path):
+    path = write(tmp_path / "a.jsonl")
+    run = Run(tmp_path, path)
+    rows = run.epoch()
+    write_summary(run.folder.assets, read_summary(run.folder.assets).model_copy(update={"file_digests": []}))
+    assert "--data-dir" in refusal(run)
+    assert run.epoch(data_dir=path) == rows
+
+
+def test_a_url_cannot_stand_for_local_files(tmp_path):
+    run = Run(tmp_path, write(tmp_path / "a.jsonl"))
+    run.manifest = replace(run.manifest, data=replace(run.manifest.data, source="https://rows.invalid/a.jsonl"))
+    assert refusal(run)
+
+
+@pytest.mark.parametrize("key", ["mix", "tokenizer"])
+def test_data_dir_allows_no_other_path_of_the_manifest(tmp_path, key):
+    run = Run(tmp_path, write(tmp_path / "own" / "a.jsonl"))
+    private = write(tmp_path / "private" / "b.jsonl")
+    write_summary(run.folder.assets, read_summary(run.folder.assets).model_copy(update={"sequences": [100, 100]}))
+    named = {"mix": (SourceSpec(source="a.jsonl"), SourceSpec(source=str(private))), "tokenizer": str(private.parent)}
+    assets = tuple(each for each in run.manifest.assets if each.name != "data/rows.json")
+    run.manifest = replace(run.manifest, assets=assets, data=replace(run.manifest.data, **{key: named[key]}))
+    assert "is not read on this machine" in refusal(run, data_dir=tmp_path / "own")
+
+
+def test_a_learner_ignores_a_test_source_in_the_manifest(tmp_path):
+    run = Run(tmp_path, write(tmp_path / "a.jsonl"), serve=True)
+    own = write(tmp_path / "own" / "b.jsonl")
+    private = write(tmp_path / "private.jsonl", ["<mine1>"] * 900)
+    run.manifest = replace(run.manifest, data=replace(run.manifest.data, test_source=str(private)))
+    heldout = rows_in(row for batch in run.data(data_dir=own).heldout() for row in batch)
+    assert heldout
+    assert "<mine1>" not in heldout
+
+
 def test_an_index_without_digests_opens_no_local_path(tmp_path):
     run = Run(tmp_path, write(tmp_path / "a.txt"))
     index = read_index(run.manifest, run.folder.assets).model_copy(update={"chunks": []})
@@ -248,7 +302,8 @@ def test_a_stored_index_gives_the_sequences_that_it_gave_when_written(repository
     monkeypatch.chdir(root)
     folder = RunDir(root / name)
     manifest = manifest_from_bytes(folder.manifest.read_bytes())
-    data = PeerData(manifest, folder, PeerConfig(data_cache=0), EventLog(), AssetStore(folder.assets).blobs.get)
+    config = PeerConfig(data_cache=0, data_dir=root / "corpus" if name == "local" else None)
+    data = PeerData(manifest, folder, config, EventLog(), AssetStore(folder.assets).blobs.get)
     with closing(data.open()) as source:
         rows = rows_in(row for share in range(manifest.data.leased_shares) for row, _ in source.sequences(share, 0, 0))
     assert rows[::16] == json.loads((folder.root / "rows.json").read_text())
