@@ -454,7 +454,7 @@ async def post_order(session: Session, base_url: str, order: Callable[[str], str
 
 
 async def exchange_description(session: Session, base_url: str, offered: Description) -> Description | None:
-    """Offer parts of a script run's description, if any, and return the run's. A peer before 0.10.0 gives None."""
+    """Offer parts of a script run's description, if any, and return the run's. A peer before 0.12.0 gives None."""
     url = f"{base_url}/v1/description"
     request = session.post(url, data=description_bytes(offered)) if offered else session.get(url)
     async with translate_http_errors(url), Deadline(STALL_S) as deadline, request as response:
@@ -466,7 +466,7 @@ async def exchange_description(session: Session, base_url: str, offered: Descrip
 
 
 async def post_samples(session: Session, base_url: str, answers: dict[str, Any]) -> None:
-    """Send the fields of `SampledAnswers` to the syncer. One before 0.10.0 raises TransferRefused."""
+    """Send the fields of `SampledAnswers` to the syncer. One before 0.12.0 raises TransferRefused."""
     url = f"{base_url}/v1/samples"
     request = session.post(url, data=json.dumps(answers).encode())
     async with translate_http_errors(url), Deadline(STALL_S) as deadline, request as response:

@@ -49,8 +49,8 @@ FEATURES = (
         lambda manifest, rules: any(each.keep_rows or each.ignored_fields for each in manifest.data.parts()),
     ),
     RunFeature("a script's objective", "0.6.0", lambda manifest, rules: manifest.script),
-    RunFeature("described rows", "0.9.0", lambda manifest, rules: any(each.rows for each in manifest.data.parts())),
-    RunFeature("a base in MXFP4", "0.11.0", lambda manifest, rules: manifest.model.stored_format),
+    RunFeature("described rows", "0.12.0", lambda manifest, rules: any(each.rows for each in manifest.data.parts())),
+    RunFeature("a base in MXFP4", "0.12.0", lambda manifest, rules: manifest.model.stored_format),
 )
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
 
@@ -110,12 +110,12 @@ class PeerRelease:
     @property
     def takes_dense_closing(self) -> bool:
         """Whether the release accepts a dense last contribution in a run whose codecs are all sparse."""
-        return not self.is_before("0.8.0")
+        return not self.is_before("0.12.0")
 
     @property
     def knows_ended_scripts(self) -> bool:
         """Whether the release accepts a `Goodbye` that says that the script has ended."""
-        return not self.is_before("0.10.0")
+        return not self.is_before("0.12.0")
 
     def __str__(self) -> str:
         return f"geo-diloco {self.version} (wire {self.wire})"

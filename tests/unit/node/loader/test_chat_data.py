@@ -98,7 +98,7 @@ def trained_numbers(rows):
 
 def test_sites_follow_the_owner_s_description_and_older_peers_must_upgrade(tmp_path):
     run = Run(tmp_path, own="files", chat=ChatSpec(), rows=(RowSpec(each="asked", prompt="{q}", answer="{a}"),))
-    assert newest_feature(run.manifest, run.manifest.rules()).since == "0.9.0"
+    assert newest_feature(run.manifest, run.manifest.rules()).since == "0.12.0"
     decoy = {"prompt": "tide", "completion": "#900#"}
     own = write_rows(tmp_path / "own.jsonl", lambda n: decoy | {"asked": [{"q": "#800#", "a": f"#{n}#"}]})
     assert len(found := trained_numbers(run.epochs(data_dir=own))) == 38 and max(found) < 40
