@@ -10,8 +10,10 @@ from geo_diloco.tools.admin.access.invites import rotate_token
 from geo_diloco.tools.admin.access.revocation import pardon, revoke
 from geo_diloco.tools.admin.finish import finish
 from geo_diloco.version import __version__
+from tests.support.forks import REPOSITORY
 from tests.support.peers import Peers
-from tests.support.releases import RELEASE_050, RELEASE_060, WIRE_5, WIRE_6, released_code
+from tests.support.releases import RELEASE_012, RELEASE_050, RELEASE_060, WIRE_5, WIRE_6, released_code
+from tests.support.stored_group import StoredGroup
 from tests.support.tiers import weekly
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -26,8 +28,9 @@ election = { lease_seconds = 4.0, electors = 3, one_machine = true }
 PLAIN = 'model = { factory = "tests.support.tiny_language:tiny_language", factory_arguments = { width = 4 } }'
 WITH_BUFFERS = 'model = { factory = "tests.support.normalized_language:normalized_language" }'
 STRANGER = "a" * 64
-each_compatible_release = pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050, RELEASE_060])
-each_release_weekly = pytest.mark.parametrize("commit", [RELEASE_060, *weekly(WIRE_6, RELEASE_050)])
+each_compatible_release = pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050, RELEASE_060, RELEASE_012])
+each_release_weekly = pytest.mark.parametrize("commit", [RELEASE_060, RELEASE_012, *weekly(WIRE_6, RELEASE_050)])
+on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
 
 
 @pytest.fixture
@@ -170,3 +173,36 @@ def test_wire_5_peers_and_current_ones_say_who_must_upgrade(peers, tmp_path):
     check_refusal(peers, "the joining peer must upgrade: it has {}, the run's server {}".format(*versions))
     check_the_remedy(peers, invite)
     assert revoke(tmp_path / "founder", STRANGER)["state"] == "durable"
+
+
+def check_a_members_run(group, *flags, owner=REPOSITORY, member=REPOSITORY):
+    """Run `finetune` with too little disk for the owner's own learner, so that the member trains all of it."""
+    group.start_member(member)
+    output = group.finetune(*flags, code=owner, variables={"GEO_DILOCO_MAX_DISK": "100kB"})
+    assert "--max-disk" in output
+    assert (group.root / "model/model.safetensors").exists()
+    group.wait(lambda: "finished, with" in group.log("member"), "the member to finish")
+    assert group.stop("member") == 0
+
+    (stored,) = group.read("members.json")
+    members = group.read("owner/geo_diloco/groups/lab/group.json")["members"]
+    assert list(members) == [stored["id"]]
+    assert sum(members[stored["id"]]["run_tokens"].values()) > 0
+    assert "Traceback" not in output + group.log("member")
+    return members[stored["id"]]
+
+
+@on_fixed_ports
+def test_a_released_member_trains_a_new_run_of_an_upgraded_owner(tmp_path):
+    with StoredGroup(tmp_path) as group:
+        record = check_a_members_run(group, "--epochs", 0.5, member=released_code(RELEASE_012))
+    assert record["run"] != group.founder.name
+
+
+@on_fixed_ports
+def test_an_upgraded_member_completes_the_run_of_a_released_owner(tmp_path):
+    with StoredGroup(tmp_path) as group:
+        before = group.read(group.members_run / "summary.json")
+        record = check_a_members_run(group, owner=released_code(RELEASE_012))
+    assert record["run"] == group.founder.name
+    assert record["run_tokens"][before["peer"]] > before["tokens"]

@@ -13,6 +13,8 @@ WIRE_5, WIRE_6 = "3869055", "c9e630b"
 """The released commits. Both call themselves 0.1.0."""
 RELEASE_050 = "e0f6b37b"
 RELEASE_060 = "c32b5bb6"
+RELEASE_012 = "b96b66f7"
+"""0.12.0, the first release with groups."""
 
 
 def released_code(commit):

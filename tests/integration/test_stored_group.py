@@ -1,0 +1,84 @@
+"""A group, a membership and a stopped `finetune` of described rows, all written by 0.12.0, still work."""
+
+import json
+
+import pytest
+
+from geo_diloco.node import replay
+from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.tools.group.membership import MemberFolder
+from tests.fixtures.fine_tunes import COMMITS, token_stream
+from tests.support.script_runs import command
+from tests.support.stored_group import StoredGroup
+
+pytestmark = pytest.mark.integration
+on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
+
+
+@pytest.fixture
+def group(tmp_path):
+    with StoredGroup(tmp_path) as stored:
+        yield stored
+
+
+def test_the_tapes_replay(group):
+    for folder in (group.founder, group.founder / "peer-1", group.members_run):
+        result = replay(folder / "tape.jsonl")
+        assert result.divergence is None
+        assert result.updates_checked >= COMMITS
+
+
+def test_the_described_rows_give_the_stored_token_stream(group):
+    assert token_stream(group.founder) == group.read("stream.json")
+
+
+@on_fixed_ports
+def test_the_group_keeps_its_invite_and_its_member(group, monkeypatch):
+    monkeypatch.setattr("geo_diloco.tools.group.host.ROLL_CALL_S", 0.0)
+    monkeypatch.setenv("XDG_STATE_HOME", str(group.root / "owner"))
+    created = json.loads(command("group", "create", "lab", "--json"))
+    assert created.keys() >= {"name", "invite", "folder"}
+    assert created["invite"] == (group.membership / "group-invite.txt").read_text().strip()
+
+    (stored,) = group.read("members.json")
+    (listed,) = json.loads(command("group", "members", "--json"))
+    assert listed.items() >= (stored | {"state": "offline"}).items()
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(group.root / "member"))
+    assert MemberFolder.existing("lab").identity().peer_id == stored["id"]
+
+
+@pytest.mark.slow
+@on_fixed_ports
+def test_the_stopped_finetune_resumes_with_its_own_plan_and_budget(group):
+    manifest = group.read(group.founder / "manifest.json")
+    before = group.read(group.founder / "summary.json")
+    learner = group.read(group.founder / "peer-1/summary.json")
+    chain = read_entries(group.founder / "chain.jsonl")
+
+    assert "resuming the unfinished run" in group.finetune()
+
+    assert list(group.founder.parent.iterdir()) == [group.founder]
+    assert group.read(group.founder / "manifest.json") == manifest
+    entries = read_entries(group.founder / "chain.jsonl")
+    assert entries[: len(chain)] == chain
+
+    after = group.read(group.founder / "summary.json")
+    assert after.keys() >= before.keys()
+    assert after["finished"]
+    budget = manifest["stop"]["tokens"]
+    assert after["schedule"]["stop_tokens"] == budget
+    assert after["tokens_total"] == pytest.approx(budget, rel=0.1)
+
+    plan = [each.plan for each in entries if each.kind == "plan"][-1]
+    assert plan.batch_size == manifest["adaptive"]["batch_size"]
+    rate_for_two = before["rules"]["learning_rate"]["value"]
+    rate_for_one = manifest["adaptive"]["learning_rate"]  # once the syncer has given up on the absent member
+    assert plan.learning_rate in (rate_for_two, rate_for_one)
+
+    commits = [each for each in entries[len(chain) :] if each.kind == "commit"]
+    merged = [each for commit in commits for each in commit.participants]
+    assert {each.peer for each in merged} == {learner["peer"]}
+    assert merged[0].last_step > learner["step"]
+    assert (group.root / "model/model.safetensors").exists()
+    assert replay(group.founder / "tape.jsonl").divergence is None
