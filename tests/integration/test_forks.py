@@ -36,15 +36,26 @@ def test_a_fork_can_be_killed():
         assert process.wait() == -signal.SIGKILL
 
 
-def test_other_code_and_other_import_settings_get_a_true_start(tmp_path):
+def test_other_libraries_and_other_import_settings_get_a_true_start(tmp_path):
     def is_fork(**variables):
         return subprocess.check_output([PYTHON, "-c", IS_FORK], env=os.environ | variables) == b"True\n"
 
-    (tmp_path / "geo_diloco").mkdir()
-    assert is_fork(PYTHONPATH=str(tmp_path)), "a state folder has that name too"
-    (tmp_path / "geo_diloco/__init__.py").touch()
+    (tmp_path / "transformers").mkdir()
+    assert is_fork(PYTHONPATH=str(tmp_path)), "a cache folder has that name too"
+    (tmp_path / "transformers/__init__.py").touch()
     assert not is_fork(PYTHONPATH=str(tmp_path))
     assert not is_fork(HF_HOME=str(tmp_path))
+
+
+def test_a_fork_of_other_code_has_nothing_of_the_current_package(tmp_path):
+    (tmp_path / "geo_diloco").mkdir()
+    (tmp_path / "geo_diloco/__init__.py").write_text("__version__ = 'other'")
+    code = f"{IS_FORK}; print(any('geo_diloco' in name for name in sys.modules))"
+    code += "; import geo_diloco; print(geo_diloco.__version__)"
+    parent = f"import subprocess, sys; {code}; subprocess.run([sys.executable, '-P', '-c', {code!r}])"
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    output = subprocess.check_output([PYTHON, FORK_CHILDREN, "-P", "-c", parent], env=environment, text=True)
+    assert output.split() == ["True", "False", "other"] * 2
 
 
 def test_a_fork_can_start_forks():

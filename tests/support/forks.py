@@ -6,6 +6,9 @@ network namespace, so waiting, signals and exit statuses work as usual.
 
 `PYTHON` is also a path to the interpreter. A command that a fork cannot reproduce therefore gets a true start: one on
 another system than Linux, one behind a wrapper, or one whose environment would change what the imports do.
+
+A command with another geo_diloco on its path, such as a release, is forked from a second server. That one has imported
+only the libraries, so the fork imports its package by itself.
 """
 
 import atexit
@@ -62,7 +65,8 @@ _CLONE_NEWNET = 0x40000000
 
 _execute_child = getattr(subprocess.Popen, "_execute_child")  # noqa: B009
 _lock = threading.Lock()
-_connection = None
+_connections = {}
+"""To the servers, by whether they have imported this checkout's package."""
 _server = None
 _import_settings = {}
 
@@ -78,10 +82,9 @@ def install():
 
 
 def stop():
-    global _connection
-    if _connection is not None:
-        _connection.close()
-        _connection = None
+    if _connections:
+        while _connections:
+            _connections.popitem()[1].close()
         _server.wait()
 
 
@@ -131,7 +134,10 @@ def _request_for(call):
     path = [os.path.join(cwd, each) for each in environment.get("PYTHONPATH", "").split(os.pathsep) if each]
     if "-P" not in options and not environment.get("PYTHONSAFEPATH"):
         path.insert(0, cwd if words[0].startswith("-") else os.path.dirname(os.path.join(cwd, words[0])))
-    if any(map(_changes_imports, path)):
+    if _has_own_code(path, "sitecustomize", "torch", "transformers"):
+        return None
+    has_package = not _has_own_code(path, "geo_diloco")
+    if _server is None and _connections and has_package not in _connections:  # a fork serves only its own kind
         return None
     return {
         "words": words,
@@ -140,31 +146,33 @@ def _request_for(call):
         "path": path,
         "new_session": call.start_new_session,
         "forks_children": FORK_CHILDREN in options,
+        "has_package": has_package,
     }
 
 
-def _changes_imports(folder):
-    folder = Path(folder).resolve()
-    names = ("sitecustomize", "geo_diloco", "torch", "transformers")
-    has_own_code = any((folder / f"{name}{ending}").exists() for name in names for ending in (".py", "/__init__.py"))
-    return has_own_code and folder not in (REPOSITORY, Path(sysconfig.get_path("purelib")).resolve())
+def _has_own_code(path, *names):
+    folders = {Path(each).resolve() for each in path} - {REPOSITORY, Path(sysconfig.get_path("purelib")).resolve()}
+    files = [f"{name}{ending}" for name in names for ending in (".py", "/__init__.py")]
+    return any((folder / file).exists() for folder in folders for file in files)
 
 
-def _connect():
-    global _connection, _server
-    if _connection is None:
+def _connect(has_package):
+    global _server
+    if not _connections:
         others = {name: value for name, value in os.environ.items() if not name.startswith(_READ_BY_IMPORTS)}
-        _connection, theirs = socket.socketpair()
-        with theirs:
+        _connections[True], with_package = socket.socketpair()
+        _connections[False], without_package = socket.socketpair()
+        with with_package, without_package:
             _server = subprocess.Popen(
-                [_TRUE_PYTHON, "-P", "-c", f"import {__name__} as forks; forks.main()"],
-                stdin=theirs,
+                [_TRUE_PYTHON, "-P", "-c", f"import {__name__} as forks; forks.main({without_package.fileno()})"],
+                stdin=with_package,
                 stdout=subprocess.DEVNULL,
+                pass_fds=[without_package.fileno()],
                 cwd=REPOSITORY,
                 env=others | _import_settings | {"PYTHONPATH": str(REPOSITORY)},
                 start_new_session=True,
             )
-    return _connection
+    return _connections[has_package]
 
 
 def _fork(request, streams):
@@ -174,7 +182,8 @@ def _fork(request, streams):
         json.dump(request, file)
         file.flush()
         with theirs:
-            socket.send_fds(_connect(), [b"."], [theirs.fileno(), file.fileno(), namespace.fileno(), *streams])
+            fds = [theirs.fileno(), file.fileno(), namespace.fileno(), *streams]
+            socket.send_fds(_connect(request["has_package"]), [b"."], fds)
         answer = mine.recv(32)
         assert answer, "the fork server has failed; its error is in the captured output of the first test that used it"
         child = psutil.Process(int(answer))
@@ -193,39 +202,47 @@ def _fork(request, streams):
 # ---- the server
 
 
-def main():
+def main(without_package):
+    """Serve the connection on the standard input, and fork a server without the package for the other one."""
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # a fork cannot use CUDA once its parent has
     gc.disable()
-    for name in _LIBRARIES:
-        importlib.import_module(name)
-    for name in _PACKAGES:
-        package = importlib.import_module(f"geo_diloco.{name}")
-        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            importlib.import_module(module.name)
-    _warm_up()
+    _load_libraries()
+    if os.fork() == 0:
+        os.dup2(without_package, 0)
+    else:
+        _load_package()
+    os.close(without_package)
+    for finalizer in weakref.finalize._registry:  # at each fork's exit, torch would unregister its operators
+        finalizer.atexit = False
     gc.freeze()
     gc.enable()
     sys.path.remove(str(REPOSITORY))
     _serve(socket.socket(fileno=os.dup(0)))
 
 
-def _warm_up():
-    """Do once what every fork would do at its first use of a library, and at its exit."""
-    from transformers.conversion_mapping import get_checkpoint_conversion_mapping
+def _load_libraries():
+    for name in _LIBRARIES:
+        importlib.import_module(name)
+    conversions = importlib.import_module("transformers.conversion_mapping")
+    conversions.get_checkpoint_conversion_mapping("llama")  # compiles the patterns of all families
 
+
+def _load_package():
+    """Import it, and do once what every fork would do at its first use."""
     from geo_diloco.runtime.discovery.dht import load_library
     from geo_diloco.runtime.wire.status import RunStatus
     from geo_diloco.tape import serialization
 
+    for name in _PACKAGES:
+        package = importlib.import_module(f"geo_diloco.{name}")
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            importlib.import_module(module.name)
     load_library()
     for name in ("cid", "ip4"):
         importlib.import_module(f"hivemind.utils.multiaddr.codecs.{name}")
-    get_checkpoint_conversion_mapping("llama")  # compiles the patterns of all families
     RunStatus.model_rebuild()
     for kind in serialization._KINDS.values():
         serialization._validator(kind)
-    for finalizer in weakref.finalize._registry:  # torch would unregister its operators
-        finalizer.atexit = False
 
 
 def _serve(connection):
@@ -278,17 +295,16 @@ def _become(caller, request_file, namespace, *streams):
     for fd in (caller, request_file, namespace, *streams):
         os.close(fd)
     if request["forks_children"]:
-        _serve_children()
+        _serve_children(request["has_package"])
     sys.path[:0] = request["path"]
     return request["words"]
 
 
-def _serve_children():
+def _serve_children(has_package):
     """Fork a server for this process, while it has no threads."""
-    global _connection
-    _connection, theirs = socket.socketpair()
+    _connections[has_package], theirs = socket.socketpair()
     if os.fork() == 0:
-        _connection.close()
+        _connections.pop(has_package).close()
         os.close(_REQUEST_FD)
         _serve(theirs)
     theirs.close()

@@ -11,10 +11,7 @@ from tests.support.waiting import LIMIT_S, wait_until
 
 
 class Peers:
-    """Processes by name, each with the folder `root/NAME` and the log `root/NAME.log`.
-
-    They are forks, unless they run the code of a release.
-    """
+    """Processes by name, each with the folder `root/NAME` and the log `root/NAME.log`. They are forks."""
 
     def __init__(self, root):
         self.root = root
