@@ -229,6 +229,14 @@ def direct_peers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def short_survey(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spare `reform` its wait for learners' offers. Use it only where no learner is an elector."""
+    from geo_diloco.tools.admin.reform import _survey
+
+    monkeypatch.setitem(_survey.__kwdefaults__, "for_s", 2.0)
+
+
+@pytest.fixture
 def closed_port() -> Iterator[int]:
     """A loopback port that refuses connections, and that no other process can take meanwhile."""
     with socket.socket() as reserved:

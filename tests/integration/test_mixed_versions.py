@@ -65,6 +65,7 @@ def test_an_old_learner_trains_on_while_founder_and_standby_upgrade(peers, tmp_p
 
 
 @each_compatible_release
+@pytest.mark.usefixtures("short_survey")
 def test_the_owner_commands_work_on_released_servers(peers, tmp_path, commit):
     old = released_code(commit)
     folder = tmp_path / "founder"

@@ -115,6 +115,7 @@ def test_a_learner_supplies_the_update_that_the_founder_lost(run, how, learner_r
 
 
 @pytest.mark.parametrize("how", [damage.flip, damage.delete])
+@pytest.mark.usefixtures("short_survey")
 def test_lost_update_is_reported_with_a_reform_command_that_works(run, how):
     learner = run.join()
     train(learner, 6, run.founder)
