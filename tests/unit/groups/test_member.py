@@ -191,7 +191,7 @@ def test_a_run_that_needs_code_or_the_members_files_is_refused(changes):
     "changes",
     [
         {"data": DataSpec(source="~/note")},
-        {"data": DataSpec(source="file:///note")},
+        {"data": DataSpec(source="file://" + "/note")},
         {"data": DataSpec(mix=(SourceSpec(source="/rows", serve=True), SourceSpec(source="~/note")))},
         {"data": DataSpec(tokenizer="~/folder")},
         {"model": ModelSpec(config={"vision_config": {"backbone": "some/folder"}})},
